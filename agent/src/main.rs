@@ -1,49 +1,12 @@
 //! `networkdb`: the daemon and its subcommands.
 //!
-//! This crate only connects the others. Exit codes: 0 success, 1 failure, 2 wrong usage, 3 check not possible.
+//! This crate has the clients of the agent: `commands` is the command line, and `plugin` serves Podman and CNI. The agent itself is in
+//! the crate `daemon`. This one is not optimized, so a process that lasts must run its futures there.
 //!
-//! A module imports only those after it in this table; `cargo xtask tidy` rejects a cycle.
-//!
-//! | module | |
-//! |---|---|
-//! | `commands`, `plugin` | clients of the API: the command line; this program as a plugin of Podman and CNI |
-//! | `daemon` | starts, supervises and stops the parts of an agent |
-//! | `routes` | the HTTP API and the metrics |
-//! | `check`, `survey`, `rotation` | ask many hosts: trace a path, describe the cluster, replace the gossip key |
-//! | `rpc` | requests between hosts, and the answers of this one |
-//! | `findings` | what `networkdb status` reports |
-//! | `datapath`, `firewall`, `encryption` | run the data path, the rules of the host and WireGuard |
-//! | `discovery` | the sockets that list the containers of all hosts |
-//! | `parts` | the handle of a running agent |
-//! | `shim`, `engines`, `keys` | the second process; Docker, Podman and CNI; the gossip keys |
-//! | `process`, `settings`, `address` | output, log, signals and systemd; flags and config file; the address of the host |
-//! | `directory`, `names`, `private_file`, `compat` | names for ids; quoting; files with secrets; released metric names |
+//! Exit codes: 0 success, 1 failure, 2 wrong usage, 3 check not possible.
 
-mod address;
-mod check;
 mod commands;
-mod compat;
-mod daemon;
-mod datapath;
-mod directory;
-mod discovery;
-mod encryption;
-mod engines;
-mod findings;
-mod firewall;
-mod keys;
-mod membership;
-mod names;
-mod parts;
 mod plugin;
-mod private_file;
-mod process;
-mod rotation;
-mod routes;
-mod rpc;
-mod settings;
-mod shim;
-mod survey;
 
 use std::fs;
 use std::io::Write;
@@ -53,12 +16,13 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::CommandFactory as _;
 use clap_complete::Shell;
+use daemon::process::{block_on, print_error};
+use daemon::{engines, keys, shim, supervisor};
 
 use crate::commands::args::{Args, Command, NodeAction};
 use crate::commands::{
     attach, cluster, demo, engine, host, leave, network, service, status, support,
 };
-use crate::process::{block_on, duplicate, print_error};
 
 fn main() -> ExitCode {
     // A start through /proc/self/exe names the process "exe". An error only concerns the output of `ps`.
@@ -83,20 +47,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         None => demo::run(&args.demo)?,
         Some(Command::Demo(args)) => demo::run(&args)?,
         Some(Command::Hello(args)) => demo::hello(&args)?,
-        Some(Command::Agent(flags)) => {
-            process::heap::limit_arenas();
-            flags
-                .config
-                .as_deref()
-                .map_or(Ok(()), settings::request::resume)?;
-            let identity = duplicate::Identity::read(&flags);
-            match block_on(daemon::run(&flags)) {
-                Ok(daemon::End::Stopped) => return Ok(ExitCode::SUCCESS),
-                Ok(daemon::End::Moved) => {}
-                Err(error) => identity.renew_after(error)?,
-            }
-            return Err(daemon::start_again());
-        }
+        Some(Command::Agent(flags)) => supervisor::run(&flags, env!("NETWORKDB_VERSION"))?,
         Some(Command::Up(args)) => return block_on(host::up(&args)),
         Some(Command::Init(args)) => return block_on(host::init(args)),
         Some(Command::Join(args)) => return block_on(host::join(args)),
@@ -109,7 +60,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Key(args)) => return block_on(commands::key::run(&args.action)),
         Some(Command::Keygen) => keygen()?,
         Some(Command::Shim) => shim::run()?,
-        Some(Command::SwarmPlugin) => return block_on(engines::docker::swarm::forwarder::run()),
+        Some(Command::SwarmPlugin) => engines::docker::swarm::forwarder::run()?,
         Some(Command::Manual(args)) => write_manual(&args.dir)?,
         Some(Command::Engine(args)) => return block_on(engine::run(&args.action)),
         Some(Command::Network(args)) => return block_on(network::run(&args.action)),

@@ -92,6 +92,8 @@ pub struct Lives {
     stray_keys: BTreeSet<NodeTag>,
     /// Addresses of the hosts that have expired.
     expired: Vec<SocketAddr>,
+    /// The hosts whose end is stored. Most of them have no other entry.
+    former: Vec<NodeTag>,
 }
 
 impl Life {
@@ -178,11 +180,23 @@ impl Lives {
             me,
             stray_keys,
             expired: Vec::new(),
+            former: Vec::new(),
         }
     }
 
     pub(crate) fn with_expired(self, expired: Vec<SocketAddr>) -> Self {
         Self { expired, ..self }
+    }
+
+    pub(crate) fn with_former(self, former: Vec<NodeTag>) -> Self {
+        Self { former, ..self }
+    }
+
+    /// Returns the hosts that are removed or replaced, also those that have left nothing in the tables of the cluster.
+    pub(crate) fn ended(&self) -> BTreeSet<NodeTag> {
+        let known = self.iter().filter(|it| it.1.has_ended());
+        let known = known.map(|it| it.0.tag());
+        known.chain(self.former.iter().copied()).collect()
     }
 
     pub(crate) fn expired(&self) -> &[SocketAddr] {

@@ -12,6 +12,7 @@ use std::{io, thread};
 
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
+use tokio::time::Instant;
 use tracing::trace;
 
 /// The first failure of this process.
@@ -119,4 +120,14 @@ fn record(name: &'static str, panic: &(dyn Any + Send)) {
     FAILURE.send_modify(|first| {
         first.get_or_insert(TaskFailure { name, message });
     });
+}
+
+/// Reads the monotonic clock, which a simulation can pause.
+#[must_use]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the one place at which tasks read the clock"
+)]
+pub fn now() -> Instant {
+    Instant::now()
 }

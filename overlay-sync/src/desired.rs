@@ -22,7 +22,7 @@ use networkdb::{Key, NodeId};
 
 use self::hosts::RemoteHosts;
 pub(crate) use self::hosts::SharedOwners;
-use crate::kernel::{Device, Flavour, RowKey};
+use crate::kernel::{Device, RowKey};
 use crate::mac::Mac;
 use crate::network::NetworkConfig;
 use crate::record::{PeerRecord, RecordError};
@@ -33,6 +33,8 @@ pub use layout::CutOff;
 use layout::without_endpoints;
 pub use origin::{Origin, earlier_run};
 pub use registration::Refusal;
+
+pub use crate::underlay::Underlay;
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::Place;
@@ -53,21 +55,6 @@ pub struct DesiredSegment {
 pub struct Desired {
     /// The segments.
     pub segments: BTreeMap<Vni, DesiredSegment>,
-}
-
-/// The network between the hosts, as this host sees it.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Underlay {
-    /// Address of this host.
-    pub local: IpAddr,
-    /// MTU in bytes.
-    pub mtu: u32,
-    /// UDP port of the VXLAN devices.
-    pub port: u16,
-    /// Handling of unknown addresses by the devices.
-    pub flavour: Flavour,
-    /// Adds rows to the bridges of other hosts, for probes.
-    pub probes: bool,
 }
 
 /// A record with its version and owner, which decide conflicts.

@@ -13,6 +13,7 @@ pub mod driver;
 pub mod fast_path;
 pub mod kernel;
 pub mod mac;
+mod namespace_id;
 pub mod network;
 #[doc(hidden)]
 pub mod pace;
@@ -23,8 +24,10 @@ pub mod reconcile;
 pub mod record;
 #[doc(hidden)]
 pub mod relay;
+mod scheduler;
 pub mod service;
 pub mod shim;
+mod underlay;
 pub mod vni;
 #[doc(hidden)]
 pub mod work;

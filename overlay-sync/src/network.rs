@@ -10,10 +10,9 @@ use ipnet::IpNet;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::desired::Underlay;
-use crate::kernel::wireguard;
 use crate::record::{cidr, unusable_reason};
-use crate::service::{Forwarding, Scheduler};
+use crate::scheduler::{Forwarding, Scheduler};
+use crate::underlay::{Underlay, overhead};
 use crate::vni::Vni;
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
@@ -248,7 +247,7 @@ impl NetworkConfig {
     /// Returns the largest MTU that an underlay allows, in bytes.
     pub(crate) fn available_mtu(&self, underlay: &Underlay) -> u32 {
         let is_v6 = underlay.local.is_ipv6();
-        let encryption = self.encrypted.then(|| wireguard::overhead(is_v6));
+        let encryption = self.encrypted.then(|| overhead(is_v6));
         overlay_mtu(underlay.mtu, is_v6, encryption.unwrap_or_default())
     }
 

@@ -1,65 +1,194 @@
-//! Keeps the cost of periodic checks from growing with the number of networks or hosts.
+//! Decides how often a loop runs, so that its cost does not grow with the number of networks or hosts.
 //!
-//! These checks find only what the kernel and the database do not report. Reported changes are repaired at once in any number of
-//! networks.
+//! A loop states its [`Pace`], reports each [`Turn`], and gets its next time. Such loops find only what the kernel and the database do
+//! not report. Reported changes are repaired at once in any number of networks.
 
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
+use networkdb::internal::tasks::now;
 use rustix::time::{ClockId, clock_gettime};
+use tokio::time::Instant;
 
-/// Number of hosts up to which all checks run at the full rate.
+/// Number of hosts up to which all loops run at the full rate.
 const FEW_HOSTS: usize = 10;
 
-/// Number of networks that are checked at the full rate.
+/// Factor by which a loop that finds nothing slows down in a large cluster.
+const CALM_FACTOR: u32 = 5;
+
+/// A pass over all networks that finds nothing pauses one period for so many of them, up to the same factor.
+const NETWORKS_PER_PASS: usize = 16;
+
+/// Number of networks that are checked at the full rate, if each has a loop of its own.
 pub(crate) const NETWORKS_PER_PERIOD: usize = 8;
+
+/// A loop that has found a fault may take one part in so many of a core, so that it soon sees the end of the fault.
+const ALERT_PARTS: u32 = 20;
 
 /// Time by which the beats of this process precede those of the wall clock.
 static PHASE: OnceLock<Duration> = OnceLock::new();
 
+/// The period of a loop, and its share of a core.
+#[derive(Clone, Copy, Debug)]
+pub struct Pace {
+    period: Duration,
+    parts: u32,
+    longest: Duration,
+}
+
+/// One turn of a loop.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Turn {
+    /// It has found nothing, and waits for nothing.
+    pub is_well: bool,
+    /// Number of hosts in the cluster; 0 if the loop keeps its rate among any number.
+    pub hosts: usize,
+    /// Number of networks that it has passed over.
+    pub networks: usize,
+    /// Number of networks that each have such a loop. They take turns, also after a fault.
+    pub siblings: usize,
+    /// Time that it has taken.
+    pub cost: Duration,
+}
+
+/// Measures the cost of a turn.
+#[derive(Clone, Copy, Debug)]
+pub struct Stopwatch {
+    start: Instant,
+    cpu: Duration,
+}
+
+impl Pace {
+    /// Returns the pace of a loop whose turns cost little.
+    #[must_use]
+    pub const fn every(period: Duration) -> Self {
+        Self::share(0, Duration::ZERO).with_period(period)
+    }
+
+    /// Returns the pace of a loop that takes one of some `parts` of a core, unless that needs a pause above `longest`.
+    #[must_use]
+    pub const fn share(parts: u32, longest: Duration) -> Self {
+        let period = Duration::ZERO;
+        Self {
+            period,
+            parts,
+            longest,
+        }
+    }
+
+    /// Sets the shortest pause.
+    #[must_use]
+    pub const fn with_period(self, period: Duration) -> Self {
+        Self { period, ..self }
+    }
+
+    /// Returns the pause after a turn.
+    #[must_use]
+    pub fn pause(self, turn: Turn) -> Duration {
+        let (factor, parts) = match turn.is_well {
+            true if is_large(turn.hosts) => (CALM_FACTOR, self.parts * CALM_FACTOR),
+            true => (
+                steps(turn.networks, NETWORKS_PER_PASS).min(CALM_FACTOR),
+                self.parts,
+            ),
+            false => (1, self.parts.min(ALERT_PARTS)),
+        };
+        let turns = steps(turn.siblings, NETWORKS_PER_PERIOD);
+        (self.period * factor.max(turns)).max(self.longest.min(turn.cost * parts * turns))
+    }
+
+    /// Returns the time of the next turn.
+    #[must_use]
+    pub fn next(self, turn: Turn) -> Instant {
+        now() + self.pause(turn)
+    }
+
+    /// Returns the time until the next turn of a loop that costs little. All such loops of a node share a wake-up.
+    #[must_use]
+    pub fn until_beat(self, db: &NetworkDb, is_well: bool) -> Duration {
+        until_beat(
+            db.unix_time(),
+            self.pause(Turn::among(db.member_count(), is_well)),
+        )
+    }
+}
+
+impl Turn {
+    /// Returns a turn in a cluster of some hosts.
+    #[must_use]
+    pub fn among(hosts: usize, is_well: bool) -> Self {
+        Self {
+            is_well,
+            hosts,
+            ..Self::default()
+        }
+    }
+
+    /// Returns a turn that has found nothing, and whose loop keeps its rate among any number of hosts.
+    #[must_use]
+    pub fn costing(cost: Duration) -> Self {
+        Self {
+            cost,
+            ..Self::among(0, true)
+        }
+    }
+
+    /// Sets the number of networks.
+    #[must_use]
+    pub fn over(self, networks: usize) -> Self {
+        Self { networks, ..self }
+    }
+
+    /// Sets the number of networks that each have such a loop.
+    #[must_use]
+    pub fn one_of(self, siblings: usize) -> Self {
+        Self { siblings, ..self }
+    }
+
+    /// Sets the cost.
+    #[must_use]
+    pub fn with_cost(self, cost: Duration) -> Self {
+        Self { cost, ..self }
+    }
+}
+
+impl Stopwatch {
+    /// Begins a turn.
+    #[must_use]
+    pub fn start() -> Self {
+        Self {
+            start: now(),
+            cpu: cpu_time(),
+        }
+    }
+
+    /// Returns the CPU time of this process since then, but at most the time that has passed. Waiting for a core costs nothing.
+    #[must_use]
+    pub fn cost(self) -> Duration {
+        (now() - self.start).min(cpu_time().saturating_sub(self.cpu))
+    }
+}
+
+/// Returns true if a cluster has so many hosts that its agents trade some speed for less work.
+#[must_use]
+pub fn is_large(hosts: usize) -> bool {
+    hosts > FEW_HOSTS
+}
+
 /// Gives this process the beats of its node. Otherwise all hosts would wake at the same moment, also those that share a machine.
-#[doc(hidden)]
 pub fn set_phase(db: &NetworkDb) {
     PHASE.get_or_init(|| Duration::from_nanos(db.id().tag().0));
 }
 
-/// Returns the factor by which the pause between two checks of a network grows on a host with so many networks.
-pub(crate) fn pause_factor(networks: usize) -> u32 {
-    let factor = networks.div_ceil(NETWORKS_PER_PERIOD).max(1);
-    u32::try_from(factor).unwrap_or(u32::MAX)
-}
-
-/// Returns the factor by which the pause between two passes over all networks, or over all hosts, grows while nothing changes: one
-/// for each 16 of them, up to five.
-#[must_use]
-pub fn calm_factor(count: usize) -> u32 {
-    u32::try_from(count.div_ceil(16).clamp(1, 5)).unwrap_or(1)
-}
-
-/// Returns the factor by which the pause between two checks grows among so many hosts, while all is well.
-#[doc(hidden)]
-#[must_use]
-pub fn host_factor(hosts: usize) -> u32 {
-    if hosts > FEW_HOSTS { 5 } else { 1 }
-}
-
-/// Returns the time until the next check of a host that is well. It has the `period` among few hosts. All such checks share a wake-up.
-#[doc(hidden)]
-#[must_use]
-pub fn until_calm_beat(db: &NetworkDb, period: Duration) -> Duration {
-    until_beat(db.unix_time(), period * host_factor(db.member_count()))
-}
-
 /// Returns the time for which changes are collected for one pass over all hosts. It grows like the cost of a pass, so the work for
 /// each second does not. It is long enough for the records of one join. Ten hosts have none.
-#[doc(hidden)]
 #[must_use]
 pub fn merge_time(hosts: usize) -> Duration {
     const EACH: Duration = Duration::from_millis(10);
     const LONGEST: Duration = Duration::from_secs(2);
     const SHORTEST: Duration = Duration::from_millis(500);
-    match hosts > FEW_HOSTS {
+    match is_large(hosts) {
         true => (EACH * u32::try_from(hosts).unwrap_or(u32::MAX)).clamp(SHORTEST, LONGEST),
         false => Duration::ZERO,
     }
@@ -76,20 +205,59 @@ pub fn until_beat(unix: Duration, period: Duration) -> Duration {
 }
 
 /// Returns the CPU time of the calling thread. Unlike the clock, it does not show that the machine is busy.
-#[doc(hidden)]
 #[must_use]
 pub fn thread_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 /// Returns the CPU time of this process, which includes the threads that enter namespaces.
-pub(crate) fn cpu_time() -> Duration {
+fn cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
+}
+
+fn steps(count: usize, size: usize) -> u32 {
+    u32::try_from(count.div_ceil(size).max(1)).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pause_follows_the_cluster_the_networks_and_the_cost_only_while_all_is_well() {
+        let millis = Duration::from_millis;
+        let pace = Pace::share(300, millis(30_000)).with_period(millis(1_000));
+        for (hosts, networks, cost, well, alert) in [
+            (10, 16, 1, 1_000, 1_000),
+            (11, 1, 1, 5_000, 1_000),
+            (3, 33, 1, 3_000, 1_000),
+            (3, 1_000, 1, 5_000, 1_000),
+            (3, 1, 10, 3_000, 1_000),
+            (11, 1, 10, 15_000, 1_000),
+            (3, 1, 200, 30_000, 4_000),
+        ] {
+            let turn = |is_well| {
+                Turn::among(hosts, is_well)
+                    .over(networks)
+                    .with_cost(millis(cost))
+            };
+            assert_eq!(
+                [true, false].map(|it| pace.pause(turn(it))),
+                [well, alert].map(millis)
+            );
+        }
+        assert_eq!(
+            pace.pause(Turn::among(11, true).one_of(100)),
+            millis(13_000)
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_costs_nothing() {
+        let stopwatch = Stopwatch::start();
+        tokio::time::sleep(Duration::from_hours(1)).await;
+        assert!(stopwatch.cost() < Duration::from_mins(1));
+    }
 
     #[test]
     fn tasks_that_start_at_different_times_wake_together() {

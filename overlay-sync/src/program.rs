@@ -14,7 +14,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tracing::warn;
 
-use crate::kernel::netns::NamespaceId;
+use crate::namespace_id::NamespaceId;
 
 /// Interval between two looks at a program that has not ended.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -65,16 +65,21 @@ const NETLINK_PATHS: [&str; 2] = ["overlay-sync/src/kernel/", "diagnostic/src/so
 const UNOWNED: [&str; 3] = ["tokio::spawn", "thread::spawn", "thread::Builder"];
 
 /// Directories whose tasks must have an owner, and the paths in them that do not run in the agent, or not for long.
-const OWNED: [&str; 2] = ["agent/src/", "libnetwork/src/"];
-const NOT_OWNED: [&str; 4] = [
-    "agent/src/commands/",
-    "agent/src/engines/docker/plugin.rs",
-    "agent/src/process/systemd.rs",
+const OWNED: [&str; 2] = ["agent/daemon/src/", "libnetwork/src/"];
+const NOT_OWNED: [&str; 3] = [
+    "agent/daemon/src/engines/docker/plugin.rs",
+    "agent/daemon/src/process/systemd.rs",
     "libnetwork/src/dns/",
 ];
 
 /// Directories whose top-level modules must import each other without a cycle.
-const ACYCLIC: [&str; 3] = ["agent/src", "libnetwork/src", "overlay-sync/src/kernel"];
+const ACYCLIC: [&str; 5] = [
+    "agent/src",
+    "overlay-sync/src",
+    "agent/daemon/src",
+    "libnetwork/src",
+    "overlay-sync/src/kernel",
+];
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args().skip(1).collect();
@@ -388,7 +393,7 @@ mod tests {
     #[test]
     fn task_of_the_agent_needs_an_owner() {
         let text = "tokio::spawn(run());\n";
-        assert_eq!(check("agent/src/shim.rs", text).len(), 1);
+        assert_eq!(check("agent/daemon/src/shim.rs", text).len(), 1);
         assert!(check("agent/src/commands/demo.rs", text).is_empty());
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod tables;
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand, ValueEnum};
+use daemon::settings::args::AgentArgs;
 use diagnostic::flags::ServerArgs;
 use networkdb::{NetworkId, NodeName};
 
@@ -32,7 +33,6 @@ pub(crate) use self::networks::{
 pub(crate) use self::services::{
     CreateServiceArgs, Mode, Scope, ServiceAction, ServiceArgs, UpdateServiceArgs,
 };
-use crate::settings::args::AgentArgs;
 
 /// Connects containers on many hosts, without a server to run. Shows a demo if no command is given.
 #[derive(Debug, Parser)]

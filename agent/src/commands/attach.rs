@@ -10,6 +10,7 @@ use agent::api::endpoints::{AttachedEndpoint, NewAttachedEndpoint, detach as det
 use agent::api::services::{ServiceDetails, join};
 use anyhow::{Context as _, Result, ensure};
 use clap::CommandFactory as _;
+use daemon::process::{log, print_error, print_line};
 use diagnostic::{Client, ClientError};
 use ipnet::IpNet;
 use libnetwork::controller::PortRange;
@@ -20,7 +21,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::args::{Args, AttachArgs, DetachArgs, EndpointArgs, OutputFormat, RunArgs};
 use crate::commands::user::Account;
-use crate::process::{log, print_error, print_line};
 
 /// Exit code if the agent did not answer.
 const EXIT_NO_ANSWER: u8 = 3;

@@ -4,14 +4,14 @@ use std::process::ExitCode;
 
 use agent::api::check::{CheckRequest, CheckStep, Outcome, PortCheckRequest};
 use anyhow::Result;
+use daemon::names::line;
+use daemon::process::sudo::for_reader;
+use daemon::process::{print_error, print_line};
 use diagnostic::ClientError;
 
 use super::args::{CheckArgs, OutputFormat};
 use super::cluster::too_old;
 use super::report::print_json;
-use crate::names::line;
-use crate::process::sudo::for_reader;
-use crate::process::{print_error, print_line};
 
 const EXIT_USAGE: u8 = 2;
 const EXIT_NOT_CHECKED: u8 = 3;

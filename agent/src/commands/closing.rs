@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent::api::services::ClosedPorts;
+use daemon::names::{foreign, line};
 use diagnostic::Client;
 use ipnet::IpNet;
 use libnetwork::services::{Port, Ports};
-
-use crate::names::{foreign, line};
 
 /// Returns the warnings for a service whose ports have changed.
 pub(super) async fn warnings(client: &Client, before: &Ports, after: &Ports) -> Vec<String> {

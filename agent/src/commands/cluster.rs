@@ -5,14 +5,14 @@ use std::process::ExitCode;
 
 use agent::api::cluster::{Cluster, ClusterContainer, ClusterHost};
 use anyhow::{Result, anyhow};
+use daemon::directory;
+use daemon::names::{line, phrase, shown};
+use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use serde::Serialize;
 
 use super::args::{ListArgs, OutputFormat, PsArgs};
 use super::report::{Refused, exit_code, print_json, print_table};
-use crate::directory;
-use crate::names::{line, phrase, shown};
-use crate::process::{print_error, print_line};
 
 /// A container with the names of its host and network.
 #[derive(Debug, Serialize)]

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 
 use agent::api::{self, Report, Status};
 use anyhow::{Context, Result, bail};
+use daemon::directory;
+use daemon::process::print_line;
 use diagnostic::{Client, ClientError};
 use networkdb::NetworkId;
 use overlay_sync::kernel::Kernel as _;
@@ -18,8 +20,6 @@ use overlay_sync::shim::Shim;
 use serde_json::{Value, json};
 
 use crate::commands::args::{CleanupArgs, DatapathAction, RequestArgs};
-use crate::directory;
-use crate::process::print_line;
 
 /// Exit code if the agent or a network could not be queried.
 const EXIT_NO_ANSWER: u8 = 3;
@@ -59,7 +59,7 @@ async fn request(args: &RequestArgs, request: Request) -> Result<ExitCode> {
         anyhow::Ok(())
     };
     if let Err(error) = asked.await {
-        crate::process::print_error(&agent::describe(&client, &error));
+        daemon::process::print_error(&agent::describe(&client, &error));
         return Ok(ExitCode::from(EXIT_NO_ANSWER));
     }
     if args.json {
@@ -224,13 +224,13 @@ async fn cleanup(args: &CleanupArgs) -> Result<ExitCode> {
         }
         // Remove its state on the host first, for example rules for published ports.
         if let Err(error) = balancer.clear(&network) {
-            crate::process::print_error(&format!("network {network}: {error}"));
+            daemon::process::print_error(&format!("network {network}: {error}"));
             code = ExitCode::FAILURE;
         }
         match kernel.apply(&network, &[Op::RemoveNamespace]).pop() {
             None => print_line(&format!("network {network}: removed")),
             Some(failure) => {
-                crate::process::print_error(&format!("network {network}: {}", failure.error));
+                daemon::process::print_error(&format!("network {network}: {}", failure.error));
                 code = ExitCode::FAILURE;
             }
         }
@@ -244,7 +244,7 @@ async fn cleanup(args: &CleanupArgs) -> Result<ExitCode> {
             .and(firewall::clear())
             .and(kernel.wireguard().remove())
     {
-        crate::process::print_error(&error.to_string());
+        daemon::process::print_error(&error.to_string());
         code = ExitCode::FAILURE;
     }
     Ok(code)

@@ -6,15 +6,15 @@ use agent::api::engines::{Engine, EngineState, Engines};
 use agent::api::networks::NetworkDetails;
 use agent::api::plugins::PluginEngine;
 use anyhow::{Result, bail, ensure};
+use daemon::engines::docker::leftovers;
+use daemon::engines::plugged::SOCKET;
+use daemon::engines::podman::service::{is_own_host, program};
+use daemon::engines::{cni, links};
+use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError, ServerAddr};
 
 use super::host::check_root;
 use crate::commands::args::{CniArgs, EngineAction, RemoveEngineArgs};
-use crate::engines::docker::leftovers;
-use crate::engines::plugged::SOCKET;
-use crate::engines::podman::service::{is_own_host, program};
-use crate::engines::{cni, links};
-use crate::process::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
 const EXIT_NO_ANSWER: u8 = 3;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use agent::api::exposed::ExposedNetwork;
 use anyhow::Result;
+use daemon::process::print_line;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::args::{ExposeArgs, OutputFormat, UnexposeArgs};
 use super::report::{exit_code, print_json};
-use crate::process::print_line;
 
 /// Longest wait until the resolver of this host finds a name of the network, and the pause between two attempts.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);

@@ -4,11 +4,11 @@ use std::process::ExitCode;
 
 use agent::api::encryption::{RotatedHost, Rotation, RotationRequest};
 use anyhow::Result;
+use daemon::process::print_line;
+use daemon::process::sudo::for_reader;
 
 use super::args::{KeyAction, OutputFormat};
 use super::report::{exit_code, print_json, print_table};
-use crate::process::print_line;
-use crate::process::sudo::for_reader;
 
 /// Runs the command.
 pub(crate) async fn run(KeyAction::Rotate(args): &KeyAction) -> Result<ExitCode> {

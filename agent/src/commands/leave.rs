@@ -5,15 +5,15 @@ use std::process::ExitCode;
 use agent::api;
 use agent::api::hosts::Hosts;
 use anyhow::{Result, bail};
+use daemon::directory;
+use daemon::names::line;
+use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use networkdb::NodeName;
 
 use crate::commands::args::{LeaveArgs, PruneArgs, RemoveArgs};
 use crate::commands::host;
 use crate::commands::report::{Refused, exit_code};
-use crate::directory;
-use crate::names::line;
-use crate::process::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
 const EXIT_NO_ANSWER: u8 = 3;

@@ -8,6 +8,8 @@ use agent::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use anyhow::Result;
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
+use daemon::names::line;
+use daemon::process::{print_error, print_line};
 use diagnostic::Client;
 use libnetwork::Subnets;
 use serde::Serialize;
@@ -17,8 +19,6 @@ use super::report::{Refused, exit_code, print_json, print_table};
 use crate::commands::args::{
     Args, CreateNetworkArgs, NetworkAction, OutputFormat, UpdateNetworkArgs,
 };
-use crate::names::line;
-use crate::process::{print_error, print_line};
 
 /// A network with its containers on all hosts.
 #[derive(Debug, Serialize)]

@@ -4,11 +4,10 @@ use std::fmt;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
+use daemon::names::line;
+use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use serde::Serialize;
-
-use crate::names::line;
-use crate::process::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
 const EXIT_NO_ANSWER: u8 = 3;

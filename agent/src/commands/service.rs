@@ -10,6 +10,9 @@ use agent::api::services::{
     PreviousSettings, ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
 };
 use anyhow::Result;
+use daemon::directory;
+use daemon::names::{line, shown};
+use daemon::process::{print_error, print_line};
 use diagnostic::Client;
 use libnetwork::services::Selection;
 use libnetwork::services::{Port, Ports};
@@ -18,9 +21,6 @@ use networkdb::NetworkId;
 use super::args::{CreateServiceArgs, Mode, OutputFormat, Scope, ServiceAction, UpdateServiceArgs};
 use super::report::{Refused, exit_code, print_json, print_table};
 use super::{closing, cluster};
-use crate::directory;
-use crate::names::{line, shown};
-use crate::process::{print_error, print_line};
 
 /// The services in a scope.
 struct Found {

@@ -6,17 +6,17 @@ use std::time::Duration;
 use agent::api::cluster::{Cluster, HostState};
 use agent::api::{CodedStatus, Finding, Note};
 use anyhow::{Result, anyhow};
+use daemon::directory;
+use daemon::findings::codes;
+use daemon::names::{foreign, line, phrase};
+use daemon::process::sudo::for_reader;
+use daemon::process::{print_error, print_line};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::cluster;
 use super::report::print_json;
 use crate::commands::args::{OutputFormat, StatusArgs};
-use crate::directory;
-use crate::findings::codes;
-use crate::names::{foreign, line, phrase};
-use crate::process::sudo::for_reader;
-use crate::process::{print_error, print_line};
 
 /// Time after which an agent counts as one that does not answer.
 const TIMEOUT: Duration = Duration::from_secs(20);

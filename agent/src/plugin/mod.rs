@@ -12,14 +12,13 @@ use std::time::Duration;
 
 use agent::api::endpoints::PORTS_MAX;
 use agent::api::plugins::{PluggedEndpoint, PluginEngine};
+use daemon::engines::plugged::{NO_AGENT, Note, SOCKET};
 use diagnostic::{Call, Client, ClientError, ServerAddr};
 use overlay_sync::kernel::container::Namespace;
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Builder;
 use tokio::time::{sleep, timeout};
-
-use crate::engines::plugged::{NO_AGENT, Note, SOCKET};
 
 /// Limit on a request, in bytes.
 const REQUEST_MAX: u64 = 1 << 20;
@@ -63,7 +62,7 @@ pub(crate) fn run() -> Option<ExitCode> {
     };
     let (Ok(json) | Err(json)) = &answer;
     if !json.is_null() {
-        crate::process::print_line(&json.to_string());
+        daemon::process::print_line(&json.to_string());
     }
     Some(answer.map_or(ExitCode::FAILURE, |_| ExitCode::SUCCESS))
 }

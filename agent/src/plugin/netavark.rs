@@ -7,6 +7,8 @@ use std::path::Path;
 use agent::api::definitions::NewNetwork;
 use agent::api::networks::NetworkRequest;
 use agent::api::plugins::{AnnouncedNetwork, NewPluggedEndpoint, PluginEngine};
+use daemon::engines::plugged::Note;
+use daemon::engines::podman::network::{Network, PortMapping, or_default};
 use ipnet::IpNet;
 use libnetwork::engine::Settings;
 use libnetwork::{Name, Subnets};
@@ -21,8 +23,6 @@ use super::{
     Failure, WORK_MAX, await_agent, block_on, call, parse, read_input, read_ports, require_root,
     unplug,
 };
-use crate::engines::plugged::Note;
-use crate::engines::podman::network::{Network, PortMapping, or_default};
 
 const ENGINE: PluginEngine = PluginEngine::Podman;
 
@@ -133,7 +133,7 @@ async fn define(
     created
         .warnings
         .iter()
-        .for_each(|it| crate::process::print_error(it));
+        .for_each(|it| daemon::process::print_error(it));
     (options.ranges, options.gateways, options.encrypted) =
         (created.ip_ranges, created.gateways, created.encrypted);
     let defined = created.definition;

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use networkdb::internal::tasks::blocking;
+use networkdb::internal::tasks::now;
 use networkdb::{NetworkId, WriteError};
 use overlay_sync::driver::{BrokenTunnels, Ended};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
 use overlay_sync::kernel::{KernelError, wireguard};
 use overlay_sync::network::overlay_mtu;
-use overlay_sync::pace::thread_time;
+use overlay_sync::pace::{Pace, Turn, thread_time};
 use overlay_sync::relay;
 use overlay_sync::{DataPath, NetworkConfig};
 use tokio::sync::watch;
@@ -33,11 +34,8 @@ const BLIND_PERIOD: Duration = Duration::from_secs(10);
 /// Shortest pause after a reading. Changes in the meantime lead to one reading.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The pause between two lists of all routes is at least this multiple of the CPU time of one, because a router can have a million.
-const LIST_FACTOR: u32 = 1_000;
-
-/// Its limit.
-const LIST_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// The pace of the lists of all routes. A router can have a million.
+const LIST_PACE: Pace = Pace::share(1_000, Duration::from_secs(300));
 
 /// Limit on the members whose routes are looked up.
 const PEERS_MAX: usize = 256;
@@ -120,7 +118,7 @@ impl Local {
             None => {
                 let start = thread_time();
                 underlay.set_routes(&routes.list()?, subnets);
-                known.list_pause = LIST_PAUSE_MAX.min((thread_time() - start) * LIST_FACTOR);
+                known.list_pause = LIST_PACE.pause(Turn::costing(thread_time() - start));
                 known.routes = Some((underlay.routes.clone(), underlay.avoided.clone()));
             }
         }
@@ -171,9 +169,7 @@ impl Definitions {
         loop {
             path.set_present_hosts(hosts.map().iter().filter_map(present).collect())
                 .await?;
-            let ended = hosts.map().lives().iter().filter(|it| it.1.has_ended());
-            path.set_ended_hosts(ended.map(|it| it.0.clone()).collect())
-                .await?;
+            path.set_ended_hosts(hosts.map().lives().ended()).await?;
             loop {
                 let probed = async {
                     let broken = broken.as_mut()?;
@@ -441,11 +437,6 @@ impl Follower {
             (known.routes, self.is_stale[1]) = (None, false);
         }
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "measures the time of a reading")]
-fn now() -> Instant {
-    Instant::now()
 }
 
 #[cfg(test)]

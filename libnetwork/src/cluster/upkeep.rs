@@ -11,8 +11,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use networkdb::internal::engine::{Digest, Lookup, Store};
+use networkdb::internal::tasks::now;
 use networkdb::{Closed, Key, NetworkError, NetworkId, Raw, Table, WriteError};
-use overlay_sync::pace::{calm_factor, until_beat, until_calm_beat};
+use overlay_sync::pace::{Pace, Turn};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 
@@ -27,8 +28,8 @@ use crate::tables::{NETWORKS, SECURITY, SERVICES};
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Number of checks between two searches for copies of definitions that have changed. It grows with the number of networks.
-const COPY_CHECKS: u64 = 10;
+/// The pace of the searches for copies of definitions that have changed.
+const COPY_PACE: Pace = Pace::every(Duration::from_secs(10));
 
 /// Number of checks after a change of a definition from which they slow down among many hosts.
 const ALERT_CHECKS: u64 = 15;
@@ -53,13 +54,11 @@ impl Definitions {
             <(CheckedChanges, CheckedChanges)>::default(),
         );
         let (mut defined, mut changed_at) = (None, 0);
+        let mut copies_due = now();
         for check in 1_u64.. {
             tokio::select! {
                 biased;
-                _ = tick.tick() => tick.reset_after(match check > changed_at + ALERT_CHECKS {
-                    true => until_calm_beat(&self.node, PERIOD),
-                    false => until_beat(self.node.unix_time(), PERIOD),
-                }),
+                _ = tick.tick() => tick.reset_after(Pace::every(PERIOD).until_beat(&self.node, check > changed_at + ALERT_CHECKS)),
                 _ = local.changed() => kept = None,
             }
             let status = match self.node.status().await {
@@ -93,11 +92,12 @@ impl Definitions {
                 resumed.len(),
                 self.membership.map().needs_tunnels(),
             );
-            let copy_checks = COPY_CHECKS * u64::from(calm_factor(state.1.len()));
             if kept.as_ref() != Some(&state) || !plain.is_empty() {
                 plain = self.correct_plain_networks(&plain).await;
             }
-            if kept.as_ref() != Some(&state) || check.is_multiple_of(copy_checks) {
+            if kept.as_ref() != Some(&state) || now() >= copies_due {
+                copies_due =
+                    COPY_PACE.next(Turn::among(self.node.member_count(), true).over(state.1.len()));
                 let done = self.keep_used_networks(&resumed).await;
                 report(&self.faults, "keep the networks that it uses", &done);
                 kept = done.ok().map(|()| state);

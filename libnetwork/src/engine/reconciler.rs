@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use networkdb::internal::tasks::now;
 use networkdb::{BoxError, Closed, NetworkId, Table};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
@@ -390,14 +391,6 @@ impl Reconciler {
     pub(super) fn now(&self) -> Duration {
         now() - self.0.start
     }
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the one place at which the reconciler reads the clock"
-)]
-fn now() -> Instant {
-    Instant::now()
 }
 
 /// Returns the text of an error with its causes.

@@ -13,6 +13,8 @@ pub struct Code {
     pub kind: &'static str,
     /// Seconds for which it must last to become a finding.
     pub after: u64,
+    /// It follows from a missing answer or record, which a host with too little CPU time may have overlooked.
+    pub is_doubtful_if_starved: bool,
     /// Names of its arguments.
     pub parameters: &'static [&'static str],
     /// Their types.
@@ -116,20 +118,22 @@ impl Coded {
 
 /// Defines codes: for each one a function that returns its [`Coded`], and the list `ALL`. The name of the function is the code.
 ///
-/// An entry is `code(parameter: Role, ...) in "kind" after SECONDS: "text", "remedy";`.
+/// An entry is `code(parameter: Role, ...) in "kind" after SECONDS unless starved: "text", "remedy";`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! codes {
+    (@unless starved) => { true };
     (@type Number) => { impl Copy + TryInto<u64> + ToString };
     (@type Ip) => { std::net::IpAddr };
     (@type Net) => { ipnet::IpNet };
     (@type $text:ident) => { impl ToString };
-    ($visibility:vis $($code:ident($($parameter:ident: $role:ident),*) in $kind:literal $(after $after:literal)?:
+    ($visibility:vis $($code:ident($($parameter:ident: $role:ident),*) in $kind:literal $(after $after:literal)? $(unless $unless:ident)?:
         $text:literal, $remedy:expr;)*) => {
         $visibility const ALL: &[$crate::fault::Code] = &[$($crate::fault::Code {
             function: stringify!($code),
             kind: $kind,
             after: 0 $(+ $after)?,
+            is_doubtful_if_starved: false $(|| $crate::codes!(@unless $unless))?,
             parameters: &[$(stringify!($parameter)),*],
             roles: &[$($crate::fault::Role::$role),*],
             text: $text,

@@ -70,7 +70,7 @@ crate::codes! {
         "upgrade networkdb there, and run it with a data path and without --data-path-addr";
     ipv6_port_unavailable(port: Number, error: Text) in "port" after 1:
         "hosts with only IPv6 cannot join through this one, because it cannot listen on TCP port {port} of IPv6: {error}", RETRIED;
-    udp_blocked(endpoints: Phrase) in "port" after 5:
+    udp_blocked(endpoints: Phrase) in "port" after 5 unless starved:
         "another host answers this one over TCP, but WireGuard gets no answer from {endpoints}",
         "open that UDP port on that host, and let the network of this host send UDP to it";
     caller_without_tunnel(address: Ip, port: Number) in "port" after 0:
@@ -150,10 +150,10 @@ crate::codes! {
     label_on_swarm_service(label: Word, service: Word) in "service" after 1:
         "label {label} of the swarm service {service} has no effect, because its containers do not have it",
         "use --container-label, or in a stack file `labels` outside of `deploy`";
-    service_options_on_old_hosts(services: Phrase, hosts: Phrase) in "service" after 5:
+    service_options_on_old_hosts(services: Phrase, hosts: Phrase) in "service" after 5 unless starved:
         "service {services} needs a newer version on some hosts for its addresses, ranges, scheduler or shared containers: {hosts}",
         "upgrade networkdb on those hosts";
-    features_on_old_hosts(networks: Phrase, hosts: Phrase) in "definition" after 5:
+    features_on_old_hosts(networks: Phrase, hosts: Phrase) in "definition" after 5 unless starved:
         "network {networks} needs a newer version on some hosts for multicast or discovery: {hosts}", "upgrade networkdb on those hosts";
     container_without_multicast(container: Text, error: Text) in "endpoint" after 1:
         "container {container} cannot send multicast to its network: {error}", RETRIED_OR_RESTART;
@@ -176,7 +176,7 @@ crate::codes! {
         "programs of this host do not find the names of network {network}: {error}", RETRIED;
     ports_not_followed(network: Text, error: Text) in "service" after 1:
         "this host does not follow the published ports of network {network}: {error}", RETRIED;
-    ports_on_old_hosts(services: Phrase, hosts: Phrase) in "service" after 5:
+    ports_on_old_hosts(services: Phrase, hosts: Phrase) in "service" after 5 unless starved:
         "the ports of service {services} are closed on hosts with an older version: {hosts}",
         "upgrade networkdb on those hosts";
 

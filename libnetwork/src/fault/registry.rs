@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use networkdb::internal::tasks::now;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::debug;
@@ -68,11 +69,6 @@ impl Drop for Reporting {
     fn drop(&mut self) {
         self.0.0.lock().remove(&self.1);
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "a fault can count after a delay")]
-fn now() -> Instant {
-    Instant::now()
 }
 
 /// Records the result of a task that a host repeats by itself. `task` completes the sentence "this host cannot".

@@ -119,7 +119,9 @@ pub(super) async fn read(
             Ok(End::Expired { address }) => address,
             Ok(End::Removed | End::Replaced) | Err(_) => None,
         });
-    Ok(Lives::new(db.id().clone(), all, keys).with_expired(expired.collect()))
+    let former = ends.iter().filter_map(|it| tag_in(it.key.as_str()));
+    let lives = Lives::new(db.id().clone(), all, keys).with_former(former.collect());
+    Ok(lives.with_expired(expired.collect()))
 }
 
 /// Deletes the profiles of the hosts with an id that are not up.

@@ -41,6 +41,7 @@ use networkdb::internal::identity::ExchangeKey;
 use networkdb::internal::node::NodeStatus;
 use networkdb::{Closed, Db, NetworkError, NodeId};
 use overlay_sync::driver::BrokenTunnels;
+use overlay_sync::pace::Pace;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -239,10 +240,10 @@ impl Membership {
         self.0.wake.notify_one();
     }
 
-    /// Returns the time until the next check that has a `period` among few hosts.
+    /// Returns the time until the next turn of a loop that has found nothing.
     #[must_use]
-    pub fn until_calm_beat(&self, period: Duration) -> Duration {
-        overlay_sync::pace::until_calm_beat(&self.0.node, period)
+    pub fn until_beat(&self, pace: Pace) -> Duration {
+        pace.until_beat(&self.0.node, true)
     }
 
     /// Returns the site that follows from the address of this host. It is known before the map has one.

@@ -14,7 +14,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use networkdb::internal::node::NodeStatus;
 use networkdb::{Closed, Mirror, Raw, WriteError};
 use overlay_sync::kernel::wireguard::WireGuardError;
-use overlay_sync::pace::{host_factor, merge_time, until_beat};
+use overlay_sync::pace::{is_large, merge_time, until_beat};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
@@ -307,7 +307,7 @@ impl Task {
 
     /// Returns true among many hosts if nothing waits for its time.
     fn is_calm(&self, map: &HostMap, uptime: Duration) -> bool {
-        host_factor(map.entries.len()) > 1
+        is_large(map.entries.len())
             && uptime > NEW_TIME
             && self.planner.is_idle()
             && self.schedule.is_empty()

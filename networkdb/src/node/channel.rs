@@ -35,7 +35,7 @@ const REQUESTS_MAX: usize = 16;
 
 /// A connection to another node, for one request at a time.
 pub struct Channel {
-    socket: Box<dyn Socket>,
+    socket: Box<dyn AnyStream>,
     seals: Seals,
     context: Arc<Context>,
 }
@@ -64,9 +64,10 @@ pub struct ChannelError {
     refusal: Option<SealError>,
 }
 
-trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+/// A stream of the system, or one in memory.
+pub(super) trait AnyStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> AnyStream for T {}
 
 impl NetworkDb {
     /// Connects to another node.
@@ -93,7 +94,7 @@ impl NetworkDb {
         let context = self.request(Command::Context).await.map_err(failed)?;
         let is_accepted = AtomicBool::new(false);
         let accept = || is_accepted.store(true, Ordering::Relaxed);
-        let (mut socket, mut seals): (Box<dyn Socket>, Seals) = match &context.host {
+        let (mut socket, mut seals): (Box<dyn AnyStream>, Seals) = match &context.host {
             Host::System => {
                 let connecting = async {
                     match with_tunnel {

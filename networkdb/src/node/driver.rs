@@ -178,13 +178,9 @@ pub(crate) struct State {
     applying: Histogram,
 }
 
-/// Reads the monotonic clock, which tests can pause. No other function of this crate does.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the one place where the driver reads the clock"
-)]
+/// Reads the monotonic clock, which tests can pause.
 pub(crate) fn now() -> Instant {
-    tokio::time::Instant::now().into_std()
+    crate::tasks::now().into_std()
 }
 
 /// Waits until a deadline, or forever.

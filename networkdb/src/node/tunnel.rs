@@ -9,10 +9,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use socket2::{Domain, Socket, Type};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 
+use super::channel::AnyStream;
 use super::driver::Command;
-use super::host::DatagramSocket;
+use super::host::{DatagramSocket, Host};
 use super::source::{SMALL_SEGMENT, Source};
 use super::{Closed, NetworkDb, tcp, udp};
 
@@ -73,8 +75,17 @@ impl NetworkDb {
     }
 
     /// Connects to a port on the path that the streams of this node take.
-    pub async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        self.context().await?.source.connect(to).await
+    pub async fn connect(
+        &self,
+        to: SocketAddr,
+    ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {
+        let context = self.context().await?;
+        let stream: Box<dyn AnyStream> = match &context.host {
+            Host::System => Box::new(context.source.connect(to).await?),
+            #[cfg(feature = "test-util")]
+            Host::Memory(host) => Box::new(host.connect(to, true, &context.source).await?),
+        };
+        Ok(stream)
     }
 
     /// Makes the packets of this node fit a path with an MTU, as far as the protocol allows.

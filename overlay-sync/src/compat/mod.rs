@@ -11,9 +11,7 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use networkdb::{Key, NetworkId, NodeId};
-use serde::Serialize;
 use tokio::sync::mpsc;
-use utoipa::ToSchema;
 
 use crate::desired::{Desired, Origin, Overlay};
 use crate::driver::{self, DataPath, DataPathError, Ended, KernelAccess, Request};
@@ -21,7 +19,6 @@ use crate::kernel::balancer::{Balancer, BalancerState, Unavailable};
 use crate::kernel::netlink::NetlinkKernel;
 use crate::kernel::{Actual, Device, DeviceFault, Kernel};
 use crate::mac::MacError;
-use crate::reconcile::report::{Counts, Drift};
 use crate::reconcile::services::Balanced;
 use crate::reconcile::{Reconciler, Record};
 use crate::record::{PeerRecord, Protocol};
@@ -111,22 +108,6 @@ pub struct Held {
     pub indices: BTreeMap<Frontend, u32>,
     /// Frontends that packets do not reach.
     pub unreached: BTreeSet<Frontend>,
-}
-
-/// Counters since the start of the reconciler.
-// The JSON form of `Counts`. A new field in that struct would break programs that construct it.
-#[derive(Serialize, ToSchema)]
-#[schema(as = Counts)]
-pub(crate) struct CountsJson {
-    /// Repaired external changes, by kind.
-    drift: Drift,
-    /// Failed operations on the kernel.
-    failures: u64,
-    /// Syncs with at least one failure.
-    failed_syncs: u64,
-    /// Always 0, because networks do not freeze. See the tunnels in the state `silent`.
-    #[schema(deprecated)]
-    freezes: u64,
 }
 
 impl DataPath {
@@ -365,22 +346,6 @@ impl From<Held> for BalancerState {
             config: held.balancing,
             indices: held.indices,
             unreachable: held.unreached,
-        }
-    }
-}
-
-impl From<Counts> for CountsJson {
-    fn from(counts: Counts) -> Self {
-        let Counts {
-            drift,
-            failures,
-            failed_syncs,
-        } = counts;
-        Self {
-            drift,
-            failures,
-            failed_syncs,
-            freezes: 0,
         }
     }
 }

@@ -23,7 +23,7 @@ use super::{BrokenTunnels, Request};
 use crate::desired::{SharedOwners, earlier_run};
 use crate::kernel::packet_socket::{IPV6, PacketSocket};
 use crate::mac::BridgeMacs;
-use crate::pace::{host_factor, until_calm_beat};
+use crate::pace::{Pace, Turn, is_large};
 use crate::probe::packet::{PAYLOAD_MIN, PacketKind, subject};
 use crate::probe::solicitation::{ADVERTISEMENT_BYTES, advertiser, solicitation};
 use crate::vni::Vni;
@@ -168,12 +168,9 @@ impl HostProber {
         hosts: Owners,
         now: Instant,
     ) {
-        let factor = if self.is_reopened {
-            host_factor(self.answering.len() + 1)
-        } else {
-            1
-        };
-        let is_deaf = |since| now.saturating_duration_since(since) >= SOCKET_TIMEOUT * factor;
+        let turn = Turn::among(self.answering.len() + 1, self.is_reopened);
+        let is_deaf =
+            |since| now.saturating_duration_since(since) >= Pace::every(SOCKET_TIMEOUT).pause(turn);
         if self.packets.is_none() || self.unanswered_since.is_some_and(is_deaf) {
             self.is_reopened = self.unanswered_since.take().is_some();
             self.packets = PacketSocket::open(dir, network, vni, IPV6).unwrap_or_else(|error| {
@@ -239,11 +236,15 @@ impl Prober {
         if !due.is_empty() || self.tunnels.values().any(|it| it.has_earlier_rows) {
             self.calm_from = now + CALM_TIME;
         } else if now >= self.calm_from {
-            return Ok(now + until_calm_beat(&self.db, CALM_PERIOD));
+            return Ok(now + Pace::every(CALM_PERIOD).until_beat(&self.db, true));
         }
         let (mut by_network, earlier_run) = (self.sendable(due, now), earlier_run());
         let members = LazyCell::new(|| self.db.cluster_peers());
-        let factor = host_factor(self.db.member_count());
+        let period = if is_large(self.db.member_count()) {
+            CROWD_PERIOD
+        } else {
+            PERIOD
+        };
         for (network, tunnel) in &mut self.tunnels {
             let due = by_network.remove(network).unwrap_or_default();
             if due.is_empty() && !tunnel.has_earlier_rows {
@@ -282,7 +283,7 @@ impl Prober {
                 tunnel.register(&self.epoll);
             }
         }
-        Ok(now + if factor > 1 { CROWD_PERIOD } else { PERIOD } * self.db.slowdown())
+        Ok(now + period * self.db.slowdown())
     }
 
     /// Returns the probes that can be sent, by network. The others wait a moment, because the records of a host reach the database

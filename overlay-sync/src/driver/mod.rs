@@ -20,8 +20,8 @@ use std::path::PathBuf;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks::spawn_thread;
+use networkdb::internal::{NetworkDb, NodeTag};
 use networkdb::{NetworkId, NodeId, NodeName, Raw, Table, TableName};
 use tokio::runtime::Builder;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -49,6 +49,7 @@ use crate::service::plan::ServiceOp;
 use crate::service::source::{SourceLeases, SourceNeeds};
 
 pub use self::registration::RegisterError;
+pub use crate::reconcile::services::Balancing;
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::{Host, Running};
@@ -150,7 +151,7 @@ pub(crate) enum Request {
     SetMulticast(BTreeSet<NetworkId>),
     SetDiscovery(BTreeSet<NetworkId>),
     SetPresentHosts(BTreeSet<NodeId>),
-    SetEndedHosts(BTreeSet<NodeId>),
+    SetEndedHosts(BTreeSet<NodeTag>),
     DefineServices(DefinedServices),
     /// Sets the nodes that answer neither gossip nor probes.
     SetUnreachable(NetworkId, BTreeSet<NodeId>),
@@ -178,18 +179,6 @@ pub struct KernelAccess<K> {
     pub balancer: Option<Box<dyn Balancer>>,
     /// State of load balancing.
     pub balancing: Balancing,
-}
-
-/// State of load balancing on a host.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub enum Balancing {
-    /// Services are balanced.
-    On,
-    /// The operator has turned it off.
-    #[default]
-    Off,
-    /// The host cannot balance services, for this reason.
-    Unavailable(String),
 }
 
 impl DataPath {
@@ -388,7 +377,7 @@ impl DataPath {
 
     /// Replaces the hosts that are removed or replaced. No rows lead to their containers.
     #[doc(hidden)]
-    pub async fn set_ended_hosts(&self, hosts: BTreeSet<NodeId>) -> Result<(), Ended> {
+    pub async fn set_ended_hosts(&self, hosts: BTreeSet<NodeTag>) -> Result<(), Ended> {
         let sent = self.requests.send(Request::SetEndedHosts(hosts)).await;
         sent.map_err(|_| Ended)
     }

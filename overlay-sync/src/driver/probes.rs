@@ -31,16 +31,18 @@ use super::{Request, clock};
 use crate::desired::SharedOwners;
 use crate::kernel::packet_socket::PacketSocket;
 use crate::kernel::traffic::TrafficReader;
-use crate::pace::{host_factor, pause_factor, until_beat, until_calm_beat};
+use crate::pace::{Pace, Turn};
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
 use crate::probe::report::{Coverage, TunnelReport, TunnelState};
 use crate::probe::table::DueProbe;
+use crate::probe::targets::ProbeTargets;
 use crate::probe::turns::Probes;
 use crate::reconcile::Clock;
 use crate::vni::Vni;
 
 /// Interval at which the sockets and the MTUs of the paths are checked.
 const TARGETS_PERIOD: Duration = Duration::from_secs(1);
+const TARGETS_PACE: Pace = Pace::every(TARGETS_PERIOD);
 
 /// Pause after a burst, so that probes to many hosts are sent in bursts.
 const SLEEP_MIN: Duration = Duration::from_millis(50);
@@ -54,21 +56,6 @@ const ANSWERS_MAX: usize = 256;
 
 /// The number that stands for the bell in events. No VNI is that large.
 const BELL: u64 = u64::MAX;
-
-/// Hosts to probe in a network.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct ProbeTargets {
-    /// The segment and the MTU of its devices; none if no probes are to be sent.
-    pub segment: Option<(Vni, u32)>,
-    /// Hosts with endpoints.
-    pub hosts: Vec<IpAddr>,
-    /// All hosts that rows lead to, with the owners of the records.
-    pub owners: Arc<SharedOwners>,
-    /// Some of these rows are of an earlier run.
-    pub has_earlier_rows: bool,
-    /// Hosts with backends of services.
-    pub with_backends: BTreeSet<IpAddr>,
-}
 
 /// The way from the data path to the thread. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -247,8 +234,7 @@ impl Prober {
             }
             for (network, hosts) in self.probes.take_changed() {
                 if self.publish_reports(network, &hosts, now) {
-                    targets_at =
-                        targets_at.min(now + until_beat(self.db.unix_time(), TARGETS_PERIOD));
+                    targets_at = targets_at.min(now + TARGETS_PACE.until_beat(&self.db, false));
                 }
             }
             let probe_at = self.probes.deadline().map(|at| at.max(send_at));
@@ -271,10 +257,7 @@ impl Prober {
 
     fn until_next_check(&self, now: Instant) -> Duration {
         let lacks_socket = self.tunnels.values().any(|it| it.packets.is_none());
-        match lacks_socket || now < self.calm_from {
-            true => until_beat(self.db.unix_time(), TARGETS_PERIOD),
-            false => until_calm_beat(&self.db, TARGETS_PERIOD),
-        }
+        TARGETS_PACE.until_beat(&self.db, !lacks_socket && now >= self.calm_from)
     }
 
     /// Applies the targets of the data path if they have changed.
@@ -343,7 +326,8 @@ impl Prober {
                     .reopened_at
                     .is_none_or(|(before, due)| before != lost && now >= due)
             {
-                let pause = TARGETS_PERIOD * (host_factor(self.db.member_count()) - 1);
+                let pause =
+                    TARGETS_PACE.pause(Turn::among(self.db.member_count(), true)) - TARGETS_PERIOD;
                 tunnel.reopened_at = Some((lost, now + pause));
                 tunnel.packets = None;
             }
@@ -351,10 +335,10 @@ impl Prober {
             if let Some(path) = table.path_mtu() {
                 let place = (self.dir.as_path(), network);
                 let is_well = path == tunnel.mtu && limit.is_none();
-                let factor = host_factor(if is_well { self.db.member_count() } else { 0 });
+                let turn = Turn::among(self.db.member_count(), is_well);
                 tunnel
                     .tcp_limit
-                    .follow(place, path, factor.max(pause_factor(count)), now);
+                    .follow(place, path, turn.one_of(count), now);
             }
             let answered = tunnel.hosts.take_answered(now);
             if limit != tunnel.tcp_limit.get() || !answered.is_empty() {

@@ -8,6 +8,7 @@ use networkdb::NetworkId;
 use tracing::{info, warn};
 
 use crate::kernel::balancer::mss::{largest_device, set_limit};
+use crate::pace::{Pace, Turn};
 
 /// Interval at which the devices of the containers are checked, and the rules of a limit are restored.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -29,15 +30,15 @@ impl TcpLimit {
         self.current
     }
 
-    /// Follows the MTU of the path to the other hosts. The period grows by a `factor`.
+    /// Follows the MTU of the path to the other hosts.
     pub(super) fn follow(
         &mut self,
         (dir, network): (&Path, &NetworkId),
         path: u32,
-        factor: u32,
+        turn: Turn,
         now: Instant,
     ) {
-        let (is_first, period) = (self.checked.is_none(), PERIOD * factor);
+        let (is_first, period) = (self.checked.is_none(), Pace::every(PERIOD).pause(turn));
         if matches!(self.checked, Some((known, at)) if known == path && now < at + period) {
             return;
         }

@@ -10,11 +10,12 @@ use tokio::sync::{mpsc, watch};
 use tracing::{debug, error, warn};
 
 use super::interfaces::InterfaceChanges;
-use super::probes::{ProbeTargets, SharedTargets};
+use super::probes::SharedTargets;
 use super::watcher::TableWatcher;
 use super::{Request, peers};
 use crate::kernel::{Kernel, Notification};
-use crate::pace::host_factor;
+use crate::pace::is_large;
+use crate::probe::targets::ProbeTargets;
 use crate::reconcile::Reconciler;
 use crate::service::source::SourceNeeds;
 
@@ -71,7 +72,7 @@ impl<K: Kernel> Driver<K> {
                     }
                 },
                 // Among many hosts, most changes are joins, for which no host is probed.
-                Ok(()) = members.changed() => if *members.borrow() || host_factor(self.db.member_count()) == 1 {
+                Ok(()) = members.changed() => if *members.borrow() || !is_large(self.db.member_count()) {
                     self.targets.wake();
                 },
                 notice = notices.recv() => match notice {

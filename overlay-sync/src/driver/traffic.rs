@@ -7,13 +7,13 @@ use tracing::{debug, warn};
 
 use super::probes::Prober;
 use crate::kernel::traffic::TrafficReader;
-use crate::pace::thread_time;
+use crate::pace::{Pace, Turn, thread_time};
 
 /// Time after a packet in which its tunnel carries traffic.
 const TRAFFIC_TIME: Duration = Duration::from_secs(10);
 
-/// The pause after a reading is this multiple of its CPU time, which grows with the number of containers.
-const PAUSE_FACTOR: u32 = 500;
+/// The pace of the readings, whose cost grows with the number of containers.
+const PACE: Pace = Pace::share(500, Duration::MAX);
 
 impl Prober {
     /// Reads what the next turns depend on.
@@ -50,6 +50,6 @@ impl Prober {
             }
         }
         self.probes.set_traffic(hosts);
-        self.traffic_read = (now, thread_time().saturating_sub(start) * PAUSE_FACTOR);
+        self.traffic_read = (now, PACE.pause(Turn::costing(thread_time() - start)));
     }
 }

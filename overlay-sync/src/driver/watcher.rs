@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use networkdb::internal::Version;
 use networkdb::internal::engine::Lookup;
 use networkdb::internal::node::{Closed, NetworkDb, Watch, WatchEvent, WatchFilter};
-use networkdb::{Key, NetworkId, NodeId, Raw, TableName, WriteError};
+use networkdb::internal::{NodeTag, Version};
+use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep_until};
 use tracing::{debug, info, warn};
@@ -18,7 +18,7 @@ use super::{CONFIG_TABLE, clock, is_internal, peer_table};
 use crate::desired::{Claim, Origin};
 use crate::kernel::Kernel;
 use crate::network::NetworkConfig;
-use crate::pace::{calm_factor, host_factor, until_beat};
+use crate::pace::{Pace, Turn, until_beat};
 use crate::reconcile::{Clock, Reconciler, Record, RecordKey};
 use crate::record::{ENDPOINT_TABLE, EndpointRecord, PeerRecord};
 use crate::service::table::ServiceClaim;
@@ -26,8 +26,8 @@ use crate::service::table::ServiceClaim;
 /// Interval between checks for attached networks.
 const TICK_PERIOD: Duration = Duration::from_millis(250);
 
-/// The same while no record changes and no network is starting. It grows with the number of networks and of hosts.
-const CALM_PERIOD: Duration = Duration::from_secs(1);
+/// The same while no record changes and no network is starting.
+const CALM_PACE: Pace = Pace::every(Duration::from_secs(1));
 
 /// Interval at which hidden records are read.
 const HIDDEN_PERIOD: Duration = Duration::from_secs(2);
@@ -61,10 +61,10 @@ pub(super) struct TableWatcher {
     /// Time at which hidden records are read next.
     hidden_due: Instant,
     /// Hosts whose hidden records get no rows, because they do not return.
-    ended: BTreeSet<NodeId>,
+    ended: BTreeSet<NodeTag>,
     /// There was a tick since [`TableWatcher::take_tick`].
     has_ticked: bool,
-    /// The next tick comes after [`CALM_PERIOD`].
+    /// The next tick follows [`CALM_PACE`].
     is_calm: bool,
 }
 
@@ -181,9 +181,9 @@ impl TableWatcher {
         if let Some(watches) = &mut self.watches
             && std::mem::replace(&mut self.is_calm, is_calm) != is_calm
         {
-            let factor = calm_factor(self.attached.len()).max(host_factor(self.db.member_count()));
+            let turn = Turn::among(self.db.member_count(), true).over(self.attached.len());
             watches.tick.reset_after(match is_calm {
-                true => until_beat(self.db.unix_time(), CALM_PERIOD * factor),
+                true => until_beat(self.db.unix_time(), CALM_PACE.pause(turn)),
                 false => TICK_PERIOD,
             });
         }
@@ -224,7 +224,7 @@ impl TableWatcher {
     }
 
     /// Replaces the hosts that have ended. The next reading of the hidden records follows that.
-    pub(super) fn set_ended_hosts(&mut self, hosts: BTreeSet<NodeId>) {
+    pub(super) fn set_ended_hosts(&mut self, hosts: BTreeSet<NodeTag>) {
         self.ended = hosts;
     }
 
@@ -406,7 +406,7 @@ impl TableWatcher {
                 if let (Some(value), Ok(key)) = (record.hidden_value(), Key::new(record.key())) {
                     let version = record.version();
                     let held = known.remove(&key);
-                    if self.ended.contains(&version.owner) {
+                    if self.ended.contains(&version.owner.tag()) {
                         return ended.extend(held.map(|_| RecordKey::Peer(key)));
                     }
                     if held.as_ref() == Some(&version) {

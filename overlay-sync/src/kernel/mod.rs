@@ -65,16 +65,7 @@ pub use sys::{mounts, netns};
 pub use crate::compat::Vni;
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::{Failure, Notice};
-
-/// Behaviour of a VXLAN device towards unknown addresses.
-#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
-pub enum Flavour {
-    /// Answers ARP and neighbour solicitations from its table; does not learn, flood or report misses.
-    #[default]
-    Quiet,
-    /// Docker's behaviour: also learns addresses from received packets and reports misses.
-    Docker,
-}
+pub use crate::underlay::Flavour;
 
 /// VXLAN device of a segment and the bridge it is attached to.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -326,9 +317,9 @@ pub trait Kernel: Send {
             })
     }
 
-    /// Sets the seconds between two looks for the changes that the kernel does not report.
+    /// Sets the time between two looks for the changes that the kernel does not report.
     #[doc(hidden)]
-    fn set_poll_period(&mut self, _seconds: u32) {}
+    fn set_poll_period(&mut self, _period: std::time::Duration) {}
 
     /// Returns the fast path, if this kernel has one.
     #[doc(hidden)]

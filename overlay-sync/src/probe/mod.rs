@@ -19,4 +19,5 @@ pub(crate) mod packet;
 pub mod report;
 pub(crate) mod solicitation;
 pub(crate) mod table;
+pub(crate) mod targets;
 pub(crate) mod turns;

@@ -20,6 +20,7 @@ use crate::fast_path::{
 };
 use crate::kernel::fast_path::FastPath;
 use crate::kernel::{Kernel, KernelError};
+use crate::pace::{Pace, Turn};
 
 /// Interval at which the links, the filters and the obstacles are checked. A packet for a broken link is lost.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -199,10 +200,11 @@ impl FastSync {
         &mut self,
         path: &mut dyn FastPath,
         networks: &mut [&mut Network],
-        (timing, factor): (&Timing, u32),
+        (timing, turn): (&Timing, Turn),
         clock: &Clock,
     ) -> Option<Instant> {
-        let (mut full_due, interval) = (self.full_due?, timing.full_sync_interval * factor);
+        let mut full_due = self.full_due?;
+        let interval = Pace::every(timing.full_sync_interval).pause(turn);
         let mut outcome = Ok(());
         for network in networks.iter_mut() {
             outcome = outcome.and(network.fast.look((path, &network.id), interval, clock));
@@ -210,7 +212,7 @@ impl FastSync {
         }
         let now = clock.now();
         if path.is_on() && now >= self.check_due {
-            self.check_due = now + CHECK_PERIOD * factor;
+            self.check_due = now + Pace::every(CHECK_PERIOD).pause(turn);
             self.set_obstacles(path.obstacles());
             if !path.are_hooks_intact() {
                 full_due = now;
@@ -317,16 +319,17 @@ impl FastSync {
 
 impl<K: Kernel> Reconciler<K> {
     /// Does the work of the fast path that is due, and returns the next deadline.
-    pub(super) fn poll_fast_path(&mut self, factor: u32) -> Option<Instant> {
+    pub(super) fn poll_fast_path(&mut self) -> Option<Instant> {
         let path = self.kernel.fast_path()?;
         self.fast.full_due?;
+        let turn = Turn::default().one_of(self.networks.len());
         let running = self.networks.values_mut().filter_map(|entry| match entry {
             AttachedNetwork::Running(network) => Some(&mut **network),
             AttachedNetwork::Unconfigured | AttachedNetwork::Refused { .. } => None,
         });
         let (mut running, timing): (Vec<_>, _) = (running.collect(), &self.settings.timing);
         self.fast
-            .sync(path, &mut running, (timing, factor), &self.clock)
+            .sync(path, &mut running, (timing, turn), &self.clock)
     }
 
     /// Returns the state of the fast path.

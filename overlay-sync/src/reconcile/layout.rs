@@ -9,10 +9,10 @@ use networkdb::NetworkId;
 use tracing::{error, info, warn};
 
 use super::network::{Network, RefusedConfig, Setup};
+use super::services::Balancing;
 use super::sources::leases_in;
 use super::{AttachedNetwork, Reconciler};
 use crate::desired::Underlay;
-use crate::driver::Balancing;
 use crate::kernel::{Kernel, KernelError};
 use crate::network::NetworkConfig;
 

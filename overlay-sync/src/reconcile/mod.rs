@@ -33,14 +33,14 @@ use self::network::Network;
 pub use self::network::{Record, RecordKey};
 use self::report::{NetworkReport, PlanReport, State};
 use self::rows::RowsReport;
+use self::services::Balancing;
 use self::services::{Balanced, ServicesReport};
 use crate::desired::Refusal;
-use crate::driver::Balancing;
-use crate::driver::probes::ProbeTargets;
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Flavour, Kernel, KernelError, Notification, Op};
 use crate::network::NetworkConfig;
-use crate::pace::{host_factor, pause_factor};
+use crate::pace::{Pace, Turn, is_large};
+use crate::probe::targets::ProbeTargets;
 use crate::record::PeerRecord;
 use crate::service::DefinedServices;
 use crate::service::plan::ServiceOp;
@@ -154,8 +154,8 @@ pub struct Reconciler<K> {
     discovery: BTreeSet<NetworkId>,
     /// The hosts that get it.
     present_hosts: Arc<BTreeSet<NodeId>>,
-    /// Factor by which the size of the cluster slows polling and the comparison of rows.
-    host_factor: u32,
+    /// Size of the cluster, which slows polling and the comparison of rows.
+    hosts: usize,
     /// A network may have changed since [`Reconciler::take_changed`].
     is_changed: bool,
     fast: FastSync,
@@ -207,7 +207,7 @@ impl<K: Kernel> Reconciler<K> {
             multicast: BTreeSet::new(),
             discovery: BTreeSet::new(),
             present_hosts: Arc::default(),
-            host_factor: 1,
+            hosts: 1,
             is_changed: false,
         }
     }
@@ -363,21 +363,23 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Sets the number of hosts in the cluster.
     pub(crate) fn set_host_count(&mut self, count: usize) {
-        if std::mem::replace(&mut self.host_factor, host_factor(count)) != self.host_factor {
-            self.kernel.set_poll_period(self.host_factor);
+        if is_large(std::mem::replace(&mut self.hosts, count)) != is_large(count) {
+            let pause = Pace::every(Duration::from_secs(1)).pause(Turn::among(count, true));
+            self.kernel.set_poll_period(pause);
         }
     }
 
     /// Does all work that is due. Returns the next deadline, or `None` if nothing is running.
     pub fn poll(&mut self) -> Option<Instant> {
         self.retry_refused_configs();
-        let (mut next, factor): (Option<Instant>, _) = (None, pause_factor(self.networks.len()));
+        let mut next: Option<Instant> = None;
+        let count = self.networks.len();
         let mut now = self.clock.now();
         for entry in self.networks.values_mut() {
             let AttachedNetwork::Running(network) = entry else {
                 continue;
             };
-            network.set_pause_factor(factor, self.host_factor);
+            network.set_counts(count, self.hosts);
             let mut at = network.deadline();
             if at <= now {
                 let balancer = self.balancer.as_deref_mut();
@@ -387,7 +389,7 @@ impl<K: Kernel> Reconciler<K> {
             }
             next = Some(next.map_or(at, |next| next.min(at)));
         }
-        next.into_iter().chain(self.poll_fast_path(factor)).min()
+        next.into_iter().chain(self.poll_fast_path()).min()
     }
 
     /// Returns the state of all networks.

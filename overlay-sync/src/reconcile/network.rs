@@ -23,11 +23,12 @@ use super::service_sync::ServiceSync;
 use super::sources::PendingRecord;
 use super::{Clock, Timing};
 use crate::desired::{Overlay, OverlayError, Refusal, Underlay, earlier_run};
-use crate::driver::probes::ProbeTargets;
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Actual, Kernel, KernelError, Notification, Op, OpFailure, RowKey};
 use crate::network::NetworkConfig;
+use crate::pace::{Pace, Turn};
 use crate::plan::{plan, plan_rows};
+use crate::probe::targets::ProbeTargets;
 use crate::record::PeerRecord;
 use crate::service::source::SourceLease;
 use crate::vni::Vni;
@@ -79,8 +80,8 @@ pub(crate) struct Network {
     batch_until: Instant,
     /// Time of the next full sync.
     full_due: Instant,
-    /// Factor of the interval between full syncs.
-    pause_factor: u32,
+    /// Decides the interval between full syncs.
+    turn: Turn,
     /// Nothing is removed until then, because some records are not known yet.
     removals_deferred_until: Option<Instant>,
     failure_log: FailureLog,
@@ -145,7 +146,7 @@ impl Network {
             due: None,
             batch_until: now,
             full_due: now,
-            pause_factor: 1,
+            turn: Turn::default(),
             removals_deferred_until: Some(now + timing.hold),
             failure_log: FailureLog::default(),
             counts: Counts::default(),
@@ -182,11 +183,11 @@ impl Network {
         Ok(())
     }
 
-    /// Sets the factor of the pauses between periodic checks, from the next one on. The rows have at least `of_rows`.
-    pub(super) fn set_pause_factor(&mut self, factor: u32, of_rows: u32) {
-        self.pause_factor = factor.max(of_rows);
+    /// Sets the numbers that slow the periodic checks down, from the next one on. Those of services depend only on the networks.
+    pub(super) fn set_counts(&mut self, networks: usize, hosts: usize) {
+        self.turn = Turn::among(hosts, true).one_of(networks);
         if let Some(service_sync) = &mut self.service_sync {
-            service_sync.pause_factor = factor;
+            service_sync.networks = networks;
         }
     }
 
@@ -395,7 +396,7 @@ impl Network {
         let ended = clock.now();
         self.batch_until = ended + self.timing.batch_window;
         self.syncs.record_full(ended, ended - began, ops.len());
-        self.full_due = ended + self.timing.full_sync_interval * self.pause_factor;
+        self.full_due = ended + Pace::every(self.timing.full_sync_interval).pause(self.turn);
         self.retry_after(&failures, ended);
         self.sync_flooding(kernel, true, ended);
         let ports = self.sync_ports(kernel, clock);

@@ -6,7 +6,6 @@ use networkdb::NetworkId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::compat::CountsJson;
 use crate::desired::{Claimant, Conflict, Overlay};
 use crate::kernel::{Actual, Op};
 use crate::probe::report::TunnelReport;
@@ -381,6 +380,38 @@ impl PlanReport {
                 .count(),
             plan: ops.iter().take(PLAN_LINES_MAX).map(Op::to_string).collect(),
             operations: ops.len(),
+        }
+    }
+}
+
+/// Counters since the start of the reconciler.
+// The JSON form of `Counts`. A new field in that struct would break programs that construct it.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Counts)]
+struct CountsJson {
+    /// Repaired external changes, by kind.
+    drift: Drift,
+    /// Failed operations on the kernel.
+    failures: u64,
+    /// Syncs with at least one failure.
+    failed_syncs: u64,
+    /// Always 0, because networks do not freeze. See the tunnels in the state `silent`.
+    #[schema(deprecated)]
+    freezes: u64,
+}
+
+impl From<Counts> for CountsJson {
+    fn from(counts: Counts) -> Self {
+        let Counts {
+            drift,
+            failures,
+            failed_syncs,
+        } = counts;
+        Self {
+            drift,
+            failures,
+            failed_syncs,
+            freezes: 0,
         }
     }
 }

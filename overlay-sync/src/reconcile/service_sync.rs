@@ -21,22 +21,21 @@ use crate::kernel::balancer::{Balancer, BalancerState};
 use crate::kernel::fast_path::FastPath;
 use crate::kernel::{KernelError, OpFailure};
 use crate::network::NetworkConfig;
-use crate::pace::cpu_time;
+use crate::pace::{Pace, Stopwatch, Turn};
 use crate::service::plan::{ServiceOp, plan};
 use crate::service::table::{ServiceClaim, Services};
 use crate::service::{BalancerConfig, DefinedService, Frontend, PortScopes, ReturnPaths, Target};
 
-/// Interval at which connections to draining backends are counted.
+/// The pace at which connections to draining backends are counted. Drains can last for days.
 const DRAIN_PERIOD: Duration = Duration::from_secs(1);
+const DRAIN_PACE: Pace = Pace::share(50, Duration::MAX).with_period(DRAIN_PERIOD);
 
-/// Shortest interval at which the balancer looks for changes that the kernel does not report.
+/// The pace at which the balancer looks for changes that the kernel does not report.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
+const CHECK_PACE: Pace = Pace::share(100, Duration::MAX).with_period(CHECK_PERIOD);
 
-/// A full sync that finds nothing pauses for at least this multiple of its duration.
-const PAUSE_FACTOR: u32 = 500;
-
-/// Longest such pause.
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// The pace of the full syncs that find nothing.
+const FULL_PACE: Pace = Pace::share(500, Duration::from_secs(300));
 
 /// Longest time for which changes are collected after a slow increment.
 const BATCH_MAX: Duration = Duration::from_millis(100);
@@ -74,8 +73,8 @@ pub(super) struct ServiceSync {
     due: Option<Instant>,
     batch_until: Instant,
     full_due: Instant,
-    /// Factor of the intervals between full syncs and between searches.
-    pub(super) pause_factor: u32,
+    /// Number of the networks of this host, whose checks take turns.
+    pub(super) networks: usize,
     drain_due: Option<Instant>,
     /// Time of the next search for unreported changes; none if the kernel reports all.
     check_due: Option<Instant>,
@@ -112,7 +111,7 @@ impl ServiceSync {
             due: None,
             batch_until: now,
             full_due: now,
-            pause_factor: 1,
+            networks: 1,
             drain_due: None,
             check_due: Some(now),
             failure_log: FailureLog::default(),
@@ -278,14 +277,14 @@ impl ServiceSync {
     ) {
         let found = balancer.has_unreported_change(&self.network);
         let ended = clock.now();
-        let pause = CHECK_PERIOD.max(100 * (ended - now)) * self.pause_factor;
+        let pause = CHECK_PACE.pause(Turn::costing(ended - now).one_of(self.networks));
         self.check_due = found.map(|_| ended + pause);
         if found == Some(true) {
             self.schedule_full_sync(now);
         }
     }
 
-    /// Ends the drains without connections. They can last for days, so this takes at most two percent of a core.
+    /// Ends the drains without connections.
     fn check_drains(
         &mut self,
         (balancer, fast): (&mut dyn Balancer, Option<&mut dyn FastPath>),
@@ -293,7 +292,7 @@ impl ServiceSync {
         now: Instant,
     ) {
         self.drain_due = None;
-        let before = cpu_time();
+        let stopwatch = Stopwatch::start();
         let counts = balancer.connections(&self.network).and_then(|mut counts| {
             for path in fast.map_or(Ok(Vec::new()), |it| it.connections(&self.network))? {
                 *counts.entry(path).or_default() += 1;
@@ -303,9 +302,8 @@ impl ServiceSync {
         match counts {
             Ok(counts) => {
                 let is_changed = self.services.end_idle_drains(&counts, now);
-                // On a busy machine most of the time is spent waiting for a core.
-                let took = (clock.now() - now).min(cpu_time().saturating_sub(before));
-                self.drain_due = Some(now + DRAIN_PERIOD.max(50 * took));
+                let took = (clock.now() - now).min(stopwatch.cost());
+                self.drain_due = Some(now + DRAIN_PACE.pause(Turn::costing(took)));
                 self.schedule_changes(is_changed, now);
             }
             Err(error) => {
@@ -367,9 +365,11 @@ impl ServiceSync {
         let ended = clock.now();
         self.batch_until = ended + self.timing.batch_window;
         self.syncs.record_full(ended, ended - began, ops.len());
-        let pause = ops.is_empty().then(|| (ended - began) * PAUSE_FACTOR);
-        let pause = pause.unwrap_or_default().min(PAUSE_MAX);
-        self.full_due = ended + pause.max(self.timing.full_sync_interval * self.pause_factor);
+        let pace = FULL_PACE.with_period(self.timing.full_sync_interval);
+        let turn = Turn::among(0, ops.is_empty())
+            .one_of(self.networks)
+            .with_cost(ended - began);
+        self.full_due = ended + pace.pause(turn);
         self.retry_after(&failures, ended);
         match failures.into_iter().next() {
             None => Ok(ops),

@@ -332,3 +332,15 @@ impl Balanced {
         }
     }
 }
+
+/// State of load balancing on a host.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub enum Balancing {
+    /// Services are balanced.
+    On,
+    /// The operator has turned it off.
+    #[default]
+    Off,
+    /// The host cannot balance services, for this reason.
+    Unavailable(String),
+}

@@ -203,7 +203,7 @@ pub(crate) fn assumed_mtu(local: IpAddr) -> Option<u32> {
 pub fn inner_mtu(outside: u32) -> u32 {
     outside
         .min(ROUTER_MTU)
-        .saturating_sub(crate::kernel::wireguard::overhead(true))
+        .saturating_sub(crate::underlay::overhead(true))
 }
 
 /// Returns the fields for the relay and the host.

@@ -14,6 +14,7 @@ pub mod near;
 pub mod plan;
 mod ranges;
 pub mod source;
+pub(crate) mod state;
 pub mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,11 +22,10 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 pub use self::defined::{DefinedService, DefinedServices, PortScope, PortScopes, ReturnPaths};
 use crate::record::Protocol;
+pub use crate::scheduler::{Forwarding, Scheduler};
 use crate::vni::Vni;
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
@@ -81,40 +81,6 @@ pub struct Target {
     pub port: u16,
 }
 
-/// Method of selecting a target for a connection.
-#[derive(
-    Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, ToSchema,
-)]
-pub enum Scheduler {
-    /// Selects targets in turn, except for those with weight 0.
-    #[default]
-    #[serde(rename = "rr")]
-    RoundRobin,
-    /// Selects targets in turn, in proportion to their weights.
-    #[serde(rename = "wrr")]
-    WeightedRoundRobin,
-    /// Selects by a hash of the client's address. A client keeps its target while the set of targets stays the same.
-    #[serde(rename = "sh")]
-    SourceHash,
-    /// Selects the target with the fewest connections.
-    #[serde(rename = "lc")]
-    LeastConnections,
-}
-
-/// Method of sending packets to a target.
-#[derive(
-    Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, ToSchema,
-)]
-#[serde(rename_all = "kebab-case")]
-pub enum Forwarding {
-    /// Translates both addresses: packets come from the balancer and go to the target, so replies return through the
-    /// balancer.
-    #[default]
-    Nat,
-    /// Keeps both addresses. The target also has the address of the service and replies to the client directly.
-    Direct,
-}
-
 /// Scheduler, forwarding method and targets of a frontend. IPVS uses the same term.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct VirtualService {
@@ -146,31 +112,6 @@ impl Frontend {
             Self::Published(Published { is_v6: false, .. }) => UPLINK.v4[1].into(),
             Self::Published(Published { is_v6: true, .. }) => UPLINK.v6[1].into(),
         }
-    }
-}
-
-impl Scheduler {
-    /// Returns the name, as used by IPVS.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::RoundRobin => "rr",
-            Self::WeightedRoundRobin => "wrr",
-            Self::SourceHash => "sh",
-            Self::LeastConnections => "lc",
-        }
-    }
-
-    /// Returns the scheduler with a name.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        let all = [
-            Self::RoundRobin,
-            Self::WeightedRoundRobin,
-            Self::SourceHash,
-            Self::LeastConnections,
-        ];
-        all.into_iter().find(|scheduler| scheduler.name() == name)
     }
 }
 

@@ -9,8 +9,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use super::state::BalancerState;
 use super::{BalancerConfig, Frontend, Target, VirtualService};
-use crate::kernel::balancer::BalancerState;
 use crate::vni::Vni;
 
 /// Change of the load balancing state in a namespace. Operations are idempotent: adding an existing object or removing

@@ -17,7 +17,7 @@ use rustdoc_types::Crate;
 
 use self::paths::Paths;
 
-/// Packages whose libraries are released.
+/// Packages whose libraries are released. The items of `agent` are defined in `daemon`, if the checkout has that.
 const LIBRARIES: [&str; 5] = [
     "networkdb",
     "diagnostic",
@@ -51,7 +51,11 @@ pub(crate) fn program(checkout: &Path) -> Result<Vec<String>, Box<dyn Error>> {
 /// Runs rustdoc on the libraries that a checkout has.
 fn document(checkout: &Path) -> Result<Vec<Crate>, Box<dyn Error>> {
     let exists = |name: &&str| checkout.join(name).join("src/lib.rs").exists();
-    let packages: Vec<&str> = LIBRARIES.into_iter().filter(exists).collect();
+    let defining = |name| match name {
+        "agent" if exists(&"agent/daemon") => "daemon",
+        _ => name,
+    };
+    let packages: Vec<&str> = LIBRARIES.into_iter().filter(exists).map(defining).collect();
     if packages.is_empty() {
         return Err(format!("{} is no checkout", checkout.display()).into());
     }

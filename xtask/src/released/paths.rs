@@ -82,6 +82,7 @@ impl<'a> Paths<'a> {
         for library in crates {
             let root = &library.index[&library.root];
             let name = root.name.as_deref().unwrap_or_default();
+            let name = if name == "daemon" { "agent" } else { name };
             collect(library, root, (name, false), &mut exports);
         }
         exports.sort_by(|one, other| one.path.cmp(&other.path));

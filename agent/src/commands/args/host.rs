@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{Subcommand, ValueEnum as _};
+use daemon::settings::args::DiagnosticChanges;
+use daemon::settings::values::TimeSpan;
 use diagnostic::flags::ServerArgs;
-
-use super::OutputFormat;
-use crate::settings::args::DiagnosticChanges;
-use crate::settings::values::TimeSpan;
 use libnetwork::cluster::invitations::{LIFE_MAX, USES_MAX};
 use libnetwork::membership::address::Wanted;
+
+use super::OutputFormat;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct UpArgs {

@@ -8,6 +8,7 @@ use std::path::Path;
 use agent::api::definitions::{EndpointMode, NewNetwork, overlay};
 use agent::api::networks::{NetworkDetails, NetworkRequest};
 use agent::api::services::ServiceDetails;
+use daemon::settings::values::lenient;
 use ipnet::IpNet;
 use libnetwork::services::{self, Check, Port, PortRule, Selection, parse_ports, ports_text};
 use libnetwork::{Name, Subnets};
@@ -16,8 +17,6 @@ use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
-
-use crate::settings::values::lenient;
 
 /// Limits on the size of a file, and on its networks.
 const BYTES_MAX: usize = 8 << 20;

@@ -13,6 +13,8 @@ use agent::api::hosts::Hosts;
 use agent::api::networks::{NetworkDetails, NetworkList};
 use agent::api::services::{ServiceDetails, ServiceList};
 use anyhow::Result;
+use daemon::names::line;
+use daemon::process::{print_error, print_line};
 use diagnostic::flags::ServerArgs;
 use diagnostic::{Client, ClientError};
 
@@ -22,8 +24,6 @@ use self::refusals::Forecast;
 use super::args::ApplyArgs;
 use super::report::{Refused, exit_code, print_json};
 use super::{closing, cluster};
-use crate::names::line;
-use crate::process::{print_error, print_line};
 
 /// Largest number of errors that are printed.
 const ERRORS_MAX: usize = 20;

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use agent::api::definitions::{EndpointMode, overlay};
 use agent::api::networks::NetworkRequest;
 use agent::api::services::ServiceRequest;
+use daemon::names::foreign;
 use libnetwork::Subnets;
 use libnetwork::definitions::SwarmNetwork;
 use libnetwork::hosts::Capability;
 use libnetwork::services::{PortRule, Ports};
 
 use super::plan::{Present, Step};
-use crate::names::foreign;
 
 /// The cluster after some steps.
 #[derive(Debug)]

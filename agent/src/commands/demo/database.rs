@@ -6,6 +6,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use daemon::keys::fresh_key;
+use daemon::process::log::Log;
+use daemon::process::print_line;
+use daemon::process::signals::Signals;
+use daemon::routes::server;
+use daemon::routes::server::ServerSettings;
+use daemon::settings::args::{LogFormat, LogLevel};
 use diagnostic::{Running, Server};
 use networkdb::internal::node::{NetworkDb, NodeConfig};
 use networkdb::{Key, Keyring, NetworkId, NodeName, Raw, Table, TableName};
@@ -14,13 +21,6 @@ use tokio::time::timeout;
 
 use super::{now, own_path};
 use crate::commands::args::DemoArgs;
-use crate::keys::fresh_key;
-use crate::process::log::Log;
-use crate::process::print_line;
-use crate::process::signals::Signals;
-use crate::routes::server;
-use crate::routes::server::ServerSettings;
-use crate::settings::args::{LogFormat, LogLevel};
 
 /// Longest time to wait until all nodes know each other before the first writes.
 const READY_WAIT: Duration = Duration::from_secs(5);

@@ -6,10 +6,10 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use daemon::process::print_line;
+use daemon::settings::system_hostname;
 
 use crate::commands::args::HelloArgs;
-use crate::process::print_line;
-use crate::settings::system_hostname;
 
 /// Port of the server.
 const PORT: u16 = 80;

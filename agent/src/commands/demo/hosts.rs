@@ -11,6 +11,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use daemon::process::log::Log;
+use daemon::process::print_line;
+use daemon::process::signals::Signals;
+use daemon::settings::args::{LogFormat, LogLevel};
 use ipnet::IpNet;
 use libnetwork::Sandbox;
 use libnetwork::sandbox::SandboxOptions;
@@ -29,10 +33,6 @@ use tokio::time::timeout;
 
 use super::now;
 use crate::commands::args::DemoArgs;
-use crate::process::log::Log;
-use crate::process::print_line;
-use crate::process::signals::Signals;
-use crate::settings::args::{LogFormat, LogLevel};
 
 /// Files of the demo. They exist in memory and for its processes only.
 pub(super) const DIR: &str = "/tmp";

@@ -13,19 +13,20 @@ use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use daemon::process::signals::Signals;
+use daemon::process::{block_on, print_error};
 use libnetwork::sandbox::{enter_namespaces, enter_user_namespace, is_root, run_as_first_process};
 use networkdb::internal::input::shell_word;
+use networkdb::internal::tasks::now;
 use overlay_sync::kernel::check::check;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 pub(crate) use self::hello::hello;
 use crate::commands::args::{DemoArgs, DemoStage};
-use crate::process::signals::Signals;
-use crate::process::{block_on, print_error};
 
 /// Time limit for the hosts to end.
 const LEAVE_WAIT: Duration = Duration::from_millis(300);
@@ -138,13 +139,4 @@ fn advice() -> String {
 fn own_path() -> String {
     let path = std::env::current_exe().unwrap_or_else(|_| "networkdb".into());
     shell_word(&path.to_string_lossy())
-}
-
-/// Reads the clock to measure the reported time.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "only measures a time for display"
-)]
-fn now() -> Instant {
-    Instant::now()
 }

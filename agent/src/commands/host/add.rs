@@ -8,12 +8,12 @@ use std::thread;
 
 use agent::api::invitations::Invitation;
 use anyhow::{Context as _, Result, bail, ensure};
+use daemon::address::read_host;
+use daemon::process::{print_error, print_line};
+use libnetwork::membership::address::{Named, Stored, Wanted, is_domain};
 
 use super::{Home, address, check_membership, check_root, current_token, encryption, invite, up};
-use crate::address::read_host;
 use crate::commands::args::{AddArgs, HostFlags, UpArgs};
-use crate::process::{print_error, print_line};
-use libnetwork::membership::address::{Named, Stored, Wanted, is_domain};
 
 /// Start of the line in which a host describes itself. Its login scripts may print others.
 const GREETING: &str = "networkdb-host ";

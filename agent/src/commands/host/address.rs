@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail};
+use daemon::address::{read_host, read_stored};
 use diagnostic::api::{Node, StateName};
 use libnetwork::membership::address::{
     Address, Choice, HostView, Local, Named, Stored, Wanted, no_address,
@@ -13,7 +14,6 @@ use overlay_sync::relay::is_inner;
 use super::home::{Config, Home};
 use super::prepared;
 use super::token::JoinToken;
-use crate::address::{read_host, read_stored};
 use crate::commands::args::UpArgs;
 
 /// The address that a command has selected.

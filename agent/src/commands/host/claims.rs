@@ -5,14 +5,14 @@
 use std::fs;
 
 use anyhow::Result;
+use daemon::keys::fresh_key;
+use daemon::private_file::{read_secret, write_private};
 use libnetwork::cluster::invitations::show;
 use networkdb::internal::NodeKey;
 use sha2::{Digest as _, Sha256};
 
 use super::home::Home;
 use super::service::remove_file;
-use crate::keys::fresh_key;
-use crate::private_file::{read_secret, write_private};
 
 /// Limit on the claims in the file. A new one replaces the oldest.
 const CLAIMS_MAX: usize = 64;

@@ -6,6 +6,13 @@ use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use daemon::address::read_stored;
+use daemon::names::{line, shown};
+use daemon::private_file::sync_parent;
+use daemon::process::print_line;
+use daemon::settings::args::AgentArgs;
+use daemon::settings::{canonical, parse_config, read_config, secrets};
+use daemon::supervisor::check_settings;
 use networkdb::internal::input::{SmallFile, hide_secrets};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
@@ -14,14 +21,7 @@ use tempfile::NamedTempFile;
 use super::home::{Config, Home};
 use super::start::{go_back, resume, start_agent};
 use super::{check_root, service};
-use crate::address::read_stored;
 use crate::commands::args::{ConfigAction, ConfigArgs};
-use crate::daemon::check_settings;
-use crate::names::{line, shown};
-use crate::private_file::sync_parent;
-use crate::process::print_line;
-use crate::settings::args::AgentArgs;
-use crate::settings::{canonical, parse_config, read_config, secrets};
 
 /// Runs the command.
 pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {

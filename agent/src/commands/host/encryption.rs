@@ -6,13 +6,13 @@ use agent::api::definitions::overlay;
 use agent::api::encryption::Encryption;
 use agent::api::networks::NetworkList;
 use anyhow::{Result, bail};
+use daemon::process::print_error;
+use daemon::settings::request;
 use diagnostic::ClientError;
 use diagnostic::api::Node;
 use libnetwork::sites::is_public;
 
 use super::Home;
-use crate::process::print_error;
-use crate::settings::request;
 
 /// Limit on the plain networks that are named.
 const NAMED_MAX: usize = 5;

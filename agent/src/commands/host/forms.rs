@@ -3,15 +3,15 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
+use daemon::keys::LEDGER;
+use daemon::process::print_line;
+use daemon::process::sudo::for_reader;
+use daemon::settings::args::DiagnosticChanges;
 
 use super::home::{Home, is_observer};
 use super::prepared::PreparedKey;
 use super::{invite, print_token, up};
 use crate::commands::args::{Form, InitArgs, JoinArgs, UpArgs};
-use crate::keys::LEDGER;
-use crate::process::print_line;
-use crate::process::sudo::for_reader;
-use crate::settings::args::DiagnosticChanges;
 
 /// Founds a cluster with the safe settings.
 pub(crate) async fn init(args: InitArgs) -> Result<ExitCode> {

@@ -6,6 +6,13 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use daemon::address::stored_path;
+use daemon::datapath::WIREGUARD_PORT;
+use daemon::keys::{self, fresh_key};
+use daemon::private_file::{sync_parent, write_private};
+use daemon::process::print_error;
+use daemon::settings::args::AgentArgs;
+use daemon::settings::{self, request};
 use diagnostic::{Client, ServerAddr, default_socket};
 use libnetwork::cluster::rotation::{Ring, TokenFit};
 use networkdb::internal::input::{SmallFile, shell_word};
@@ -14,13 +21,6 @@ use serde_json::{Map, Value, json};
 use super::prepared::PreparedKey;
 use super::service;
 use super::token::JoinToken;
-use crate::address::stored_path;
-use crate::datapath::WIREGUARD_PORT;
-use crate::keys::{self, fresh_key};
-use crate::private_file::{sync_parent, write_private};
-use crate::process::print_error;
-use crate::settings::args::AgentArgs;
-use crate::settings::{self, request};
 
 const HOME: &str = "/var/lib/networkdb";
 

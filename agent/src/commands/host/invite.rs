@@ -6,6 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use agent::api::invitations::{self as api, IssuedInvitation};
 use anyhow::{Result, ensure};
+use daemon::process::sudo::for_reader;
+use daemon::process::{print_error, print_line};
 use diagnostic::{Call, ClientError};
 use libnetwork::cluster::invitations::{Fingerprint, show};
 use networkdb::internal::NodeTag;
@@ -18,8 +20,6 @@ use super::invitation::Invitation;
 use super::token::Pass;
 use crate::commands::args::{InviteAction, InviteArgs, OutputFormat};
 use crate::commands::report::{Refused, exit_code, print_json, print_table};
-use crate::process::sudo::for_reader;
-use crate::process::{print_error, print_line};
 
 /// Life of an invitation without `--expires`.
 pub(super) const LIFE: Duration = Duration::from_secs(3_600);

@@ -9,6 +9,7 @@ use agent::api::definitions::overlay;
 use agent::api::endpoints::AttachedEndpoints;
 use agent::api::networks::NetworkList;
 use anyhow::{Context as _, Result, bail};
+use daemon::address::read_stored;
 use diagnostic::api::{Members, StateName};
 use libnetwork::sites::is_public;
 use overlay_sync::relay::is_inner;
@@ -16,7 +17,6 @@ use tokio::time::{sleep, timeout};
 
 use super::home::Home;
 use super::token::JoinToken;
-use crate::address::read_stored;
 
 /// Interval between two requests for the members.
 const PERIOD: Duration = Duration::from_millis(100);

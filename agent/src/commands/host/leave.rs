@@ -5,6 +5,11 @@ use std::time::Duration;
 
 use agent::api::hosts::Hosts;
 use anyhow::{Context as _, Result, ensure};
+use daemon::engines::docker::leftovers::{self, Leftovers};
+use daemon::names::argument;
+use daemon::process::{print_error, print_line};
+use daemon::routes::info::CONFIG;
+use daemon::settings::system_hostname;
 use diagnostic::api::Node;
 use diagnostic::{Client, ClientError};
 use rustix::process::geteuid;
@@ -17,11 +22,6 @@ use super::service;
 use super::start::wait_until_ready;
 use crate::commands::args::LeaveArgs;
 use crate::commands::report::exit_code;
-use crate::engines::docker::leftovers::{self, Leftovers};
-use crate::names::argument;
-use crate::process::{print_error, print_line};
-use crate::routes::info::CONFIG;
-use crate::settings::system_hostname;
 
 /// The line after a success.
 pub(crate) const LEFT: &str = "the host has left the cluster for good, and its agent ends";

@@ -28,6 +28,8 @@ use std::process::ExitCode;
 use agent::api::CodedStatus;
 use agent::api::encryption::Contacts;
 use anyhow::{Context as _, Result, ensure};
+use daemon::findings::codes::{ALL, Name};
+use daemon::process::print_line;
 use diagnostic::api::{Member, Members, Node, StateName};
 use diagnostic::{Call, ClientError};
 use networkdb::internal::input::shell_word;
@@ -42,8 +44,6 @@ pub(crate) use self::leave::{LEFT, can_leave, is_started_by_up, leave};
 pub(crate) use self::service::allow_resolved;
 use self::token::JoinToken;
 pub(crate) use self::up::up;
-use crate::findings::codes::{ALL, Name};
-use crate::process::print_line;
 
 /// Members in a token. One that is up suffices.
 const MEMBERS_MAX: usize = 4;

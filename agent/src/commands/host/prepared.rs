@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use daemon::keys;
+use daemon::private_file::write_private;
 use futures_util::future::join_all;
 use libnetwork::cluster::rotation::{Ring, TokenFit};
 use sha2::{Digest as _, Sha256};
@@ -14,8 +16,6 @@ use tokio::time::timeout;
 
 use super::home::{GOSSIP_PORT, Home};
 use super::token::JoinToken;
-use crate::keys;
-use crate::private_file::write_private;
 
 /// Longest wait for the address of a peer.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);

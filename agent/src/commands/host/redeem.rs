@@ -5,6 +5,10 @@ use std::net::SocketAddr;
 use std::{fmt, fs};
 
 use anyhow::{Result, anyhow, ensure};
+use daemon::address::read_stored;
+use daemon::names::line;
+use daemon::process::{print_error, unix_time};
+use daemon::settings::system_hostname;
 use diagnostic::api::Members;
 use libnetwork::cluster::invitations::{self, Claim, End, Grant, RedeemError, Refusal};
 use networkdb::internal::{NodeKey, NodeTag};
@@ -16,11 +20,7 @@ use super::invite::show_time;
 use super::joining::has_member;
 use super::token::JoinToken;
 use super::{Name, REMOVED, address, has_finding, start};
-use crate::address::read_stored;
 use crate::commands::args::UpArgs;
-use crate::names::line;
-use crate::process::{print_error, unix_time};
-use crate::settings::system_hostname;
 
 /// Exit code if the issuer does not answer.
 pub(super) const EXIT_NO_ISSUER: u8 = 3;

@@ -10,15 +10,15 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use daemon::private_file;
+pub(super) use daemon::private_file::remove_file;
+use daemon::process::install::{AGENT_UNIT, DIR, install_program, is_written, link_for_sudo};
+use daemon::process::print_error;
 use rustix::fs::statvfs;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use super::Home;
-use crate::private_file;
-pub(super) use crate::private_file::remove_file;
-use crate::process::install::{AGENT_UNIT, DIR, install_program, is_written, link_for_sudo};
-use crate::process::print_error;
 
 /// Exists while systemd runs.
 const SYSTEMD: &str = "/run/systemd/system";

@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use agent::api::endpoints::AttachedEndpoints;
 use anyhow::{Context as _, Result, bail, ensure};
+use daemon::address::{read_stored, write_stored};
+use daemon::process::{print_error, print_line};
+use daemon::settings::{canonical, request};
 use diagnostic::ClientError;
 use diagnostic::api::Members;
 use futures_util::FutureExt as _;
@@ -21,10 +24,7 @@ use super::prepared::{self, PreparedKey};
 use super::service::{self, Started};
 use super::token::JoinToken;
 use super::{Name, address, forms, has_finding};
-use crate::address::{read_stored, write_stored};
 use crate::commands::args::{Form, HostFlags, UpArgs};
-use crate::process::{print_error, print_line};
-use crate::settings::{canonical, request};
 
 /// Longest wait for the agent to start.
 const START_MAX: Duration = Duration::from_secs(20);

@@ -6,13 +6,13 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use daemon::address::read_host;
 use overlay_sync::relay::is_inner;
 use prost::Message as _;
 
 use super::home::Config;
 use super::invitation::{self, Invitation};
 use super::spelling;
-use crate::address::read_host;
 
 /// Version of the format, the first character of a token.
 const VERSION: char = '1';

@@ -7,11 +7,11 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use daemon::process::print_error;
 use rustix::process::geteuid;
 
 use super::token::{Pass, TokenError};
 use crate::commands::args::{Form, UpArgs};
-use crate::process::print_error;
 
 /// Limit on the text in which a token is read.
 const INPUT_MAX: u64 = 16 * 1_024;

@@ -9,8 +9,13 @@ use agent::api::engines::{EngineState, Engines};
 use agent::api::networks::NetworkList;
 use agent::api::{Finding, Kind, Status};
 use anyhow::{Result, ensure};
+use daemon::address::read_stored;
+use daemon::engines::{links, podman};
+use daemon::process::sudo::for_reader;
+use daemon::process::{print_error, print_line};
 use diagnostic::ClientError;
 use diagnostic::api::{Node, StateName};
+use libnetwork::controller::EXPOSED_NAME;
 use overlay_sync::fast_path::FastPathReport;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
@@ -21,13 +26,8 @@ use super::redeem::{self, EXIT_NO_ISSUER, NoIssuer};
 use super::start::{resume, start};
 use super::token::{JoinToken, Pass};
 use super::{address, encryption, forms, prepared, service, token_input};
-use crate::address::read_stored;
 use crate::commands::args::{Form, UpArgs};
 use crate::commands::report::print_json;
-use crate::engines::{links, podman};
-use crate::process::sudo::for_reader;
-use crate::process::{print_error, print_line};
-use libnetwork::controller::EXPOSED_NAME;
 
 /// Longest wait for another member.
 const JOIN_MAX: Duration = Duration::from_secs(10);

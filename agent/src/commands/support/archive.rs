@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use daemon::names;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::{Builder, Header};
 
 use super::scrub::Scrubber;
-use crate::names;
 
 /// Largest total size of all files; further ones are omitted.
 const TOTAL_BYTES_MAX: usize = 256 << 20;

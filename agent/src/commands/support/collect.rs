@@ -1,10 +1,12 @@
 //! Stores the responses of the agent in the archive.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use agent::api::definitions::{NetworkDefinitions, ServiceDefinitions};
 use agent::api::{self, Report, Services, Status};
 use anyhow::Result;
+use daemon::names;
+use daemon::routes::info::{CONFIG, LOGS};
 use diagnostic::api::{
     Consistency, Digest, Entry, Members, Network, Networks, Node, Page, Peers, Stats, Syncs, Tables,
 };
@@ -13,12 +15,11 @@ use overlay_sync::reconcile::report::State;
 use percent_encoding::utf8_percent_encode;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::archive::{Archive, Piece};
 use super::now;
 use super::summary::{Facts, NetworkFacts};
-use crate::names;
-use crate::routes::info::{CONFIG, LOGS};
 
 /// Largest number of entries of a table in the archive.
 const ENTRIES_MAX: usize = 100_000;

@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 
 use agent::swarm_overlays::{self, SOCKET};
 use anyhow::Result;
+use daemon::names;
 use diagnostic::{Client, ServerAddr, UNRESERVED};
 use percent_encoding::utf8_percent_encode;
 use serde_json::Value;
@@ -13,7 +14,6 @@ use serde_json::Value;
 use super::archive::Archive;
 use super::summary::Facts;
 use super::{piece, progress};
-use crate::names;
 
 /// Does nothing on a host without Docker.
 pub(super) async fn add(archive: &mut Archive, facts: &mut Facts, redact: bool) -> Result<()> {

@@ -5,8 +5,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use daemon::names;
+
 use super::command::{Spec, find};
-use crate::names;
 
 /// Largest number of network namespaces that are read.
 const NAMESPACES_MAX: usize = 500;

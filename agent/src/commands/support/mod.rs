@@ -14,23 +14,24 @@ mod summary;
 use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
-use networkdb::internal::input::SmallFile;
-use time::OffsetDateTime;
-
-use crate::commands::args::SupportArgs;
-use crate::names;
-use crate::process::print_line;
-use crate::process::signals::Signals;
-use crate::routes::info::PublicSettings;
-use crate::settings::{read_config, system_hostname};
 use archive::{Archive, Piece};
 use collect::Collector;
 use command::{CommandResult, Outcome, Spec};
+use daemon::names;
+use daemon::process::print_line;
+use daemon::process::signals::Signals;
+use daemon::routes::info::PublicSettings;
+use daemon::settings::{read_config, system_hostname};
+use networkdb::internal::input::SmallFile;
+use networkdb::internal::tasks::now;
 use scrub::Scrubber;
 use summary::Facts;
+use time::OffsetDateTime;
+
+use crate::commands::args::SupportArgs;
 
 /// Number of concurrent commands.
 const COMMANDS: usize = 4;
@@ -238,14 +239,6 @@ fn stamp(seconds: u64) -> String {
 fn progress(line: &str) {
     // The archive is also useful without a reader of stderr.
     drop(writeln!(std::io::stderr(), "{line}"));
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "measures the duration of commands"
-)]
-fn now() -> Instant {
-    Instant::now()
 }
 
 /// Returns the Unix time in seconds.

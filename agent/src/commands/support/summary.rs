@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 
 use agent::api::Finding;
+use daemon::names::{line, shown};
 use diagnostic::api::{
     CheckedPeer, Consistency, Member, Network, Node, OutcomeName, Peers, StateName, Table,
 };
-
-use crate::names::{line, shown};
 
 /// Largest number of findings and of remarks; the others are counted.
 const LINES_MAX: usize = 100;

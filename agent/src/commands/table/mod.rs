@@ -13,12 +13,12 @@ use std::io;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use daemon::names::line;
+use daemon::process::print_error;
 use diagnostic::{Client, ClientError};
 use networkdb::Key;
 
 use super::args::tables::{KeyArgs, TableAction, TableArgs};
-use crate::names::line;
-use crate::process::print_error;
 
 /// Exit code for wrong usage.
 const EXIT_USAGE: u8 = 2;

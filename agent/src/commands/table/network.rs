@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use agent::api::definitions::overlay;
 use agent::api::networks::NetworkDetails;
+use daemon::names::{argument, line};
+use daemon::process::print_error;
 use diagnostic::api::{self, Networks, Peers, Readiness, ReadyState};
 use diagnostic::{Call, Client, ClientError, Method};
 use networkdb::{NetworkId, TableName};
@@ -11,8 +13,6 @@ use overlay_sync::driver::{CLUSTER_NETWORK, HOST_NETWORK_PREFIX};
 use tokio::time::{sleep, timeout};
 
 use super::{Failure, code};
-use crate::names::{argument, line};
-use crate::process::print_error;
 
 /// Longest wait for the entries. It outlasts the time in which a node searches for its members.
 const READY_WAIT: Duration = Duration::from_secs(15);

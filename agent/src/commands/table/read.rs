@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use bytes::Bytes;
+use daemon::directory;
+use daemon::names::argument;
+use daemon::process::print_error;
 use diagnostic::api::{Entry, Networks, Page, Tables};
 use diagnostic::{Client, Method};
 use networkdb::{Key, TableName};
@@ -16,9 +19,6 @@ use super::show::{self, Columns, JsonValue};
 use super::{Failure, Keys, code};
 use crate::commands::args::OutputFormat;
 use crate::commands::args::tables::{GetArgs, LsArgs};
-use crate::directory;
-use crate::names::argument;
-use crate::process::print_error;
 
 /// Entries in a page; the most that the agent allows.
 const PAGE_ENTRIES: u16 = 1_000;

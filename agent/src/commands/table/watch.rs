@@ -4,6 +4,7 @@ use std::io::{self, BufWriter, Stdout, Write as _};
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
+use daemon::process::print_error;
 use diagnostic::{Client, Method};
 use networkdb::TableName;
 use serde::Serialize;
@@ -17,7 +18,6 @@ use super::show::{self, JsonValue};
 use super::{EXIT_UNKNOWN, Failure, Keys};
 use crate::commands::args::OutputFormat;
 use crate::commands::args::tables::WatchArgs;
-use crate::process::print_error;
 
 /// Pause before the next attempt to open the stream.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);

@@ -4,6 +4,9 @@ use std::ffi::OsStr;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 
+use daemon::directory;
+use daemon::names::argument;
+use daemon::process::print_error;
 use diagnostic::api::{Base64, Node, Problem};
 use diagnostic::{Client, Method};
 use networkdb::TableName;
@@ -18,9 +21,6 @@ use super::read::{Row, Table};
 use super::{Failure, Keys, show};
 use crate::commands::args::OutputFormat;
 use crate::commands::args::tables::{DetachArgs, PutArgs, RmArgs};
-use crate::directory;
-use crate::names::argument;
-use crate::process::print_error;
 
 /// Tables that the agent reads in every network.
 const AGENT_TABLES: [&str; 4] = [

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use agent::api::plugins::Image;
 use anyhow::{Context as _, Result, ensure};
+use daemon::engines::podman::network::or_default;
 use libnetwork::services::LABEL_PREFIX;
 use serde::Deserialize;
 use serde_json::Value;
@@ -15,7 +16,6 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::request::Target;
-use crate::engines::podman::network::or_default;
 
 /// Longest wait for all answers of containerd.
 const ANSWER_MAX: Duration = Duration::from_secs(30);

@@ -10,6 +10,8 @@ mod request;
 
 use agent::api::networks::NetworkDetails;
 use agent::api::plugins::PluginEngine;
+use daemon::engines::cni::NEWEST;
+use daemon::engines::plugged::Note;
 use overlay_sync::kernel::container::Namespace;
 use serde_json::{Value, json};
 
@@ -18,8 +20,6 @@ use super::{
     ANSWER_MAX, Failure, WORK_MAX, await_agent, block_on, call, parse, read_input, require_root,
     unplug,
 };
-use crate::engines::cni::NEWEST;
-use crate::engines::plugged::Note;
 
 const ENGINE: PluginEngine = PluginEngine::Cni;
 

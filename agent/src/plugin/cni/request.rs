@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use agent::api::endpoints::AttachedEndpoint;
 use agent::api::plugins::NewPluggedEndpoint;
+use daemon::engines::podman::network::{or_default, port_text};
 use ipnet::IpNet;
 use libnetwork::controller::PublishedPort;
 use libnetwork::services::is_own_label;
@@ -15,7 +16,6 @@ use serde_json::{Map, Value, json};
 
 use super::containerd::Described;
 use super::{Code, Error};
-use crate::engines::podman::network::{or_default, port_text};
 use crate::plugin::read_ports;
 
 /// Limits on the id of a container and on the name of an interface, in bytes.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 use overlay_sync::DataPath;
-use overlay_sync::pace::until_calm_beat;
+use overlay_sync::pace::Pace;
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use overlay_sync::service::source::{SourceLease, SourceLeases, SourceNeeds, record_key};
 use tokio::time::timeout;
@@ -56,10 +56,7 @@ impl Addresses {
                 false => {
                     // An address that is missing or unneeded must not wait.
                     let is_well = served.is_some() && unneeded.is_empty();
-                    let pause = match is_well {
-                        true => until_calm_beat(&self.host.db, PERIOD),
-                        false => PERIOD,
-                    };
+                    let pause = Pace::every(PERIOD).until_beat(&self.host.db, is_well);
                     timeout(pause, changes.changed()).await
                 }
             };

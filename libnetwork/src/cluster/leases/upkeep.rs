@@ -8,9 +8,9 @@ use std::mem;
 use std::sync::Arc;
 
 use networkdb::internal::engine::Lookup;
-use overlay_sync::pace::host_factor;
 
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
+use overlay_sync::pace::is_large;
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 use tokio::sync::mpsc;
 use tokio::time::interval;
@@ -126,7 +126,7 @@ impl Upkeep {
         }
         self.checked = None;
         self.skips = networks.saturating_sub(NETWORKS_PER_SKIP) / NETWORKS_PER_SKIP;
-        if host_factor(self.host.db.member_count()) > 1 {
+        if is_large(self.host.db.member_count()) {
             self.skips += HOST_SKIPS.max(self.host.db.member_count() / HOSTS_PER_SKIP);
         }
         // An error in one network does not stop the work in the others, unless their leases may have ended.

@@ -112,22 +112,33 @@ impl<'a> Reader<'a> {
             sleep(PAUSE).await;
         }
         let (ciphers, prefix) = (Ciphers::of(db), format!("{network}/"));
-        let known = last_lists(controller).prefix(&prefix).filter_map(|entry| {
-            let key = Key::new(entry.key.as_str().strip_prefix(&prefix)?).ok()?;
-            let (listing, _) = ciphers.open(&key, &entry.value)?;
-            Some((
-                key,
-                Known {
-                    listing,
-                    sealed: entry.value,
-                    source: Source::Answers,
-                    is_inherited: true,
-                },
-            ))
-        });
+        let (stored, mut known) = (last_lists(controller), BTreeMap::new());
+        for entry in Vec::from_iter(stored.prefix(&prefix)) {
+            let key = entry
+                .key
+                .as_str()
+                .strip_prefix(&prefix)
+                .and_then(|it| Key::new(it).ok());
+            match key.and_then(|key| Some((ciphers.open(&key, &entry.value)?.0, key))) {
+                Some((listing, key)) => {
+                    let (sealed, source) = (entry.value, Source::Answers);
+                    known.insert(
+                        key,
+                        Known {
+                            listing,
+                            sealed,
+                            source,
+                            is_inherited: true,
+                        },
+                    );
+                }
+                // A rotation has ended its key. After an error, the next start finds the same.
+                None => drop(delete(&stored, entry.key.as_str()).await),
+            }
+        }
         let names = db.typed_table::<EndpointRecords>(network, &table_name(ENDPOINT_TABLE));
         Ok(Self {
-            known: known.collect(),
+            known,
             records: table(db, network).mirror("").await?,
             names: names.mirror("").await?,
             has_unreadable: false,

@@ -15,9 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::tasks;
+use networkdb::internal::tasks::now;
 use networkdb::{Closed, Key, NetworkId};
 use overlay_sync::DataPath;
-use overlay_sync::pace::{until_beat, until_calm_beat};
+use overlay_sync::pace::Pace;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinError, JoinSet};
@@ -141,7 +142,7 @@ pub(super) async fn run(controller: Controller) {
         inspected: 0,
         controller,
     };
-    let next_tick = || now() + until_beat(host.db.unix_time(), TICK);
+    let next_tick = || now() + Pace::every(TICK).until_beat(&host.db, false);
     let mut tick = next_tick();
     loop {
         while let Some(ended) = reconciler.running.try_join_next() {
@@ -312,10 +313,9 @@ impl Reconciler {
             .lock()
             .as_ref()
             .is_some_and(|(it, _)| !it.published.is_empty());
-        match has_ports || host.endpoints.len() > ENDPOINTS_PER_TICK || host.prune_name_faults() {
-            true => until_beat(host.db.unix_time(), TICK),
-            false => until_calm_beat(&host.db, TICK),
-        }
+        let is_busy =
+            has_ports || host.endpoints.len() > ENDPOINTS_PER_TICK || host.prune_name_faults();
+        Pace::every(TICK).until_beat(&host.db, !is_busy)
     }
 
     /// Looks at what nothing reports. Returns true if that needs another plan.
@@ -457,12 +457,4 @@ impl Host {
         });
         remains
     }
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the one place at which the reconciler reads the clock"
-)]
-fn now() -> Instant {
-    Instant::now()
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use overlay_sync::pace::host_factor;
+use overlay_sync::pace::{Pace, Turn};
 use overlay_sync::relay::is_inner;
 
 use super::search::Search;
@@ -217,7 +217,8 @@ impl Reach {
         let own = outer_addresses(standing.host);
         let has_changed = !self.own.is_empty() && self.own != own;
         self.own = own;
-        if !has_changed && now < self.tested_at + period * host_factor(live.len() + 1) {
+        let pause = Pace::every(period).pause(Turn::among(live.len() + 1, true));
+        if !has_changed && now < self.tested_at + pause {
             return;
         }
         let needs_test = |(member, at): &&(SocketAddr, SocketAddr)| {

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use networkdb::internal::NodeTag;
-use overlay_sync::pace::host_factor;
+use overlay_sync::pace;
 use overlay_sync::relay;
 
 use super::{Facts, Plan, Step};
@@ -268,7 +268,7 @@ fn live_addresses(map: &HostMap) -> Vec<SocketAddr> {
 }
 
 fn is_large(map: &HostMap) -> bool {
-    host_factor(map.entries.len()) > 1
+    pace::is_large(map.entries.len())
 }
 
 /// Returns true while a host with so many live members searches for the missing ones.

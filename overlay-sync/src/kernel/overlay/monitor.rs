@@ -14,6 +14,7 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::Arc;
 use std::sync::mpsc as std_mpsc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use networkdb::NetworkId;
 use networkdb::internal::tasks::spawn_thread;
@@ -78,7 +79,7 @@ pub(in crate::kernel) struct Monitor {
 enum Command {
     Add(Box<Watch>),
     Remove(NetworkId),
-    SetPeriod(u32),
+    SetPeriod(Duration),
 }
 
 /// Watched namespace.
@@ -137,7 +138,7 @@ impl Monitor {
             watches: vec![host],
             checked: 0,
             notifications,
-            timer: start_timer(1)?,
+            timer: start_timer(Duration::from_secs(1))?,
             mounts: File::open(MOUNTS)?,
             buffer: vec![0; RECEIVE_BYTES],
         };
@@ -175,9 +176,9 @@ impl Monitor {
         self.command(Command::Remove(network.clone()));
     }
 
-    /// Sets the seconds between two checks for unreported changes. At first it is one.
-    pub(in crate::kernel) fn set_period(&self, seconds: u32) {
-        self.command(Command::SetPeriod(seconds));
+    /// Sets the time between two checks for unreported changes. At first it is a second.
+    pub(in crate::kernel) fn set_period(&self, period: Duration) {
+        self.command(Command::SetPeriod(period));
     }
 
     fn command(&self, command: Command) {
@@ -226,11 +227,8 @@ impl Sockets {
 }
 
 /// Starts a timer that expires at each check for unreported changes.
-fn start_timer(seconds: u32) -> io::Result<OwnedFd> {
-    let period = Timespec {
-        tv_sec: seconds.into(),
-        tv_nsec: 0,
-    };
+fn start_timer(period: Duration) -> io::Result<OwnedFd> {
+    let period = Timespec::try_from(period).map_err(io::Error::other)?;
     let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
     let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
     let interval = Itimerspec {
@@ -273,7 +271,7 @@ impl Watcher {
                         let is_other = |watch: &Watch| watch.network.as_ref() != Some(&network);
                         self.watches.retain(is_other);
                     }
-                    Ok(Command::SetPeriod(seconds)) => match start_timer(seconds) {
+                    Ok(Command::SetPeriod(period)) => match start_timer(period) {
                         Ok(timer) => self.timer = timer,
                         Err(error) => tracing::warn!(%error, "polling keeps its period"),
                     },

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::{AsFd, AsRawFd as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command, ExitStatus};
 use std::thread;
@@ -25,12 +25,12 @@ use rustix::mount::{
 };
 use rustix::process::{getgid, getuid};
 use rustix::system::sethostname;
-use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tracing::{info, warn};
 
 use super::links;
 use super::socket::Socket;
+pub use crate::namespace_id::NamespaceId;
 use crate::shim::{Entry, Shim};
 
 /// Default directory for namespaces.
@@ -60,41 +60,6 @@ pub(in crate::kernel) const DEFAULTS: [(&str, &str); 5] = [
     ("ipv6/conf/default/accept_dad", "0"),
     ("ipv6/conf/default/dad_transmits", "0"),
 ];
-
-/// Identifies a namespace by the device and inode of its file.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub struct NamespaceId {
-    device: u64,
-    inode: u64,
-}
-
-impl NamespaceId {
-    /// Returns the id of the namespace that a file refers to.
-    pub fn of(path: &Path) -> io::Result<Self> {
-        let metadata = fs::metadata(path)?;
-        Ok(Self {
-            device: metadata.dev(),
-            inode: metadata.ino(),
-        })
-    }
-
-    /// Returns an id that no namespace has.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn stand_in(number: u64) -> Self {
-        // The kernel's numbers have 32 bits.
-        Self {
-            device: 0,
-            inode: number | 1 << 63,
-        }
-    }
-
-    /// Returns the number that `readlink /proc/PID/ns/net` shows.
-    #[must_use]
-    pub fn number(&self) -> u64 {
-        self.inode
-    }
-}
 
 /// Namespaces in one directory.
 #[derive(Clone, Debug)]
@@ -476,11 +441,7 @@ fn id(path: &Path) -> io::Result<Option<NamespaceId>> {
 
 /// Returns the id of an open namespace.
 pub(in crate::kernel) fn id_of(namespace: &File) -> io::Result<NamespaceId> {
-    let metadata = namespace.metadata()?;
-    Ok(NamespaceId {
-        device: metadata.dev(),
-        inode: metadata.ino(),
-    })
+    Ok(NamespaceId::with(&namespace.metadata()?))
 }
 
 pub(in crate::kernel) fn is_namespace(file: &File) -> io::Result<bool> {

@@ -38,9 +38,10 @@ use self::device::Device;
 use super::KernelError;
 use super::sys::netns::{self, NamespaceId, Namespaces};
 use super::sys::socket::{RequestError, kernel_error};
-use crate::pace::{host_factor, merge_time};
+use crate::pace::{Pace, Turn, is_large, merge_time};
 use crate::relay::Topology;
 use crate::relay::paths::{Path, Paths};
+pub use crate::underlay::overhead;
 
 /// Interval between two checks of the link. No notification reports a change of the peers.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -117,7 +118,7 @@ pub struct State {
 }
 
 /// State of a peer.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct PeerState {
     /// Its UDP port.
@@ -246,7 +247,7 @@ impl WireGuard {
             let hosts = self.0.state.lock().peers.len() + 1;
             let with_peers = is_changed || checks.is_multiple_of(PEER_CHECKS);
             self.blocking(move |this| this.repair(with_peers)).await;
-            if is_changed && host_factor(hosts) > 1 {
+            if is_changed && is_large(hosts) {
                 // A repair reads all peers, so further changes share the next one.
                 sleep(merge_time(hosts) / 2).await;
             }
@@ -266,7 +267,7 @@ impl WireGuard {
     fn pause(&self) -> Duration {
         let state = self.0.state.lock();
         let is_well = matches!(state.device, Some(Ok(_))) && state.relay_error.is_none();
-        PERIOD * host_factor(if is_well { state.peers.len() + 1 } else { 0 })
+        Pace::every(PERIOD).pause(Turn::among(state.peers.len() + 1, is_well))
     }
 
     /// Removes the device and its namespace for good.
@@ -424,10 +425,4 @@ pub fn available() -> Result<Implementation, WireGuardError> {
         return Ok(Implementation::Kernel);
     }
     userspace::program().map(|_| Implementation::WireguardGo)
-}
-
-/// Returns the bytes that WireGuard adds to a packet: 32 of its own, and the headers of UDP and IP.
-#[must_use]
-pub fn overhead(is_v6: bool) -> u32 {
-    if is_v6 { 80 } else { 60 }
 }

@@ -6,10 +6,10 @@ use std::future::pending;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Instant;
 
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::Tunnel;
+use networkdb::internal::tasks::now;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
@@ -44,7 +44,7 @@ impl WireGuard {
     /// Tests the direct path to a peer, because a packet for it was lost.
     pub fn doubt(&self, peer: IpAddr) {
         if let Some(paths) = &mut *self.0.paths.lock() {
-            paths.doubt(peer, now());
+            paths.doubt(peer, now().into_std());
             self.0.paths_due.notify_one();
         }
     }
@@ -72,7 +72,7 @@ impl WireGuard {
 
     async fn serve(&self, db: &NetworkDb) -> io::Result<()> {
         let namespace = self.namespace().map_err(io::Error::other)?;
-        let pinger = Pinger::open(&namespace, db.advertised_addr().is_ipv6(), now())?;
+        let pinger = Pinger::open(&namespace, db.advertised_addr().is_ipv6(), now().into_std())?;
         let wireguard = self.clone();
         let inside = Arc::new(Inside {
             wireguard,
@@ -88,7 +88,7 @@ impl WireGuard {
     async fn ping(&self, pinger: &Pinger, db: &NetworkDb) -> io::Result<()> {
         self.0.state.lock().socket_error = None;
         loop {
-            let at = now();
+            let at = now().into_std();
             let polled = self.with_paths(|it| {
                 it.set_slowdown(db.slowdown());
                 it.set_awaits_link(db.awaits_link());
@@ -110,8 +110,8 @@ impl WireGuard {
                 received = pinger.receive() => {
                     let (from, echo) = received?;
                     self.with_paths(|paths| match echo {
-                        Echo::Request => paths.pinged_from(from, now()),
-                        Echo::Reply(sent) => paths.answered(from, sent, now()),
+                        Echo::Request => paths.pinged_from(from, now().into_std()),
+                        Echo::Reply(sent) => paths.answered(from, sent, now().into_std()),
                     });
                 }
                 () = self.0.paths_due.notified() => {}
@@ -134,9 +134,15 @@ impl WireGuard {
         // Without them, the traffic pauses until the paths are found again.
         let earlier = is_new.then(|| relay::read_routes(namespace).unwrap_or_default());
         let mut paths = self.0.paths.lock();
-        let new = || Paths::new(topology.clone(), &earlier.unwrap_or_default(), now());
+        let new = || {
+            Paths::new(
+                topology.clone(),
+                &earlier.unwrap_or_default(),
+                now().into_std(),
+            )
+        };
         let paths = paths.get_or_insert_with(new);
-        paths.set_topology(topology, now());
+        paths.set_topology(topology, now().into_std());
         if paths.take_changed() {
             self.0.paths_due.notify_one();
         }
@@ -193,12 +199,4 @@ impl Tunnel for Inside {
 
 fn replace<T: PartialEq>(watched: &watch::Sender<T>, new: T) {
     watched.send_if_modified(|held| std::mem::replace(held, new) != *held);
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the one place at which paths read the clock"
-)]
-fn now() -> Instant {
-    Instant::now()
 }

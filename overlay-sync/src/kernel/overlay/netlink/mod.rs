@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use networkdb::NetworkId;
 use rustix::io::Errno;
@@ -441,9 +442,9 @@ impl Kernel for NetlinkKernel {
         self.select_carrier(network, is_encrypted)
     }
 
-    fn set_poll_period(&mut self, seconds: u32) {
+    fn set_poll_period(&mut self, period: Duration) {
         if let Some(monitor) = &self.monitor {
-            monitor.set_period(seconds);
+            monitor.set_period(period);
         }
     }
 

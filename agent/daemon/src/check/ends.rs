@@ -1,0 +1,495 @@
+//! Finds the two ends of a check in the cluster. Does no I/O.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use libnetwork::controller::EXPOSED_NAME;
+use overlay_sync::record::Protocol;
+
+use super::judge::remedy::by_engine;
+use super::judge::{failed, listed};
+use crate::api::check::{CheckRequest, CheckStep, Outcome, Step};
+use crate::api::cluster::{Cluster, ClusterContainer, ClusterService, Health, HostState};
+use crate::directory;
+use crate::names::{line, shown};
+use crate::rpc::probe::Side;
+
+/// Longest text of one end, in bytes.
+const TEXT_MAX: usize = 1_024;
+
+/// End of the names that the programs of a host use.
+const INTERNAL: &str = ".internal";
+
+/// Largest edit distance to a name that is suggested.
+const TYPOS_MAX: usize = 2;
+
+/// A request that is well-formed.
+#[derive(Debug, Eq, PartialEq)]
+pub(super) struct Wanted {
+    from: Named,
+    to: Named,
+    port: Option<(Protocol, u16)>,
+    network: Option<String>,
+}
+
+/// A name or an address, optionally on one host.
+#[derive(Debug, Eq, PartialEq)]
+struct Named {
+    name: String,
+    host: Option<String>,
+}
+
+/// Why there is no flow to follow.
+#[derive(Debug)]
+pub(super) enum Unresolved {
+    Failed(CheckStep),
+    /// The request has several meanings.
+    Ambiguous(String),
+}
+
+/// The ends of a check in one network.
+#[derive(Clone, Debug)]
+pub(super) struct Flow<'a> {
+    pub(super) from: &'a ClusterContainer,
+    /// Empty only for a service.
+    pub(super) to: Vec<&'a ClusterContainer>,
+    pub(super) service: Option<&'a ClusterService>,
+    /// The name to resolve; `None` if an address was given.
+    pub(super) query: Option<String>,
+    pub(super) port: Option<(Protocol, u16)>,
+    pub(super) is_v6: bool,
+}
+
+/// Reads a request.
+pub(super) fn parse(request: &CheckRequest) -> Result<Wanted, String> {
+    if request.from.len().max(request.to.len()) > TEXT_MAX {
+        return Err(format!("a name has at most {TEXT_MAX} bytes"));
+    }
+    let (mut to, mut port) = (request.to.trim(), None);
+    for (scheme, default) in [("http://", 80), ("https://", 443)] {
+        if let Some(rest) = to.strip_prefix(scheme) {
+            (to, port) = (
+                rest.split('/').next().unwrap_or(rest),
+                Some((Protocol::Tcp, default)),
+            );
+        }
+    }
+    let is_address = named(to).is_ok_and(|it| it.name.parse::<IpAddr>().is_ok());
+    if let Some((name, text)) = to.rsplit_once(':').filter(|_| !is_address) {
+        let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let protocols = [Protocol::Tcp, Protocol::Udp];
+        let protocol = protocols
+            .into_iter()
+            .find(|it| it.name().eq_ignore_ascii_case(protocol));
+        port = protocol.zip(number.parse().ok().filter(|number| *number > 0));
+        if port.is_none() {
+            return Err(format!(
+                "{} is no port: expected 1 to 65535, with /tcp or /udp",
+                shown(text)
+            ));
+        }
+        to = name;
+    }
+    Ok(Wanted {
+        from: named(request.from.trim())?,
+        to: named(to)?,
+        network: request.network.clone(),
+        port,
+    })
+}
+
+fn named(text: &str) -> Result<Named, String> {
+    let (name, host) = text
+        .split_once('@')
+        .map_or((text, None), |(name, host)| (name, Some(host)));
+    let bare = name.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    // Docker shows names with a slash, and a name in DNS can end with a dot.
+    let name = bare
+        .unwrap_or(name)
+        .trim_start_matches('/')
+        .trim_end_matches('.');
+    if name.is_empty() || host == Some("") {
+        return Err(format!(
+            "{} is no name: expected NAME, NAME@HOST or an address",
+            shown(text)
+        ));
+    }
+    let (name, host) = (name.to_owned(), host.map(str::to_owned));
+    Ok(Named { name, host })
+}
+
+/// Returns the flows of a request, one for each network that both ends are in.
+pub(super) fn flows<'a>(
+    cluster: &'a Cluster,
+    wanted: &Wanted,
+) -> Result<Vec<Flow<'a>>, Unresolved> {
+    let sources = sources(cluster, &wanted.from)?;
+    let nodes = nodes(cluster, &wanted.to)?;
+    let mut networks: Vec<&str> = cluster.networks.iter().map(|it| it.id.as_str()).collect();
+    if let Some(only) = &wanted.network {
+        networks.retain(|id| id == only || cluster.network_name(id) == only);
+        if networks.is_empty() {
+            return Err(Unresolved::Ambiguous(format!(
+                "there is no network {}",
+                shown(only)
+            )));
+        }
+    }
+    let (address, mut flows, mut elsewhere) = (
+        wanted.to.name.parse::<IpAddr>().ok(),
+        Vec::new(),
+        Vec::new(),
+    );
+    for network in networks {
+        let Some((service, to)) = targets(cluster, network, &wanted.to.name, nodes.as_ref()) else {
+            continue;
+        };
+        let mut from = sources.iter().filter(|it| !it.addresses.is_empty());
+        let Some(from) = from.find(|it| it.network == network) else {
+            elsewhere.push(network);
+            continue;
+        };
+        let name = &wanted.to.name;
+        let suffix = format!(".{}", cluster.network_name(network));
+        let query = match wanted.network.is_some() && !name.contains('.') {
+            _ if is_host(from) => format!(
+                "{}{suffix}{INTERNAL}",
+                short_name(&name.to_lowercase(), &suffix.to_lowercase())
+            ),
+            true => format!("{name}{suffix}"),
+            false => name.clone(),
+        };
+        let known = address.or(service.and_then(|it| it.vip));
+        flows.push(Flow {
+            is_v6: known.unwrap_or(from.addresses[0]).is_ipv6(),
+            query: address.is_none().then_some(query),
+            port: wanted.port,
+            from,
+            to,
+            service,
+        });
+    }
+    match (flows.is_empty(), elsewhere.is_empty()) {
+        (false, _) => Ok(flows),
+        (true, true) => Err(unknown(cluster, &wanted.to, "container or service")),
+        (true, false) => Err(apart(cluster, &sources, &wanted.to.name, &elsewhere)),
+    }
+}
+
+/// Returns the nodes that `@HOST` means.
+fn nodes(cluster: &Cluster, named: &Named) -> Result<Option<BTreeSet<String>>, Unresolved> {
+    let Some(host) = &named.host else {
+        return Ok(None);
+    };
+    let (directory, hosts) = (directory::current(), cluster.hosts.iter());
+    let found = directory.find_hosts(host);
+    let nodes = hosts.filter(|it| it.name == *host || found.contains(&it.node.as_str()));
+    let nodes: BTreeSet<String> = nodes.map(|it| it.node.clone()).collect();
+    if nodes.is_empty() {
+        let text = format!(
+            "there is no host {}; `networkdb node ls` lists them",
+            shown(host)
+        );
+        return Err(Unresolved::Ambiguous(text));
+    }
+    Ok(Some(nodes))
+}
+
+/// Returns the endpoints of the one container that a text means.
+fn sources<'a>(
+    cluster: &'a Cluster,
+    named: &Named,
+) -> Result<Vec<&'a ClusterContainer>, Unresolved> {
+    let nodes = nodes(cluster, named)?;
+    let all = cluster.containers.iter();
+    let all = all.filter(|it| nodes.as_ref().is_none_or(|nodes| nodes.contains(&it.node)));
+    let mut found: Vec<_> = all.clone().filter(|it| it.name == named.name).collect();
+    let mut hosts = cluster
+        .hosts
+        .iter()
+        .filter(|it| named.host.is_none() && it.name == named.name);
+    if found.is_empty() {
+        let is_member = |it: &ClusterContainer| it.service.as_ref() == Some(&named.name);
+        found = all
+            .filter(|it| is_called(it, &named.name) || is_member(it))
+            .collect();
+    }
+    if let Some(host) = hosts
+        .next()
+        .filter(|it| found.is_empty() && it.reason.is_none())
+    {
+        found = cluster
+            .containers
+            .iter()
+            .filter(|it| it.node == host.node && is_host(it))
+            .collect();
+        if found.is_empty() {
+            let (name, remedy) = (shown(&host.name), "run: networkdb expose NETWORK");
+            let text = format!(
+                "the programs of host {name} reach no network, because none is exposed there"
+            );
+            return Err(Unresolved::Failed(failed(
+                Step::Network,
+                text,
+                Some(&host.name),
+                &format!("on {name} {remedy}"),
+            )));
+        }
+    }
+    let found: BTreeSet<(&str, &str)> = found.iter().map(|it| (&*it.name, &*it.node)).collect();
+    if found.len() > 1 {
+        let each = found.iter().map(|(name, node)| {
+            // A name with an id is awkward in a shell.
+            let host = Some(cluster.host_name(node)).filter(|name| !name.ends_with(')'));
+            line(&format!("{name}@{}", host.unwrap_or(node)))
+        });
+        let each = BTreeSet::from_iter(each).into_iter();
+        let text = format!(
+            "{} means several containers: {}",
+            shown(&named.name),
+            listed(each)
+        );
+        return Err(Unresolved::Ambiguous(text));
+    }
+    let endpoints = cluster
+        .containers
+        .iter()
+        .filter(|it| found.contains(&(&*it.name, &*it.node)));
+    Some(endpoints.collect::<Vec<_>>())
+        .filter(|all| !all.is_empty())
+        .ok_or_else(|| unknown(cluster, named, "container"))
+}
+
+/// Returns the service and the containers that a text means in a network.
+fn targets<'a>(
+    cluster: &'a Cluster,
+    network: &str,
+    text: &str,
+    nodes: Option<&BTreeSet<String>>,
+) -> Option<(Option<&'a ClusterService>, Vec<&'a ClusterContainer>)> {
+    let suffix = format!(".{}", cluster.network_name(network)).to_lowercase();
+    let text = text.to_lowercase();
+    let containers = cluster.containers.iter().filter(|it| it.network == network);
+    let containers = containers.filter(|it| nodes.is_none_or(|nodes| nodes.contains(&it.node)));
+    let service = |name: &str| {
+        let mut services = cluster.services.iter().filter(|it| it.network == network);
+        services.find(|it| {
+            let mut names = [&it.name].into_iter().chain(&it.aliases);
+            names.any(|it| it.eq_ignore_ascii_case(name))
+                || it.vip.is_some_and(|ip| name.parse() == Ok(ip))
+        })
+    };
+    let members = |service: &ClusterService| {
+        let members = containers
+            .clone()
+            .filter(|it| it.service.as_ref() == Some(&service.name));
+        members.collect::<Vec<_>>()
+    };
+    let mut forms = [text.as_str(), short_name(&text, &suffix)].into_iter();
+    forms.find_map(|name| {
+        if let Some(service) = service(name) {
+            return Some((Some(service), members(service)));
+        }
+        let task = name.strip_prefix("tasks.");
+        let found = match task.and_then(service) {
+            Some(service) => members(service),
+            None => {
+                let is_meant = |it: &&ClusterContainer| {
+                    is_called(it, name) || task.is_some_and(|name| is_called(it, name))
+                };
+                containers.clone().filter(is_meant).collect()
+            }
+        };
+        (!found.is_empty()).then_some((None, found))
+    })
+}
+
+/// Returns a name without the `suffix` of its network, and without the domain that hosts use.
+fn short_name<'a>(name: &'a str, suffix: &str) -> &'a str {
+    let long = name
+        .strip_suffix(INTERNAL)
+        .and_then(|it| it.strip_suffix(suffix));
+    long.or(name.strip_suffix(suffix)).unwrap_or(name)
+}
+
+/// Returns true for the endpoint that a host has in an exposed network.
+pub(super) fn is_host(container: &ClusterContainer) -> bool {
+    container.name == EXPOSED_NAME && container.engine.is_none()
+}
+
+fn is_called(container: &ClusterContainer, text: &str) -> bool {
+    let mut names = [&container.name].into_iter().chain(&container.aliases);
+    names.any(|it| it.eq_ignore_ascii_case(text))
+        || text
+            .parse()
+            .is_ok_and(|ip| container.addresses.contains(&ip))
+}
+
+/// Explains a name that nothing has.
+fn unknown(cluster: &Cluster, named: &Named, what: &str) -> Unresolved {
+    let place = named
+        .host
+        .as_ref()
+        .map_or("in the cluster".to_owned(), |host| {
+            format!("on {}", shown(host))
+        });
+    let kind = if named.name.parse::<IpAddr>().is_ok() {
+        "address"
+    } else {
+        "name"
+    };
+    let text = format!("no {what} {place} has the {kind} {}", shown(&named.name));
+    let containers = cluster
+        .containers
+        .iter()
+        .flat_map(|it| [&it.name].into_iter().chain(&it.aliases));
+    let names = cluster.services.iter().map(|it| &it.name).chain(containers);
+    let distance =
+        |name: &String| strsim::osa_distance(&name.to_lowercase(), &named.name.to_lowercase());
+    let near = names
+        .map(|name| (distance(name), name))
+        .min_by_key(|(distance, _)| *distance);
+    let near = near.filter(|(distance, _)| {
+        (1..=TYPOS_MAX).contains(distance) && *distance < named.name.len() / 2 + 1
+    });
+    let silent: Vec<_> = cluster
+        .hosts
+        .iter()
+        .filter(|it| it.reason.is_some())
+        .collect();
+    let mut step = match (silent.first(), near) {
+        (Some(host), _) => {
+            let names = listed(silent.iter().map(|it| shown(&it.name)));
+            let text = format!(
+                "{text}, but the containers of {names} are not known: {}",
+                host.reason.as_deref().unwrap_or_default()
+            );
+            let mut step = failed(
+                Step::Name,
+                text,
+                Some(&host.name),
+                "run: networkdb status --all",
+            );
+            // Containers go on without their agent.
+            step.result = if host.state == HostState::Down {
+                Outcome::Failed
+            } else {
+                Outcome::Unknown
+            };
+            step
+        }
+        (None, _) => failed(
+            Step::Name,
+            text,
+            None,
+            "start it in a network of the cluster; for those that run, run: networkdb ps",
+        ),
+    };
+    if let Some((_, name)) = near {
+        step.remedy = step
+            .remedy
+            .map(|remedy| format!("a similar name is {}; otherwise {remedy}", shown(name)));
+    }
+    Unresolved::Failed(step)
+}
+
+/// Explains two ends without a common network.
+fn apart(cluster: &Cluster, from: &[&ClusterContainer], to: &str, networks: &[&str]) -> Unresolved {
+    let own = listed(
+        from.iter()
+            .map(|it| line(cluster.network_name(&it.network))),
+    );
+    let theirs = listed(networks.iter().map(|id| line(cluster.network_name(id))));
+    let (name, host) = (line(&from[0].name), cluster.host_name(&from[0].node));
+    let text = format!(
+        "{name} is in network {own}, and {} in network {theirs}: they have no network in common",
+        line(to)
+    );
+    let mut shared = cluster
+        .networks
+        .iter()
+        .filter(|it| networks.contains(&it.id.as_str()));
+    let remedy = match shared.find(|it| it.free_addresses.is_some()) {
+        Some(network) if is_host(from[0]) => format!(
+            "on {} run: networkdb expose {}",
+            shown(host),
+            line(&network.name)
+        ),
+        Some(network) => by_engine(
+            from[0],
+            &shown(host),
+            &format!("connect {name} to that network"),
+            &format!("network connect {} {name}", line(&network.name)),
+        ),
+        None => "connect both to a network of the cluster; for those, run: networkdb network ls"
+            .to_owned(),
+    };
+    Unresolved::Failed(failed(Step::Network, text, Some(host), &remedy))
+}
+
+impl<'a> Flow<'a> {
+    pub(super) fn vip(&self) -> Option<IpAddr> {
+        self.service?.vip
+    }
+
+    /// Returns the address of a container that this flow uses.
+    pub(super) fn address(&self, container: &ClusterContainer) -> IpAddr {
+        let mut addresses = container.addresses.iter().copied();
+        let found = addresses.find(|ip| ip.is_ipv6() == self.is_v6);
+        found.unwrap_or(IpAddr::from([0; 4]))
+    }
+
+    /// Returns the addresses that the name should have.
+    pub(super) fn expected(&self) -> Vec<IpAddr> {
+        match self.vip() {
+            Some(vip) => vec![vip],
+            None => self.to.iter().map(|it| self.address(it)).collect(),
+        }
+    }
+
+    /// Returns the containers that get the requests of a service.
+    pub(super) fn ready(&self) -> Vec<&'a ClusterContainer> {
+        let ready = self.to.iter().filter(|it| it.health == Some(Health::Ready));
+        ready.copied().collect()
+    }
+
+    /// Returns the containers whose path is followed: those that get requests if there are any, on as many hosts as possible.
+    pub(super) fn sample(&self, count: usize) -> Vec<&'a ClusterContainer> {
+        let ready = Some(self.ready()).filter(|all| self.service.is_some() && !all.is_empty());
+        let (mut all, mut hosts) = (ready.unwrap_or_else(|| self.to.clone()), BTreeSet::new());
+        all.sort_by_cached_key(|it| (!hosts.insert(&it.node), it.node == self.from.node));
+        all.truncate(count);
+        all
+    }
+
+    /// Returns the port to try in a service if none was given: a published one, or one that the container has opened.
+    pub(super) fn default_port(&self, side: &Side) -> Option<(Protocol, u16)> {
+        let published = self.published().next().map(|(_, target)| target);
+        let mut open = side
+            .servers()
+            .map(|(protocol, addr)| (addr.ip().is_loopback(), *protocol, addr.port()))
+            .collect::<Vec<_>>();
+        open.sort();
+        self.service
+            .and(published.or(open.first().map(|(_, protocol, port)| (*protocol, *port))))
+    }
+
+    /// Returns the published ports of the target, each with the port of the container.
+    pub(super) fn published(&self) -> impl Iterator<Item = (u16, (Protocol, u16))> {
+        let of_containers = self
+            .to
+            .iter()
+            .filter(|_| self.service.is_none())
+            .flat_map(|it| &it.ports);
+        let all = self
+            .service
+            .into_iter()
+            .flat_map(|it| &it.ports)
+            .chain(of_containers);
+        let all = all.filter_map(|text| text.parse::<libnetwork::controller::PublishedPort>().ok());
+        all.map(|it| (it.host_port, (it.protocol, it.port)))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -1,0 +1,438 @@
+//! Turns the observations of a check into its steps. Does no I/O.
+
+mod path;
+mod port;
+pub(super) mod remedy;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use overlay_sync::record::Protocol;
+
+use super::ends::Flow;
+use crate::api::check::{CheckStep, Outcome, Step};
+use crate::api::cluster::{Cluster, ClusterContainer, Health};
+use crate::findings::Located;
+use crate::names::{foreign, line, shown};
+use crate::rpc::packets::Received;
+use crate::rpc::probe::{Connected, Frontend, Resolved, Side};
+
+/// Largest number of items that a text lists.
+const LISTED_MAX: usize = 8;
+
+/// All that the hosts have observed. An error says why a host has not.
+#[derive(Clone, Debug)]
+pub(super) struct Observed<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) flow: Flow<'a>,
+    pub(super) resolved: Option<Result<Resolved, String>>,
+    pub(super) paths: Vec<Path<'a>>,
+    pub(super) balancer: Option<Result<Frontend, String>>,
+    /// The first of several connections that has failed, or the last one.
+    pub(super) through_vip: Option<Result<Connected, String>>,
+    /// The findings of the [suspects](Self::suspects), each with its node.
+    pub(super) findings: Vec<(&'a str, Located)>,
+}
+
+/// The path to one container. Each array has the source first.
+#[derive(Clone, Debug)]
+pub(super) struct Path<'a> {
+    pub(super) to: &'a ClusterContainer,
+    pub(super) addresses: [IpAddr; 2],
+    pub(super) sides: [Result<Side, String>; 2],
+    /// `None` if an end lacks its address.
+    pub(super) received: Option<[Result<Received, String>; 2]>,
+    pub(super) port: Option<(Protocol, u16)>,
+    pub(super) connected: Option<Result<Connected, String>>,
+}
+
+/// A step that works or is not needed, or one that ends the check.
+type Judged = Result<CheckStep, Box<CheckStep>>;
+
+/// Returns a step that has failed.
+pub(super) fn failed(step: Step, text: String, host: Option<&str>, remedy: &str) -> CheckStep {
+    let mut failed = CheckStep::new(step, Outcome::Failed, line(&text));
+    (failed.host, failed.remedy) = (host.map(line), Some(line(remedy)));
+    failed
+}
+
+/// Lists the first items, and counts the others.
+pub(super) fn listed(items: impl Iterator<Item = String>) -> String {
+    let items: Vec<String> = items.collect();
+    let named = items[..items.len().min(LISTED_MAX)].join(", ");
+    match items.len().saturating_sub(LISTED_MAX) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+fn ok(step: Step, text: &str) -> Judged {
+    Ok(CheckStep::new(step, Outcome::Ok, line(text)))
+}
+
+fn skipped(step: Step, text: &str) -> Judged {
+    Ok(CheckStep::new(step, Outcome::Skipped, line(text)))
+}
+
+impl<'a> Observed<'a> {
+    /// Returns the steps up to the first one that fails.
+    pub(super) fn steps(&self) -> Vec<CheckStep> {
+        let mut steps = Vec::new();
+        let all: [&dyn Fn() -> Judged; 8] = [
+            &|| self.network(),
+            &|| self.name(),
+            &|| self.each_path(Step::Address, Self::address),
+            &|| self.each_path(Step::Forwarding, Self::forwarding),
+            &|| self.each_path(Step::Tunnel, Self::tunnel),
+            &|| self.each_path(Step::LargePackets, Self::large_packets),
+            &|| self.balancer(),
+            &|| self.each_path(Step::Port, Self::port),
+        ];
+        for step in all {
+            match step() {
+                Ok(step) => steps.push(step),
+                Err(last) => {
+                    steps.push(*last);
+                    break;
+                }
+            }
+        }
+        steps
+    }
+
+    /// Returns the nodes whose findings can explain a step that has failed.
+    pub(super) fn suspects(&self) -> BTreeSet<&'a str> {
+        let is_of_hosts = |it: &CheckStep| {
+            it.result == Outcome::Failed && ![Step::Address, Step::Port].contains(&it.step)
+        };
+        let is_needed = self.steps().last().is_some_and(is_of_hosts);
+        let ends = self.paths.iter().map(|it| it.to).chain([self.flow.from]);
+        ends.map(|it| it.node.as_str())
+            .filter(|_| is_needed)
+            .collect()
+    }
+
+    /// Returns the TCP port that was tried on all containers.
+    pub(super) fn common_port(&self) -> Option<u16> {
+        let (protocol, port) = self.paths.first()?.port?;
+        let is_common = self
+            .paths
+            .iter()
+            .all(|it| it.port == Some((protocol, port)));
+        (is_common && protocol == Protocol::Tcp).then_some(port)
+    }
+
+    fn host(&self, container: &'a ClusterContainer) -> &'a str {
+        self.cluster.host_name(&container.node)
+    }
+
+    fn network_name(&self) -> &'a str {
+        self.cluster.network_name(&self.flow.from.network)
+    }
+
+    /// Ends the check with a cause on the host of a container.
+    fn fail<T>(
+        &self,
+        step: Step,
+        on: &'a ClusterContainer,
+        text: String,
+        remedy: &str,
+    ) -> Result<T, Box<CheckStep>> {
+        Err(Box::new(failed(step, text, Some(self.host(on)), remedy)))
+    }
+
+    /// Returns an observation, or ends the check because a host has not made it.
+    fn made<'o, T>(
+        &self,
+        step: Step,
+        by: &'a ClusterContainer,
+        made: &'o Result<T, String>,
+    ) -> Result<&'o T, Box<CheckStep>> {
+        made.as_ref().map_err(|reason| {
+            let (name, host) = (&by.name, self.host(by));
+            let text = format!("{host} has not probed {name}: {reason}");
+            let mut step = failed(
+                step,
+                text,
+                Some(host),
+                "try again; if this lasts, run: networkdb status --all",
+            );
+            step.result = Outcome::Unknown;
+            Box::new(step)
+        })
+    }
+
+    /// Returns the first finding of a container's host that `is_cause` selects.
+    fn finding(
+        &self,
+        of: &ClusterContainer,
+        is_cause: impl Fn(&Located) -> bool,
+    ) -> Option<&Located> {
+        let own = self.findings.iter().filter(|(node, _)| *node == of.node);
+        own.map(|(_, found)| found).find(|found| is_cause(found))
+    }
+
+    /// Judges a step on the path to each container.
+    fn each_path(&self, step: Step, judge: fn(&Self, &Path<'a>) -> Judged) -> Judged {
+        let all = self.paths.iter().map(|path| judge(self, path));
+        let all = all.collect::<Result<Vec<_>, _>>()?;
+        let shown = all
+            .iter()
+            .find(|it| it.result == Outcome::Ok)
+            .or(all.first());
+        let Some(mut shown) = shown.cloned() else {
+            return skipped(step, "the service has no containers");
+        };
+        let count = all.iter().filter(|it| it.result == shown.result).count();
+        if count > 1 {
+            shown.text = format!("{} (and likewise for {} more)", shown.text, count - 1);
+        }
+        Ok(shown)
+    }
+
+    fn network(&self) -> Judged {
+        let Flow {
+            from, to, service, ..
+        } = &self.flow;
+        let on = |it: &&'a ClusterContainer| format!("{} on {}", it.name, self.host(it));
+        let to = match service {
+            Some(service) => format!("service {}", service.name),
+            None => listed(to.iter().map(on)),
+        };
+        ok(
+            Step::Network,
+            &format!(
+                "{} and {to} are in network {}",
+                on(from),
+                self.network_name()
+            ),
+        )
+    }
+
+    fn name(&self) -> Judged {
+        let (from, step) = (self.flow.from, Step::Name);
+        let (Some(name), Some(resolved)) = (&self.flow.query, &self.resolved) else {
+            return skipped(step, "an address was given");
+        };
+        let (expected, host) = (self.flow.expected(), shown(self.host(from)));
+        let addresses = |all: &[IpAddr]| listed(all.iter().map(IpAddr::to_string));
+        let status = format!("on {host} run: networkdb status");
+        let (text, remedy) = match self.made(step, from, resolved)? {
+            Resolved::Truncated => return ok(step, &format!("{name} has many addresses")),
+            Resolved::Addresses(found) if expected.iter().any(|it| found.contains(it)) => {
+                return ok(step, &format!("{name} is {}", addresses(found)));
+            }
+            // Without a virtual IP, the name has the addresses of the containers that are ready.
+            _ if self.needs_ready(name) && self.flow.ready().is_empty() => {
+                return self.none_ready(step);
+            }
+            Resolved::Addresses(found) if found.is_empty() => (
+                format!(
+                    "{} does not resolve {name}: its host lacks the record",
+                    from.name
+                ),
+                "run: networkdb status --all".to_owned(),
+            ),
+            Resolved::Addresses(found) => (
+                format!(
+                    "{} resolves {name} to {}, not to {}: another container or network has the name",
+                    from.name,
+                    addresses(found),
+                    addresses(&expected)
+                ),
+                format!(
+                    "rename one of them, or use the name {name}.{}",
+                    self.network_name()
+                ),
+            ),
+            Resolved::NoServer => (
+                format!("{} has no name server of networkdb", from.name),
+                status,
+            ),
+            Resolved::Failed(error) => (
+                format!("{} does not resolve {name}: {}", from.name, foreign(error)),
+                format!(
+                    "allow DNS on the loopback device of the container; for the name server, {status}"
+                ),
+            ),
+        };
+        self.fail(step, from, text, &remedy)
+    }
+
+    /// Returns true if a name is one of a service, and has the addresses of its containers.
+    fn needs_ready(&self, name: &str) -> bool {
+        let is_tasks =
+            name.starts_with("tasks.") && self.flow.to.iter().all(|it| it.service.is_some());
+        self.flow.vip().is_none() && (self.flow.service.is_some() || is_tasks)
+    }
+
+    fn balancer(&self) -> Judged {
+        let (from, step) = (self.flow.from, Step::Balancer);
+        let (Some(vip), Some(balancer)) = (self.flow.vip(), &self.balancer) else {
+            return skipped(step, "no virtual IP is on the way");
+        };
+        let (host, ready) = (self.host(from), self.flow.ready());
+        let repair = format!(
+            "on {} run: ssd --repair {}",
+            shown(host),
+            self.network_name()
+        );
+        let targets = match self.made(step, from, balancer)? {
+            Frontend::Targets(_) if ready.is_empty() => return self.none_ready(step),
+            Frontend::Targets(targets) => targets,
+            Frontend::Off => {
+                let remedy = format!(
+                    "on {} remove \"load-balancer\" from /var/lib/networkdb/agent.json, and run: networkdb down && networkdb up",
+                    shown(host)
+                );
+                return self.fail(
+                    step,
+                    from,
+                    format!("load balancing is turned off on {host}"),
+                    &remedy,
+                );
+            }
+            Frontend::Unavailable(reason) => {
+                let found = self.finding(from, |it| it.finding.kind == crate::api::Kind::Balancer);
+                let remedy = found.map_or("run: networkdb status", |it| &it.finding.remedy);
+                let text = format!("{host} cannot balance services: {}", foreign(reason));
+                return self.fail(step, from, text, &format!("on {}, {remedy}", shown(host)));
+            }
+        };
+        self.compare_targets(vip, targets, &repair)?;
+        let is_direct = |it: &Path<'_>| it.connected == Some(Ok(Connected::Yes));
+        if let Some(connected) = &self.through_vip
+            && *self.made(step, from, connected)? != Connected::Yes
+            && self.paths.iter().all(is_direct)
+        {
+            let text = format!(
+                "{} reaches the containers, but not their virtual IP {vip}",
+                from.name
+            );
+            let remedy = format!(
+                "allow {vip} in the firewall of the container, if it has one; otherwise {repair}"
+            );
+            return self.fail(step, from, text, &remedy);
+        }
+        let names = listed(ready.iter().map(|it| it.name.clone()));
+        ok(
+            step,
+            &format!(
+                "{vip} leads to {} of {} containers: {names}",
+                ready.len(),
+                self.flow.to.len()
+            ),
+        )
+    }
+
+    /// Fails unless the balancer has the containers that are ready, and no others.
+    fn compare_targets(
+        &self,
+        vip: IpAddr,
+        targets: &[IpAddr],
+        repair: &str,
+    ) -> Result<(), Box<CheckStep>> {
+        let (step, from, ready) = (Step::Balancer, self.flow.from, self.flow.ready());
+        let host = self.host(from);
+        if let Some(lost) = ready
+            .iter()
+            .find(|it| !targets.contains(&self.flow.address(it)))
+        {
+            let text = format!(
+                "the kernel of {host} does not lead {vip} to {}, which is ready",
+                lost.name
+            );
+            return self.fail(step, from, text, repair);
+        }
+        let is_known = |ip: &&IpAddr| self.flow.to.iter().any(|it| it.addresses.contains(ip));
+        if let Some(ip) = targets.iter().find(|ip| !is_known(ip)) {
+            let text = format!("the kernel of {host} also leads {vip} to {ip}");
+            let Some(silent) = self.cluster.hosts.iter().find(|it| it.reason.is_some()) else {
+                return self.fail(
+                    step,
+                    from,
+                    format!("{text}, which no container of the service has"),
+                    repair,
+                );
+            };
+            let text = format!(
+                "{text}, which may be on {}; that host does not answer",
+                silent.name
+            );
+            let mut unknown = failed(
+                step,
+                text,
+                Some(&silent.name),
+                "run: networkdb status --all",
+            );
+            unknown.result = Outcome::Unknown;
+            return Err(Box::new(unknown));
+        }
+        Ok(())
+    }
+
+    /// Explains a service whose containers get no requests.
+    fn none_ready(&self, step: Step) -> Judged {
+        let name = self.flow.service.map(|it| &it.name).or(self
+            .flow
+            .to
+            .first()
+            .and_then(|it| it.service.as_ref()));
+        let (name, network) = (name.map_or("", String::as_str), self.network_name());
+        let Some(path) = self.paths.first() else {
+            let silent = self.cluster.hosts.iter().find(|it| it.reason.is_some());
+            let (text, remedy) = match silent {
+                Some(host) => (
+                    format!(
+                        "service {name} has no containers on the hosts that answer; {} does not",
+                        host.name
+                    ),
+                    "run: networkdb status --all".to_owned(),
+                ),
+                None => (
+                    format!("service {name} has no containers"),
+                    format!(
+                        "start one, for example run: docker run -d --network {network} --label networkdb.service={name} IMAGE"
+                    ),
+                ),
+            };
+            return Err(Box::new(failed(
+                step,
+                text,
+                silent.map(|it| it.name.as_str()),
+                &remedy,
+            )));
+        };
+        let (to, host) = (&path.to.name, shown(self.host(path.to)));
+        let (state, remedy) = match (path.to.health, self.port(path)) {
+            (Some(Health::Starting | Health::Failing | Health::Paused), Err(cause))
+                if cause.result == Outcome::Failed =>
+            {
+                (cause.text, cause.remedy.unwrap_or_default())
+            }
+            (Some(Health::Failing), _) => (
+                format!("{to} does not pass the check of the service"),
+                format!(
+                    "correct the server or the check; for the check, run: networkdb service inspect --network {network} {name}"
+                ),
+            ),
+            (health, _) => (
+                format!("{to} is {}", health.unwrap_or(Health::Starting)),
+                remedy::by_engine(
+                    path.to,
+                    &host,
+                    "wait, or look at its health checks",
+                    &format!("inspect --format '{{{{json .State.Health}}}}' {to}"),
+                ),
+            ),
+        };
+        self.fail(
+            step,
+            path.to,
+            format!("no container of service {name} is ready: {state}"),
+            &remedy,
+        )
+    }
+}

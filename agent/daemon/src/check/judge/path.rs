@@ -1,0 +1,377 @@
+//! Judges the path of packets between two containers.
+
+use super::{Judged, Observed, Path, ok, skipped};
+use crate::api::Kind;
+use crate::api::check::{CheckStep, Step};
+use crate::api::cluster::ClusterContainer;
+use crate::findings::Located;
+use crate::findings::codes::Name;
+use crate::names::{foreign, phrase, shown};
+use crate::rpc::packets::Received;
+use crate::rpc::probe::{Connected, Side};
+
+/// Sender and receiver of both directions, as positions in the arrays of a path.
+const DIRECTIONS: [(usize, usize); 2] = [(0, 1), (1, 0)];
+
+/// Smallest MTU that a network with IPv4 and one with IPv6 can have.
+const MTU_MIN: [u32; 2] = [576, 1_280];
+
+impl<'a> Observed<'a> {
+    fn ends(&self, path: &Path<'a>) -> [&'a ClusterContainer; 2] {
+        [self.flow.from, path.to]
+    }
+
+    pub(super) fn sides<'p>(
+        &self,
+        step: Step,
+        path: &'p Path<'a>,
+    ) -> Result<[&'p Side; 2], Box<CheckStep>> {
+        let side = |at: usize| self.made(step, self.ends(path)[at], &path.sides[at]);
+        Ok([side(0)?, side(1)?])
+    }
+
+    fn received<'p>(
+        &self,
+        step: Step,
+        path: &'p Path<'a>,
+    ) -> Result<[&'p Received; 2], Box<CheckStep>> {
+        let both = path
+            .received
+            .as_ref()
+            .expect("the step before has found both addresses");
+        let received = |at: usize| self.made(step, self.ends(path)[at], &both[at]);
+        Ok([received(0)?, received(1)?])
+    }
+
+    pub(super) fn address(&self, path: &Path<'a>) -> Judged {
+        let (step, ends) = (Step::Address, self.ends(path));
+        let sides = self.sides(step, path)?;
+        for (at, other) in DIRECTIONS {
+            let (name, ip, peer) = (&ends[at].name, path.addresses[at], path.addresses[other]);
+            let all = self
+                .cluster
+                .containers
+                .iter()
+                .filter(|it| it.network == ends[at].network);
+            let twin = all
+                .into_iter()
+                .find(|it| it.addresses.contains(&ip) && *it != ends[at]);
+            let text = match (&sides[at].interface, twin) {
+                (_, Some(twin)) => format!(
+                    "{name} and {} on {} both have {ip}",
+                    twin.name,
+                    self.host(twin)
+                ),
+                (None, _) => format!(
+                    "{name} has lost its interface in network {}, or has changed its MAC address",
+                    self.network_name()
+                ),
+                (Some(it), _) if !it.is_up => {
+                    format!("interface {} of {name} is down", foreign(&it.name))
+                }
+                (Some(it), _) if !it.has_address => {
+                    format!(
+                        "interface {} of {name} lacks its address {ip}",
+                        foreign(&it.name)
+                    )
+                }
+                (Some(it), _) => match &it.route {
+                    None => format!("{name} has no route to {peer}"),
+                    Some(route) if *route != it.name && ip != peer => {
+                        format!(
+                            "{name} sends packets for {peer} through {}, not through {}",
+                            foreign(route),
+                            foreign(&it.name)
+                        )
+                    }
+                    Some(_) => continue,
+                },
+            };
+            let remedy = super::remedy::by_engine(
+                ends[at],
+                &shown(self.host(ends[at])),
+                "undo the change in the container, or restart it",
+                &format!("restart {name}"),
+            );
+            return self.fail(step, ends[at], text, &remedy);
+        }
+        let ([from, to], [own, peer]) = (ends, path.addresses);
+        ok(
+            step,
+            &format!("{} has {own} and {} has {peer}", from.name, to.name),
+        )
+    }
+
+    pub(super) fn forwarding(&self, path: &Path<'a>) -> Judged {
+        let (step, ends) = (Step::Forwarding, self.ends(path));
+        if ends[0].node == ends[1].node {
+            return skipped(step, &format!("{} is on the same host", ends[1].name));
+        }
+        let sides = self.sides(step, path)?;
+        for (at, other) in DIRECTIONS {
+            let (host, peer) = (self.host(ends[at]), ends[other]);
+            let (name, ip) = (&peer.name, path.addresses[other]);
+            let status = "run: networkdb status --all".to_owned();
+            let (text, remedy) = match (&sides[at].no_rows, &sides[at].rows) {
+                (Some(reason), _) => (
+                    format!("{host} does not carry the network: {}", foreign(reason)),
+                    status,
+                ),
+                (None, [Some(neighbour), Some(row)]) if row.desired.is_some() => {
+                    if neighbour.desired.as_ref() != Some(&sides[other].mac) {
+                        let owner = neighbour
+                            .owner
+                            .as_deref()
+                            .map_or(String::new(), |it| foreign(self.cluster.host_name(it)));
+                        (
+                            format!(
+                                "on {host}, a record of {owner} gives {ip} to another container than {name}"
+                            ),
+                            status,
+                        )
+                    } else if [neighbour, row].iter().any(|it| it.actual != it.desired) {
+                        let text = format!(
+                            "the kernel of {host} lacks the entry of {name}, or has a wrong one"
+                        );
+                        (
+                            text,
+                            format!("on {} run: networkdb datapath repair", shown(host)),
+                        )
+                    } else {
+                        continue;
+                    }
+                }
+                (None, _) => (
+                    format!("{host} has no record of {name}, so it does not know where {ip} is"),
+                    format!("restart {name}, unless gossip is broken; to find out, {status}"),
+                ),
+            };
+            return self.fail(step, ends[at], text, &remedy);
+        }
+        let [from, to] = ends.map(|it| self.host(it));
+        ok(
+            step,
+            &format!(
+                "{from} and {to} know where {} and {} are",
+                ends[1].name, ends[0].name
+            ),
+        )
+    }
+
+    pub(super) fn tunnel(&self, path: &Path<'a>) -> Judged {
+        let (step, ends) = (Step::Tunnel, self.ends(path));
+        let (received, [from, to]) = (self.received(step, path)?, ends.map(|it| self.host(it)));
+        let lost: Vec<_> = DIRECTIONS
+            .into_iter()
+            .filter(|(_, to)| received[*to].largest == 0)
+            .collect();
+        let is_local = ends[0].node == ends[1].node;
+        let is_filtered = |(from, _): &(usize, usize)| received[*from].send_error.is_some();
+        if lost.is_empty() || path.connected == Some(Ok(Connected::Yes)) {
+            let is_encrypted = self
+                .sides(step, path)?
+                .iter()
+                .all(|it| it.wireguard_port.is_some());
+            let how = if is_encrypted {
+                "encrypted"
+            } else {
+                "in the clear"
+            };
+            return match is_local {
+                true => ok(
+                    step,
+                    &format!("packets pass the bridge of {from} in both directions"),
+                ),
+                false => ok(
+                    step,
+                    &format!(
+                        "packets pass between {from} and {to} in both directions, {how}, {}",
+                        self.way(path, self.sides(step, path)?)
+                    ),
+                ),
+            };
+        }
+        let Some(&(sender, receiver)) = lost.iter().find(|it| !is_filtered(it)) else {
+            // A server that may only reply is judged by its port.
+            if lost == [(1, 0)] {
+                return ok(
+                    step,
+                    &format!(
+                        "packets reach {}; its firewall lets no probe out",
+                        ends[1].name
+                    ),
+                );
+            }
+            let error = received[0].send_error.as_deref().unwrap_or_default();
+            let text = format!(
+                "{} cannot send to {}, as with a firewall in the container: {}",
+                ends[0].name,
+                path.addresses[1],
+                foreign(error)
+            );
+            return self.fail(
+                step,
+                ends[0],
+                text,
+                "allow the address in the firewall of the container",
+            );
+        };
+        if is_local {
+            let text = format!(
+                "packets from {} do not pass the bridge of {from} to {}",
+                ends[sender].name, ends[receiver].name
+            );
+            let remedy = format!(
+                "unless the network has icc=false, on {} run: networkdb datapath repair; networkdb status",
+                shown(from)
+            );
+            return self.fail(step, ends[0], text, &remedy);
+        }
+        self.blocked(path, (sender, receiver), lost.len() == 2)
+    }
+
+    /// Names the relays between two hosts. Each direction can have its own.
+    fn way(&self, path: &Path<'a>, sides: [&Side; 2]) -> String {
+        let (hosts, ends) = (&self.cluster.hosts, self.ends(path));
+        let [there, back] = DIRECTIONS.map(|(from, to)| {
+            let to = hosts.iter().find(|it| it.node == ends[to].node);
+            let Some(relay) = to.and_then(|it| sides[from].relays.get(&it.address?)) else {
+                return "direct".to_owned();
+            };
+            let named = hosts.iter().find(|it| it.address == Some(*relay));
+            format!(
+                "via {}",
+                named.map_or_else(|| relay.to_string(), |it| it.name.clone())
+            )
+        });
+        if there == back {
+            there
+        } else {
+            format!("{there} and back {back}")
+        }
+    }
+
+    /// Explains a tunnel that loses all packets of a direction, or of both.
+    fn blocked(
+        &self,
+        path: &Path<'a>,
+        (sender, receiver): (usize, usize),
+        is_both: bool,
+    ) -> Judged {
+        let (step, ends) = (Step::Tunnel, self.ends(path));
+        let (sides, hosts) = (self.sides(step, path)?, ends.map(|it| self.host(it)));
+        let (port, from, to) = (sides[sender].tunnel_port, hosts[sender], hosts[receiver]);
+        if port != sides[receiver].tunnel_port {
+            let text = format!(
+                "{from} has the VXLAN port {port} and {to} has {}",
+                sides[receiver].tunnel_port
+            );
+            let found = self.finding(ends[receiver], |it| it.is(Name::tunnel_port_differs));
+            let usual = found.and_then(Located::usual_port);
+            let blamed = [sender, receiver]
+                .into_iter()
+                .find(|at| usual != Some(sides[*at].tunnel_port));
+            let blamed = blamed.unwrap_or(receiver);
+            let remedy = format!(
+                "on {} run: networkdb up --data-path-port {}",
+                shown(hosts[blamed]),
+                sides[1 - blamed].tunnel_port
+            );
+            return self.fail(step, ends[blamed], text, &remedy);
+        }
+        let observed = match is_both {
+            true => format!("no packet passes between {from} and {to}"),
+            false => {
+                format!("packets from {from} do not reach {to}, but those from {to} reach {from}")
+            }
+        };
+        let port = sides[receiver].wireguard_port.unwrap_or(port);
+        for at in [receiver, sender] {
+            let cannot_encrypt = |it: &Located| it.is(Name::cannot_encrypt);
+            let of_device = sides[at]
+                .wireguard_port
+                .and_then(|_| self.finding(ends[at], cannot_encrypt));
+            // A rule that closes the port, or our filter that drops an unknown source.
+            let is_cause = |it: &Located| {
+                it.is(Name::tunnel_source_unknown)
+                    || it.finding.kind == Kind::Port && it.place.ports.contains(&port)
+            };
+            if let Some(Located { finding, .. }) = self
+                .finding(ends[at], is_cause)
+                .filter(|_| is_both || at == receiver)
+                .or(of_device)
+            {
+                let text = format!(
+                    "{observed}; {} reports: {}",
+                    hosts[at],
+                    phrase(&finding.text)
+                );
+                return self.fail(
+                    step,
+                    ends[at],
+                    text,
+                    &format!("on {}, {}", shown(hosts[at]), finding.remedy),
+                );
+            }
+        }
+        let place = if is_both {
+            "between them".to_owned()
+        } else {
+            format!("on the way to {to}")
+        };
+        let text = format!("{observed}: UDP port {port} is blocked {place}");
+        let remedy = format!(
+            "allow {port}/udp from {} to {}{} in the firewalls of both hosts and between them, such as a security group",
+            shown(from),
+            shown(to),
+            if is_both { " and back" } else { "" }
+        );
+        self.fail(step, ends[receiver], text, &remedy)
+    }
+
+    pub(super) fn large_packets(&self, path: &Path<'a>) -> Judged {
+        let (step, ends) = (Step::LargePackets, self.ends(path));
+        let (sides, received) = (self.sides(step, path)?, self.received(step, path)?);
+        let mtus = sides.map(|side| side.interface.as_ref().map_or(0, |it| it.mtu));
+        if received.iter().any(|it| it.largest == 0) {
+            return skipped(step, "the firewall of a container lets no probe out");
+        }
+        let lost = DIRECTIONS
+            .into_iter()
+            .filter(|(from, to)| received[*to].largest < mtus[*from]);
+        let Some((sender, receiver)) = lost.min_by_key(|(_, to)| received[*to].largest) else {
+            return ok(
+                step,
+                &format!(
+                    "packets of {} bytes, the MTU, pass in both directions",
+                    mtus[0].min(mtus[1])
+                ),
+            );
+        };
+        let (mtu, passes) = (mtus[sender], received[receiver].largest);
+        let (from, to) = (&ends[sender].name, &ends[receiver].name);
+        if mtus[receiver] < mtu && passes >= mtus[receiver] {
+            let text = format!(
+                "{to} has the MTU {} and {from} has {mtu}, so {to} loses larger packets",
+                mtus[receiver]
+            );
+            let remedy = "undo the change in the container that has made one; for the MTUs of the hosts, run: networkdb status --all";
+            return self.fail(step, ends[receiver], text, remedy);
+        }
+        let hosts = ends.map(|it| self.host(it));
+        let text = format!(
+            "packets of {mtu} bytes, the MTU, do not pass from {} to {}; {passes} bytes do",
+            hosts[sender], hosts[receiver]
+        );
+        let remedy =
+            match passes >= MTU_MIN[usize::from(ends[0].addresses.iter().any(|ip| ip.is_ipv6()))] {
+                true => format!(
+                    "run: networkdb network update {} --mtu {}",
+                    self.network_name(),
+                    passes - passes % 10
+                ),
+                false => format!("raise the MTU between the hosts by {} bytes", mtu - passes),
+            };
+        self.fail(step, ends[receiver], text, &remedy)
+    }
+}

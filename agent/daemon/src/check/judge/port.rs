@@ -1,0 +1,143 @@
+//! Judges the server at the end of the path.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use overlay_sync::record::Protocol;
+
+use super::{Judged, Observed, Path, listed, ok, remedy, skipped};
+use crate::api::check::{CheckStep, Step};
+use crate::api::cluster::Health;
+use crate::check::ends::is_host;
+use crate::names::{foreign, shown};
+use crate::rpc::probe::{Connected, Side};
+
+/// Addresses of our own sockets for names, and of Docker's.
+const NAME_SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 11), Ipv4Addr::new(127, 0, 0, 12)];
+
+impl Side {
+    /// Returns the listeners of the container's programs.
+    pub(in crate::check) fn servers(&self) -> impl Iterator<Item = &(Protocol, SocketAddr)> {
+        let listeners = self.listeners.iter();
+        listeners.filter(|(_, addr)| !NAME_SERVERS.map(IpAddr::V4).contains(&addr.ip()))
+    }
+}
+
+impl<'a> Observed<'a> {
+    pub(super) fn port(&self, path: &Path<'a>) -> Judged {
+        let (step, to, ip) = (Step::Port, path.to, path.addresses[1]);
+        let ([_, side], name, host) = (self.sides(step, path)?, &to.name, shown(self.host(to)));
+        self.check_host(path)?;
+        if to.health == Some(Health::Paused) {
+            let remedy =
+                remedy::by_engine(to, &host, "let it continue", &format!("unpause {name}"));
+            return self.fail(step, to, format!("{name} is paused"), &remedy);
+        }
+        let all = listed(
+            side.servers()
+                .map(|(protocol, addr)| format!("{addr}/{}", protocol.name())),
+        );
+        let open = format!(
+            "it listens on {}",
+            if all.is_empty() { "no port" } else { &all }
+        );
+        let start = remedy::by_engine(to, &host, "start the server", &format!("logs {name}"));
+        let Some((protocol, port)) = path.port else {
+            return match self.flow.service {
+                Some(_) => self.fail(step, to, format!("{name} listens on no port"), &start),
+                None => skipped(step, &format!("no port of {name} was given; {open}")),
+            };
+        };
+        let connected = path
+            .connected
+            .as_ref()
+            .map(|it| self.made(step, self.flow.from, it));
+        let (connected, target) = (
+            connected.transpose()?,
+            format!("{port}/{}", protocol.name()),
+        );
+        let bound = side
+            .servers()
+            .filter(|(kind, addr)| (*kind, addr.port()) == (protocol, port));
+        let bound: Vec<IpAddr> = bound.map(|(_, addr)| addr.ip()).collect();
+        let receives =
+            |it: &IpAddr| *it == ip || it.is_unspecified() && it.is_ipv6() == ip.is_ipv6();
+        let is_listening = bound.iter().any(receives);
+        let listen = format!(
+            "let the server listen on {}",
+            if ip.is_ipv6() { "::" } else { "0.0.0.0" }
+        );
+        let (text, remedy) = match connected {
+            Some(Connected::Yes) => {
+                return ok(step, &format!("{name} accepts connections on {target}"));
+            }
+            None if is_listening => return ok(step, &format!("{name} listens on {target}")),
+            Some(result) if is_listening => self.unanswered(name, &target, result),
+            _ if !bound.is_empty() => {
+                let addresses = listed(bound.iter().map(IpAddr::to_string));
+                (
+                    format!("{name} listens on port {target} of {addresses} only, not of {ip}"),
+                    listen,
+                )
+            }
+            _ => self.published(name, port).unwrap_or_else(|| {
+                let other = if all.is_empty() {
+                    ""
+                } else {
+                    "use one of those ports, or "
+                };
+                (
+                    format!("{name} does not listen on {target}; {open}"),
+                    format!("{other}{start}"),
+                )
+            }),
+        };
+        self.fail(step, to, text, &remedy)
+    }
+
+    /// Ends a check that leads to a port of an exposed host.
+    fn check_host(&self, path: &Path<'a>) -> Result<(), Box<CheckStep>> {
+        if !is_host(path.to) || path.port.is_none() || path.to == self.flow.from {
+            return Ok(());
+        }
+        let text = format!(
+            "{} accepts no connections at its address in an exposed network",
+            shown(self.host(path.to))
+        );
+        self.fail(
+            Step::Port,
+            path.to,
+            text,
+            "use another address of that host",
+        )
+    }
+
+    /// Returns cause and remedy for a server that listens, but gets no connection.
+    fn unanswered(&self, name: &str, target: &str, result: &Connected) -> (String, String) {
+        const FIREWALL: &str = "a firewall in one of the containers";
+        let observed = match result {
+            Connected::Failed(error) => format!("fails: {}", foreign(error)),
+            Connected::Refused => format!("is refused: {FIREWALL} rejects it"),
+            Connected::Timeout | Connected::Yes => {
+                format!(
+                    "gets no answer: {FIREWALL} drops it, the server accepts none, or a host damages TCP packets"
+                )
+            }
+        };
+        let from = &self.flow.from.name;
+        (
+            format!("{name} listens on {target}, but a connection {observed}"),
+            format!(
+                "allow {target} in the firewalls of {name} and {from}, or restart the server; for the hosts, run: networkdb status --all"
+            ),
+        )
+    }
+
+    /// Returns cause and remedy if a port is the published one, and the container has another.
+    fn published(&self, name: &str, port: u16) -> Option<(String, String)> {
+        let mut ports = self.flow.published();
+        let (_, (_, inner)) = ports.find(|(outer, (_, inner))| *outer == port && *inner != port)?;
+        let text =
+            format!("{port} is the published port of the hosts, and {name} does not listen on it");
+        Some((text, format!("between containers, use port {inner}")))
+    }
+}

@@ -1,0 +1,18 @@
+//! Remedies that are commands of a container's engine.
+
+use crate::api::cluster::ClusterContainer;
+
+/// Returns an advice, and the command for it if the container has an engine with commands like Docker's.
+pub(in crate::check) fn by_engine(
+    container: &ClusterContainer,
+    host: &str,
+    advice: &str,
+    arguments: &str,
+) -> String {
+    match container.engine.as_deref() {
+        Some(engine @ ("docker" | "podman")) => {
+            format!("{advice}; on {host} run: {engine} {arguments}")
+        }
+        Some(_) | None => advice.to_owned(),
+    }
+}

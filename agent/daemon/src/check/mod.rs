@@ -1,0 +1,200 @@
+//! Follows the path from a container to another one, or to a service, with real packets.
+//!
+//! `ends` finds both ends in the cluster. The agents of their hosts make the observations (`rpc::probe`), and `judge`
+//! turns those into steps. Only these two decide, and neither does I/O. `published` follows a port of a host instead.
+
+mod ends;
+mod judge;
+mod published;
+
+use std::net::SocketAddr;
+
+use diagnostic::api::Problem;
+use futures_util::future::{OptionFuture, join_all};
+use overlay_sync::record::Protocol;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
+use serde::de::DeserializeOwned;
+
+use self::ends::{Flow, Unresolved};
+use self::judge::{Observed, Path};
+use crate::api::check::{CheckReport, CheckRequest, CheckStep, PortCheckRequest};
+use crate::api::cluster::{Cluster, ClusterContainer};
+use crate::names::{argument, foreign};
+use crate::rpc::probe::{Connected, End, Probe, Resolved, Side};
+use crate::rpc::{Report, Request, Rpc};
+use crate::survey::{Depth, Survey};
+
+/// Largest number of containers of a service whose path is followed.
+const PATHS_MAX: usize = 16;
+
+/// Number of paths that are followed at once. Each needs three channels, and a host accepts 16 streams of one address.
+const PATHS_AT_ONCE: usize = 3;
+
+/// Makes a check.
+pub(crate) async fn run(survey: &Survey, request: &CheckRequest) -> Result<CheckReport, Problem> {
+    let wanted = ends::parse(request).map_err(Problem::bad_request)?;
+    let cluster = with_quotes(survey.cluster(Depth::default()).await?);
+    let steps = match ends::flows(&cluster, &wanted) {
+        Ok(flows) => follow(&survey.rpc, &cluster, flows).await,
+        Err(Unresolved::Failed(step)) => vec![step],
+        Err(Unresolved::Ambiguous(text)) => return Err(Problem::bad_request(text)),
+    };
+    Ok(CheckReport { steps })
+}
+
+/// Checks a published port.
+pub(crate) async fn run_published(
+    survey: &Survey,
+    request: &PortCheckRequest,
+) -> Result<CheckReport, Problem> {
+    let cluster = with_quotes(survey.cluster(Depth::default()).await?);
+    let is_own = |ip| std::net::UdpSocket::bind((ip, 0)).is_ok();
+    let target = published::parse(&request.port, &cluster, is_own).map_err(Problem::bad_request)?;
+    let steps = published::follow(&survey.rpc, target).await;
+    Ok(CheckReport { steps })
+}
+
+/// Quotes the names that are no single words, so that each stays text in the steps, and one argument in their commands.
+fn with_quotes(mut cluster: Cluster) -> Cluster {
+    let containers = cluster.containers.iter_mut();
+    let names = containers
+        .flat_map(|it| [&mut it.name].into_iter().chain(&mut it.service))
+        .chain(cluster.services.iter_mut().map(|it| &mut it.name))
+        .chain(cluster.networks.iter_mut().map(|it| &mut it.name));
+    names.for_each(|it| *it = argument(it));
+    for host in &mut cluster.hosts {
+        host.name = foreign(&host.name);
+    }
+    cluster
+}
+
+/// Follows the flow that the container's name server selects.
+async fn follow(rpc: &Rpc, cluster: &Cluster, mut flows: Vec<Flow<'_>>) -> Vec<CheckStep> {
+    let resolved = flows[0].query.clone().map(|name| {
+        let (end, is_v6) = (end(flows[0].from), flows[0].is_v6);
+        ask::<Resolved>(rpc, flows[0].from, Probe::Resolve { end, name, is_v6 })
+    });
+    let resolved = OptionFuture::from(resolved).await;
+    let is_resolved = |flow: &Flow<'_>| match &resolved {
+        Some(Ok(Resolved::Addresses(found))) => flow.expected().iter().any(|it| found.contains(it)),
+        Some(_) | None => false,
+    };
+    let flow = flows.swap_remove(flows.iter().position(is_resolved).unwrap_or_default());
+    let mut paths = Vec::new();
+    for some in flow.sample(PATHS_MAX).chunks(PATHS_AT_ONCE) {
+        paths.extend(join_all(some.iter().map(|to| path(rpc, &flow, to))).await);
+    }
+    let mut observed = Observed {
+        balancer: None,
+        through_vip: None,
+        findings: Vec::new(),
+        cluster,
+        flow,
+        resolved,
+        paths,
+    };
+    if let Some(vip) = observed.flow.vip() {
+        let (from, end) = (observed.flow.from, end(observed.flow.from));
+        observed.balancer = Some(ask(rpc, from, Probe::Balancer { end, vip }).await);
+        if let Some(port) = observed.common_port() {
+            // The containers take turns, also with other clients.
+            for _ in 0..2 * observed.paths.len() {
+                let connected = connect(rpc, from, (vip, port).into()).await;
+                if *observed.through_vip.insert(connected) != Ok(Connected::Yes) {
+                    break;
+                }
+            }
+        }
+    }
+    // The hosts may know the cause, and the command that mends it.
+    let asked = observed.suspects().into_iter().map(async |node| {
+        let report: Result<Report, _> = rpc.ask(node, Request::Report { is_full: true }).await;
+        let findings = report.map(|it| it.findings).unwrap_or_default();
+        findings.into_iter().map(move |found| (node, found))
+    });
+    observed.findings = join_all(asked).await.into_iter().flatten().collect();
+    observed.steps()
+}
+
+/// Observes the path to one container.
+async fn path<'a>(rpc: &Rpc, flow: &Flow<'a>, to: &'a ClusterContainer) -> Path<'a> {
+    let ends = [flow.from, to];
+    // Each end knows the packets of this check by a random number.
+    let mark = SysRng
+        .try_next_u32()
+        .expect("the operating system has random bytes");
+    let (addresses, marks) = (ends.map(|it| flow.address(it)), [mark, !mark]);
+    let open = |at: usize| {
+        let (own, peer, mark) = (addresses[at], addresses[1 - at], marks[at]);
+        ask::<Side>(
+            rpc,
+            ends[at],
+            Probe::Open {
+                end: end(ends[at]),
+                own,
+                peer,
+                mark,
+            },
+        )
+    };
+    let (source, target) = tokio::join!(open(0), open(1));
+    let mut path = Path {
+        sides: [source, target],
+        received: None,
+        connected: None,
+        port: flow.port,
+        addresses,
+        to,
+    };
+    let [Ok(source), Ok(target)] = &path.sides else {
+        return path;
+    };
+    let sides = [source, target];
+    let port = flow.port.or_else(|| flow.default_port(target));
+    let exchange = async |at: usize| {
+        let other = sides[1 - at];
+        let (peer_port, peer_mtu) = (other.socket?, other.interface.as_ref()?.mtu);
+        let (mark, peer_mark) = (marks[at], marks[1 - at]);
+        sides[at].socket?;
+        Some(
+            ask(
+                rpc,
+                ends[at],
+                Probe::Exchange {
+                    mark,
+                    peer_mark,
+                    peer_port,
+                    peer_mtu,
+                },
+            )
+            .await,
+        )
+    };
+    let tcp = port.filter(|(protocol, _)| *protocol == Protocol::Tcp);
+    let connected = tcp.map(|(_, port)| connect(rpc, flow.from, (addresses[1], port).into()));
+    let (back, forth, connected) =
+        tokio::join!(exchange(0), exchange(1), OptionFuture::from(connected));
+    path.received = back.zip(forth).map(<[_; 2]>::from);
+    (path.port, path.connected) = (port, connected);
+    path
+}
+
+async fn connect(rpc: &Rpc, from: &ClusterContainer, to: SocketAddr) -> Result<Connected, String> {
+    ask(rpc, from, Probe::Connect { end: end(from), to }).await
+}
+
+async fn ask<T: DeserializeOwned>(
+    rpc: &Rpc,
+    of: &ClusterContainer,
+    probe: Probe,
+) -> Result<T, String> {
+    rpc.ask(&of.node, Request::Probe(probe)).await
+}
+
+fn end(container: &ClusterContainer) -> End {
+    End {
+        network: container.network.clone(),
+        name: container.name.clone(),
+    }
+}

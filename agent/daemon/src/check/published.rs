@@ -1,0 +1,235 @@
+//! Follows a published port from this host: to the host that has it, its service, and the containers.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use overlay_sync::record::Protocol;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::judge::{failed, listed};
+use crate::api::check::{CheckStep, Outcome, Step};
+use crate::api::cluster::Cluster;
+use crate::names::{foreign, line, phrase, shown};
+use crate::rpc::probe::Connected;
+use crate::rpc::published::{State, find};
+use crate::rpc::{Request, Rpc};
+
+/// Time for a connection. It includes the first retransmission.
+const CONNECT_MAX: Duration = Duration::from_millis(2_500);
+
+/// A port of a host.
+#[derive(Clone, Debug)]
+pub(super) struct Target {
+    node: String,
+    host: String,
+    at: SocketAddr,
+    protocol: Protocol,
+}
+
+/// All that was observed.
+#[derive(Debug)]
+struct Observed {
+    target: Target,
+    service: String,
+    /// The subnets whose addresses have the port, empty for all.
+    subnets: Vec<IpNet>,
+    state: Result<State, String>,
+    /// `None` for other protocols than TCP.
+    connected: Option<Connected>,
+}
+
+/// Parses `HOST:PORT[/PROTOCOL]`. `is_own` returns true for an address of this host.
+pub(super) fn parse(
+    text: &str,
+    cluster: &Cluster,
+    is_own: impl Fn(IpAddr) -> bool,
+) -> Result<Target, String> {
+    let malformed = || {
+        format!(
+            "{} is no HOST:PORT or HOST:PORT/udp; to check between containers, name two",
+            shown(text)
+        )
+    };
+    let (rest, protocol) = text.trim().split_once('/').unwrap_or((text.trim(), "tcp"));
+    let (name, port) = rest.rsplit_once(':').ok_or_else(malformed)?;
+    let port = port
+        .parse()
+        .ok()
+        .filter(|it| *it != 0)
+        .ok_or_else(malformed)?;
+    let protocol = Protocol::from_name(&protocol.to_ascii_lowercase()).ok_or_else(malformed)?;
+    let name = name.trim_matches(['[', ']']);
+    let ip: Option<IpAddr> = if name == "localhost" {
+        Some([127, 0, 0, 1].into())
+    } else {
+        name.parse().ok()
+    };
+    let hosts = cluster.hosts.iter().filter(|it| match ip {
+        Some(ip) => it.address == Some(ip) || it.node == cluster.node && is_own(ip),
+        None => it.name.eq_ignore_ascii_case(name) || it.node == name,
+    });
+    match hosts.collect::<Vec<_>>()[..] {
+        [host] => Ok(Target {
+            at: (
+                ip.or(host.address)
+                    .ok_or_else(|| format!("the address of host {} is not known", shown(name)))?,
+                port,
+            )
+                .into(),
+            node: host.node.clone(),
+            host: host.name.clone(),
+            protocol,
+        }),
+        [] => Err(format!(
+            "{} is no host of `networkdb node ls`; for another address of a host, run the check there",
+            shown(name)
+        )),
+        _ => Err(format!(
+            "several hosts have the name {}; use an address",
+            shown(name)
+        )),
+    }
+}
+
+pub(super) async fn follow(rpc: &Rpc, target: Target) -> Vec<CheckStep> {
+    let (protocol, port) = (target.protocol, target.at.port());
+    let Some((service, ports)) = find(&rpc.parts.definitions, (protocol, port)) else {
+        let text = format!("no service publishes port {port}/{}", protocol.name());
+        return vec![failed(
+            Step::Published,
+            text,
+            None,
+            "to see the published ports, run: networkdb service ls",
+        )];
+    };
+    let at = target.at;
+    let connect = async move {
+        match timeout(CONNECT_MAX, TcpStream::connect(at)).await {
+            Ok(Ok(_)) => Connected::Yes,
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Connected::Refused,
+            Ok(Err(error)) => Connected::Failed(error.to_string()),
+            Err(_) => Connected::Timeout,
+        }
+    };
+    let observed = Observed {
+        service: service.name.to_string(),
+        subnets: ports.iter().filter_map(|it| it.addresses).collect(),
+        state: rpc
+            .ask(&target.node, Request::Published(protocol, port))
+            .await,
+        connected: if protocol == Protocol::Tcp {
+            Some(connect.await)
+        } else {
+            None
+        },
+        target,
+    };
+    let mut steps = Vec::new();
+    let last = observed.judge(&mut steps).err();
+    steps.extend(last.map(|it| *it));
+    steps
+}
+
+const ASK_HOST: &str = "for the cause, on that host run: networkdb status";
+
+impl Observed {
+    /// Adds the steps that work, and returns the one that does not.
+    fn judge(&self, steps: &mut Vec<CheckStep>) -> Result<(), Box<CheckStep>> {
+        let (
+            Target {
+                host, at, protocol, ..
+            },
+            service,
+        ) = (&self.target, &self.service);
+        let port = format!("port {}/{}", at.port(), protocol.name());
+        let fail =
+            |step, text: String, remedy: &str| Box::new(failed(step, text, Some(host), remedy));
+        let mut add =
+            |step, result, text: String| steps.push(CheckStep::new(step, result, line(&text)));
+        if !self.subnets.is_empty() && !self.subnets.iter().any(|it| it.contains(&at.ip())) {
+            let subnets = listed(self.subnets.iter().map(IpNet::to_string));
+            let text = format!("service {service} publishes {port} only on addresses in {subnets}");
+            return Err(fail(
+                Step::Published,
+                text,
+                "use such an address, or publish the port on this one too",
+            ));
+        }
+        add(
+            Step::Published,
+            Outcome::Ok,
+            format!("service {service} publishes {port}"),
+        );
+        let unknown = |error| {
+            CheckStep::new(
+                Step::Balancer,
+                Outcome::Unknown,
+                line(&format!("host {host} could not look: {error}")),
+            )
+        };
+        let state = self
+            .state
+            .as_ref()
+            .map_err(|error| Box::new(unknown(error)))?;
+        let mut users = state.users.iter().filter(|it| it.is_ipv6() == at.is_ipv6());
+        if let Some(user) = users.find(|it| it.ip() == at.ip() || it.ip().is_unspecified()) {
+            let text = format!("another program has {port} at {}", user.ip());
+            return Err(fail(
+                Step::Balancer,
+                text,
+                "end that program, or publish another port",
+            ));
+        }
+        let Some(targets) = state.targets[usize::from(at.is_ipv6())] else {
+            let text = format!(
+                "the host does not forward {port} for IPv{}",
+                if at.is_ipv6() { 6 } else { 4 }
+            );
+            return Err(fail(
+                Step::Balancer,
+                text,
+                &format!("give the network a subnet of that version; or, {ASK_HOST}"),
+            ));
+        };
+        add(
+            Step::Balancer,
+            Outcome::Ok,
+            format!("host {host} forwards {port}; containers that get connections: {targets}"),
+        );
+        steps.push(self.judge_connection(state.obstacle.as_ref())?);
+        Ok(())
+    }
+
+    fn judge_connection(&self, obstacle: Option<&String>) -> Result<CheckStep, Box<CheckStep>> {
+        let Target { host, at, .. } = &self.target;
+        let text = match (obstacle, &self.connected) {
+            (Some(obstacle), _) => {
+                let remedy =
+                    "start or repair the container, or correct the target of the port or the check";
+                return Err(Box::new(failed(Step::Port, phrase(obstacle), None, remedy)));
+            }
+            (None, None) => {
+                let text = "a container listens; only TCP is tried with a connection";
+                return Ok(CheckStep::new(
+                    Step::Port,
+                    Outcome::Skipped,
+                    text.to_owned(),
+                ));
+            }
+            (None, Some(Connected::Yes)) => {
+                let text = format!("{at} accepts connections from this host");
+                return Ok(CheckStep::new(Step::Port, Outcome::Ok, text));
+            }
+            (None, Some(Connected::Refused)) => "is refused".to_owned(),
+            (None, Some(Connected::Timeout)) => "gets no answer".to_owned(),
+            (None, Some(Connected::Failed(error))) => format!("fails: {}", foreign(error)),
+        };
+        let text = format!(
+            "a container listens, but a connection to {at} {text}: a firewall or a tunnel is in the way"
+        );
+        Err(Box::new(failed(Step::Port, text, Some(host), ASK_HOST)))
+    }
+}

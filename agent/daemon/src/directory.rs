@@ -1,0 +1,313 @@
+//! The names of hosts and networks, for texts that contain their ids.
+//!
+//! The parts of the agent know ids only. Their texts get names when they leave it: as a finding, an error or a line of the log.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, LazyLock};
+
+use diagnostic::Client;
+use libnetwork::Networks;
+use libnetwork::fault::mask_quoted;
+use networkdb::NodeId;
+use parking_lot::RwLock;
+
+use crate::api::hosts::Hosts;
+use crate::api::networks::NetworkList;
+use crate::names::{foreign, shown};
+
+/// Lengths of the ids that we generate: of nodes, and of networks and endpoints.
+const NODE_DIGITS: usize = 12;
+const OBJECT_DIGITS: usize = 32;
+
+/// Limit on the hosts that an error names.
+const NAMED_MAX: usize = 5;
+
+/// An id after one of these texts is meant as an id, or is part of a path.
+const KEEP_AFTER: [&str; 4] = ["(", "/", "id ", "id="];
+
+static CURRENT: LazyLock<RwLock<Arc<Directory>>> = LazyLock::new(RwLock::default);
+
+/// Names by id. Each is unique: it contains the id if several have it.
+#[derive(Debug, Default)]
+pub struct Directory {
+    /// The host names as they were published.
+    hostnames: BTreeMap<String, String>,
+    hosts: BTreeMap<String, String>,
+    networks: BTreeMap<String, String>,
+    addresses: Vec<(IpAddr, String)>,
+}
+
+/// Returns the directory of this process.
+pub fn current() -> Arc<Directory> {
+    Arc::clone(&CURRENT.read())
+}
+
+/// Replaces the ids in a text by names.
+pub fn named(text: &str) -> String {
+    current().rename(text, |_| None)
+}
+
+/// Replaces the directory of this process, and returns it.
+pub(crate) fn update(hosts: &libnetwork::hosts::Hosts, networks: &Networks) -> Arc<Directory> {
+    let networks = networks.iter();
+    replace(
+        hosts
+            .iter()
+            .map(|it| (it.id.as_str(), it.address, it.name.as_ref())),
+        networks.map(|it| (it.id().to_string(), it.name.to_string())),
+    )
+}
+
+/// Takes the id, the address and the name of each host.
+fn replace<'a>(
+    hosts: impl Iterator<Item = (&'a str, Option<IpAddr>, Option<&'a String>)>,
+    networks: impl Iterator<Item = (String, String)>,
+) -> Arc<Directory> {
+    let (before, mut addresses) = (current(), Vec::new());
+    let hosts = hosts.map(|(id, address, name)| {
+        addresses.extend(address.map(|it| (it, id.to_owned())));
+        // A host that starts again has no valid record for a moment.
+        (
+            id.to_owned(),
+            name.or_else(|| before.hostnames.get(id)).cloned(),
+        )
+    });
+    let named = Directory::new(hosts, networks);
+    let new = Arc::new(Directory { addresses, ..named });
+    *CURRENT.write() = Arc::clone(&new);
+    new
+}
+
+/// Reads the names from an agent. One that cannot list them leaves the ids.
+pub async fn load(client: &Client) -> Arc<Directory> {
+    let Ok(hosts) = client.call(&Hosts::get()).await else {
+        return current();
+    };
+    let networks = client.call(&NetworkList::get()).await.into_iter();
+    let networks = networks.flat_map(|it| it.networks).map(|it| it.definition);
+    replace(
+        hosts
+            .hosts
+            .iter()
+            .map(|it| (it.node.as_str(), it.address, it.name.as_ref())),
+        networks.map(|it| (it.id.to_string(), it.name.to_string())),
+    )
+}
+
+impl Directory {
+    /// Takes ids with names. A node id that the operator has chosen is the name of its host.
+    pub(crate) fn new(
+        hosts: impl Iterator<Item = (String, Option<String>)>,
+        networks: impl Iterator<Item = (String, String)>,
+    ) -> Self {
+        let (mut hostnames, mut names) = (BTreeMap::new(), Vec::new());
+        for (id, name) in hosts {
+            let name = name.filter(|name| !name.is_empty());
+            hostnames.extend(name.clone().map(|name| (id.clone(), name)));
+            let name = name.filter(|_| id.len() == NODE_DIGITS && is_hex(&id));
+            names.push((id.clone(), name.unwrap_or(id)));
+        }
+        Self {
+            hostnames,
+            hosts: unique(names),
+            networks: unique(networks.collect()),
+            addresses: Vec::new(),
+        }
+    }
+
+    /// Returns the name of a host, or its id if it has none.
+    pub fn host<'a>(&'a self, id: &'a str) -> &'a str {
+        self.hosts.get(id).map_or(id, String::as_str)
+    }
+
+    /// Returns true if the cluster has several hosts, up or down.
+    pub fn has_other_hosts(&self) -> bool {
+        self.hosts.len() > 1
+    }
+
+    /// Returns the name of a network, or its id if it has none.
+    pub fn network<'a>(&'a self, id: &'a str) -> &'a str {
+        self.networks.get(id).map_or(id, String::as_str)
+    }
+
+    /// Returns the ids of the hosts that an argument can mean: an id, an address, a name, or a host name without its domain.
+    pub fn find_hosts(&self, text: &str) -> Vec<&str> {
+        let mut exact = self.hosts.iter();
+        if let Some((id, _)) =
+            exact.find(|(id, name)| *id == text || name.ends_with(')') && *name == text)
+        {
+            return vec![id];
+        }
+        if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
+            let found = self.addresses.iter().filter(|(address, _)| *address == ip);
+            return found.map(|(_, id)| id.as_str()).collect();
+        }
+        let with = |part: fn(&str) -> &str| {
+            let found = self.hostnames.iter();
+            let found = found.filter(|(_, name)| part(name).eq_ignore_ascii_case(text));
+            found.map(|(id, _)| id.as_str()).collect::<Vec<_>>()
+        };
+        match with(|name| name) {
+            found if found.is_empty() => with(|name| name.split('.').next().unwrap_or(name)),
+            found => found,
+        }
+    }
+
+    /// Returns the id of a network for its name. Any other text stays as it is.
+    pub fn network_id<'a>(&'a self, text: &'a str) -> &'a str {
+        let found = self.networks.iter().find(|(_, name)| *name == text);
+        found.map_or(text, |(id, _)| id)
+    }
+
+    /// Replaces the ids in a text by names, except in commands. `other` can name the ids of endpoints.
+    pub(crate) fn rename(&self, text: &str, other: impl Fn(&str) -> Option<String>) -> String {
+        let (mut renamed, mut done) = (String::with_capacity(text.len()), 0);
+        for piece in text.split_inclusive(|c: char| !c.is_ascii_alphanumeric()) {
+            let word = piece.trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
+            let before = &text[..done];
+            done += piece.len();
+            let is_id = [NODE_DIGITS, OBJECT_DIGITS].contains(&word.len()) && is_hex(word);
+            let name = (is_id && !needs_id(before)).then(|| {
+                let known = self.hosts.get(word).or(self.networks.get(word));
+                known.cloned().or_else(|| other(word))
+            });
+            let name =
+                name.flatten()
+                    .and_then(|name| match mask_quoted(&format!("{before} ")).pop() {
+                        Some(' ') => Some(foreign(&name)),
+                        Some('"') => Some(shown(&name)).map(|it| it[1..it.len() - 1].to_owned()),
+                        Some(_) | None => None,
+                    });
+            renamed.extend([name.as_deref().unwrap_or(word), &piece[word.len()..]]);
+        }
+        renamed
+    }
+}
+
+/// Returns true if an id must stay after a text.
+fn needs_id(before: &str) -> bool {
+    let is_in_command = before.contains("run: ") || before.matches('`').count() % 2 == 1;
+    KEEP_AFTER.iter().any(|it| before.ends_with(it)) || is_in_command && !before.ends_with('"')
+}
+
+fn is_hex(text: &str) -> bool {
+    text.bytes()
+        .all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// Adds the id to each name that several ids have.
+fn unique(names: Vec<(String, String)>) -> BTreeMap<String, String> {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    for (_, name) in &names {
+        *counts.entry(name.to_lowercase()).or_default() += 1;
+    }
+    let named = names.into_iter().map(|(id, name)| {
+        let is_shared = counts[&name.to_lowercase()] > 1 && name != id;
+        let name = if is_shared {
+            format!("{name} ({id})")
+        } else {
+            name
+        };
+        (id, name)
+    });
+    named.collect()
+}
+
+/// Names hosts with a reason each; `None` if there are none.
+pub(crate) fn list_hosts(hosts: &[(&NodeId, String)]) -> Option<String> {
+    let directory = current();
+    let named = hosts.iter().take(NAMED_MAX);
+    let named = named
+        .map(|(node, reason)| format!("{} ({reason})", foreign(directory.host(node.as_str()))));
+    let named = named.collect::<Vec<_>>().join(", ");
+    match hosts.len().saturating_sub(NAMED_MAX) {
+        0 => (!hosts.is_empty()).then_some(named),
+        more => Some(format!("{named} and {more} more")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use libnetwork::fault::{Role, codes};
+
+    use super::*;
+
+    const APP: &str = "0123456789abcdef0123456789abcdef";
+
+    fn directory() -> Directory {
+        let hosts = [
+            ("aaaaaaaaaaaa", Some("db.example.org")),
+            ("bbbbbbbbbbbb", Some("web")),
+            ("cccccccccccc", Some("Web")),
+            ("dddddddddddd", None),
+            ("eeeeeeeeeeee", Some("x\"\n")),
+            ("chosen", Some("alpha")),
+        ];
+        let hosts = hosts.map(|(id, name)| (id.to_owned(), name.map(str::to_owned)));
+        Directory::new(hosts.into_iter(), [(APP.into(), "app".into())].into_iter())
+    }
+
+    #[test]
+    fn ids_become_names_except_where_a_program_reads_them() {
+        let other = |id: &str| id.starts_with('f').then(|| "web1".to_owned());
+        let rename = |text: &str| {
+            let text = text.replace("APP", APP).replace("KEY", &"f".repeat(32));
+            directory().rename(&text, other).replace(APP, "APP")
+        };
+        for (text, renamed) in [
+            ("aaaaaaaaaaaa", "db.example.org"),
+            (
+                "é bbbbbbbbbbbb, dddddddddddd",
+                "é web (bbbbbbbbbbbb), dddddddddddd",
+            ),
+            ("\"eeeeeeeeeeee\" is down", r#""x\"\u{a}" is down"#),
+            ("host eeeeeeeeeeee", r#"host "x\"\u{a}""#),
+            ("key 'a eeeeeeeeeeee'", "key 'a eeeeeeeeeeee'"),
+            ("network=APP: KEY of chosen", "network=app: web1 of chosen"),
+            (
+                "on \"aaaaaaaaaaaa\" run: ssd APP",
+                "on \"db.example.org\" run: ssd APP",
+            ),
+            ("`ssd APP` checks APP", "`ssd APP` checks app"),
+        ] {
+            assert_eq!(rename(text), renamed);
+        }
+        for text in [
+            "/v1/networks/APP",
+            "app (APP)",
+            "the id APP",
+            "0aaaaaaaaaaaa",
+            "xAPP",
+        ] {
+            assert_eq!(rename(text), text);
+        }
+    }
+
+    #[test]
+    fn name_in_a_finding_has_one_pair_of_quotes() {
+        let named = |text: &str| directory().rename(text, |_| None);
+        for role in [Role::Id, Role::Text] {
+            let mut cause = codes::network_not_removed("", "busy");
+            cause.arguments[0] = (role, "eeeeeeeeeeee".to_owned());
+            let name = format!("{{{}}}", cause.code.parameters[0]);
+            assert_eq!(cause.write(&name, &named), r#""x\"\u{a}""#);
+        }
+    }
+
+    #[test]
+    fn host_is_found_by_id_name_or_short_name() {
+        let directory = directory();
+        for (text, ids) in [
+            ("DB", "aaaaaaaaaaaa"),
+            ("db.example.org", "aaaaaaaaaaaa"),
+            ("web", "bbbbbbbbbbbb cccccccccccc"),
+            ("Web (cccccccccccc)", "cccccccccccc"),
+            ("dddddddddddd", "dddddddddddd"),
+            ("alpha", "chosen"),
+            ("db.example", ""),
+        ] {
+            assert_eq!(directory.find_hosts(text).join(" "), ids, "{text}");
+        }
+    }
+}

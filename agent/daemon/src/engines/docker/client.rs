@@ -1,0 +1,224 @@
+//! Docker as an engine of the reconciler: requests to its API.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bollard::errors::Error;
+use bollard::models::{EndpointSettings, NetworkConnectRequest, NetworkCreateRequest};
+use bollard::{API_DEFAULT_VERSION, body_full};
+use bytes::Bytes;
+use ipnet::IpNet;
+use libnetwork::cluster::Definitions;
+use libnetwork::engine::{Engine, EngineError, Snapshot, SwarmChange};
+use libnetwork::services::image::ImageLabels;
+use libnetwork::{Controller, NetworkDefinition};
+use networkdb::Table;
+use overlay_sync::pace::until_beat;
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use super::images::Images;
+use super::observer::Observer;
+use super::process::{SOCKET, process};
+use super::{SEARCH_PERIOD, describe, placeholders};
+use crate::process::unix_time;
+
+/// Longest wait for an answer, in seconds.
+const ANSWER_SECONDS: u64 = 30;
+
+/// The API of this host's Docker.
+#[derive(Debug)]
+pub(super) struct Client {
+    observer: Mutex<Option<Arc<Observer>>>,
+    changed: Arc<Notify>,
+    /// The subnets of networks for which the user gave only a size, by id. Docker before version 29 shows them as `0.0.0.0/24`.
+    subnets: Table<Vec<IpNet>>,
+    definitions: Definitions,
+    image_labels: ImageLabels,
+    images: Table<BTreeMap<String, String>>,
+}
+
+impl Client {
+    pub(super) fn new(
+        controller: &Controller,
+        definitions: &Definitions,
+        image_labels: ImageLabels,
+    ) -> Self {
+        Self {
+            image_labels,
+            observer: Mutex::default(),
+            changed: Arc::default(),
+            definitions: definitions.clone(),
+            subnets: controller.table("docker-subnets"),
+            images: controller.table("docker-images"),
+        }
+    }
+
+    /// Stores the subnets of a new network that Docker may not show, and forgets those of removed ones.
+    pub(super) async fn keep_subnets(&self, id: &str, subnets: &[IpNet]) -> anyhow::Result<()> {
+        let snapshot = self.daemon()?.snapshot(true).await?;
+        let stored: Vec<_> = self.subnets.iter().map(|entry| entry.key).collect();
+        for id in stored {
+            if snapshot.networks.iter().all(|it| it.id != id.as_str()) {
+                self.subnets.delete(id.as_str()).await?;
+            }
+        }
+        self.subnets.put(id, &subnets.to_vec()).await?;
+        Ok(())
+    }
+
+    /// Returns the daemon that runs, `None` if none does. A request to the socket of systemd would start one.
+    fn running(&self) -> Result<Option<Arc<Observer>>, EngineError> {
+        let mut observer = self.observer.lock();
+        let Some(process) = process() else {
+            *observer = None;
+            return Ok(None);
+        };
+        if observer
+            .as_ref()
+            .is_none_or(|it| it.process != process || it.has_ended())
+        {
+            // The paths of bollard have no version, so each daemon answers in its own.
+            let api =
+                bollard::Docker::connect_with_unix(SOCKET, ANSWER_SECONDS, API_DEFAULT_VERSION);
+            let (api, changed) = (api.map_err(failure)?, Arc::clone(&self.changed));
+            let images = Images::new(api.clone(), self.image_labels, self.images.clone());
+            *observer = Some(Observer::start(api, process, changed, images));
+        }
+        Ok(observer.clone())
+    }
+
+    /// Returns the daemon that runs.
+    pub(super) fn daemon(&self) -> Result<Arc<Observer>, EngineError> {
+        self.running()?
+            .ok_or_else(|| EngineError::Refused("Docker does not run".to_owned()))
+    }
+
+    /// Creates a network, and returns its id.
+    pub(super) async fn create(&self, request: &Value) -> Result<String, EngineError> {
+        let daemon = self.daemon()?;
+        let created = create(&daemon.api, request).await;
+        daemon.networks_changed();
+        created.map_err(failure)
+    }
+
+    pub(super) async fn version(&self) -> Result<String, EngineError> {
+        let version = self.daemon()?.api.version().await.map_err(failure)?;
+        Ok(version.version.unwrap_or_default())
+    }
+}
+
+#[async_trait]
+impl Engine for Client {
+    fn name(&self) -> &str {
+        "docker"
+    }
+
+    async fn observe(&self, refresh: bool) -> Result<Option<Snapshot>, EngineError> {
+        let Some(daemon) = self.running()? else {
+            return Ok(None);
+        };
+        let known = self.definitions.known_networks();
+        daemon
+            .swarm
+            .set_wanted(known.iter().any(|it| it.swarm().is_some()));
+        let mut snapshot = daemon.snapshot(refresh).await.map_err(failure)?;
+        for network in &mut snapshot.networks {
+            if let Ok(Some(stored)) = self.subnets.get(&network.id) {
+                network.settings.subnets = stored.value;
+            }
+        }
+        Ok(Some(snapshot))
+    }
+
+    async fn changed(&self) {
+        // A daemon that ends closes its stream of events.
+        if self.observer.lock().is_some() {
+            return self.changed.notified().await;
+        }
+        while process().is_none() {
+            sleep(until_beat(unix_time(), SEARCH_PERIOD)).await;
+        }
+    }
+
+    async fn create_network(&self, network: &NetworkDefinition) -> Result<String, EngineError> {
+        self.create(&describe::copy(network)).await
+    }
+
+    async fn remove_network(&self, network: &str) -> Result<(), EngineError> {
+        let daemon = self.daemon()?;
+        let removed = daemon.api.remove_network(network).await;
+        daemon.networks_changed();
+        removed.map_err(failure)
+    }
+
+    async fn start_container(&self, container: &str) -> Result<(), EngineError> {
+        let daemon = self.daemon()?;
+        let started = daemon.api.start_container(container, None).await;
+        daemon.container_changed(container);
+        started.map_err(failure)
+    }
+
+    async fn reconnect(&self, container: &str, network_name: &str) -> Result<(), EngineError> {
+        let daemon = self.daemon()?;
+        let found = daemon
+            .api
+            .inspect_container(container, None)
+            .await
+            .map_err(failure)?;
+        let is_running = found.state.is_some_and(|it| it.running == Some(true));
+        let earlier = found
+            .network_settings
+            .and_then(|it| it.networks?.remove(network_name));
+        let earlier = match earlier {
+            Some(earlier) if !is_running => Some(earlier),
+            Some(earlier) if earlier.ip_address.as_ref().is_some_and(|it| !it.is_empty()) => None,
+            Some(_) | None => {
+                let networks = daemon.snapshot(false).await.map_err(failure)?.networks;
+                placeholders::settings(&networks, container, network_name)
+            }
+        };
+        let mut connected = Ok(());
+        if let Some(earlier) = earlier {
+            // For a stopped container, Docker replaces the settings of a network with that name.
+            let request = NetworkConnectRequest {
+                container: container.to_owned(),
+                endpoint_config: Some(EndpointSettings {
+                    network_id: None,
+                    ..earlier
+                }),
+            };
+            connected = daemon.api.connect_network(network_name, request).await;
+        }
+        daemon.container_changed(container);
+        connected.map_err(failure)
+    }
+
+    async fn create_placeholder(&self, id: &str) -> Result<(), EngineError> {
+        self.create(&placeholders::for_id(id)).await.map(drop)
+    }
+
+    async fn change_swarm(&self, change: &SwarmChange) -> Result<(), EngineError> {
+        self.apply_to_swarm(change).await
+    }
+}
+
+/// Creates a network, and returns its id. The request of bollard lacks `CheckDuplicate`.
+pub(super) async fn create(api: &bollard::Docker, request: &Value) -> Result<String, Error> {
+    let (api, body) = (api.clone(), Bytes::from(request.to_string()));
+    let api = api.with_request_modifier(move |request| request.map(|_| body_full(body.clone())));
+    Ok(api
+        .create_network(NetworkCreateRequest::default())
+        .await?
+        .id)
+}
+
+pub(super) fn failure(error: Error) -> EngineError {
+    if let Error::DockerResponseServerError { message, .. } = error {
+        return EngineError::Refused(message);
+    }
+    EngineError::NoAnswer(format!("{:#}", anyhow::Error::from(error)))
+}

@@ -1,0 +1,195 @@
+//! Takes our networks out of Docker for a command, which cannot rely on an agent.
+//!
+//! Docker retries each call to a missing driver for 15 s, also while it starts. So no network may outlast the driver.
+
+use std::fs;
+use std::os::unix::net::{self, UnixStream};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use bollard::API_DEFAULT_VERSION;
+use bollard::errors::Error;
+use bollard::models::NetworkDisconnectRequest;
+use http_body_util::Full;
+use hyper::Response;
+use libnetwork::engine::Network;
+use overlay_sync::kernel::lock;
+use tokio::net::UnixListener;
+
+use super::client::{create, failure};
+use super::{SOCKET, describe, listen, placeholders, plugin, process, swarm};
+use crate::engines::plugged;
+use crate::names::line;
+use crate::process::print_error;
+
+/// Longest wait for an answer of Docker, in seconds.
+const ANSWER_SECONDS: u64 = 30;
+
+/// Longest wait for an agent that is stopping.
+const LOCK_WAIT: Duration = Duration::from_secs(2);
+
+/// File in which Docker stores its networks.
+const STORE: &str = "/var/lib/docker/network/files/local-kv.db";
+
+/// The networks of Docker that have our driver, except those of swarm.
+#[derive(Debug)]
+pub struct Leftovers {
+    api: bollard::Docker,
+    networks: Vec<Network>,
+    /// The running containers in them, each with the position of its network.
+    users: Vec<(String, usize)>,
+}
+
+impl Leftovers {
+    /// Reads them. Returns `None` if Docker does not run.
+    pub async fn find() -> Result<Option<Self>> {
+        if !process::runs_here() {
+            return Ok(None);
+        }
+        let api = bollard::Docker::connect_with_unix(
+            process::SOCKET,
+            ANSWER_SECONDS,
+            API_DEFAULT_VERSION,
+        )?;
+        let all = api
+            .list_networks(None)
+            .await
+            .context("Docker does not list its networks")?;
+        let networks = all
+            .into_iter()
+            .map(describe::network)
+            .filter(|it| it.is_ours && !it.is_global);
+        let (networks, mut users) = (Vec::from_iter(networks), Vec::new());
+        for (at, network) in networks.iter().enumerate() {
+            let containers = api
+                .inspect_network(&network.id, None)
+                .await
+                .map_err(failure)?
+                .containers;
+            users.extend(
+                containers
+                    .into_iter()
+                    .flatten()
+                    .map(|(id, it)| (it.name.unwrap_or(id), at)),
+            );
+        }
+        users.sort();
+        Ok(Some(Self {
+            api,
+            networks,
+            users,
+        }))
+    }
+
+    pub fn are_used(&self) -> bool {
+        !self.users.is_empty()
+    }
+
+    /// Disconnects the running containers, and prints each result. The removal of a network fails if one stays.
+    pub async fn disconnect(&self) {
+        for (at, network) in self.networks.iter().enumerate() {
+            if let Err(error) = self.remember(at).await {
+                let (name, error) = (&network.name, failure(error));
+                print_error(&line(&format!(
+                    "warning: the running containers of network {name} will not be connected again by themselves: {error}"
+                )));
+            }
+        }
+        for (container, at) in &self.users {
+            let Network { id, name, .. } = &self.networks[*at];
+            let request = NetworkDisconnectRequest {
+                container: container.clone(),
+                force: Some(true),
+            };
+            print_error(&line(
+                &match self.api.disconnect_network(id, request).await {
+                    Ok(()) => format!("container {container} is disconnected from network {name}"),
+                    Err(error) => format!(
+                        "container {container} stays in network {name}: {}",
+                        failure(error)
+                    ),
+                },
+            ));
+        }
+    }
+
+    /// Stores the settings that the running containers have in a network, so that a later agent connects them again.
+    async fn remember(&self, at: usize) -> Result<(), Error> {
+        let (network, mut users) = (&self.networks[at], Vec::new());
+        for (container, _) in self.users.iter().filter(|it| it.1 == at) {
+            let found = self.api.inspect_container(container, None).await?;
+            let all = found.network_settings.and_then(|it| it.networks);
+            users.extend(
+                found
+                    .id
+                    .zip(all.and_then(|mut it| it.remove(&network.name))),
+            );
+        }
+        if users.is_empty() {
+            return Ok(());
+        }
+        match create(&self.api, &placeholders::for_containers(network, users)).await {
+            // An interrupted command has stored them.
+            Err(Error::DockerResponseServerError {
+                status_code: 409, ..
+            }) => Ok(()),
+            created => created.map(drop),
+        }
+    }
+
+    async fn remove(&self) -> Result<()> {
+        self.disconnect().await;
+        let mut errors = Vec::new();
+        for Network { id, name, .. } in &self.networks {
+            let error = self.api.remove_network(id).await.err();
+            errors.extend(error.map(|it| format!("network {name}: {}", failure(it))));
+        }
+        errors.extend(
+            swarm::install::remove(&self.api)
+                .await
+                .err()
+                .map(|it| it.to_string()),
+        );
+        ensure!(errors.is_empty(), line(&errors.join("; ")));
+        Ok(())
+    }
+}
+
+/// Disconnects the containers, and removes our networks and our plugin from Docker. Refuses while an agent runs.
+pub async fn clear() -> Result<()> {
+    let Some(found) = Leftovers::find().await? else {
+        ensure!(
+            !Path::new(STORE).exists(),
+            "Docker does not run, so it may still have networks of the cluster"
+        );
+        return Ok(());
+    };
+    if found.networks.is_empty() {
+        return Ok(());
+    }
+    // An agent would take each removal for one from the whole cluster. The lock finds only one that runs as root.
+    let advice = "stop the agent first, or use `networkdb engine remove`";
+    ensure!(UnixStream::connect(plugged::SOCKET).is_err(), advice);
+    lock::lock_namespace(LOCK_WAIT).context(advice)?;
+    if UnixStream::connect(SOCKET).is_ok() {
+        return found.remove().await;
+    }
+    let socket = net::UnixListener::from(listen().context(SOCKET)?.descriptors.remove(0));
+    socket.set_nonblocking(true)?;
+    let answer = async |call: String, _| Response::new(Full::from(last_answer(&call)));
+    let removed = tokio::select! {
+        removed = found.remove() => removed,
+        () = plugin::serve(UnixListener::from_std(socket)?, answer) => unreachable!("it serves for ever"),
+    };
+    removed.and(fs::remove_file(SOCKET).context(SOCKET))
+}
+
+/// Answers as a driver that only removes endpoints and networks.
+fn last_answer(call: &str) -> String {
+    match plugin::fixed_answer(call) {
+        Some(answer) => answer.to_string(),
+        None if call.starts_with("IpamDriver.Release") => "{}".to_owned(),
+        None => plugin::refusal(&anyhow!("networkdb is being removed from this host")),
+    }
+}

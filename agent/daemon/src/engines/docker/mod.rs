@@ -1,0 +1,380 @@
+//! Makes the networks of the cluster networks of this host's Docker engine.
+//!
+//! The [reconciler](libnetwork::engine) decides. These modules translate between it and Docker.
+//!
+//! | module | |
+//! |---|---|
+//! | `plugin` | answers Docker in the shim, also while the agent does not run |
+//! | `calls` | receives the calls that need the agent |
+//! | `ipam`, `driver` | perform them |
+//! | `client` | sends requests to Docker |
+//! | `observer` | follows Docker's networks and containers |
+//! | `describe`, `options` | convert Docker's descriptions and options |
+//! | `images` | finds the labels that a container has from its image |
+//! | `leftovers` | takes our networks out of Docker without the agent |
+//! | `placeholders` | lets containers outlast the removal of a network |
+//! | `probe` | checks that the socket of a driver answers |
+//! | `process` | finds the daemon |
+//! | `swarm` | the plugin through which services of swarm use the networks |
+//!
+//! Docker requests an address before it names the container. So the endpoint begins in the namespace of the host. Docker moves its
+//! interface into the container, and the endpoint follows.
+
+mod calls;
+mod client;
+mod describe;
+mod driver;
+mod images;
+mod ipam;
+pub mod leftovers;
+mod observer;
+mod options;
+mod placeholders;
+mod plugin;
+mod probe;
+mod process;
+mod signals;
+pub mod swarm;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use libnetwork::cluster::Definitions;
+use libnetwork::controller::Endpoint;
+use libnetwork::engine::{Reconciler, SwarmChange};
+use libnetwork::fault::codes;
+use libnetwork::services::image::ImageLabels;
+use libnetwork::{Controller, Subject};
+use networkdb::{NetworkId, Table, WriteError};
+use overlay_sync::pace::Pace;
+use overlay_sync::shim::{Entry, Shim};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info};
+
+use self::client::Client;
+use self::ipam::Ipam;
+pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
+pub(crate) use self::probe::probe_driver;
+use crate::SHARED_SOCKET;
+use crate::api::engines::{Engine as Status, EngineState};
+use crate::private_file;
+
+/// Start of each refusal. It shows in the state of a container that this agent has kept from starting.
+const REFUSED: &str = "networkdb agent";
+
+/// Length of the ids in the output of Docker.
+pub(crate) const ID_MIN: usize = 12;
+
+/// Name of our driver, and of its socket.
+const DRIVER: &str = "networkdb";
+
+/// Socket on which Docker finds the driver.
+const SOCKET: &str = "/run/docker/plugins/networkdb.sock";
+
+/// Text of the entry with a socket that systemd has created.
+const OF_SYSTEMD: &str = "systemd";
+
+/// Interval between two checks whether Docker runs.
+const PERIOD: Duration = Duration::from_millis(500);
+
+/// Interval between two looks for a Docker that has started. It waits 15 s for a plugin.
+const SEARCH_PERIOD: Duration = Duration::from_secs(1);
+
+/// Longest wait for the version of Docker.
+const VERSION_MAX: Duration = Duration::from_secs(2);
+
+/// Interval between two signs of life for the shim.
+const LIFE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The Docker engine of this host. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Docker {
+    client: Arc<Client>,
+    reconciler: Reconciler,
+    definitions: Definitions,
+    ipam: Ipam,
+    /// Endpoints that Docker has created and not joined yet, by its ids.
+    created: Arc<Mutex<BTreeMap<String, Endpoint>>>,
+    /// Held while Docker's gateway network is created.
+    gateway: Arc<tokio::sync::Mutex<()>>,
+    /// False on disk if Docker does not get the networks of the cluster.
+    setting: Table<bool>,
+    is_connected: Arc<watch::Sender<bool>>,
+    /// Held while the reconciler runs.
+    running: Arc<tokio::sync::Mutex<()>>,
+    shim: Shim,
+    /// Unix socket of the diagnostic server.
+    socket: Option<PathBuf>,
+}
+
+/// Returns the entry with Docker's socket if systemd has passed it to the shim.
+pub(crate) fn given_socket() -> Option<Entry> {
+    let mut given = listenfd::ListenFd::from_env();
+    let numbers = 0..given.len();
+    let mut sockets = numbers.filter_map(|number| given.take_unix_listener(number).ok()?);
+    Some(Entry {
+        key: plugin::SOCKET.to_owned(),
+        text: OF_SYSTEMD.to_owned(),
+        descriptors: vec![sockets.next()?.into()],
+    })
+}
+
+impl Docker {
+    /// Returns true if an entry of the shim belongs to Docker.
+    pub(crate) fn owns(entry: &Entry) -> bool {
+        [plugin::SOCKET, plugin::AGENT].contains(&entry.key.as_str())
+    }
+
+    /// Creates the engine. [`Docker::run`] connects it.
+    pub(crate) fn new(
+        controller: &Controller,
+        definitions: &Definitions,
+        shim: Shim,
+        socket: Option<PathBuf>,
+        image_labels: ImageLabels,
+    ) -> Self {
+        let setting = controller.table("engines");
+        let stored = setting.get(DRIVER).ok().flatten();
+        let is_connected = stored.is_none_or(|stored| stored.value);
+        let client = Arc::new(Client::new(controller, definitions, image_labels));
+        Self {
+            reconciler: Reconciler::new(client.clone(), controller, definitions),
+            definitions: definitions.clone(),
+            ipam: Ipam::default(),
+            created: Arc::default(),
+            is_connected: Arc::new(watch::Sender::new(is_connected)),
+            running: Arc::default(),
+            gateway: Arc::default(),
+            client,
+            setting,
+            shim,
+            socket,
+        }
+    }
+
+    /// Connects the containers of Docker until the node stops. `held` are the entries of the shim that Docker [owns](Self::owns).
+    pub(crate) async fn run(self, held: Vec<Entry>) {
+        let socket = held.into_iter().find(|entry| entry.key == plugin::SOCKET);
+        // Another program may have removed the file.
+        if let Some(socket) = socket.filter(|_| UnixStream::connect(SOCKET).is_ok()) {
+            self.shim.put(socket);
+        }
+        let mut is_connected = self.is_connected.subscribe();
+        while is_connected.wait_for(|it| *it).await.is_ok() {
+            let opened = self.open().await;
+            let _reporting = self.definitions.faults.while_running(DRIVER);
+            let cause = opened
+                .as_ref()
+                .err()
+                .map(|it| codes::docker_socket_unavailable(SOCKET, it));
+            let fault = cause.map(|it| it.of(Subject::Program("docker".to_owned())));
+            self.definitions.faults.set(DRIVER, "socket", fault);
+            let Ok(calls) = opened else {
+                sleep(PERIOD).await;
+                continue;
+            };
+            info!("containers of Docker can use the networks of the cluster");
+            let _running = self.running.lock().await;
+            tokio::select! {
+                biased;
+                // It may be true again already.
+                _ = is_connected.changed() => {}
+                _ = self.reconciler.run() => return,
+                () = self.report_life() => {}
+            }
+            calls.abort();
+            self.shim.remove(plugin::AGENT);
+        }
+    }
+
+    /// Lets Docker reach this process through the shim, and returns the task that performs its calls. If there is no socket yet, waits
+    /// until Docker runs.
+    async fn open(&self) -> io::Result<AbortHandle> {
+        // A shim that starts late can bring the socket of systemd.
+        while !self.shim.is_connected() {
+            sleep(PERIOD).await;
+        }
+        if self.shim.text(plugin::SOCKET).is_none() {
+            while !process::runs_here() {
+                sleep(
+                    self.definitions
+                        .membership
+                        .until_beat(Pace::every(SEARCH_PERIOD)),
+                )
+                .await;
+            }
+            self.shim.put(listen()?);
+        }
+        let (agent, calls) = calls::serve(self.clone())?;
+        self.shim.put(agent);
+        Ok(calls)
+    }
+
+    /// Reports to the shim that this process runs, for example after a suspension.
+    async fn report_life(&self) {
+        loop {
+            if let Err(error) = self.share_socket() {
+                debug!(%error, "ssd in a container needs --net=host");
+            }
+            sleep(LIFE_PERIOD).await;
+            self.shim.set_text(plugin::AGENT, String::new());
+        }
+    }
+
+    /// Links the socket of the diagnostic server into the directory that `ssd` mounts into its container.
+    fn share_socket(&self) -> io::Result<()> {
+        let shared = Path::new(SHARED_SOCKET);
+        let Some((socket, dir)) = self.socket.as_ref().zip(shared.parent()) else {
+            return Ok(());
+        };
+        let inode = fs::metadata(socket)?.ino();
+        if fs::metadata(shared).is_ok_and(|it| it.ino() == inode) || !process::runs_here() {
+            return Ok(());
+        }
+        fs::create_dir_all(dir)?;
+        // If it is not missing, the next call fails.
+        drop(fs::remove_file(shared));
+        fs::hard_link(socket, shared)
+    }
+
+    /// Gives the networks of the cluster to Docker again.
+    pub(crate) async fn connect(&self) -> Result<(), WriteError> {
+        self.setting.put(DRIVER, &true).await?;
+        // Another value would interrupt calls.
+        self.is_connected
+            .send_if_modified(|it| !std::mem::replace(it, true));
+        Ok(())
+    }
+
+    /// Stops reconciling, until [`Docker::connect`] is called.
+    pub(crate) async fn pause(&self) {
+        self.is_connected.send_replace(false);
+        drop(self.running.lock().await);
+    }
+
+    /// Removes the networks of the cluster from Docker. After an error, Docker is paused.
+    pub(crate) async fn remove(&self) -> Result<()> {
+        self.pause().await;
+        if let Ok(daemon) = self.client.daemon() {
+            // After an error, the last reading counts.
+            drop(daemon.swarm.read_plugin().await);
+        }
+        self.reconciler
+            .clear()
+            .await
+            .map_err(|error| anyhow!(error))?;
+        self.setting.put(DRIVER, &false).await?;
+        fs::remove_file(SHARED_SOCKET).unwrap_or_default();
+        let socket = self.shim.text(plugin::SOCKET);
+        if socket.is_some_and(|text| text != OF_SYSTEMD) {
+            self.shim.remove(plugin::SOCKET);
+            fs::remove_file(SOCKET).unwrap_or_default();
+        }
+        Ok(())
+    }
+
+    /// Removes the plugin, also if tasks use it. Swarm then schedules none of them here.
+    pub(crate) async fn remove_plugin(&self) -> Result<()> {
+        Ok(self
+            .client
+            .apply_to_swarm(&SwarmChange::RemovePlugin)
+            .await?)
+    }
+
+    /// Returns the state of Docker, `None` if it does not run on this host.
+    pub(crate) async fn status(&self) -> Option<Status> {
+        if !process::runs_here() {
+            return None;
+        }
+        // Docker does not answer while it starts its containers.
+        let version = timeout(VERSION_MAX, self.client.version()).await;
+        let version = version.ok().and_then(Result::ok);
+        let is_connected = *self.is_connected.borrow();
+        // A network for swarm has two names.
+        let ours = self
+            .reconciler
+            .networks()
+            .into_iter()
+            .filter(|(it, _)| it.is_ours);
+        let ours = ours.map(|(it, of)| of.map_or(it.id, |id| id.to_string()));
+        Some(Status {
+            name: "docker".to_owned(),
+            version: version.unwrap_or_else(|| "(starting)".to_owned()),
+            state: match is_connected {
+                true => EngineState::Connected,
+                false => EngineState::Removed,
+            },
+            networks: ours.collect::<BTreeSet<_>>().len(),
+            endpoints: self.reconciler.endpoints().len(),
+        })
+    }
+
+    /// Returns the running services of Compose that have a volume, each with the id of a network that it is in.
+    pub(crate) fn services_with_volumes(&self) -> BTreeSet<(String, String)> {
+        let endpoints = self.reconciler.endpoints();
+        let daemon = endpoints.first().and_then(|_| self.client.daemon().ok());
+        let services = daemon
+            .map(|it| it.services_with_volumes())
+            .unwrap_or_default();
+        let located = |it: &Endpoint| {
+            Some((
+                services.get(it.name.as_str())?.clone(),
+                it.network.to_string(),
+            ))
+        };
+        endpoints.iter().filter_map(located).collect()
+    }
+
+    pub(crate) fn health(&self, container: &str) -> Option<libnetwork::engine::Health> {
+        self.reconciler.health(container)
+    }
+
+    /// Returns the network that has an id in Docker, which can be shortened as in `docker network ls`.
+    pub(crate) fn network(&self, id: &str) -> Option<NetworkId> {
+        let mut networks = self.reconciler.networks().into_iter();
+        networks
+            .find(|(it, _)| id.len() >= ID_MIN && it.id.starts_with(id))?
+            .1
+    }
+
+    /// Returns true if a network of swarm with another driver has a name.
+    pub(crate) fn has_swarm_network(&self, name: &str) -> bool {
+        let mut networks = self.reconciler.networks().into_iter();
+        networks.any(|(it, _)| it.is_global && !it.is_ours && it.name == name)
+    }
+
+    /// Waits until the latest changes in Docker have their effect.
+    pub(crate) async fn settle(&self) {
+        if self.running.try_lock().is_err() {
+            self.reconciler.settle().await;
+        }
+    }
+}
+
+/// Listens where Docker looks for the driver.
+fn listen() -> io::Result<Entry> {
+    let path = Path::new(SOCKET);
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir)?;
+    }
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        Ok(()) | Err(_) => {}
+    }
+    let listener = private_file::listen(path)?;
+    Ok(Entry {
+        key: plugin::SOCKET.to_owned(),
+        text: String::new(),
+        descriptors: vec![listener.into()],
+    })
+}

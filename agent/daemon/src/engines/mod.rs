@@ -1,0 +1,10 @@
+//! Adapters between container engines and the [reconciler](libnetwork::engine).
+//!
+//! Docker calls a socket of the shim. Podman and the runtimes of CNI start this program as a plugin, whose requests
+//! `plugged` performs. `links` and `cni` write the files through which they find it.
+
+pub mod cni;
+pub mod docker;
+pub mod links;
+pub mod plugged;
+pub mod podman;

@@ -1,0 +1,205 @@
+//! Performs the requests of the plugins for Podman and CNI.
+//!
+//! An engine does not repeat the removal of an interface. If the agent does not answer, the plugin leaves a [`Note`].
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use libnetwork::Controller;
+use libnetwork::cluster::Definitions;
+use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
+use libnetwork::engine::RequestError;
+use libnetwork::membership::Membership;
+use libnetwork::services::image::ImageLabels;
+use overlay_sync::pace::Pace;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use tokio::time::sleep;
+use tracing::{debug, info};
+
+use super::cni;
+use super::podman::Podman;
+use crate::api::engines::{Engine as Status, EngineState};
+use crate::api::plugins::PluginEngine;
+
+/// Socket of the agent.
+pub const SOCKET: &str = "/run/networkdb/networkdb.sock";
+
+/// Start of the error without an agent. It shows in the state of a container that could not start.
+pub const NO_AGENT: &str = "the networkdb agent of this host does not answer";
+
+/// Directory of the notes.
+const NOTES: &str = "/run/networkdb/unplugged";
+
+/// Interval between two looks for notes.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The engines with a plugin. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Plugged {
+    pub(crate) podman: Podman,
+    pub(crate) image_labels: ImageLabels,
+    controller: Controller,
+    membership: Membership,
+    /// The plugins reach this agent, and not another one of the machine.
+    is_reached: bool,
+    /// Held while notes are read.
+    reading: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// An interface that a container has lost, or has not got, while the agent did not answer.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Note {
+    pub engine: PluginEngine,
+    pub container: String,
+    pub interface: String,
+    /// The container could not start. Podman keeps no error of a restart.
+    #[serde(default)]
+    pub is_refused: bool,
+}
+
+impl Note {
+    /// Leaves it for the agent. Does nothing if none has run since the machine started.
+    pub fn leave(&self) -> io::Result<()> {
+        match fs::create_dir(NOTES) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
+        let json = serde_json::to_vec(self)?;
+        let name: String = Sha256::digest(&json)
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        let new = Path::new(NOTES).join(name);
+        fs::write(&new, json)?;
+        fs::rename(&new, new.with_extension("json"))
+    }
+}
+
+impl Plugged {
+    /// Creates them for an agent with the Unix socket `socket`.
+    pub(crate) fn new(
+        controller: &Controller,
+        definitions: &Definitions,
+        socket: Option<&Path>,
+        image_labels: ImageLabels,
+    ) -> Self {
+        let is_reached = socket == Some(SOCKET.as_ref());
+        Self {
+            podman: Podman::new(controller, definitions, is_reached, image_labels),
+            image_labels,
+            controller: controller.clone(),
+            membership: definitions.membership.clone(),
+            reading: Arc::default(),
+            is_reached,
+        }
+    }
+
+    /// Follows Podman and the notes until the node stops.
+    pub(crate) async fn run(self) {
+        let notes = async {
+            loop {
+                self.read_notes().await;
+                sleep(self.membership.until_beat(Pace::every(PERIOD))).await;
+            }
+        };
+        if self.is_reached {
+            tokio::select! {
+                biased;
+                () = notes => {}
+                () = self.podman.run() => {}
+            }
+        }
+    }
+
+    async fn read_notes(&self) {
+        let _reading = self.reading.lock().await;
+        let files = fs::read_dir(NOTES).into_iter().flatten().flatten();
+        let files = files
+            .map(|it| it.path())
+            .filter(|it| it.extension().is_some_and(|it| it == "json"));
+        for file in files.filter(|_| self.is_reached).collect::<Vec<PathBuf>>() {
+            let note = fs::read(&file)
+                .ok()
+                .and_then(|json| serde_json::from_slice::<Note>(&json).ok());
+            if let Some(Note {
+                engine,
+                container,
+                interface,
+                is_refused,
+            }) = note
+            {
+                if is_refused {
+                    self.podman.note_refusal(&container);
+                }
+                if let Err(error) = self.unplug(engine, &container, &interface).await {
+                    debug!(container, %error, "cannot remove an endpoint; trying again");
+                    continue;
+                }
+                info!(
+                    engine = engine.name(),
+                    container, "container has left while the agent was down"
+                );
+            }
+            // If it stays, the next look repeats this.
+            drop(fs::remove_file(file));
+        }
+    }
+
+    /// Connects a container to a network of the cluster, which has the subnet `pool` in the engine.
+    pub(crate) async fn plug(
+        &self,
+        network: &str,
+        pool: Option<IpNet>,
+        request: PlugRequest,
+    ) -> Result<Endpoint, RequestError> {
+        // They can be about an earlier interface of this container.
+        self.read_notes().await;
+        match pool.filter(|_| request.plug.engine == PluginEngine::Podman.name()) {
+            Some(pool) => self.podman.plug(pool, request).await,
+            None => Ok(self.controller.plug(network, request).await?),
+        }
+    }
+
+    /// Removes an interface of a container, if it has that.
+    pub(crate) async fn unplug(
+        &self,
+        engine: PluginEngine,
+        container: &str,
+        interface: &str,
+    ) -> Result<(), DetachError> {
+        match engine == PluginEngine::Podman {
+            true => self.podman.unplug(container, interface).await,
+            false => {
+                self.controller
+                    .unplug(engine.name(), container, interface)
+                    .await
+            }
+        }
+    }
+
+    /// Returns the endpoints of an engine.
+    pub(crate) fn endpoints(&self, engine: PluginEngine) -> Vec<Endpoint> {
+        let mut endpoints = self.controller.endpoints();
+        endpoints.retain(|it| it.engine() == Some(engine.name()));
+        endpoints
+    }
+
+    /// Returns the state of CNI, `None` if this host has neither a configuration nor a container for it.
+    pub(crate) fn status_of_cni(&self) -> Option<Status> {
+        let networks = cni::written().map_or(0, |files| files.len());
+        let endpoints = self.endpoints(PluginEngine::Cni).len();
+        (self.is_reached && networks + endpoints > 0).then(|| Status {
+            name: PluginEngine::Cni.name().to_owned(),
+            version: cni::NEWEST.to_owned(),
+            state: EngineState::Connected,
+            networks,
+            endpoints,
+        })
+    }
+}

@@ -1,0 +1,475 @@
+//! Podman as an engine of the reconciler.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use diagnostic::Method;
+use libnetwork::cluster::Definitions;
+use libnetwork::engine::{Engine, EngineError, Settings, Snapshot, SwarmChange};
+use libnetwork::fault::{Reporting, codes};
+use libnetwork::services::image::ImageLabels;
+use libnetwork::{Fault, NetworkDefinition, Subject};
+use networkdb::internal::tasks::now;
+use overlay_sync::pace::{Pace, Turn};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until};
+use tracing::warn;
+
+use super::changes::{Files, follow_events};
+use super::describe::{self, Image, Inspected, Listed};
+use super::network::{DRIVER, Network};
+use super::service::{self, Info, SETTINGS, get, require, send};
+
+/// Our part in the registry of faults.
+const PART: &str = "podman-client";
+
+/// Interval between two full readings while containers run on our networks, and otherwise.
+const PERIODS: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(600)];
+
+/// The pace of the readings that hints cause and that find no change. Each health check is a hint.
+const HINT_PACE: Pace = Pace::share(20, Duration::from_secs(3));
+
+/// Time for which the removal of a network is reported.
+const REMOVED_MAX: Duration = Duration::from_secs(30);
+
+/// The API of this host's Podman.
+#[derive(Debug)]
+pub(super) struct Client {
+    definitions: Definitions,
+    /// With the time at which the program was installed.
+    info: tokio::sync::Mutex<Option<(Option<SystemTime>, Info)>>,
+    reading: tokio::sync::Mutex<Reading>,
+    wanted: Mutex<Wanted>,
+    changed: Notify,
+    /// True while the events of Podman matter.
+    is_busy: watch::Sender<bool>,
+    files: Option<Files>,
+    image_labels: ImageLabels,
+}
+
+/// The last answers of Podman.
+#[derive(Debug, Default)]
+struct Reading {
+    networks: Vec<Network>,
+    listed: Vec<Listed>,
+    inspected: BTreeMap<String, Inspected>,
+    /// The images of the containers with labels for services, by id.
+    images: BTreeMap<String, Image>,
+    /// Time at which each network was first listed, by id.
+    seen: BTreeMap<String, Instant>,
+    /// Networks that a user has removed, by id.
+    removed: BTreeMap<String, Removed>,
+    /// Time of the last full reading.
+    refreshed: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Removed {
+    name: String,
+    first_seen: Instant,
+    time: Instant,
+}
+
+/// Reasons for the next reading.
+#[derive(Debug, Default)]
+struct Wanted {
+    /// Its time.
+    due: Option<Instant>,
+    /// End of the pause for hints.
+    resume: Option<Instant>,
+    /// Containers to inspect again.
+    stale: BTreeSet<String>,
+    /// Containers that have not run since they were refused.
+    refused: BTreeSet<String>,
+    /// Networks that users have created again. The removal of the earlier ones has had its effect.
+    renewed: BTreeMap<String, Instant>,
+}
+
+impl Client {
+    pub(super) fn new(
+        definitions: &Definitions,
+        is_watching: bool,
+        image_labels: ImageLabels,
+    ) -> Self {
+        let files = is_watching.then(Files::new).transpose();
+        let files = files.inspect_err(|error| warn!(%error, "changes in Podman are noticed late"));
+        Self {
+            definitions: definitions.clone(),
+            info: tokio::sync::Mutex::default(),
+            reading: tokio::sync::Mutex::default(),
+            wanted: Mutex::default(),
+            changed: Notify::new(),
+            is_busy: watch::Sender::new(false),
+            files: files.unwrap_or_default(),
+            image_labels,
+        }
+    }
+
+    /// Returns a guard that ends the faults of the readings.
+    pub(super) fn reporting(&self) -> Reporting {
+        self.definitions.faults.while_running(PART)
+    }
+
+    /// Returns the facts about Podman, `None` if this host has none that starts plugins.
+    pub(super) async fn info(&self) -> Result<Option<Info>, EngineError> {
+        let Some(program) = service::program() else {
+            return Ok(None);
+        };
+        let installed = program.metadata().and_then(|it| it.modified()).ok();
+        let mut known = self.info.lock().await;
+        if known.as_ref().is_none_or(|(time, _)| *time != installed) {
+            *known = Some((installed, require("/info").await?));
+        }
+        Ok(known
+            .clone()
+            .map(|(_, info)| info)
+            .filter(Info::has_plugins))
+    }
+
+    /// Makes the next snapshot a new one. It also inspects a container again.
+    pub(super) fn invalidate(&self, container: Option<&str>) {
+        let mut wanted = self.wanted.lock();
+        wanted.due = Some(now());
+        wanted.stale.extend(container.map(str::to_owned));
+        self.changed.notify_one();
+    }
+
+    pub(super) fn note_refusal(&self, container: &str) {
+        self.wanted.lock().refused.insert(container.to_owned());
+    }
+
+    /// Notes that a user is creating a network.
+    pub(super) fn renew(&self, name: &str) {
+        self.wanted.lock().renewed.insert(name.to_owned(), now());
+        self.invalidate(None);
+    }
+
+    /// Returns true if a user has begun to create a network a moment ago.
+    pub(super) fn is_renewed(&self, name: &str) -> bool {
+        self.wanted
+            .lock()
+            .renewed
+            .get(name)
+            .is_some_and(|time| now() - *time < REMOVED_MAX)
+    }
+
+    fn hint(&self) {
+        let mut wanted = self.wanted.lock();
+        wanted.due = wanted.due.or(wanted.resume).or_else(|| Some(now()));
+        self.changed.notify_one();
+    }
+
+    /// Turns the changes of Podman into hints.
+    pub(super) async fn follow(&self) {
+        let of_files = async {
+            while let Some(files) = &self.files
+                && files.changed().await.is_ok()
+            {
+                self.hint();
+            }
+        };
+        let of_events = async {
+            let mut is_busy = self.is_busy.subscribe();
+            while is_busy.wait_for(|it| *it).await.is_ok() {
+                tokio::select! {
+                    _ = follow_events(|| self.hint()) => {}
+                    _ = is_busy.changed() => {}
+                }
+            }
+        };
+        tokio::join!(of_files, of_events);
+    }
+
+    /// Reads the networks and containers if that is due.
+    async fn update(&self, reading: &mut Reading, info: &Info) -> Result<(), EngineError> {
+        let (began, period) = (now(), PERIODS[usize::from(!*self.is_busy.borrow())]);
+        let is_full = reading.refreshed.is_none_or(|time| began - time >= period);
+        {
+            let mut wanted = self.wanted.lock();
+            if !is_full && wanted.due.is_none_or(|due| due > began) {
+                return Ok(());
+            }
+            let stale = std::mem::take(&mut wanted.stale);
+            reading
+                .inspected
+                .retain(|id, _| !is_full && !stale.contains(id));
+            (wanted.due, wanted.resume) = (None, None);
+            wanted
+                .renewed
+                .retain(|_, time| began - *time < 2 * REMOVED_MAX);
+        }
+        // After an error or a cancellation, the next reading is a full one.
+        let refreshed = reading.refreshed.take().filter(|_| !is_full);
+        // Podman creates the directory of its networks now.
+        let networks = require("/networks/json").await?;
+        self.files.iter().for_each(|it| it.watch(&info.store));
+        let has_other_networks = reading.set_networks(networks, now());
+        let (has_other_containers, faults) = reading.read_containers(self.image_labels).await?;
+        let faults = faults.into_iter().map(|it| (it, Duration::ZERO));
+        self.definitions.faults.replace(PART, faults);
+        reading.refreshed = refreshed.or(Some(began));
+        if !has_other_networks && !has_other_containers {
+            self.wanted.lock().resume = Some(HINT_PACE.next(Turn::costing(now() - began)));
+        }
+        let is_busy = reading
+            .listed
+            .iter()
+            .any(|it| it.is_running() && (reading.is_ours(it) || !it.status.is_empty()));
+        self.is_busy
+            .send_if_modified(|it| std::mem::replace(it, is_busy) != is_busy);
+        Ok(())
+    }
+
+    async fn change(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<Option<Bytes>, EngineError> {
+        let answer = send(method, path, body).await;
+        self.invalidate(None);
+        answer
+    }
+
+    async fn create(&self, name: &str, network: &NetworkDefinition) -> Result<String, EngineError> {
+        let copy = Network::copy(name, &network.id(), &Settings::from(network));
+        let body = serde_json::to_vec(&copy).expect("texts are JSON");
+        let created = self
+            .change(Method::POST, "/networks/create", body.into())
+            .await?;
+        let created = serde_json::from_slice::<Network>(&created.unwrap_or_default());
+        Ok(created
+            .map_err(|error| EngineError::NoAnswer(error.to_string()))?
+            .id)
+    }
+}
+
+impl Reading {
+    /// Returns true if they differ from the last ones.
+    fn set_networks(&mut self, networks: Vec<Network>, now: Instant) -> bool {
+        let earlier = std::mem::replace(&mut self.networks, networks);
+        let is_listed =
+            |all: &[Network], network: &Network| all.iter().any(|it| it.id == network.id);
+        // Without their directory they were lost, not removed.
+        let has_files = Path::new(SETTINGS).join("networks").exists();
+        let gone = earlier
+            .iter()
+            .filter(|it| has_files && !is_listed(&self.networks, it));
+        for Network { id, name, .. } in gone {
+            let removed = Removed {
+                name: name.clone(),
+                first_seen: self.seen[id],
+                time: now,
+            };
+            self.removed.insert(id.clone(), removed);
+        }
+        let first_seen = |it: &Network| (it.id.clone(), *self.seen.get(&it.id).unwrap_or(&now));
+        self.seen = self.networks.iter().map(first_seen).collect();
+        earlier.len() != self.networks.len()
+            || !self.networks.iter().all(|it| is_listed(&earlier, it))
+    }
+
+    /// Lists the containers, and inspects those that are in our networks or next to one that is. Returns true if one has changed,
+    /// and a fault for each that cannot be inspected.
+    async fn read_containers(
+        &mut self,
+        setting: ImageLabels,
+    ) -> Result<(bool, Vec<Fault>), EngineError> {
+        let mut listed: Vec<Listed> = require("/containers/json?all=true").await?;
+        self.images
+            .retain(|id, _| listed.iter().any(|it| it.image_id == *id));
+        for container in &mut listed {
+            self.separate_labels(container, setting).await?;
+        }
+        let earlier = std::mem::replace(&mut self.listed, listed);
+        let key = |it: &Listed| {
+            (
+                it.id.clone(),
+                it.pid,
+                BTreeSet::from_iter(it.networks.clone()),
+            )
+        };
+        let kept: BTreeSet<_> = earlier.iter().map(key).collect();
+        let kept: BTreeSet<_> = self
+            .listed
+            .iter()
+            .filter(|it| kept.contains(&key(it)))
+            .map(|it| &it.id)
+            .collect();
+        self.inspected.retain(|id, _| kept.contains(id));
+        let shared: BTreeSet<_> = self
+            .listed
+            .iter()
+            .filter(|it| self.is_ours(it))
+            .flat_map(|it| &it.networks)
+            .collect();
+        let mut unknown = BTreeMap::new();
+        for listed @ Listed { id, networks, .. } in &self.listed {
+            let matters = networks.iter().any(|it| shared.contains(it))
+                || !shared.is_empty() && listed.may_share();
+            if matters && !self.inspected.contains_key(id) {
+                match get(&format!("/containers/{id}/json")).await {
+                    Ok(found) => self.inspected.extend(found.map(|it| (id.clone(), it))),
+                    // It is being removed.
+                    Err(EngineError::Refused(error)) if error.ends_with("no such container") => {}
+                    // As after a refused `network connect`. A container that is not listed keeps its endpoints.
+                    Err(EngineError::Refused(error)) => {
+                        unknown.insert(id.clone(), not_inspected(id, &error));
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        self.listed.retain(|it| !unknown.contains_key(&it.id));
+        // Their order varies.
+        self.listed.iter_mut().for_each(|it| it.networks.sort());
+        Ok((earlier != self.listed, unknown.into_values().collect()))
+    }
+
+    /// Removes the labels of a container that have no effect, and notes those that it has from its image.
+    async fn separate_labels(
+        &mut self,
+        container: &mut Listed,
+        setting: ImageLabels,
+    ) -> Result<(), EngineError> {
+        let id = &container.image_id;
+        // A container with `--rootfs` has no image.
+        if id.is_empty() || !setting.needs_image(&container.labels) {
+            return Ok(());
+        }
+        let mut error = "Podman does not have it".to_owned();
+        if !self.images.contains_key(id) {
+            match get(&format!("/images/{id}/json")).await {
+                Ok(found) => self.images.extend(found.map(|it| (id.clone(), it))),
+                Err(EngineError::Refused(refusal)) => error = refusal,
+                Err(error) => return Err(error),
+            }
+        }
+        let of_image = self
+            .images
+            .get(id)
+            .map(|it| &it.labels)
+            .ok_or(error.as_str());
+        container.inherited = setting.apply(&mut container.labels, &container.image, of_image);
+        Ok(())
+    }
+
+    fn is_ours(&self, container: &Listed) -> bool {
+        self.networks
+            .iter()
+            .any(|it| it.driver == DRIVER && container.networks.contains(&it.name))
+    }
+}
+
+fn not_inspected(id: &str, error: &str) -> Fault {
+    let id = format!("{id:.12}");
+    codes::podman_cannot_inspect(&id, format!("{error:.200}")).of(Subject::Container(id))
+}
+
+#[async_trait]
+impl Engine for Client {
+    fn name(&self) -> &str {
+        "podman"
+    }
+
+    async fn observe(&self, _refresh: bool) -> Result<Option<Snapshot>, EngineError> {
+        let info = match service::has_plugin() {
+            true => self.info().await,
+            false => Ok(None),
+        };
+        let Ok(Some(info)) = info else {
+            self.wanted.lock().due = None;
+            self.reading.lock().await.refreshed = None;
+            return info.map(|_| None);
+        };
+        let mut reading = self.reading.lock().await;
+        self.update(&mut reading, &info).await?;
+        let renewed = self.wanted.lock().renewed.clone();
+        reading.removed.retain(|_, it| {
+            now() - it.time < REMOVED_MAX
+                && renewed
+                    .get(&it.name)
+                    .is_none_or(|time| *time < it.first_seen)
+        });
+        let (known, mut snapshot) = (self.definitions.known_networks(), Snapshot::default());
+        snapshot.has_plugin = true;
+        snapshot.networks = reading
+            .networks
+            .iter()
+            .map(|it| describe::network(it, &known))
+            .collect();
+        let refused = &mut self.wanted.lock().refused;
+        refused.retain(|id| {
+            reading
+                .listed
+                .iter()
+                .any(|it| it.id == *id && !it.is_running())
+        });
+        snapshot.containers = describe::containers(&reading.listed, &reading.inspected, refused);
+        snapshot.removed = reading.removed.keys().cloned().collect();
+        // Podman does not tell a prune from `podman network rm`.
+        snapshot.pruned.clone_from(&snapshot.removed);
+        Ok(Some(snapshot))
+    }
+
+    async fn changed(&self) {
+        loop {
+            let due = self.wanted.lock().due;
+            let until_due = async {
+                match due {
+                    Some(due) => sleep_until(due).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                () = until_due => return,
+                () = self.changed.notified() => {}
+            }
+        }
+    }
+
+    async fn create_network(&self, network: &NetworkDefinition) -> Result<String, EngineError> {
+        self.create(&network.local_name(), network).await
+    }
+
+    async fn remove_network(&self, network: &str) -> Result<(), EngineError> {
+        // Given an id, Podman removes a network that containers use.
+        let Some(Network { name, .. }) = get(&format!("/networks/{network}/json")).await? else {
+            return Ok(());
+        };
+        let path = format!("/networks/{name}");
+        self.change(Method::DELETE, &path, Bytes::new())
+            .await
+            .map(drop)
+    }
+
+    async fn start_container(&self, container: &str) -> Result<(), EngineError> {
+        let started = send(
+            Method::POST,
+            &format!("/containers/{container}/start"),
+            Bytes::new(),
+        )
+        .await;
+        self.invalidate(Some(container));
+        started.map(drop)
+    }
+
+    async fn reconnect(&self, _container: &str, _network_name: &str) -> Result<(), EngineError> {
+        // Its containers know a network by name.
+        Ok(())
+    }
+
+    async fn change_swarm(&self, change: &SwarmChange) -> Result<(), EngineError> {
+        if let SwarmChange::CreateStandIn(network) = change
+            && let Some(swarm) = network.swarm()
+        {
+            return self.create(swarm.name.as_str(), network).await.map(drop);
+        }
+        Err(EngineError::Refused("Podman has no swarm".to_owned()))
+    }
+}

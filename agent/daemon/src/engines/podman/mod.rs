@@ -1,0 +1,202 @@
+//! Makes the networks of the cluster networks of this host's Podman.
+//!
+//! The plugin connects a container while Podman starts it. Its request lacks labels and health, and no
+//! plugin is called for the removal of a network. The [reconciler](libnetwork::engine) gets these from Podman's API.
+//!
+//! | module | |
+//! |---|---|
+//! | `service` | finds Podman, and sends requests |
+//! | `changes`, `client` | notice changes, and read them |
+//! | `network`, `describe` | convert Podman's descriptions |
+//!
+//! Podman holds locks while a plugin runs, and its API waits for them. So no request of the plugin waits for the API.
+
+mod changes;
+mod client;
+mod describe;
+pub mod network;
+pub mod service;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use ipnet::IpNet;
+use libnetwork::Controller;
+use libnetwork::cluster::Definitions;
+use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
+use libnetwork::engine::{Engine as _, Health, Reconciler, RequestError};
+use libnetwork::services::image::ImageLabels;
+use networkdb::{Table, WriteError};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use self::client::Client;
+use crate::api::engines::{Engine as Status, EngineState};
+
+/// Longest wait for the version of Podman.
+const VERSION_MAX: Duration = Duration::from_secs(5);
+
+/// The Podman of this host. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Podman {
+    client: Arc<Client>,
+    reconciler: Reconciler,
+    /// False on disk if Podman does not get the networks of the cluster.
+    setting: Table<bool>,
+    is_connected: Arc<watch::Sender<bool>>,
+    /// Held while the reconciler runs.
+    running: Arc<tokio::sync::Mutex<()>>,
+    /// The plugin reaches this agent.
+    is_reached: bool,
+}
+
+impl Podman {
+    /// Creates the engine. [`Podman::run`] connects it.
+    pub(crate) fn new(
+        controller: &Controller,
+        definitions: &Definitions,
+        is_reached: bool,
+        image_labels: ImageLabels,
+    ) -> Self {
+        let (client, setting) = (
+            Arc::new(Client::new(definitions, is_reached, image_labels)),
+            controller.table("engines"),
+        );
+        let stored = setting.get(client.name()).ok().flatten();
+        Self {
+            reconciler: Reconciler::new(client.clone(), controller, definitions),
+            is_connected: Arc::new(watch::Sender::new(stored.is_none_or(|it| it.value))),
+            running: Arc::default(),
+            client,
+            setting,
+            is_reached,
+        }
+    }
+
+    /// Follows Podman until the node stops.
+    pub(crate) async fn run(&self) {
+        let mut is_connected = self.is_connected.subscribe();
+        while is_connected.wait_for(|it| *it).await.is_ok() {
+            let _running = self.running.lock().await;
+            let _reporting = self.client.reporting();
+            self.client.invalidate(None);
+            tokio::select! {
+                biased;
+                // It may be true again already.
+                _ = is_connected.changed() => {}
+                _ = self.reconciler.run() => return,
+                () = self.client.follow() => {}
+            }
+        }
+    }
+
+    /// Connects a container to the network that has the subnet `pool` in Podman.
+    pub(crate) async fn plug(
+        &self,
+        pool: IpNet,
+        request: PlugRequest,
+    ) -> Result<Endpoint, RequestError> {
+        let container = request.plug.container.clone();
+        let plugged = self.reconciler.plug(pool, request).await;
+        self.client.invalidate(Some(&container));
+        plugged
+    }
+
+    /// Removes an interface of a container, if it has that.
+    pub(crate) async fn unplug(&self, container: &str, interface: &str) -> Result<(), DetachError> {
+        let unplugged = self.reconciler.unplug(container, interface).await;
+        self.client.invalidate(Some(container));
+        unplugged
+    }
+
+    /// Notes that a container could not start without the agent. It is started if it has a restart policy.
+    pub(crate) fn note_refusal(&self, container: &str) {
+        self.client.note_refusal(container);
+    }
+
+    /// Prepares for a network that a user is creating. An earlier one with its name is removed from the cluster first.
+    pub(crate) async fn announce(&self, name: &str) -> Result<()> {
+        self.client.renew(name);
+        self.reconciler
+            .finish_removal(name)
+            .await
+            .map_err(|error| anyhow!(error))
+    }
+
+    /// Gives the networks of the cluster to Podman again.
+    pub(crate) async fn connect(&self) -> Result<(), WriteError> {
+        self.setting.put(self.client.name(), &true).await?;
+        self.is_connected
+            .send_if_modified(|it| !std::mem::replace(it, true));
+        Ok(())
+    }
+
+    /// Stops reconciling, until [`Podman::connect`] is called.
+    pub(crate) async fn pause(&self) {
+        self.is_connected.send_replace(false);
+        drop(self.running.lock().await);
+    }
+
+    /// Removes the networks of the cluster from Podman. After an error, Podman is paused.
+    pub(crate) async fn remove(&self) -> Result<()> {
+        self.pause().await;
+        // A Podman that has never answered has no networks of ours.
+        if self.is_reached && self.client.info().await.is_ok() {
+            self.client.invalidate(None);
+            self.reconciler
+                .clear()
+                .await
+                .map_err(|error| anyhow!(error))?;
+        }
+        Ok(self
+            .setting
+            .put(self.client.name(), &false)
+            .await
+            .map(drop)?)
+    }
+
+    /// Waits until the latest changes in Podman and in the cluster have their effect. Returns at once while a user is creating the
+    /// network `except` in Podman.
+    pub(crate) async fn settle(&self, except: Option<&str>) {
+        let is_used = self.running.try_lock().is_err()
+            && service::has_plugin()
+            && service::program().is_some();
+        if is_used && !except.is_some_and(|name| self.client.is_renewed(name)) {
+            self.client.invalidate(None);
+            self.reconciler.settle().await;
+        }
+    }
+
+    /// Returns the state of Podman, `None` if this host has none that starts plugins.
+    pub(crate) async fn status(&self) -> Option<Status> {
+        if !self.is_reached {
+            return None;
+        }
+        let version = match timeout(VERSION_MAX, self.client.info()).await {
+            Ok(Ok(info)) => info?.version.version,
+            Ok(Err(_)) | Err(_) => "(does not answer)".to_owned(),
+        };
+        // A network for swarm has two names.
+        let networks = self
+            .reconciler
+            .networks()
+            .into_iter()
+            .filter_map(|(_, of)| of);
+        Some(Status {
+            name: self.client.name().to_owned(),
+            state: match *self.is_connected.borrow() && service::has_plugin() {
+                true => EngineState::Connected,
+                false => EngineState::Removed,
+            },
+            networks: networks.collect::<BTreeSet<_>>().len(),
+            endpoints: self.reconciler.endpoints().len(),
+            version,
+        })
+    }
+
+    pub(crate) fn health(&self, container: &str) -> Option<Health> {
+        self.reconciler.health(container)
+    }
+}

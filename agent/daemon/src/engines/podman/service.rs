@@ -1,0 +1,236 @@
+//! Finds the Podman of this host, and sends requests to its API.
+//!
+//! Podman has no daemon. Its API service starts with the first connection, and ends some seconds after the last one.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use bytes::Bytes;
+use diagnostic::{Client, ClientError, Method, ServerAddr};
+use libnetwork::engine::EngineError;
+use networkdb::internal::tasks;
+use overlay_sync::kernel::netns::NamespaceId;
+use rustix::process::geteuid;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::network::DRIVER;
+
+/// Socket of the service. With systemd, a unit of ours listens there.
+pub(super) const SOCKET: &str = "/run/networkdb-podman.sock";
+
+/// Start of the paths of the API.
+pub(super) const API: &str = "/v4.0.0/libpod";
+
+/// Directories in which Podman looks for plugins. `networkdb up` uses the first, and our package the second.
+pub(crate) const PLUGINS: [&str; 4] = [
+    "/usr/local/libexec/netavark",
+    "/usr/libexec/netavark",
+    "/usr/local/lib/netavark",
+    "/usr/lib/netavark",
+];
+
+/// Directory with the settings of Podman.
+pub(super) const SETTINGS: &str = "/etc/containers";
+
+/// Attempts to reach a service that this process has started, and the pause between two.
+const ATTEMPTS_MAX: u32 = 500;
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(20);
+
+/// Interval between two probes of a service whose answer is outstanding, and the time that it has for one. A request can wait
+/// for a container, but a probe waits only for the start of the service.
+const PROBE_PERIOD: Duration = Duration::from_secs(3);
+const PROBE_MAX: Duration = Duration::from_secs(15);
+
+/// Control group of a service that systemd has started for us.
+const UNIT: &str = "/networkdb-podman.service";
+
+/// Facts about Podman.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Info {
+    host: Host,
+    pub(super) store: Store,
+    pub(super) version: Version,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Host {
+    network_backend: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Store {
+    pub(super) graph_root: PathBuf,
+    pub(super) run_root: PathBuf,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Version {
+    pub(super) version: String,
+}
+
+/// Body of an error.
+#[derive(Debug, Deserialize)]
+struct Refusal {
+    message: String,
+}
+
+impl Info {
+    /// Returns true if it starts plugins of netavark, as it does from version 4.5 on.
+    pub(super) fn has_plugins(&self) -> bool {
+        let numbers = self
+            .version
+            .version
+            .split('.')
+            .map_while(|it| it.parse::<u32>().ok());
+        self.host.network_backend == "netavark" && numbers.ge([4, 5])
+    }
+}
+
+/// Returns the program, `None` if this host has none.
+pub fn program() -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut files = std::env::split_paths(&path).map(|dir| dir.join("podman"));
+    files.find(|it| it.is_file()).filter(|_| is_own_host())
+}
+
+/// Returns false in a network namespace that shares the settings of Podman with another host, as those of the demo do.
+pub fn is_own_host() -> bool {
+    let namespace = |process| NamespaceId::of(&Path::new(process).join("ns/net")).ok();
+    let inode = |path: &str| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    let (first, own) = (namespace("/proc/1"), inode(SETTINGS));
+    first.is_some()
+        && (first == namespace("/proc/self")
+            || own.is_some() && own != inode(&format!("/proc/1/root{SETTINGS}")))
+}
+
+/// Returns true if Podman finds our plugin.
+pub(crate) fn has_plugin() -> bool {
+    PLUGINS
+        .iter()
+        .any(|dir| Path::new(dir).join(DRIVER).exists())
+}
+
+/// Reads a resource, `None` if there is none.
+pub(super) async fn get<T: DeserializeOwned>(path: &str) -> Result<Option<T>, EngineError> {
+    let Some(body) = send(Method::GET, path, Bytes::new()).await? else {
+        return Ok(None);
+    };
+    serde_json::from_slice(&body).map_err(|error| EngineError::NoAnswer(format!("{path}: {error}")))
+}
+
+/// Reads a resource that every Podman has. Taken for an empty list, its absence would remove networks and endpoints.
+pub(super) async fn require<T: DeserializeOwned>(path: &str) -> Result<T, EngineError> {
+    let missing = || EngineError::NoAnswer(format!("{path}: not found"));
+    let body = send(Method::GET, path, Bytes::new())
+        .await?
+        .ok_or_else(missing)?;
+    // Go writes an empty list as `null`.
+    let body = if body.trim_ascii() == b"null" {
+        &b"[]"[..]
+    } else {
+        &body
+    };
+    serde_json::from_slice(body).map_err(|error| EngineError::NoAnswer(format!("{path}: {error}")))
+}
+
+/// Sends a request, and returns the body of the answer, `None` if there is no such resource. Ends a service that hangs.
+pub(super) async fn send(
+    method: Method,
+    path: &str,
+    body: Bytes,
+) -> Result<Option<Bytes>, EngineError> {
+    tokio::select! {
+        answer = exchange(method, path, body) => answer,
+        reason = end_if_hanging() => Err(EngineError::NoAnswer(reason)),
+    }
+}
+
+/// Probes the service until it does not answer, and kills it then. The next request starts another one. Returns what has happened.
+async fn end_if_hanging() -> String {
+    let client = Client::new(ServerAddr::Unix(SOCKET.into()));
+    loop {
+        sleep(PROBE_PERIOD).await;
+        let probe = client.send(Method::GET, "/_ping", "", Bytes::new());
+        if timeout(PROBE_MAX, probe).await.is_err() {
+            break;
+        }
+    }
+    let is_ours = |process: &Path, args: &[&str]| {
+        let groups = || fs::read_to_string(process.join("cgroup"));
+        match args {
+            [_, "system", "service", address] => address.strip_prefix("unix://") == Some(SOCKET),
+            [_, "system", "service"] => groups().is_ok_and(|it| it.contains(UNIT)),
+            _ => false,
+        }
+    };
+    let reason = match tasks::blocking(move || overlay_sync::program::kill(is_ours)).await {
+        Ok(true) => "its API hangs, and was killed".to_owned(),
+        Ok(false) => "its API hangs".to_owned(),
+        Err(error) => format!("its API hangs, and cannot be ended: {error}"),
+    };
+    warn!("Podman: {reason}");
+    reason
+}
+
+async fn exchange(method: Method, path: &str, body: Bytes) -> Result<Option<Bytes>, EngineError> {
+    let (client, target) = (
+        Client::new(ServerAddr::Unix(SOCKET.into())),
+        format!("{API}{path}"),
+    );
+    let request = || client.send(method.clone(), &target, "application/json", body.clone());
+    let is_absent = |answer: &_| matches!(answer, Err(ClientError::Connect { .. }));
+    let mut answer = request().await;
+    if is_absent(&answer) {
+        let mut service = start()?;
+        for _ in 0..ATTEMPTS_MAX {
+            sleep(ATTEMPT_PAUSE).await;
+            answer = request().await;
+            if !is_absent(&answer) || !matches!(service.try_wait(), Ok(None)) {
+                break;
+            }
+        }
+        // Collects its exit status.
+        tasks::spawn_request(async move { service.wait().await });
+    }
+    let answer = answer.map_err(|error| EngineError::NoAnswer(error.to_string()))?;
+    match answer.status {
+        404 => Ok(None),
+        ..400 => Ok(Some(answer.body)),
+        _ => {
+            let refusal = serde_json::from_slice::<Refusal>(&answer.body);
+            Err(EngineError::Refused(
+                refusal.map_or_else(|_| answer.text(), |it| it.message),
+            ))
+        }
+    }
+}
+
+/// Starts the service on a host where systemd does not.
+fn start() -> Result<tokio::process::Child, EngineError> {
+    let Some(program) = program().filter(|_| geteuid().is_root()) else {
+        return Err(EngineError::NoAnswer(
+            "its API does not listen; `systemctl restart networkdb-podman.socket` starts it"
+                .to_owned(),
+        ));
+    };
+    let mut command = Command::new(program);
+    command.args(["system", "service", &format!("unix://{SOCKET}")]);
+    command
+        .env_remove("NOTIFY_SOCKET")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
+    command
+        .spawn()
+        .map_err(|error| EngineError::NoAnswer(format!("cannot start its API: {error}")))
+}

@@ -1,0 +1,220 @@
+//! The facts that findings are made from: plain data about the node, its members and tables, its data path and its machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use libnetwork::Fault;
+use libnetwork::cluster::rotation::Mismatch;
+use libnetwork::hosts::is_up;
+use libnetwork::membership::address::AddressState;
+use networkdb::internal::node::{JoinProgress, MemberState, MemberStatus, NodeStatus};
+use networkdb::{NetworkId, NodeId};
+use overlay_sync::kernel::firewall::{Obstacle, Refused};
+use overlay_sync::kernel::wireguard;
+use overlay_sync::probe::report::Coverage;
+use overlay_sync::reconcile::report::NetworkReport;
+use overlay_sync::reconcile::services::ServicesReport;
+use tokio::time::Instant;
+
+use super::read::{Files, Losses};
+use super::tables::TableFacts;
+use crate::names::shown;
+use crate::shim::Health;
+
+/// Facts about this node and its host.
+#[derive(Debug)]
+pub struct Facts {
+    pub(super) me: NodeId,
+    /// An operator has asked, so the checks that take long were made too.
+    pub(super) is_full: bool,
+    pub(super) node: NodeStatus,
+    /// Its last health score, if it has had too little CPU time within the last seconds.
+    pub(super) starved: Option<u32>,
+    /// It has not met its cluster since its start.
+    pub(super) is_searching: bool,
+    pub(super) has_only_new_members: bool,
+    pub(super) misses_lost_tables: bool,
+    pub(super) is_rotation_unfinished: bool,
+    pub(super) unix_time: Duration,
+    /// All known nodes, this one included, sorted by id.
+    pub(super) members: Vec<MemberStatus>,
+    /// Hosts of the cluster that have no gossip key in common with this one.
+    pub(super) mismatches: BTreeMap<IpAddr, Mismatch>,
+    /// Number of times that each node was declared down and came back within the last minutes.
+    pub(super) returns: BTreeMap<NodeId, usize>,
+    /// The members count as up, but this host hears none of them.
+    pub(super) is_cut_off: bool,
+    /// Members with which this host gossips inside the tunnels.
+    pub(super) tunnelled: BTreeSet<NodeId>,
+    /// Results of connections to gossip ports.
+    pub(super) tcp: BTreeMap<SocketAddr, TcpAnswer>,
+    /// The addresses that it was given, those of the members of its last run, and its own earlier ones. It calls them, although others
+    /// may have them now. They are read only if a node is refused.
+    pub(super) called: Vec<IpAddr>,
+    /// Other nodes through which this one should join its cluster.
+    pub(super) seeds: Vec<SocketAddr>,
+    /// Names among them that have no address.
+    pub(super) unresolved: Vec<String>,
+    /// Another member that was up when this node last had one.
+    pub(super) last_member: Option<SocketAddr>,
+    pub(super) address: AddressFacts,
+    /// First syncs that are not done.
+    pub(super) syncs: Vec<(NetworkId, JoinProgress)>,
+    /// Time for which a peer has held different data.
+    pub(super) differing: Vec<(NetworkId, Duration)>,
+    /// Limits of the tables that have refused writes within the last half minute.
+    pub(super) limits: Vec<&'static str>,
+    pub(super) tables: TableFacts,
+    pub(super) machine: MachineFacts,
+    /// `None` if the data path is off.
+    pub(super) data_path: Option<DataPathFacts>,
+}
+
+/// Facts about the address of this host.
+#[derive(Clone, Debug)]
+pub(super) struct AddressFacts {
+    pub(super) advertised: SocketAddr,
+    /// Source address with which datagrams of this host have arrived at a member.
+    pub(super) seen_at: Option<IpAddr>,
+    /// A member has answered a probe during this run. It does so only after it has reached the advertised address.
+    pub(super) was_reached: bool,
+    /// It has kept its address, but gossips in the tunnels.
+    pub(super) is_hidden: bool,
+    /// It may be about to take another address by itself.
+    pub(super) is_choosing: bool,
+    pub(super) state: AddressState,
+}
+
+/// Result of a connection to a gossip port.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum TcpAnswer {
+    /// The node has answered.
+    Answers,
+    /// It has answered, but not in the tunnel that its gossip takes.
+    AnswersOutside,
+    /// Another node has answered in place of the member.
+    Displaced,
+    /// The host has accepted the connection, but the node does nothing with it.
+    Hangs,
+    /// The host has refused the connection: no process listens.
+    Refuses,
+    /// Nothing has answered.
+    Silent,
+}
+
+/// Facts about the data path of this host.
+#[derive(Clone, Debug, Default)]
+pub struct DataPathFacts {
+    /// Id of the agent's process.
+    pub(super) pid: u32,
+    pub(super) has_ended: bool,
+    /// A counter of faults has grown lately.
+    pub(super) has_new_faults: bool,
+    /// The host has the settings of `init`, so its cluster probably encrypts.
+    pub expects_encryption: bool,
+    /// It has not answered, so the other facts are those of an earlier reading.
+    pub(super) is_busy: bool,
+    /// UDP port of VXLAN.
+    pub port: u16,
+    pub wireguard: wireguard::State,
+    pub wireguard_port: u16,
+    /// The networks that WireGuard carries.
+    pub encrypted: BTreeSet<String>,
+    /// Why services cannot be balanced, if so.
+    pub(super) no_balancer: Option<String>,
+    pub networks: Vec<NetworkReport>,
+    pub(super) coverage: Coverage,
+    /// They list only the services that lack something.
+    pub(super) services: Vec<ServicesReport>,
+    /// Networks with a namespace on this host, but without a data path.
+    pub(super) leftovers: BTreeSet<NetworkId>,
+    /// Networks whose kernel state another program keeps changing.
+    pub(super) changed_externally: BTreeSet<String>,
+    pub(super) differences: Vec<Difference>,
+    /// The tunnel address, if this host has tunnels and keeps receiving UDP packets with wrong checksums.
+    pub(super) wrong_checksums: Option<IpAddr>,
+    pub(super) shim: Health,
+    /// Log file of the shim, `None` if it logs to the journal.
+    pub(super) shim_log: Option<PathBuf>,
+}
+
+/// A lasting difference between the tables and the kernel.
+#[derive(Clone, Debug)]
+pub(super) struct Difference {
+    pub(super) network: String,
+    pub(super) is_service: bool,
+    pub(super) operations: usize,
+    /// The first operation that would repair it.
+    pub(super) first: String,
+    pub(super) at: Instant,
+}
+
+/// Facts about the machine, and about the parts of the agent that serve its containers.
+#[derive(Debug, Default)]
+pub struct MachineFacts {
+    /// The faults that these parts report.
+    pub faults: Vec<Fault>,
+    pub(super) firewall: FirewallFacts,
+    pub(super) kernel: KernelFacts,
+    pub(super) losses: Losses,
+    /// The config file, if something is wrong with it.
+    pub(super) settings: Option<(PathBuf, SettingsFault)>,
+}
+
+/// Facts about the firewall.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FirewallFacts {
+    pub(super) obstacles: BTreeSet<Obstacle>,
+    pub(super) files: Files,
+    /// Reasons why our own rules are missing.
+    pub(super) errors: Vec<String>,
+    pub(super) lacks_nft: bool,
+    pub(super) lacks_docker_nat: bool,
+    pub(super) cannot_rewrite_headers: bool,
+    /// A live host whose tunnel is broken, and what the filter has dropped.
+    pub(super) refused: Option<(IpAddr, Refused)>,
+}
+
+/// Facts about the tables of the kernel.
+#[derive(Clone, Debug, Default)]
+pub(super) struct KernelFacts {
+    /// A namespace whose table of connections is full, and the limit.
+    pub(super) connections: Option<(String, u32)>,
+    pub(super) connections_error: Option<String>,
+    /// The IP versions whose table of neighbours overflows, each with its limit.
+    pub(super) neighbours: Vec<(u8, u32)>,
+    pub(super) neighbours_error: Option<String>,
+}
+
+/// A fault of the config file.
+#[derive(Clone, Debug)]
+pub(super) enum SettingsFault {
+    /// The agent would not start again, for this reason.
+    Invalid(String),
+    /// This key has a token or an invitation.
+    Secret(String),
+}
+
+/// Returns true if a member is not up.
+pub(super) fn is_silent(member: &MemberStatus) -> bool {
+    !is_up(member)
+}
+
+impl Facts {
+    /// Returns the other nodes that have not left.
+    pub(super) fn others(&self) -> impl Iterator<Item = &MemberStatus> {
+        let others = self.members.iter().filter(|member| member.id != self.me);
+        others.filter(|member| member.state != MemberState::Left)
+    }
+
+    /// Returns the name and the address of a host.
+    pub(super) fn host(&self, ip: IpAddr) -> String {
+        let is_there = |member: &&MemberStatus| member.addr.is_some_and(|addr| addr.ip() == ip);
+        match self.others().find(is_there) {
+            Some(member) => format!("{} at {ip}", shown(member.id.as_str())),
+            None => format!("the host at {ip}"),
+        }
+    }
+}

@@ -1,0 +1,390 @@
+//! Findings about the cluster and about the database of this node.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use libnetwork::cluster::rotation::Mismatch;
+use networkdb::internal::node::{MemberState, MemberStatus};
+use overlay_sync::record::Protocol;
+use overlay_sync::relay::is_inner;
+
+use super::firewall;
+use crate::findings::codes;
+use crate::findings::facts::TcpAnswer;
+use crate::findings::facts::{Facts, is_silent};
+use crate::findings::requests::{get, request};
+use crate::findings::tracker::Cause;
+use crate::names::{foreign, shown};
+
+/// Difference between two clocks that is a finding. The protocol allows a minute.
+const CLOCK_MILLIS: i64 = 30_000;
+
+/// Time since the last message of a refused node after which it is forgotten.
+const REFUSED_TIME: Duration = Duration::from_secs(15);
+
+/// Time for which a peer may hold different data.
+const DIFFERING_TIME: Duration = Duration::from_secs(60);
+
+/// Time for which the first sync of a network may take.
+const SYNC_TIME: Duration = Duration::from_secs(10);
+
+/// Number of returns within five minutes that is a finding.
+const RETURNS: usize = 3;
+
+/// Largest number of dead hosts of which each has a finding.
+const DOWN_MAX: usize = 5;
+
+/// Returns the finding of a host whose gossip key is outdated.
+pub(super) fn own_key(facts: &Facts) -> Option<Cause> {
+    let (ip, _) = facts.mismatches.iter().find(|it| *it.1 == Mismatch::Ours)?;
+    Some(Cause::new("key", codes::own_key_outdated(facts.host(*ip))))
+}
+
+/// Finds causes in the state of the members.
+pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
+    if facts.node.has_left {
+        let request = join_request(facts.last_member.or(facts.seeds.first().copied()));
+        causes.push(Cause::new("", codes::node_left(facts.me.as_str(), request)));
+        return;
+    }
+    let refused = refused(facts, causes);
+    let others: Vec<&MemberStatus> = facts.others().filter(|it| !is_refused(it, facts)).collect();
+    let is_gone = |member: &&MemberStatus| {
+        let answer = member.addr.and_then(|addr| facts.tcp.get(&addr));
+        is_silent(member)
+            && !matches!(
+                answer,
+                Some(TcpAnswer::Answers | TcpAnswer::AnswersOutside | TcpAnswer::Displaced)
+            )
+    };
+    let seeds = facts.seeds.iter().map(ToString::to_string);
+    let unresolved = facts.unresolved.iter();
+    let unresolved = unresolved.map(|name| format!("{} (a name without an address)", shown(name)));
+    let seeds: Vec<String> = seeds.chain(unresolved).collect();
+    if let Some(refusal) = facts.node.refusal {
+        causes.push(Cause::new("", codes::join_refused(refusal.to_string())));
+    } else if others.is_empty()
+        && refused == 0
+        && facts.seeds.iter().any(|it| is_inner(it.ip()))
+        && !facts.address.state.is_inner
+    {
+        causes.push(Cause::new(
+            "",
+            codes::members_behind_nat(facts.address.advertised.to_string()),
+        ));
+    } else if others.is_empty() && !seeds.is_empty() && refused == 0 {
+        let request = join_request(facts.seeds.first().copied());
+        causes.push(Cause::new("", codes::not_joined(seeds.join(", "), request)));
+    } else if others.len() > 1 && others.iter().all(is_gone) {
+        causes.push(no_member_reached(&others, facts));
+    } else {
+        let causes_of = others
+            .iter()
+            .filter_map(|member| Some((*member, member_cause(member, facts)?)));
+        let is_dead =
+            |(_, it): &(_, Cause)| *it.coded.code == codes::ALL[codes::Name::host_down as usize];
+        let (dead, rest): (Vec<_>, Vec<_>) = causes_of.partition(is_dead);
+        causes.extend(rest.into_iter().map(|(_, cause)| cause));
+        if dead.len() > DOWN_MAX {
+            let named: Vec<String> = dead[..DOWN_MAX]
+                .iter()
+                .map(|(it, _)| foreign(it.id.as_str()))
+                .collect();
+            let named = format!("{} and {} more", named.join(", "), dead.len() - DOWN_MAX);
+            let advice = search_advice(&Vec::from_iter(dead.iter().map(|it| it.0)), facts);
+            causes.push(Cause::new(
+                "hosts",
+                codes::hosts_down(dead.len(), named, advice),
+            ));
+        } else {
+            causes.extend(dead.into_iter().map(|(_, cause)| cause));
+        }
+    }
+    flapping(facts, causes);
+    silent(facts, causes);
+    shared_ids(&others, facts, causes);
+    clocks(&others, facts.address.advertised.ip(), causes);
+}
+
+pub(super) fn no_member_reached(others: &[&MemberStatus], facts: &Facts) -> Cause {
+    Cause::new(
+        "",
+        codes::no_member_reached(others.len(), search_advice(others, facts)),
+    )
+}
+
+/// Returns true if a member is missing because one of the two refuses the other. Its ports are open then.
+fn is_refused(member: &MemberStatus, facts: &Facts) -> bool {
+    let refuses = |addr: SocketAddr| {
+        let mut recent = facts
+            .node
+            .refused
+            .iter()
+            .filter(|it| it.silent_for < REFUSED_TIME);
+        facts.tcp.get(&addr) == Some(&TcpAnswer::Answers) && recent.any(|it| it.addr == addr.ip())
+    };
+    member.addr.is_some_and(|it| {
+        facts.mismatches.contains_key(&it.ip()) || is_silent(member) && refuses(it)
+    })
+}
+
+/// Returns the way to find hosts again that may run, but at addresses that their members do not know.
+fn search_advice(missing: &[&MemberStatus], facts: &Facts) -> String {
+    let is_behind_nat = |it: &&MemberStatus| it.addr.is_some_and(|it| is_inner(it.ip()));
+    let is_translated = facts
+        .address
+        .state
+        .host
+        .find(facts.address.advertised.ip())
+        .is_none();
+    let advice = match (
+        facts.address.state.is_inner,
+        missing.iter().all(is_behind_nat),
+    ) {
+        (false, true) if is_translated => {
+            "If the public address of this host has changed, run `networkdb up --advertise-addr NEW` and `networkdb token` here, and the printed command there"
+        }
+        (false, true) => {
+            "If the address of this host has changed, run `networkdb token` here, and the printed command there"
+        }
+        (true, true) => "If the server has changed, run `networkdb up --peer SERVER` there",
+        (_, false) => {
+            "If an address has changed, run `networkdb token` there, behind a NAT after `networkdb up --advertise-addr NEW`, and the printed command here"
+        }
+    };
+    advice.to_owned()
+}
+
+/// Returns the command that joins the cluster of a member.
+fn join_request(member: Option<SocketAddr>) -> String {
+    let member = member.map_or("HOST".to_owned(), |addr| addr.to_string());
+    // curl would expand brackets.
+    let member = member.replace('[', "%5B").replace(']', "%5D");
+    request(&format!("'http://localhost/join?members={member}'"))
+}
+
+/// Finds nodes with other settings, and returns their number.
+fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
+    let refused = facts.node.refused.iter();
+    let refused = refused.filter(|node| node.silent_for < REFUSED_TIME);
+    // A removed host keeps calling.
+    let is_member = |ip| {
+        facts.others().any(|it| {
+            it.addr.is_some_and(|it| it.ip() == ip) && !facts.tables.revoked.contains(&it.id)
+        })
+    };
+    let refused =
+        refused.filter(|it| !facts.tables.revoked.had_address(it.addr) || is_member(it.addr));
+    // The finding about the member names that node.
+    let is_displaced = |ip| {
+        facts
+            .tcp
+            .iter()
+            .any(|(at, it)| at.ip() == ip && *it == TcpAnswer::Displaced)
+    };
+    let is_complete = facts.others().next().is_some() && !facts.others().any(is_silent);
+    let is_outdated = |ip| !is_member(ip) && facts.called.contains(&ip);
+    let mut count = 0;
+    for node in refused {
+        let is_back =
+            |it: &MemberStatus| !is_silent(it) && it.addr.is_some_and(|it| it.ip() == node.addr);
+        let cause = match facts.mismatches.contains_key(&node.addr) {
+            true => codes::member_key_outdated(facts.host(node.addr)),
+            // It has got a new token.
+            false if node.is_key && !node.addr.is_loopback() && facts.others().any(is_back) => {
+                continue;
+            }
+            false if is_displaced(node.addr) => continue,
+            false if is_complete && is_outdated(node.addr) => {
+                causes.push(Cause::new(
+                    node.addr,
+                    codes::address_refuses(node.addr, &node.reason),
+                ));
+                continue;
+            }
+            false => codes::messages_refused(facts.host(node.addr), &node.reason),
+        };
+        causes.push(Cause::new(node.addr, cause));
+        count += 1;
+    }
+    count
+}
+
+/// Returns why a member does not answer, if so.
+fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
+    let id = member.id.as_str();
+    let Some(addr) = member.addr else {
+        return Some(Cause::new(
+            format!("{:?}", member.id),
+            codes::host_missing(id, id),
+        ));
+    };
+    let (ip, port) = (addr.ip(), addr.port());
+    let blocked = |closed: Protocol, open: Protocol| {
+        let advice = firewall::open_port(facts, &shown(id), closed, port);
+        let [closed, open] = [closed, open].map(|it| it.name().to_uppercase());
+        let cause = codes::gossip_port_blocked(id, ip, open, closed, port, advice);
+        (cause, vec![port])
+    };
+    // Inside the tunnels no port is closed. Their paths have findings of their own.
+    let is_tunnelled = facts.tunnelled.contains(&member.id);
+    let (cause, ports) = match (facts.tcp.get(&addr), is_silent(member)) {
+        (Some(TcpAnswer::Displaced), true) => (
+            codes::host_displaced(id, ip, search_advice(&[member], facts)),
+            Vec::new(),
+        ),
+        (Some(TcpAnswer::AnswersOutside), true) => (codes::host_outside_tunnel(id, ip), Vec::new()),
+        (Some(TcpAnswer::Answers), true) if is_tunnelled => {
+            (codes::host_returning(id, ip), Vec::new())
+        }
+        (_, false) if is_tunnelled => return None,
+        (Some(TcpAnswer::Answers), true) => blocked(Protocol::Udp, Protocol::Tcp),
+        _ if is_unreachable(member, facts) => (codes::member_unreachable(id, ip, port), vec![port]),
+        (Some(TcpAnswer::Refuses | TcpAnswer::Silent), false) => {
+            blocked(Protocol::Tcp, Protocol::Udp)
+        }
+        (
+            Some(
+                TcpAnswer::Answers
+                | TcpAnswer::AnswersOutside
+                | TcpAnswer::Displaced
+                | TcpAnswer::Hangs,
+            )
+            | None,
+            false,
+        ) => {
+            return None;
+        }
+        (Some(TcpAnswer::Refuses), true) => (codes::agent_stopped(id, ip), Vec::new()),
+        (Some(TcpAnswer::Hangs), true) => (codes::agent_hangs(id, ip), Vec::new()),
+        (Some(TcpAnswer::Silent) | None, true) => (
+            codes::host_down(id, ip, search_advice(&[member], facts)),
+            Vec::new(),
+        ),
+    };
+    Some(Cause::new(format!("{:?}", member.id), cause).about(Some(ip), &ports))
+}
+
+/// Returns true if a member is up only because other members reach it.
+fn is_unreachable(member: &MemberStatus, facts: &Facts) -> bool {
+    let answer = member.addr.and_then(|addr| facts.tcp.get(&addr));
+    let is_closed = matches!(answer, Some(TcpAnswer::Refuses | TcpAnswer::Silent));
+    is_closed && !is_silent(member) && member.round_trip.is_none()
+}
+
+/// Finds the members that are declared down again and again.
+fn flapping(facts: &Facts, causes: &mut Vec<Cause>) {
+    let members = facts.members.iter();
+    for member in members.filter(|it| it.state != MemberState::Left) {
+        let count = facts.returns.get(&member.id).copied().unwrap_or(0);
+        if count < RETURNS {
+            continue;
+        }
+        let cause = match member.id == facts.me {
+            true => codes::own_flapping(member.id.as_str(), count),
+            false => codes::member_flapping(member.id.as_str(), count),
+        };
+        let cause = Cause::new(format!("{:?}", member.id), cause);
+        causes.push(cause.about(member.addr.map(|it| it.ip()), &[]));
+    }
+}
+
+/// Finds members that hold up new networks, services and addresses.
+fn silent(facts: &Facts, causes: &mut Vec<Cause>) {
+    for node in &facts.node.silent {
+        // It gets no requests, so a restart would not help.
+        if facts
+            .others()
+            .any(|it| it.id == *node && is_unreachable(it, facts))
+        {
+            continue;
+        }
+        causes.push(Cause::new(
+            format!("{node:?}"),
+            codes::member_silent(node.as_str()),
+        ));
+    }
+}
+
+/// Finds live members that have the same id.
+fn shared_ids(others: &[&MemberStatus], facts: &Facts, causes: &mut Vec<Cause>) {
+    let me = facts.members.iter().filter(|member| member.id == facts.me);
+    let mut up = Vec::from_iter(others.iter().copied().chain(me).filter(|it| !is_silent(it)));
+    up.sort_by_key(|it| it.id.as_str());
+    let by_name = up.chunk_by(|one, other| one.id.name() == other.id.name());
+    for same in by_name.filter(|it| it.len() > 1) {
+        let addrs = same
+            .iter()
+            .map(|it| it.addr.map(|addr| addr.to_string()).unwrap_or_default());
+        let (name, mut addrs) = (same[0].id.as_str(), Vec::from_iter(addrs));
+        addrs.sort();
+        causes.push(Cause::new(
+            name,
+            codes::node_id_shared(name, addrs.join(" and ")),
+        ));
+    }
+}
+
+/// Finds clocks that differ. If most members differ in the same direction, the clock of this host is wrong.
+fn clocks(others: &[&MemberStatus], own: IpAddr, causes: &mut Vec<Cause>) {
+    let known = others.iter().filter_map(|member| {
+        let ahead = member.clock_ahead_ms?;
+        Some((*member, ahead))
+    });
+    let known: Vec<(&MemberStatus, i64)> = known.collect();
+    let seconds = |ahead: i64| ahead.unsigned_abs() / 1_000;
+    let direction = |is_ahead| if is_ahead { "ahead of" } else { "behind" };
+    for is_ahead in [true, false] {
+        let differs = |ahead: i64| {
+            ahead.unsigned_abs() >= CLOCK_MILLIS.unsigned_abs() && (ahead > 0) == is_ahead
+        };
+        let differing = known.iter().filter(|(_, ahead)| differs(*ahead));
+        let differing: Vec<&(&MemberStatus, i64)> = differing.collect();
+        if differing.len() > 1 && differing.len() * 2 > known.len() {
+            let cause = codes::own_clock(seconds(differing[0].1), direction(!is_ahead));
+            causes.push(Cause::new("", cause).about(Some(own), &[]));
+            return;
+        }
+        for (member, ahead) in differing {
+            let cause =
+                codes::member_clock(member.id.as_str(), seconds(*ahead), direction(is_ahead));
+            let cause = Cause::new(format!("{:?}", member.id), cause);
+            causes.push(cause.about(member.addr.map(|it| it.ip()), &[]));
+        }
+    }
+}
+
+/// Finds causes in the state of this node and its tables.
+pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
+    let node = &facts.node;
+    let mut add = |subject: &str, cause| causes.push(Cause::new(subject, cause));
+    if node.health_score > 0 {
+        add("", codes::node_late(node.health_score));
+    }
+    if let Some(error) = &node.store_error {
+        add("", codes::state_not_stored(error));
+    }
+    let (used, limit) = (node.memory, node.memory_max);
+    if used >= limit / 5 * 4 {
+        add("", codes::memory_nearly_full(used >> 20, limit >> 20));
+    }
+    for limit in &facts.limits {
+        let metrics = "-s http://localhost/metrics | grep -E '^networkdb_(entries|table_memory)'";
+        add(limit, codes::writes_refused(limit, request(metrics)));
+    }
+    for (network, sync) in facts.syncs.iter().filter(|(_, it)| it.elapsed >= SYNC_TIME) {
+        let id = network.as_str();
+        add(
+            id,
+            codes::first_sync_slow(id, sync.elapsed.as_secs(), sync.records),
+        );
+    }
+    let differing = facts.differing.iter();
+    for (network, time) in differing.filter(|(_, time)| *time >= DIFFERING_TIME) {
+        let (id, request) = (
+            network.as_str(),
+            get(&["networks", network.as_str(), "consistency"]),
+        );
+        add(id, codes::peer_differs(id, time.as_secs(), request));
+    }
+}

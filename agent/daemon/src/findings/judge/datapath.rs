@@ -1,0 +1,269 @@
+//! Findings about the data path and the load balancing of this host.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use libnetwork::fault::Coded;
+use overlay_sync::kernel::netns;
+use overlay_sync::probe::report::{TunnelReport, TunnelState};
+use overlay_sync::reconcile::report::{ConflictReport, NetworkReport};
+use overlay_sync::record::{PEER_TABLE, Protocol};
+
+use super::{encryption, firewall};
+use crate::findings::codes;
+use crate::findings::facts::{DataPathFacts, Facts, is_silent};
+use crate::findings::requests::delete_entry;
+use crate::findings::tables::underlay::Defined;
+use crate::findings::tracker::Cause;
+use crate::names::{argument, line, shown};
+use crate::shim::Trouble;
+
+/// Largest number of findings about the records of one network.
+pub(super) const RECORDS_MAX: usize = 20;
+
+/// Finds causes in the state of the data path.
+pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
+    let Some(path) = &facts.data_path else {
+        return;
+    };
+    shim(path, causes);
+    if path.has_ended {
+        causes.push(Cause::new("", codes::data_path_stopped()));
+        return;
+    }
+    causes.extend(
+        path.is_busy
+            .then(|| Cause::new("", codes::data_path_hangs(path.pid))),
+    );
+    causes.extend(encryption::device(path));
+    for report in &path.networks {
+        network(report, path, causes);
+        tunnels(report, path, facts, causes);
+        records(report, causes);
+    }
+    causes.extend(
+        path.wrong_checksums
+            .map(|ip| Cause::new("checksums", codes::checksums_wrong(ip))),
+    );
+    for report in &path.services {
+        super::services::causes(report, path.pid, facts, causes);
+    }
+    if let Some(reason) = path
+        .no_balancer
+        .as_ref()
+        .filter(|_| facts.tables.has_services)
+    {
+        let cause = codes::balancer_unavailable(reason, firewall::installer(facts));
+        causes.push(Cause::new("", cause));
+    }
+    // The error of the kernel is the cause then.
+    let has_error = |network: &str| {
+        let mut reports = path.services.iter();
+        reports.any(|it| it.network == network && it.syncs.last_error.is_some())
+    };
+    let differences = path.differences.iter();
+    for difference in differences.filter(|it| !it.is_service || !has_error(&it.network)) {
+        let (id, count, first) = (
+            &difference.network,
+            difference.operations,
+            &difference.first,
+        );
+        causes.push(match difference.is_service {
+            true => Cause::new(
+                format!("{id}/services"),
+                codes::services_differ(id, count, first),
+            ),
+            false => Cause::new(format!("{id}/rows"), codes::rows_differ(id, count, first)),
+        });
+    }
+    for id in &path.leftovers {
+        let cause = codes::namespace_left_over(id, cleanup(id.as_str(), path));
+        causes.push(Cause::new(id, cause));
+    }
+}
+
+/// Returns what the verdict leaves open about the tunnels.
+pub(super) fn notes(facts: &Facts) -> impl Iterator<Item = Coded> {
+    let coverage = facts.data_path.as_ref().map(|it| it.coverage);
+    let coverage = coverage.unwrap_or_default();
+    let unchecked = (coverage.unchecked > 0).then(|| codes::tunnels_unchecked(coverage.unchecked));
+    let old = coverage.oldest.filter(|_| unchecked.is_none());
+    let old = old.map(|age| codes::tunnels_take_turns(age.as_secs()));
+    unchecked.into_iter().chain(old)
+}
+
+/// Returns the options of the command that removes the namespace of a network.
+fn cleanup(network: &str, path: &DataPathFacts) -> String {
+    // The log is next to the namespaces. The shim of systemd has none, and serves the default directory.
+    let dir = path.shim_log.as_deref().and_then(Path::parent);
+    let dir = dir.filter(|dir| *dir != Path::new(netns::DIR));
+    let flag = dir.map(|dir| format!(" --data-path-dir {}", argument(&dir.to_string_lossy())));
+    format!(
+        "--network {}{}",
+        argument(network),
+        flag.unwrap_or_default()
+    )
+}
+
+/// Finds faults of the shim.
+fn shim(path: &DataPathFacts, causes: &mut Vec<Cause>) {
+    let health = &path.shim;
+    let (log, kill) = match &path.shim_log {
+        Some(file) => (
+            format!("tail {}", argument(&file.to_string_lossy())),
+            "pkill -KILL -x networkdb-shim",
+        ),
+        None => (
+            "journalctl -u networkdb-shim".to_owned(),
+            "systemctl kill --signal KILL networkdb-shim",
+        ),
+    };
+    if let Some(trouble) = &health.trouble {
+        let remedy = match &health.stuck {
+            Some(reason) => format!("the agent cannot end it ({}); run: {kill}", line(reason)),
+            None => format!("the agent starts another one; if this lasts, run: {log}"),
+        };
+        let cause = match trouble {
+            Trouble::Absent(reason) => codes::shim_absent(reason, remedy),
+            Trouble::Hangs(reason) => codes::shim_hangs(reason, remedy),
+            Trouble::Slow => codes::shim_slow(remedy),
+        };
+        causes.push(Cause::new("shim", cause));
+    }
+    if let Some(reason) = &health.unreachable {
+        causes.push(Cause::new("shim/docker", codes::shim_unreachable(reason)));
+    }
+    if health.shares_user {
+        causes.push(Cause::new("shim/user", codes::shim_shares_user()));
+    }
+    if let Some((key, reason)) = health.refused.first_key_value() {
+        causes.push(Cause::new(
+            "shim",
+            codes::shim_full(health.refused.len(), key, reason),
+        ));
+    }
+}
+
+fn network(report: &NetworkReport, path: &DataPathFacts, causes: &mut Vec<Cause>) {
+    let (id, pid) = (&report.network, path.pid);
+    if let Some(reason) = &report.reason {
+        // A larger MTU is refused until the containers have followed.
+        let seconds = if report.syncs.is_some() { 2 } else { 0 };
+        causes.push(Cause::new(id, codes::layout_refused(id, reason, pid)).after(seconds));
+    }
+    let mut add = |subject: &str, cause| causes.push(Cause::new(format!("{id}/{subject}"), cause));
+    if report.is_overridden {
+        add("file", codes::layout_overridden(id, pid));
+    }
+    if let Some(error) = report.syncs.as_ref().and_then(|it| it.last_error.as_ref()) {
+        add("error", codes::change_refused(id, error));
+    }
+    if path.changed_externally.contains(id) {
+        add("drift", codes::changed_externally(id));
+    }
+    for fault in &report.faults {
+        add(
+            &fault.cause,
+            codes::not_repairable(id, &fault.cause, &fault.command),
+        );
+    }
+}
+
+/// Finds tunnels to live hosts that do not work. For the others, the host is the finding.
+fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: &mut Vec<Cause>) {
+    let id = &report.network;
+    let tunnels = report.tunnels.iter().flatten();
+    for tunnel in tunnels.filter(|tunnel| tunnel.state != TunnelState::Passing) {
+        let Ok(ip) = tunnel.host.parse::<IpAddr>() else {
+            continue;
+        };
+        let mut members = facts.others();
+        let is_down = members.any(|it| it.addr.is_some_and(|it| it.ip() == ip) && is_silent(it));
+        let (host, subject) = (facts.host(ip), format!("{}/{ip}", report.network));
+        let underlay = &facts.tables.underlay;
+        // Another port, or a host that is too small, is a finding of its own.
+        let has_other_port = underlay.ports.get(&ip).is_some_and(|it| *it != path.port);
+        if has_other_port
+            || tunnel.state == TunnelState::MtuMismatch
+                && underlay.too_large.contains(&report.network)
+        {
+            continue;
+        }
+        let is_broken = tunnel.state == TunnelState::Unreachable && !is_down;
+        if is_broken && path.encrypted.contains(&report.network) {
+            causes.extend(encryption::tunnel(&report.network, ip, path, facts));
+        } else if is_broken {
+            let port = path.port;
+            let advice = firewall::open_port(facts, &host, Protocol::Udp, port);
+            let cause = Cause::new(subject, codes::tunnel_blocked(id, host, port, advice));
+            causes.push(cause.about(Some(ip), &[port]).in_network(id));
+        } else if tunnel.state == TunnelState::MtuMismatch {
+            let cause = mtu_mismatch(id, tunnel, &host, underlay.networks.get(id), path.pid);
+            causes.push(
+                Cause::new(subject, cause)
+                    .about(Some(ip), &[])
+                    .in_network(id),
+            );
+        }
+    }
+}
+
+fn mtu_mismatch(
+    id: &str,
+    tunnel: &TunnelReport,
+    host: &str,
+    defined: Option<&Defined>,
+    pid: u32,
+) -> Coded {
+    let (mtu, passes) = (tunnel.mtu, tunnel.mtu_passes.unwrap_or_default());
+    let other = tunnel.mtu_of_host.filter(|other| *other != mtu);
+    let fits = other.map_or(passes, |other| mtu.min(other));
+    let advice = match defined {
+        _ if is_searching(tunnel) => {
+            "wait some seconds, until the largest size is known".to_owned()
+        }
+        Some(network) => network.lower_mtu(fits),
+        None => format!(
+            "on all hosts, set \"mtu\": {fits} in its layout and send SIGHUP to the agent; here run: kill -HUP {pid}"
+        ),
+    };
+    match other {
+        Some(other) => codes::mtu_differs(id, mtu, other, host, advice),
+        None => codes::large_packets_lost(id, mtu, host, passes, advice),
+    }
+}
+
+/// Returns true while the probes look for the largest packet that passes. Until then, no MTU can be advised.
+fn is_searching(tunnel: &TunnelReport) -> bool {
+    let bounds = tunnel.mtu_passes.zip(tunnel.mtu_lost);
+    tunnel.mtu_of_host == Some(tunnel.mtu) && bounds.is_some_and(|(passes, lost)| lost > passes + 1)
+}
+
+/// Finds records of endpoints that cannot be used, or that claim one address.
+fn records(report: &NetworkReport, causes: &mut Vec<Cause>) {
+    let id = &report.network;
+    for rejected in report.rejected.iter().take(RECORDS_MAX) {
+        let (key, request) = (&rejected.key, delete_entry(id, PEER_TABLE, &rejected.key));
+        let cause = codes::endpoint_rejected(id, key, &rejected.owner, &rejected.reason, request);
+        causes.push(Cause::new(format!("{id}/{key}"), cause));
+    }
+    for conflict in report.conflicts.iter().take(RECORDS_MAX) {
+        let ConflictReport {
+            address,
+            winner,
+            losers,
+        } = conflict;
+        let claimant = |key: &str, owner: &str| format!("{} on {}", shown(key), shown(owner));
+        let others = losers
+            .iter()
+            .map(|loser| claimant(&loser.key, &loser.owner));
+        let others: Vec<String> = others.take(RECORDS_MAX).collect();
+        let loser = losers.first().map_or(&winner.key, |loser| &loser.key);
+        let (winner, request) = (
+            claimant(&winner.key, &winner.owner),
+            delete_entry(id, PEER_TABLE, loser),
+        );
+        let cause = codes::address_shared(id, winner, others.join(", "), request);
+        causes.push(Cause::new(format!("{id}/{address}"), cause).with_value(address));
+    }
+}

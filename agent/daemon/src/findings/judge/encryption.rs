@@ -1,0 +1,78 @@
+//! Findings about encrypted networks.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use overlay_sync::kernel::wireguard::WireGuardError;
+use overlay_sync::record::Protocol;
+
+use super::firewall;
+use crate::findings::codes;
+use crate::findings::facts::{DataPathFacts, Facts};
+use crate::findings::tracker::Cause;
+
+/// Time after a handshake at which its keys end.
+const SESSION_TIME: Duration = Duration::from_secs(180);
+
+/// Returns why this host has no WireGuard device, if it needs one.
+pub(super) fn device(path: &DataPathFacts) -> Option<Cause> {
+    let error = path.wireguard.device.clone()?.err()?;
+    let remedy = match &error {
+        WireGuardError::Missing => "install wireguard-go, or use a kernel with WireGuard (5.6 or later); on Debian, run: apt-get install -y wireguard-go && networkdb down && networkdb up".to_owned(),
+        WireGuardError::PortInUse(port) => {
+            let other = (1..*port).rev().find(|it| *it != path.port).unwrap_or(u16::MAX);
+            format!("select a free one; for example, run: networkdb up --wireguard-port {other}")
+        }
+        WireGuardError::NoGossipKey => "give all agents a --key-file, then run: networkdb down && networkdb up".to_owned(),
+        WireGuardError::Failed(_) | _ => "remove the cause; the agent tries again. For wireguard-go, run: ls -l /dev/net/tun; journalctl -n 20 -u networkdb-wireguard".to_owned(),
+    };
+    Some(Cause::new(
+        "wireguard",
+        codes::cannot_encrypt(error, remedy),
+    ))
+}
+
+/// Explains a broken tunnel of an encrypted network. Returns `None` if the device of this host is the cause.
+pub(super) fn tunnel(
+    network: &str,
+    ip: IpAddr,
+    path: &DataPathFacts,
+    facts: &Facts,
+) -> Option<Cause> {
+    path.wireguard.device.as_ref()?.as_ref().ok()?;
+    let (host, peer) = (facts.host(ip), path.wireguard.peers.get(&ip));
+    let cause = match peer {
+        None => codes::wireguard_key_missing(network, host),
+        // Its gossip passes WireGuard, or nothing answers at its address.
+        Some(_)
+            if facts.others().any(|it| {
+                it.addr.is_some_and(|it| it.ip() == ip) && facts.tunnelled.contains(&it.id)
+            }) =>
+        {
+            codes::containers_unreachable(network, host)
+        }
+        Some(peer) => {
+            let ports = match peer.port == path.wireguard_port {
+                true => format!("UDP port {} is blocked between it and this host", peer.port),
+                false => format!(
+                    "UDP port {} is blocked there, or {} here",
+                    peer.port, path.wireguard_port
+                ),
+            };
+            let age = peer.handshake.map(|at| facts.unix_time.saturating_sub(at));
+            let observed = match age {
+                None => "no WireGuard handshake has succeeded".to_owned(),
+                Some(age) if age > SESSION_TIME => format!(
+                    "no WireGuard handshake has succeeded for {} s",
+                    age.as_secs()
+                ),
+                Some(_) => "no packet has passed WireGuard since its last handshake".to_owned(),
+            };
+            let remedy = firewall::open_port(facts, &host, Protocol::Udp, peer.port);
+            codes::wireguard_blocked(network, host, observed, ports, remedy)
+        }
+    };
+    let ports: Vec<u16> = peer.iter().map(|it| it.port).collect();
+    let cause = Cause::new(format!("{network}/{ip}"), cause);
+    Some(cause.about(Some(ip), &ports).in_network(network))
+}

@@ -1,0 +1,172 @@
+//! Findings about the firewall of this host: rules of other programs that drop our packets, and our own filter of the tunnels.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use libnetwork::fault::Coded;
+use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
+use overlay_sync::record::Protocol;
+use overlay_sync::relay::is_inner;
+
+use super::remedy;
+use crate::findings::codes;
+use crate::findings::facts::Facts;
+use crate::findings::read::Files;
+use crate::findings::tracker::Cause;
+use crate::names::line;
+
+/// Seconds in which the agent repairs its own rules.
+const REPAIR_SECONDS: u64 = 2;
+
+/// Seconds in which a new host behind a NAT takes its inner address.
+const JOIN_SECONDS: u64 = 10;
+
+/// Senders of dropped packets that a finding names.
+const NAMED_MAX: usize = 5;
+
+/// Finds the firewalls that drop our packets for certain, and rules of ours that are missing.
+pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
+    let firewall = &facts.machine.firewall;
+    let mut groups: BTreeMap<(bool, &Owner), Vec<&Obstacle>> = BTreeMap::new();
+    let certain = || firewall.obstacles.iter().filter(|it| it.is_certain);
+    // Hosts behind a NAT need only TCP. While that is closed, too, one command should open both.
+    let port = facts.address.advertised.port();
+    let is_tcp_closed = certain().any(|it| it.traffic == Traffic::Port(Protocol::Tcp, port));
+    let has_direct = facts.others().any(|it| !facts.tunnelled.contains(&it.id))
+        || facts.seeds.iter().any(|it| !is_inner(it.ip()));
+    let may_have_homes = facts.tables.is_all_encrypted || !facts.tunnelled.is_empty();
+    let is_udp_optional = may_have_homes && !is_tcp_closed;
+    let is_optional =
+        |it: &Obstacle| is_udp_optional && it.traffic == Traffic::Port(Protocol::Udp, port);
+    for obstacle in certain().filter(|it| has_direct || !is_optional(it)) {
+        if let Traffic::Translated(range) = obstacle.traffic {
+            causes.push(closed_range(range, obstacle, &firewall.files));
+            continue;
+        }
+        let is_link = matches!(obstacle.traffic, Traffic::Link(_));
+        let group = groups.entry((is_link, &obstacle.owner));
+        group.or_default().push(obstacle);
+    }
+    for ((is_link, owner), obstacles) in groups {
+        let (name, traffic) = (describe(&obstacles), list_traffic(&obstacles));
+        let advice = remedy::open(&obstacles, &firewall.files);
+        let cause = match is_link {
+            false => codes::firewall_closes_port(name, traffic, advice),
+            true => codes::firewall_does_not_forward(name, traffic, advice),
+        };
+        let is_repaired = is_link && matches!(owner, Owner::Iptables(_));
+        let ports = obstacles.iter().filter_map(|it| match it.traffic {
+            Traffic::Port(_, port) => Some(port),
+            Traffic::Link(_) | _ => None,
+        });
+        let own = (!is_link).then(|| facts.address.advertised.ip());
+        let cause = Cause::new(format!("firewall/{owner:?}"), cause);
+        let cause = cause.about(own, &ports.collect::<Vec<_>>());
+        let may_end = obstacles.iter().all(|it| is_optional(it));
+        causes.push(cause.after(match (is_repaired, may_end) {
+            (true, _) => REPAIR_SECONDS,
+            (false, true) => JOIN_SECONDS,
+            (false, false) => 0,
+        }));
+    }
+    for (number, error) in firewall.errors.iter().enumerate() {
+        let cause = match firewall.lacks_nft {
+            true => codes::nft_missing(error, installer(facts)),
+            false => codes::rules_not_written(error),
+        };
+        causes.push(Cause::new(format!("firewall/{number}"), cause));
+    }
+    refused(facts, causes);
+}
+
+/// Returns the notes about rules that the kernel refuses, and about Docker's missing ones. The operator may route its containers instead.
+pub(super) fn notes(facts: &Facts) -> impl Iterator<Item = Coded> {
+    let firewall = &facts.machine.firewall;
+    let docker = firewall.lacks_docker_nat.then(codes::docker_rules_missing);
+    let headers = firewall
+        .cannot_rewrite_headers
+        .then(codes::headers_not_rewritten);
+    docker.into_iter().chain(headers)
+}
+
+/// Returns the cause for a rule that drops the packets of services because of their translated addresses.
+fn closed_range(range: IpNet, obstacle: &Obstacle, files: &Files) -> Cause {
+    let clients = match obstacle.hook {
+        Hook::Forward => "clients on other machines",
+        Hook::Input | Hook::Output | _ => "programs of this host",
+    };
+    let name = describe(&[obstacle]);
+    let rule = obstacle
+        .rule
+        .map(|it| format!(", rule {it}"))
+        .unwrap_or_default();
+    let subject = format!("firewall/{name}/{:?}/{range}", obstacle.hook);
+    let advice = remedy::open(&[obstacle], files);
+    Cause::new(
+        subject,
+        codes::firewall_closes_services(name + &rule, clients, range, advice),
+    )
+}
+
+/// Returns the remedy for a port that is blocked between this host and another one, which is given by its description.
+pub(super) fn open_port(facts: &Facts, other: &str, protocol: Protocol, port: u16) -> String {
+    let firewall = &facts.machine.firewall;
+    let own = firewall.obstacles.iter();
+    let own: Vec<&Obstacle> = own
+        .filter(|it| it.traffic == Traffic::Port(protocol, port))
+        .collect();
+    match own.is_empty() {
+        false => remedy::open(&own, &firewall.files),
+        true => format!(
+            "no rule of this host was found that closes it. Open {port}/{} in the firewalls between the hosts, such as a security group. \
+             For its own firewall, on {other} run: networkdb status",
+            protocol.name()
+        ),
+    }
+}
+
+/// Names the senders that the filter drops while a tunnel is broken. One of them may be the other end.
+fn refused(facts: &Facts, causes: &mut Vec<Cause>) {
+    let Some((host, refused)) = &facts.machine.firewall.refused else {
+        return;
+    };
+    let senders: Vec<&IpAddr> = refused.senders.iter().take(NAMED_MAX).collect();
+    let Some(first) = senders.first() else {
+        return;
+    };
+    let named: Vec<String> = senders.iter().map(ToString::to_string).collect();
+    let cause = codes::tunnel_source_unknown(
+        facts.host(*host),
+        refused.packets,
+        named.join(", "),
+        **first,
+    );
+    causes.push(Cause::new("firewall", cause));
+}
+
+/// Names a firewall as its operator knows it.
+fn describe(obstacles: &[&Obstacle]) -> String {
+    let names = obstacles.iter().map(|it| match &it.owner {
+        Owner::Ufw => "ufw".to_owned(),
+        Owner::Firewalld => "firewalld".to_owned(),
+        Owner::Iptables(program) => format!("{program}, chain {}", it.chain),
+        Owner::Nftables(family, table) => format!("nftables, chain {family} {table} {}", it.chain),
+        _ => it.chain.clone(),
+    });
+    line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join("; "))
+}
+
+fn list_traffic(obstacles: &[&Obstacle]) -> String {
+    let names = obstacles.iter().filter_map(|it| match &it.traffic {
+        Traffic::Port(protocol, port) => Some(format!("{port}/{}", protocol.name())),
+        Traffic::Link(link) => Some(link.clone()),
+        Traffic::Translated(_) | _ => None,
+    });
+    line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", "))
+}
+
+/// Returns the package manager of this host.
+pub(super) fn installer(facts: &Facts) -> &'static str {
+    facts.machine.firewall.files.installer
+}

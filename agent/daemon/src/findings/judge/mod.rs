@@ -1,0 +1,105 @@
+//! Turns facts into causes and notes. Does no I/O, and keeps no state.
+
+mod address;
+mod cluster;
+mod datapath;
+mod encryption;
+mod firewall;
+mod machine;
+mod remedy;
+mod services;
+
+use libnetwork::fault::Coded;
+
+use super::codes;
+use super::facts::Facts;
+use super::tracker::Cause;
+
+/// The result of a reading.
+#[derive(Debug)]
+pub(super) struct Verdict {
+    /// Everything that is not well at the moment.
+    pub(super) causes: Vec<Cause>,
+    /// What is worth knowing, and no fault.
+    pub(super) notes: Vec<Coded>,
+}
+
+/// Judges the facts. Nothing adds to the result or replaces a part of it.
+pub(super) fn judge(facts: &Facts) -> Verdict {
+    let mut causes = of_cluster(facts);
+    machine::causes(facts, &mut causes);
+    let new = || Cause::new("new", codes::only_new_members());
+    causes.extend(facts.has_only_new_members.then(new));
+    let rotation = || Cause::new("rotation", codes::rotation_unfinished());
+    causes.extend(facts.is_rotation_unfinished.then(rotation));
+    explain_by_starvation(facts, &mut causes);
+
+    let noted = causes.extract_if(.., |it| it.coded.code.is_note());
+    let faults = facts.machine.faults.iter().map(|it| it.cause());
+    let notes = faults.filter(|it| it.code.is_note()).cloned();
+    let notes = notes
+        .chain(datapath::notes(facts))
+        .chain(firewall::notes(facts))
+        .chain(address::note(facts))
+        .chain(noted.map(|it| it.coded))
+        .chain(facts.address.is_hidden.then(codes::host_hidden))
+        .collect();
+    if facts.is_full && facts.is_searching {
+        causes = causes.into_iter().map(without_wait_for_members).collect();
+    }
+    Verdict { causes, notes }
+}
+
+/// Returns the causes in the cluster, the node and the data path. One that explains the others hides them.
+fn of_cluster(facts: &Facts) -> Vec<Cause> {
+    if facts.tables.revoked.contains(&facts.me) {
+        return vec![Cause::new("revoked", codes::host_removed())];
+    }
+    // A host with an outdated key knows nothing about the others.
+    if let Some(cause) = cluster::own_key(facts) {
+        return vec![cause];
+    }
+    let mut causes = facts.tables.causes.clone();
+    // A host that is cut off by its own address knows nothing about the others.
+    if address::causes(facts, &mut causes) == address::Reach::CutOff {
+        cluster::database(facts, &mut causes);
+        return causes;
+    }
+    firewall::causes(facts, &mut causes);
+    if facts.is_cut_off {
+        causes.push(cluster::no_member_reached(&Vec::from_iter(facts.others()), facts).after(3));
+        cluster::database(facts, &mut causes);
+        return causes;
+    }
+    cluster::members(facts, &mut causes);
+    cluster::database(facts, &mut causes);
+    datapath::causes(facts, &mut causes);
+    // All else that fails with such a host has this cause.
+    causes.retain(|it| {
+        it.place
+            .host
+            .is_none_or(|ip| !facts.mismatches.contains_key(&ip))
+    });
+    causes
+}
+
+/// Keeps a host that gets too little CPU time from blaming others. Its own cause then waits no longer than theirs would.
+fn explain_by_starvation(facts: &Facts, causes: &mut Vec<Cause>) {
+    let Some(score) = facts.starved else {
+        return;
+    };
+    let doubtful = causes.extract_if(.., |it| it.coded.code.is_doubtful_if_starved);
+    if let Some(after) = doubtful.map(|it| it.coded.code.after).min() {
+        let late = codes::node_late(score);
+        causes.retain(|it| it.coded.code != late.code);
+        causes.push(Cause::new("", late).after(after));
+    }
+}
+
+/// A host that has not met its cluster is never good, even for a moment.
+fn without_wait_for_members(cause: Cause) -> Cause {
+    match ["alone", "down"].contains(&cause.coded.code.kind) {
+        true => cause.after(0),
+        false => cause,
+    }
+}

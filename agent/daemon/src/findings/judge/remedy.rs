@@ -1,0 +1,221 @@
+//! Commands that open a firewall for our packets, now and after a reboot.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
+
+use crate::findings::read::{Files, Place};
+use crate::names::{argument, line};
+
+/// Commands for a firewall.
+#[derive(Debug, Default)]
+struct Commands {
+    /// Each follows those before it. None is repeated.
+    all: Vec<String>,
+    /// Options of `firewall-cmd`, by the option that selects their zone.
+    zones: BTreeMap<String, BTreeSet<String>>,
+    /// New lines of the files of iptables.
+    saved: BTreeMap<Place, BTreeSet<String>>,
+    /// No file is known that would keep a rule.
+    is_transient: bool,
+}
+
+impl Files {
+    /// Returns the file of nftables if it can be the source of a chain.
+    fn source_of(&self, table: &str, chain: &str) -> Option<&'static str> {
+        let (path, words) = self.nftables.as_ref()?;
+        let has = |word: &str| words.iter().any(|held| held == word);
+        (has("include") || has(table) && has(chain)).then_some(path)
+    }
+}
+
+/// Returns a remedy that ends with one command line.
+pub(super) fn open(obstacles: &[&Obstacle], files: &Files) -> String {
+    let mut commands = Commands::default();
+    // Positions of rules stay valid if the last one is used first.
+    let mut obstacles = obstacles.to_vec();
+    obstacles.sort_by_key(|it| std::cmp::Reverse(it.rule));
+    for obstacle in obstacles {
+        match &obstacle.owner {
+            Owner::Ufw => commands.ufw(obstacle),
+            Owner::Firewalld => commands.firewalld(obstacle),
+            Owner::Iptables(program) => commands.iptables(program, obstacle, files),
+            Owner::Nftables(family, table) => commands.nftables((family, table), obstacle, files),
+            _ => {}
+        }
+    }
+    for (zone, changes) in std::mem::take(&mut commands.zones) {
+        let changes = Vec::from_iter(changes).join(" ");
+        // A reload would discard the rules that are not permanent.
+        commands.add(format!("firewall-cmd --permanent {zone}{changes}"));
+        commands.add(format!("firewall-cmd {zone}{changes}"));
+    }
+    let note = match commands.is_transient {
+        true => {
+            "no file was found that loads these rules at boot, so also add the new ones where yours come from; "
+        }
+        false => "",
+    };
+    let saved = commands.saved.iter();
+    commands
+        .all
+        .extend(saved.map(|(place, rules)| place.insertion(rules)));
+    format!("{note}as root run: {}", line(&commands.all.join(" && ")))
+}
+
+/// Returns the words for source and destination, as far as packets of a hook have the translated address there.
+fn sides(hook: Hook, [source, destination]: [&str; 2]) -> impl Iterator<Item = &str> {
+    let source = (hook != Hook::Output).then_some(source);
+    source
+        .into_iter()
+        .chain((hook != Hook::Input).then_some(destination))
+}
+
+impl Commands {
+    fn add(&mut self, command: String) {
+        if !self.all.contains(&command) {
+            self.all.push(command);
+        }
+    }
+
+    fn ufw(&mut self, obstacle: &Obstacle) {
+        let out = if obstacle.hook == Hook::Output {
+            "out "
+        } else {
+            ""
+        };
+        match &obstacle.traffic {
+            Traffic::Port(protocol, port) => {
+                let rule = format!("allow {out}{port}/{}", protocol.name());
+                if obstacle.chain.contains("-user-") {
+                    // `prepend` skips a rule if one for the same packets exists. `allow` replaces that one.
+                    self.add(format!(
+                        "ufw {rule} && ufw delete {rule} && ufw prepend {rule}"
+                    ));
+                } else {
+                    self.add(format!("ufw {rule}"));
+                }
+            }
+            Traffic::Link(link) => {
+                for side in ["in", "out"] {
+                    self.add(format!("ufw route allow {side} on {}", argument(link)));
+                }
+            }
+            Traffic::Translated(range) => {
+                let route = if obstacle.hook == Hook::Forward {
+                    "route "
+                } else {
+                    ""
+                };
+                for side in sides(obstacle.hook, ["from", "to"]) {
+                    self.add(format!("ufw {route}prepend allow {out}{side} {range}"));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn firewalld(&mut self, obstacle: &Obstacle) {
+        let chain = obstacle.chain.trim_start_matches("filter_");
+        let early = ["_deny", "_pre"]
+            .iter()
+            .find_map(|end| chain.strip_suffix(end));
+        let zone = early.unwrap_or(chain).strip_prefix("IN_");
+        let zone = zone.map(|zone| zone.trim_end_matches("_post"));
+        let zone = zone.filter(|zone| !zone.starts_with("policy_"));
+        let zone = zone.map_or(String::new(), |zone| format!("--zone={} ", argument(zone)));
+        let (zone, change) = match &obstacle.traffic {
+            Traffic::Port(protocol, port) if early.is_some() => {
+                let rule = format!("port port={port} protocol={} accept", protocol.name());
+                (
+                    zone,
+                    format!("--add-rich-rule='rule priority=-32768 {rule}'"),
+                )
+            }
+            Traffic::Port(protocol, port) => {
+                (zone, format!("--add-port={port}/{}", protocol.name()))
+            }
+            Traffic::Link(link) => (
+                "--zone=trusted ".to_owned(),
+                format!("--change-interface={}", argument(link)),
+            ),
+            // Only a policy of the operator drops them, and only its own rules can except them.
+            Traffic::Translated(_) => {
+                return self.add("firewall-cmd --list-all-policies".to_owned());
+            }
+            _ => return,
+        };
+        self.zones.entry(zone).or_default().insert(change);
+    }
+
+    fn iptables(&mut self, program: &str, obstacle: &Obstacle, files: &Files) {
+        let chain = argument(&obstacle.chain);
+        let place = match obstacle.rule {
+            Some(number) => format!("-I {chain} {number}"),
+            None => format!("-A {chain}"),
+        };
+        let selectors = match &obstacle.traffic {
+            Traffic::Port(protocol, port) => vec![format!("-p {} --dport {port}", protocol.name())],
+            Traffic::Link(link) => ["-i", "-o"]
+                .map(|side| format!("{side} {}", argument(link)))
+                .into(),
+            Traffic::Translated(range) => sides(obstacle.hook, ["-s", "-d"])
+                .map(|side| format!("{side} {range} -m conntrack --ctstate DNAT"))
+                .collect(),
+            _ => Vec::new(),
+        };
+        for selector in selectors {
+            self.add(format!("{program} {place} {selector} -j ACCEPT"));
+            // `iptables-save` would also store the rules of Docker, with the addresses that its containers have at the moment.
+            match files.iptables.get(obstacle) {
+                Some(place) => {
+                    let rules = self.saved.entry(place.clone()).or_default();
+                    rules.insert(format!("-A {} {selector} -j ACCEPT", obstacle.chain));
+                }
+                None => self.is_transient = true,
+            }
+        }
+    }
+
+    fn nftables(&mut self, (family, table): (&str, &str), obstacle: &Obstacle, files: &Files) {
+        let chain = &obstacle.chain;
+        let verb = if obstacle.rule.is_some() {
+            "insert"
+        } else {
+            "add"
+        };
+        let selectors = match &obstacle.traffic {
+            Traffic::Port(protocol, port) => vec![format!("{} dport {port}", protocol.name())],
+            Traffic::Link(link) => ["iifname", "oifname"]
+                .map(|side| format!("{side} \"{link}\""))
+                .into(),
+            Traffic::Translated(range) => {
+                let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
+                sides(obstacle.hook, ["saddr", "daddr"])
+                    .map(|side| format!("{ip} {side} {range} ct status dnat"))
+                    .collect()
+            }
+            _ => Vec::new(),
+        };
+        let is_plain = |name: &str| {
+            name.bytes()
+                .all(|it| it.is_ascii_alphanumeric() || b"_-./".contains(&it))
+        };
+        // Programs other than `nft` can create any names. In a script they would not stay text.
+        if !is_plain(table) || !is_plain(chain) {
+            return self.add("nft list ruleset".to_owned());
+        }
+        let path = files.source_of(table, chain);
+        self.is_transient |= path.is_none();
+        for selector in selectors {
+            let rule = format!("{verb} rule {family} {table} {chain} {selector} accept");
+            self.add(format!("nft '{rule}'"));
+            if let Some(path) = path {
+                // The file must still load if it does not have the chain. Its last line may lack the line feed.
+                let exists =
+                    format!("add table {family} {table}; add chain {family} {table} {chain}");
+                self.add(format!("printf '\\n%s\\n' '{exists}; {rule}' >>{path}"));
+            }
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Findings about the load balancing of this host.
+
+use std::collections::BTreeMap;
+
+use overlay_sync::reconcile::services::ServicesReport;
+use overlay_sync::record::ENDPOINT_TABLE;
+
+use super::datapath::RECORDS_MAX;
+use crate::findings::codes;
+use crate::findings::facts::Facts;
+use crate::findings::requests::delete_entry;
+use crate::findings::tracker::Cause;
+
+/// Finds causes in the services of a network.
+pub(super) fn causes(report: &ServicesReport, pid: u32, facts: &Facts, causes: &mut Vec<Cause>) {
+    let id = &report.network;
+    if let Some(reason) = &report.reason {
+        let cause = match facts.tables.underlay.networks.contains_key(id) {
+            true => codes::balancer_without_address(id, reason),
+            false => codes::balancer_layout_refused(id, reason, pid),
+        };
+        causes.push(Cause::new(id, cause));
+    }
+    let defined = facts.tables.underlay.networks.get(id);
+    let taken = defined.map_or_else(Vec::new, |network| taken_ports(report, &network.argument));
+    let has_taken = !taken.is_empty();
+    causes.extend(taken);
+    if let Some(error) = report.syncs.last_error.as_ref().filter(|_| !has_taken) {
+        causes.push(Cause::new(id, codes::service_refused(id, error)));
+    }
+    for service in &report.services {
+        // The last error has one of the failures of the kernel.
+        let refused = service.refused.iter();
+        let refused = refused.filter(|it| {
+            service
+                .frontends
+                .iter()
+                .all(|own| own.frontend != it.frontend)
+        });
+        let refused = refused.map(|refused| (refused.frontend.clone(), refused.reason.clone()));
+        let lost = service.lost.iter().map(|address| {
+            let reason = "another service has the address of one of its endpoints";
+            (address.clone(), reason.to_owned())
+        });
+        for (address, reason) in refused.chain(lost).take(RECORDS_MAX) {
+            let cause = codes::service_incomplete(id, &service.name, reason, id);
+            causes.push(Cause::new(format!("{id}/{}/{address}", service.id), cause));
+        }
+    }
+    for rejected in report.rejected.iter().take(RECORDS_MAX) {
+        let (key, request) = (
+            &rejected.key,
+            delete_entry(id, ENDPOINT_TABLE, &rejected.key),
+        );
+        let cause =
+            codes::service_record_rejected(id, key, &rejected.owner, &rejected.reason, request);
+        causes.push(Cause::new(format!("{id}/service/{key}"), cause));
+    }
+}
+
+/// Finds the ports of defined services that this host cannot open, because something else has them.
+fn taken_ports(report: &ServicesReport, network: &str) -> Vec<Cause> {
+    let mut taken = BTreeMap::new();
+    for service in report
+        .services
+        .iter()
+        .filter(|it| it.id.starts_with(&report.network))
+    {
+        for refused in &service.refused {
+            // Both IP versions have one finding.
+            let port = refused.frontend.rsplit(':').next().unwrap_or_default();
+            if refused.reason.starts_with(&format!("port {port} ")) {
+                taken.insert(port, (&service.name, &refused.reason));
+            }
+        }
+    }
+    let causes = taken
+        .into_iter()
+        .take(RECORDS_MAX)
+        .map(|(port, (name, reason))| {
+            Cause::new(
+                format!("{network}/{port}"),
+                codes::host_port_taken(name, network, reason, port, name),
+            )
+        });
+    causes.collect()
+}

@@ -1,0 +1,77 @@
+//! A finding as hosts exchange it: its sentences, with the facts that programs need.
+
+use std::net::IpAddr;
+
+use clap::ValueEnum as _;
+use libnetwork::fault::{Code, Coded};
+use serde::{Deserialize, Serialize};
+
+use super::codes::{ALL, Name};
+use super::compat;
+use crate::api::{Finding, Kind};
+
+/// The other host, the network and the ports that a finding is about. Findings of several hosts with one place have one cause.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Place {
+    /// It can be the host that has the finding.
+    pub(crate) host: Option<IpAddr>,
+    /// Id of the network whose tunnel is broken.
+    pub(crate) network: Option<String>,
+    /// Ports that are closed.
+    pub(crate) ports: Vec<u16>,
+    /// The VXLAN port of the cluster, if a host has another one.
+    pub(crate) usual_port: Option<u16>,
+}
+
+/// A finding with its code and its place.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Located {
+    pub finding: Finding,
+    /// Agents before 0.1.3 send none.
+    #[serde(default)]
+    pub(crate) code: Option<String>,
+    pub(crate) place: Place,
+    /// The code with its arguments, if it is a finding of this host.
+    #[serde(skip)]
+    pub cause: Option<Coded>,
+}
+
+/// Returns the kind of the findings with a code.
+pub(super) fn kind_of(code: &Code) -> Kind {
+    Kind::from_str(code.kind, false).expect("a test checks the kind of each code")
+}
+
+impl Located {
+    /// Writes the sentences for a cause. `named` replaces the ids in its arguments by names.
+    pub(crate) fn new(cause: &Coded, named: &dyn Fn(&str) -> String) -> Self {
+        let finding = Finding {
+            kind: kind_of(cause.code),
+            text: cause.write(cause.code.text, named),
+            value: None,
+            remedy: cause.write(cause.code.remedy, named),
+        };
+        Self {
+            finding,
+            code: Some(cause.code.name()),
+            place: Place::default(),
+            cause: Some(cause.clone()),
+        }
+    }
+
+    /// Returns true if it has a code.
+    pub(crate) fn is(&self, name: Name) -> bool {
+        match &self.code {
+            Some(code) => *code == ALL[name as usize].name(),
+            None => compat::name_of(&self.finding).is_some_and(|it| it as usize == name as usize),
+        }
+    }
+
+    /// Returns the VXLAN port of the cluster, if the finding is about a host that has another one.
+    pub(crate) fn usual_port(&self) -> Option<u16> {
+        match self.code {
+            Some(_) => self.place.usual_port,
+            None => compat::usual_port(&self.finding),
+        }
+    }
+}

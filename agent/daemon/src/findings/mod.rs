@@ -1,0 +1,230 @@
+//! Findings: everything that is not well on this node and its host, with the command that mends it.
+//!
+//! `read` gathers the `facts`. `judge` is the one function that turns them into causes. A cause that lasts is a finding (`tracker`).
+//! One task repeats this. `/v1/status`, the log, the metrics, the page `/ui` and the commands show its findings, and none of them
+//! judges again.
+
+pub mod codes;
+mod compat;
+mod facts;
+mod judge;
+mod located;
+#[cfg(test)]
+mod manual;
+mod read;
+mod requests;
+pub(crate) mod tables;
+#[cfg(test)]
+mod tests;
+mod tracker;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::ValueEnum as _;
+use diagnostic::Families;
+use libnetwork::membership::HostEntry;
+use networkdb::internal::node::{Closed, MemberState};
+use networkdb::internal::tasks::{self, now};
+use overlay_sync::pace::{Pace, Turn, until_beat};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{MissedTickBehavior, interval};
+use tracing::{info, warn};
+
+use self::facts::is_silent;
+pub use self::facts::{DataPathFacts, Facts, MachineFacts};
+use self::judge::{Verdict, judge};
+pub use self::located::{Located, Place};
+use self::read::Reader;
+pub(crate) use self::read::{ConfigFile, Losses, System};
+pub use self::read::{Machine, Sources};
+use self::tracker::{Change, Tracker};
+use crate::api::{CodedStatus, Kind, Note};
+
+/// Shortest and longest interval between two readings of the facts.
+const PERIOD: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(20);
+
+/// Capacity of the queue of requests. When it is full, clients wait.
+const REQUESTS_MAX: usize = 16;
+
+/// Handle of the task that finds what is not well. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Monitor {
+    requests: mpsc::Sender<Request>,
+    latest: watch::Receiver<Vec<Located>>,
+    task: AbortHandle,
+}
+
+#[derive(Debug)]
+struct Request {
+    is_full: bool,
+    to: oneshot::Sender<CodedStatus>,
+}
+
+/// Reads the facts again and again, and keeps the findings.
+#[derive(Debug)]
+struct Watcher {
+    reader: Reader,
+    tracker: Tracker,
+    /// Time until the next reading.
+    pause: Duration,
+    /// The pause is longer because all is well.
+    is_calm: bool,
+}
+
+impl Watcher {
+    fn new(sources: Sources) -> Self {
+        Self {
+            reader: Reader::new(sources),
+            tracker: Tracker::default(),
+            pause: PERIOD,
+            is_calm: false,
+        }
+    }
+
+    /// Reads the facts and returns the findings. Logs those that have appeared or ended.
+    async fn evaluate(&mut self, is_full: bool) -> Result<CodedStatus, Closed> {
+        let facts = self.reader.read(is_full).await?;
+        let Verdict { causes, notes } = judge(&facts);
+        let path = facts.data_path.as_ref();
+        let is_well = causes.is_empty()
+            && !path.is_some_and(|it| it.has_new_faults)
+            && !facts.others().any(is_silent);
+        let turn = Turn::among(facts.others().count() + 1, is_well);
+        let pause = Pace::every(PERIOD).pause(turn.over(path.map_or(0, |it| it.networks.len())));
+        self.is_calm = pause > PERIOD;
+        self.pause = PAUSE_MAX.min(pause * self.reader.db.slowdown());
+
+        let named = |text: &str| self.reader.machine.named(text);
+        self.tracker
+            .update(causes, now(), &named)
+            .into_iter()
+            .for_each(log);
+        let up = facts.members.iter().filter(|member| !is_silent(member));
+        let findings = self
+            .tracker
+            .findings()
+            .into_iter()
+            .map(|it| (it.finding, it.code));
+        let mut status = CodedStatus::new(facts.me.name().clone(), up.count(), findings);
+        status.notes.extend(notes.iter().map(|it| Note {
+            code: it.code.name(),
+            text: format!("{}; {}", it.text(), it.remedy()),
+        }));
+        Ok(status)
+    }
+
+    async fn run(
+        mut self,
+        mut requests: mpsc::Receiver<Request>,
+        latest: watch::Sender<Vec<Located>>,
+    ) {
+        let mut tick = interval(PERIOD);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut hosts = self.reader.watch_hosts();
+        let trouble = |it: &HostEntry| {
+            let is_down = it
+                .member
+                .as_ref()
+                .is_some_and(|it| it.state == MemberState::Down);
+            (is_down || !it.broken_tunnels.is_empty()).then_some(())
+        };
+        loop {
+            let request = tokio::select! {
+                biased;
+                _ = tick.tick() => None,
+                () = hosts.changed_in(trouble), if self.is_calm => None,
+                request = requests.recv() => match request {
+                    Some(request) => Some(request),
+                    None => return,
+                },
+            };
+            let is_full = request.as_ref().is_some_and(|request| request.is_full);
+            let was_calm = self.is_calm;
+            let Ok(status) = self.evaluate(is_full).await else {
+                return;
+            };
+            if request.is_none() || was_calm && !self.is_calm {
+                tick.reset_after(
+                    self.pause - PERIOD + until_beat(self.reader.db.unix_time(), PERIOD),
+                );
+            }
+            latest.send_replace(self.tracker.findings());
+            if let Some(request) = request {
+                // The client may have given up.
+                drop(request.to.send(status));
+            }
+        }
+    }
+}
+
+impl Monitor {
+    /// Starts the task.
+    #[must_use]
+    pub fn start(sources: Sources) -> Self {
+        let (requests, received) = mpsc::channel(REQUESTS_MAX);
+        let (sender, latest) = watch::channel(Vec::new());
+        let task =
+            tasks::spawn("findings", Watcher::new(sources).run(received, sender)).abort_handle();
+        Self {
+            requests,
+            latest,
+            task,
+        }
+    }
+
+    /// Stops the task. Call it before anything that it watches is stopped.
+    pub fn stop(&self) {
+        self.task.abort();
+    }
+
+    /// Reads the facts and returns the findings. With `is_full`, makes the checks that take long, too.
+    pub async fn ask(&self, is_full: bool) -> Result<CodedStatus, Closed> {
+        let (to, answer) = oneshot::channel();
+        let sent = self.requests.send(Request { is_full, to }).await;
+        sent.map_err(|_| Closed)?;
+        answer.await.map_err(|_| Closed)
+    }
+
+    /// Returns the findings of the last reading.
+    pub fn latest(&self) -> Vec<Located> {
+        self.latest.borrow().clone()
+    }
+
+    /// Returns the number of findings of each kind, and of each code that has some.
+    pub(crate) fn families(&self) -> Families {
+        let (mut families, findings) = (Families::default(), self.latest.borrow());
+        let kinds = Kind::value_variants().iter().map(|kind| {
+            let of_kind = findings.iter().filter(|it| it.finding.kind == *kind);
+            (kind.to_string(), of_kind.count() as f64)
+        });
+        let kinds: Vec<(String, f64)> = kinds.collect();
+        families.gauges(
+            "findings",
+            "Findings of `networkdb status`, by kind.",
+            "kind",
+            kinds.iter().map(|(kind, count)| (kind.as_str(), *count)),
+        );
+        let mut codes: BTreeMap<&str, f64> = BTreeMap::new();
+        for code in findings.iter().filter_map(|it| it.code.as_deref()) {
+            *codes.entry(code).or_default() += 1.0;
+        }
+        let help = "Findings of `networkdb status`, by code. Codes without findings are absent.";
+        families.gauges("faults", help, "code", codes);
+        families
+    }
+}
+
+fn log(change: Change) {
+    match change {
+        Change::Found(Located { finding, code, .. }) => {
+            let (kind, remedy) = (finding.kind, finding.remedy);
+            warn!(%kind, code, remedy, "not well: {}", finding.text);
+        }
+        Change::Ended(Located { finding, code, .. }) => {
+            info!(kind = %finding.kind, code, "ended: {}", finding.text)
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Finds UDP packets with wrong checksums.
+//!
+//! Some network cards, such as VMware's vmxnet3, break the checksums of TCP and UDP in VXLAN when they compute them. Ping and
+//! the probes need no such help, and pass. The receiving host counts the packets that it drops.
+
+use std::fs;
+use std::net::IpAddr;
+
+/// Number of seconds in the last half minute with such packets that make a finding. TCP repeats a first packet as often.
+pub(crate) const SECONDS_MIN: usize = 5;
+
+/// Returns the number of dropped packets of the family of an address, since the start of this host.
+pub(crate) fn count(local: IpAddr) -> Option<u64> {
+    match local {
+        IpAddr::V4(_) => of_ipv4(&fs::read_to_string("/proc/net/snmp").ok()?),
+        IpAddr::V6(_) => of_ipv6(&fs::read_to_string("/proc/net/snmp6").ok()?),
+    }
+}
+
+/// Reads a table with a line of names and a line of numbers for each protocol.
+fn of_ipv4(text: &str) -> Option<u64> {
+    let mut lines = text.lines().filter(|line| line.starts_with("Udp: "));
+    let (names, numbers) = (lines.next()?.split(' '), lines.next()?.split(' '));
+    let (_, number) = names
+        .zip(numbers)
+        .find(|(name, _)| *name == "InCsumErrors")?;
+    number.parse().ok()
+}
+
+fn of_ipv6(text: &str) -> Option<u64> {
+    let mut lines = text.lines();
+    let number = lines.find_map(|line| line.strip_prefix("Udp6InCsumErrors"))?;
+    number.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_of_udp_are_read() {
+        let v4 =
+            "Tcp: InErrs InCsumErrors\nTcp: 1 2\nUdp: NoPorts InCsumErrors MemErrors\nUdp: 3 4 5\n";
+        assert_eq!(of_ipv4(v4), Some(4));
+        let v6 = "Icmp6InCsumErrors \t1\nUdp6InCsumErrors \t7\nUdpLite6InCsumErrors \t2\n";
+        assert_eq!(of_ipv6(v6), Some(7));
+    }
+}

@@ -1,0 +1,82 @@
+//! Finds a change after which the agent would not start again: of the config file, or of a key or certificate that it names.
+//! Also finds a secret in that file.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use networkdb::internal::input::{hide_secrets, shorten};
+use networkdb::internal::tasks;
+
+use crate::findings::facts::SettingsFault;
+use crate::settings::args::AgentArgs;
+use crate::settings::{read_config, secrets};
+
+/// Limit on the length of the error in a finding.
+const ERROR_MAX: usize = 300;
+
+/// Inode, size and time of the last change. `None` if the file is missing.
+type Stamp = Option<(u64, u64, i64, i64)>;
+
+/// The config file of this agent.
+#[derive(Debug)]
+pub(crate) struct ConfigFile {
+    path: PathBuf,
+    flags: AgentArgs,
+    check: fn(&AgentArgs) -> Result<()>,
+    /// The files when they were last found valid.
+    valid: Vec<(PathBuf, Stamp)>,
+    /// The key that had a token or an invitation then.
+    secret: Option<String>,
+}
+
+impl ConfigFile {
+    /// Returns `None` unless the flags name a regular file. Call it before the agent reads that.
+    pub(crate) fn new(flags: &AgentArgs, check: fn(&AgentArgs) -> Result<()>) -> Option<Self> {
+        let path = flags.config.clone().filter(|it| it.is_file())?;
+        Some(Self {
+            valid: stamps(&path, flags),
+            secret: secrets::find(&path),
+            flags: flags.clone(),
+            path,
+            check,
+        })
+    }
+
+    /// Checks the files if one has changed.
+    pub(in crate::findings) async fn read(&mut self) -> Option<(PathBuf, SettingsFault)> {
+        let invalid = self.error().await.map(SettingsFault::Invalid);
+        let fault = invalid.or_else(|| self.secret.clone().map(SettingsFault::Secret))?;
+        Some((self.path.clone(), fault))
+    }
+
+    async fn error(&mut self) -> Option<String> {
+        if self.valid.iter().all(|(path, valid)| stamp(path) == *valid) {
+            return None;
+        }
+        let (path, flags, check) = (self.path.clone(), self.flags.clone(), self.check);
+        let (present, checked) =
+            tasks::blocking(move || (stamps(&path, &flags), check(&flags))).await;
+        let Err(error) = checked else {
+            (self.valid, self.secret) = (present, secrets::find(&self.path));
+            return None;
+        };
+        let error = hide_secrets(&format!("{error:#}")).into_owned();
+        Some(shorten(&error, ERROR_MAX).to_string())
+    }
+}
+
+/// Returns the config file and the files that the settings name. A pipe is not among them, because it changes when it is read.
+fn stamps(config: &Path, flags: &AgentArgs) -> Vec<(PathBuf, Stamp)> {
+    let own = (config.to_owned(), stamp(config));
+    // The check reports an invalid file.
+    let settings = flags.clone().or(read_config(config).unwrap_or_default());
+    let named = settings.secret_files().filter(|it| it.is_file());
+    let named = named.map(|it| (it.clone(), stamp(it)));
+    named.chain([own]).collect()
+}
+
+fn stamp(path: &Path) -> Stamp {
+    let file = path.metadata().ok()?;
+    Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
+}

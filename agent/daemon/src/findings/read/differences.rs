@@ -1,0 +1,80 @@
+//! Compares the kernel with the tables, and keeps the differences until they are repaired.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use networkdb::internal::tasks::now;
+use overlay_sync::DataPath;
+use overlay_sync::reconcile::report::{State, SyncReport};
+use tokio::time::Instant;
+use tokio::time::sleep;
+
+use crate::findings::facts::{DataPathFacts, Difference};
+
+/// Number of comparisons with the kernel before a difference counts, and the pause between them. It is longer than a change
+/// takes to reach the kernel.
+const COMPARISONS: usize = 3;
+const COMPARISON_PAUSE: Duration = Duration::from_millis(300);
+
+impl DataPathFacts {
+    /// Forgets the differences that a later sync has repaired. If it has failed, the report has its error.
+    pub(crate) fn forget_repaired(&mut self, now: Instant) {
+        let synced = |syncs: &SyncReport| {
+            let ago = Duration::try_from_secs_f64(syncs.full_seconds_ago?).ok()?;
+            now.checked_sub(ago)
+        };
+        let mut synced_at = BTreeMap::new();
+        for report in &self.networks {
+            let at = report.syncs.as_ref().and_then(synced);
+            synced_at.insert((report.network.clone(), false), at);
+        }
+        for report in &self.services {
+            synced_at.insert((report.network.clone(), true), synced(&report.syncs));
+        }
+        self.differences.retain(|difference| {
+            let of = (difference.network.clone(), difference.is_service);
+            let at = synced_at.get(&of).copied().flatten();
+            synced_at.contains_key(&of) && at.is_none_or(|at| at < difference.at)
+        });
+    }
+}
+
+/// Compares the kernel with the tables, until nothing differs or a difference has lasted.
+pub(super) async fn compare(path: &DataPath, facts: &DataPathFacts) -> Vec<Difference> {
+    let mut found = Vec::new();
+    for attempt in 1..=COMPARISONS {
+        found.clear();
+        for report in &facts.networks {
+            // While records are missing, nothing is removed.
+            let is_comparable = !matches!(report.state, State::Settling | State::Refused);
+            let Ok(network) = report.network.parse() else {
+                continue;
+            };
+            if !is_comparable || report.syncs.is_none() {
+                continue;
+            }
+            let rows = path.plan(&network).await.ok();
+            let services = path.plan_services(&network).await.ok();
+            let plans = [
+                rows.map(|rows| (false, rows.operations, rows.plan)),
+                services.map(|it| (true, it.operations, it.plan)),
+            ];
+            for (is_service, operations, plan) in plans.into_iter().flatten() {
+                if operations > 0 {
+                    found.push(Difference {
+                        network: report.network.clone(),
+                        is_service,
+                        operations,
+                        first: plan.into_iter().next().unwrap_or_default(),
+                        at: now(),
+                    });
+                }
+            }
+        }
+        if found.is_empty() || attempt == COMPARISONS {
+            break;
+        }
+        sleep(COMPARISON_PAUSE).await;
+    }
+    found
+}

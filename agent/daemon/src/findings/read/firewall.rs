@@ -1,0 +1,272 @@
+//! Reads the firewall of this host. That runs programs, so it is done only after a change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use networkdb::internal::tasks;
+use networkdb::internal::tasks::now;
+use overlay_sync::kernel::KernelError;
+use overlay_sync::kernel::firewall::{Obstacle, OtherRules, can_rewrite_headers, generation};
+use overlay_sync::pace::Turn;
+use overlay_sync::probe::report::TunnelState;
+use overlay_sync::program;
+use overlay_sync::reconcile::report::State;
+use overlay_sync::record::Protocol;
+use overlay_sync::relay::is_inner;
+use rustix::process::geteuid;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::Instant;
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::SLOW_CHECK;
+use super::saved::Place;
+use crate::findings::facts::{Facts, FirewallFacts, is_silent};
+use crate::parts::DataPathParts;
+
+/// Limit on the other hosts for which the rules are followed. Those that do not answer come first.
+const PEERS_MAX: usize = 32;
+
+/// Longest wait for the rules. The last result is used until they are read.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval between two readings of what the kernel does not report. `networkdb status` does not wait for it.
+const PERIOD: Duration = Duration::from_secs(20);
+
+/// Files that `nftables.service` loads, on Debian and on Red Hat.
+const NFTABLES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
+
+/// The files from which this host loads its rules at boot.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Files {
+    /// Path, and the words in it without comments.
+    pub(crate) nftables: Option<(&'static str, Vec<String>)>,
+    pub(crate) iptables: BTreeMap<Obstacle, Place>,
+    /// The package manager.
+    pub(crate) installer: &'static str,
+}
+
+/// Reads the facts.
+#[derive(Debug, Default)]
+pub(crate) struct Inspector {
+    facts: FirewallFacts,
+    rules: Option<Arc<OtherRules>>,
+    /// Generation of the rules and the ports at the last reading.
+    read: (Option<u32>, Vec<Ports>),
+    due: Option<Instant>,
+    running: Option<(Instant, JoinHandle<Result<Reading, KernelError>>)>,
+    has_failed: bool,
+    refused_due: Option<Instant>,
+}
+
+type Reading = (Arc<OtherRules>, BTreeSet<Obstacle>, Files);
+
+/// Ports that must be open between an address of this host and other hosts.
+#[derive(Clone, Debug, Eq, PartialEq)]
+struct Ports {
+    local: IpAddr,
+    peers: Vec<IpAddr>,
+    ports: Vec<(Protocol, u16)>,
+}
+
+impl Files {
+    /// Looks for the files that these obstacles need.
+    fn read(obstacles: &BTreeSet<Obstacle>, rules: &OtherRules) -> Self {
+        let mut installers = ["dnf", "zypper"].into_iter();
+        let installer = installers.find(|name| program::find(name).is_some());
+        let mut paths = NFTABLES.into_iter().filter(|_| !obstacles.is_empty());
+        let nftables = paths.find_map(|path| {
+            let text = fs::read_to_string(path).ok()?;
+            let lines = text.lines().filter_map(|line| line.split('#').next());
+            let words = lines.flat_map(|line| line.split([' ', '\t', '{', ';']));
+            Some((
+                path,
+                words
+                    .filter(|it| !it.is_empty())
+                    .map(str::to_owned)
+                    .collect(),
+            ))
+        });
+        let place = |it: &Obstacle| Some((it.clone(), Place::find(it, rules.iptables_rule(it))?));
+        Self {
+            nftables,
+            iptables: obstacles.iter().filter_map(place).collect(),
+            installer: installer.unwrap_or("apt-get"),
+        }
+    }
+}
+
+impl Inspector {
+    /// Returns the facts. In a full reading, they show every change so far.
+    pub(crate) async fn read(
+        &mut self,
+        source: Option<&DataPathParts>,
+        facts: &Facts,
+    ) -> FirewallFacts {
+        let (own, is_full) = (facts.address.advertised, facts.is_full);
+        // Other agents may not read the rules.
+        let is_allowed = source.is_some() || geteuid().is_root();
+        if is_allowed && !own.ip().is_loopback() {
+            self.finish().await;
+            self.start(needed_ports(own, source, facts), is_full);
+            self.finish().await;
+        }
+        if let Some(source) = source {
+            let errors = source.firewall.errors();
+            self.facts.errors = errors.iter().map(ToString::to_string).collect();
+            self.facts.lacks_nft = !errors.is_empty() && program::find("nft").is_none();
+            self.facts.cannot_rewrite_headers = !can_rewrite_headers();
+            self.read_refused(source, facts, is_full).await;
+        }
+        self.facts.clone()
+    }
+
+    fn start(&mut self, ports: Vec<Ports>, is_full: bool) {
+        if self.running.is_some() || !is_full && self.due.is_some_and(|due| now() < due) {
+            return;
+        }
+        let generation = generation();
+        let is_same = generation.is_some() && generation == self.read.0;
+        if is_same && ports == self.read.1 && !is_full {
+            return;
+        }
+        self.read = (generation, ports.clone());
+        let known = self.rules.take();
+        let task = spawn_blocking(move || {
+            let known = known.filter(|it| is_same || it.is_current());
+            let rules = known.map_or_else(|| OtherRules::read().map(Arc::new), Ok)?;
+            let mut obstacles = BTreeSet::new();
+            for Ports {
+                local,
+                peers,
+                ports,
+            } in &ports
+            {
+                obstacles.extend(rules.obstacles(*local, peers, ports)?);
+            }
+            let files = Files::read(&obstacles, &rules);
+            Ok((rules, obstacles, files))
+        });
+        self.running = Some((now(), task));
+    }
+
+    async fn finish(&mut self) {
+        let Some((start, task)) = &mut self.running else {
+            return;
+        };
+        let left = READ_TIMEOUT.saturating_sub(now().saturating_duration_since(*start));
+        let Ok(done) = timeout(left, task).await else {
+            return;
+        };
+        let start = *start;
+        self.running = None;
+        match tasks::joined(done).await {
+            Ok((rules, obstacles, files)) => {
+                self.facts.lacks_docker_nat = rules.lacks_docker_nat();
+                (self.rules, self.has_failed) = (Some(rules), false);
+                (self.facts.obstacles, self.facts.files) = (obstacles, files);
+            }
+            Err(error) if !self.has_failed => {
+                warn!(%error, "cannot check the firewall of this host");
+                self.has_failed = true;
+                self.facts.obstacles.clear();
+            }
+            Err(_) => {}
+        }
+        let is_well = self.facts.obstacles.iter().all(|it| !it.is_certain);
+        let unreported = (is_well && self.read.0.is_none()).then(|| now() + PERIOD);
+        // Other processes have done the work, so all of its time counts.
+        let turn = Turn::among(0, is_well).with_cost(now() - start);
+        self.due = Some(SLOW_CHECK.next(turn)).max(unreported);
+    }
+
+    async fn read_refused(&mut self, source: &DataPathParts, facts: &Facts, is_full: bool) {
+        let is_down = |ip: &IpAddr| {
+            let mut silent = facts.others().filter(|member| is_silent(member));
+            silent.any(|member| member.addr.is_some_and(|addr| addr.ip() == *ip))
+        };
+        let broken = tunnels(facts).filter(|(_, is_broken)| *is_broken);
+        let Some(host) = broken.map(|(ip, _)| ip).find(|ip| !is_down(ip)) else {
+            (self.facts.refused, self.refused_due) = (None, None);
+            return;
+        };
+        if is_full || self.refused_due.is_none_or(|due| due <= now()) {
+            let firewall = source.firewall.clone();
+            // If it cannot be read, the finding about the tunnel stands alone.
+            let refused = tasks::blocking(move || firewall.refused().ok()).await;
+            self.facts.refused = refused.map(|refused| (host, refused));
+            self.refused_due = Some(now() + PERIOD);
+        }
+    }
+}
+
+/// Returns the other ends of the tunnels, each with true if it is unreachable.
+fn tunnels(facts: &Facts) -> impl Iterator<Item = (IpAddr, bool)> {
+    let reports = facts.data_path.iter().flat_map(|path| &path.networks);
+    let tunnels = reports.flat_map(|report| report.tunnels.iter().flatten());
+    tunnels.filter_map(|it| Some((it.host.parse().ok()?, it.state == TunnelState::Unreachable)))
+}
+
+fn needed_ports(own: SocketAddr, source: Option<&DataPathParts>, facts: &Facts) -> Vec<Ports> {
+    // Such a host begins all its flows.
+    if facts.address.state.is_inner {
+        return Vec::new();
+    }
+    let outer = |(ip, has_trouble): (IpAddr, bool)| {
+        let endpoint = || facts.data_path.as_ref()?.wireguard.peers.get(&ip)?.endpoint;
+        let outer = if is_inner(ip) { endpoint()?.ip() } else { ip };
+        Some((outer, has_trouble))
+    };
+    let members = facts
+        .others()
+        .filter_map(|it| Some((it.addr?.ip(), is_silent(it))));
+    let seeds = facts.seeds.iter().map(|addr| (addr.ip(), true));
+    let members: Vec<(IpAddr, bool)> = members.chain(seeds).collect();
+    let gossip = Ports {
+        local: own.ip(),
+        peers: select(members.iter().copied().filter(|(ip, _)| !is_inner(*ip))),
+        ports: vec![(Protocol::Tcp, own.port()), (Protocol::Udp, own.port())],
+    };
+    let vxlan = source.map(|source| {
+        let local = source.path.local();
+        // Tunnels on another address may have a network of their own.
+        let members = members.iter().copied().filter(|_| local == own.ip());
+        let path = facts.data_path.as_ref();
+        let has_plain = path.is_some_and(|path| {
+            // A network without a layout has only tables.
+            let mut networks = path
+                .networks
+                .iter()
+                .filter(|it| it.state != State::Unconfigured);
+            networks.any(|it| !path.encrypted.contains(&it.network))
+        });
+        let plain = (has_plain || !facts.tables.is_all_encrypted).then_some(source.port);
+        let has_device = path.is_some_and(|it| it.wireguard.device.is_some());
+        let encrypted =
+            (has_device || facts.tables.is_all_encrypted).then_some(source.wireguard_port);
+        Ports {
+            local,
+            peers: select(tunnels(facts).chain(members).filter_map(outer)),
+            ports: plain
+                .into_iter()
+                .chain(encrypted)
+                .map(|port| (Protocol::Udp, port))
+                .collect(),
+        }
+    });
+    [gossip].into_iter().chain(vxlan).collect()
+}
+
+/// Selects hosts, first those in trouble.
+fn select(hosts: impl Iterator<Item = (IpAddr, bool)>) -> Vec<IpAddr> {
+    let sorted: BTreeSet<_> = hosts.map(|(ip, has_trouble)| (!has_trouble, ip)).collect();
+    let selected: BTreeSet<_> = sorted
+        .into_iter()
+        .take(PEERS_MAX)
+        .map(|(_, ip)| ip)
+        .collect();
+    selected.into_iter().collect()
+}

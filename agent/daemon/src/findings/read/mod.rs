@@ -1,0 +1,382 @@
+//! The readers of the facts. They do the I/O, and judge nothing.
+//!
+//! [`Reader`] reads the node and the map of the hosts. All else is behind the trait [`Machine`], so a simulation runs the same reader.
+//! Most facts cost microseconds and are read each time. Those that take long have a [`Pace`].
+
+mod checksums;
+mod config_file;
+mod datapath;
+mod differences;
+mod firewall;
+mod history;
+mod limits;
+mod losses;
+mod newcomers;
+mod returns;
+mod saved;
+mod silence;
+mod system;
+mod tcp;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use libnetwork::cluster::rotation::Keys;
+use libnetwork::hosts::{Hosts, is_up};
+use libnetwork::membership::address::AddressState;
+use libnetwork::membership::{HostMap, HostWatch, Membership};
+use networkdb::internal::Epoch;
+use networkdb::internal::engine::Digest;
+use networkdb::internal::node::{
+    Closed, JoinProgress, MemberState, MemberStatus, NetworkDb, NodeStatus,
+};
+use networkdb::internal::tasks::{self, now};
+use networkdb::{NetworkId, NodeId};
+use overlay_sync::pace::{Pace, Stopwatch, Turn};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+pub(crate) use self::config_file::ConfigFile;
+pub(super) use self::firewall::Files;
+use self::history::History;
+pub(crate) use self::losses::Losses;
+use self::newcomers::Newcomers;
+use self::returns::Returns;
+pub(super) use self::saved::Place;
+use self::silence::Silence;
+pub(crate) use self::system::System;
+use self::tcp::TcpProbes;
+use super::facts::{AddressFacts, DataPathFacts, Facts, MachineFacts, TcpAnswer, is_silent};
+use super::tables::{self, TableFacts};
+
+/// Longest pause of a check that takes long.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// The pace of most such checks.
+const SLOW_CHECK: Pace = Pace::share(300, PAUSE_MAX);
+
+/// Health score from which a node is starved. A single late timer leads to 1.
+const STARVED_SCORE: u32 = 2;
+
+/// Time after which it has caught up.
+const RECOVERY: Duration = Duration::from_secs(10);
+
+/// All that findings read outside of the node: the kernel, the files, and the parts that serve containers.
+#[async_trait]
+pub trait Machine: fmt::Debug + Send + Sync {
+    /// Reads the data path, unless it is off. With `is_full`, also compares the kernel with the tables.
+    async fn read_data_path(&mut self, hosts: usize, is_full: bool) -> Option<DataPathFacts>;
+
+    /// Reads the rest, which depends on the other facts.
+    async fn read(&mut self, facts: &Facts) -> MachineFacts;
+
+    /// Has the tunnels look for another path to a host that does not answer.
+    fn doubt(&self, host: IpAddr);
+
+    /// Replaces the ids in a text by names.
+    fn named(&self, text: &str) -> String;
+
+    /// Returns false in a simulation, which another thread would make unrepeatable.
+    fn has_threads(&self) -> bool;
+}
+
+/// The parts of an agent that findings are about.
+#[derive(Debug)]
+pub struct Sources {
+    pub db: NetworkDb,
+    pub membership: Membership,
+    pub keys: Keys,
+    /// The members through which the node joins its cluster, as configured.
+    pub join: Vec<String>,
+    pub address: watch::Receiver<AddressState>,
+    pub machine: Box<dyn Machine>,
+}
+
+/// Reads the facts.
+#[derive(Debug)]
+pub(super) struct Reader {
+    pub(super) db: NetworkDb,
+    membership: Membership,
+    keys: Keys,
+    join: Vec<String>,
+    address: watch::Receiver<AddressState>,
+    pub(super) machine: Box<dyn Machine>,
+    last_member: Option<SocketAddr>,
+    /// A member has answered a probe during this run.
+    was_reached: bool,
+    /// The last time at which this node was starved, with its score.
+    starved: Option<(Instant, u32)>,
+    returns: Returns,
+    silence: Silence,
+    tcp: TcpProbes,
+    history: History,
+    /// Networks whose first sync is done.
+    synced: BTreeSet<NetworkId>,
+    tables: TableFacts,
+    /// The tables and members at the last walk.
+    walked: (Vec<Digest>, Vec<(NodeId, MemberState, Epoch)>),
+    /// The hosts of the map at that time.
+    walked_hosts: Hosts,
+    newcomers: Newcomers,
+    walk_due: Option<Instant>,
+}
+
+impl Reader {
+    pub(super) fn new(sources: Sources) -> Self {
+        Self {
+            tcp: TcpProbes::new(sources.db.clone()),
+            db: sources.db,
+            membership: sources.membership,
+            keys: sources.keys,
+            join: sources.join,
+            address: sources.address,
+            machine: sources.machine,
+            last_member: None,
+            was_reached: false,
+            starved: None,
+            returns: Returns::default(),
+            silence: Silence::default(),
+            history: History::default(),
+            synced: BTreeSet::new(),
+            tables: TableFacts::default(),
+            walked: Default::default(),
+            walked_hosts: Hosts::default(),
+            newcomers: Newcomers::default(),
+            walk_due: None,
+        }
+    }
+
+    pub(super) fn watch_hosts(&self) -> HostWatch {
+        self.membership.watch()
+    }
+
+    /// Reads the facts. With `is_full`, also makes the checks that take long.
+    pub(super) async fn read(&mut self, is_full: bool) -> Result<Facts, Closed> {
+        let map = match is_full {
+            true => self.membership.refresh().await?,
+            false => self.membership.map(),
+        };
+        let me = self.db.id().clone();
+        let node = self.read_node(&map).await?;
+        let members = map.members();
+        let others: Vec<&MemberStatus> = members
+            .iter()
+            .filter(|member| member.id != me && member.state != MemberState::Left)
+            .collect();
+        let up = others.iter().find(|member| !is_silent(member));
+        self.last_member = up.and_then(|it| it.addr).or(self.last_member);
+        let (is_cut_off, tcp) = self.call_members(&others).await?;
+        let mut mismatches = self.keys.mismatches(&node.refused, map.lives());
+        // The key of another node says nothing about that of a member.
+        for (addr, _) in tcp.iter().filter(|it| *it.1 == TcpAnswer::Displaced) {
+            mismatches.remove(&addr.ip());
+        }
+        let (seeds, unresolved) = self.resolve_seeds(others.is_empty()).await;
+        let data_path = self.machine.read_data_path(members.len(), is_full).await;
+        self.walk_tables(&map, &members, data_path.as_ref(), is_full)
+            .await;
+        let mut facts = Facts {
+            syncs: self.read_syncs(is_full).await,
+            machine: MachineFacts::default(),
+            unix_time: self.db.unix_time(),
+            starved: self.read_starvation(&node),
+            is_searching: self.membership.is_searching(),
+            has_only_new_members: self.membership.has_only_new_members(),
+            misses_lost_tables: self.membership.misses_lost_tables(),
+            is_rotation_unfinished: self.keys.is_unfinished(),
+            returns: self.returns.update(&me, &members, now()),
+            last_member: self.last_member,
+            address: self.read_address(&map),
+            tunnelled: map.tunnelled().cloned().collect(),
+            called: self.called(&map, &node),
+            differing: self.db.timings().await?.differing,
+            limits: self.read_limits().await?,
+            tables: self.tables.clone(),
+            is_full,
+            mismatches,
+            is_cut_off,
+            tcp,
+            seeds,
+            unresolved,
+            data_path,
+            me,
+            node,
+            members,
+        };
+        facts.machine = self.machine.read(&facts).await;
+        Ok(facts)
+    }
+
+    fn read_address(&mut self, map: &HostMap) -> AddressFacts {
+        let state = self.address.borrow().clone();
+        self.was_reached |= !map.is_alone();
+        AddressFacts {
+            advertised: self.db.advertised_addr(),
+            seen_at: self.db.seen_at(),
+            was_reached: self.was_reached,
+            is_hidden: map.needs_tunnels() && !state.is_inner,
+            is_choosing: self.membership.is_choosing_address(),
+            state,
+        }
+    }
+
+    fn read_starvation(&mut self, node: &NodeStatus) -> Option<u32> {
+        let score = node.health_score.max(self.db.slowdown() - 1);
+        self.starved.take_if(|(at, _)| now() >= *at + RECOVERY);
+        if score >= STARVED_SCORE {
+            self.starved = Some((now(), score));
+        }
+        self.starved.map(|(_, score)| score)
+    }
+
+    /// Returns true if this host is cut off, and the results of its connections. Those from such a time say nothing about a port.
+    async fn call_members(
+        &mut self,
+        others: &[&MemberStatus],
+    ) -> Result<(bool, BTreeMap<SocketAddr, TcpAnswer>), Closed> {
+        let received = self.db.stats().await?.datagrams_received;
+        let up = 1 + others.iter().filter(|it| is_up(it)).count();
+        let is_cut_off = self.silence.is_cut_off(received, up, now());
+        // Members would report the calls of a revoked host once its router has another address.
+        let is_quiet = is_cut_off || self.tables.revoked.contains(self.db.id());
+        let called = if is_quiet { &[] } else { others };
+        Ok((
+            is_cut_off,
+            self.tcp.update(called, |it| self.machine.doubt(it)),
+        ))
+    }
+
+    /// Returns the first syncs that are not done. Asks only about networks that are new or were not done, unless `is_full`.
+    async fn read_syncs(&mut self, is_full: bool) -> Vec<(NetworkId, JoinProgress)> {
+        let (networks, mut syncs) = (self.db.networks(), Vec::new());
+        let before = std::mem::take(&mut self.synced);
+        for network in networks {
+            let progress = match before.contains(&network) && !is_full {
+                true => None,
+                false => self.db.join_progress(&network).await,
+            };
+            match progress.filter(|sync| !sync.is_done) {
+                Some(sync) => syncs.push((network, sync)),
+                None => drop(self.synced.insert(network)),
+            }
+        }
+        syncs
+    }
+
+    /// Returns the state of the node. A member that is refused also calls with the other IP version, and is listed only once.
+    async fn read_node(&self, map: &HostMap) -> Result<NodeStatus, Closed> {
+        let mut node = self.db.status().await?;
+        let is_member = |ip| {
+            map.others()
+                .any(|it| it.address().is_some_and(|it| it.ip() == ip))
+        };
+        let members = node.refused.iter().filter(|it| is_member(it.addr));
+        let members: Vec<_> = members
+            .map(|it| (it.addr.is_ipv4(), it.reason.clone()))
+            .collect();
+        node.refused.retain(|it| {
+            is_member(it.addr) || !members.contains(&(it.addr.is_ipv6(), it.reason.clone()))
+        });
+        Ok(node)
+    }
+
+    fn called(&self, map: &HostMap, node: &NodeStatus) -> Vec<IpAddr> {
+        if node.refused.is_empty() {
+            return Vec::new();
+        }
+        let site = map.get(self.db.id()).and_then(|it| it.site.as_ref());
+        let given = self.membership.given_addresses().into_iter();
+        let members = given.chain(self.db.remembered_members());
+        let former = site.into_iter().flat_map(|it| it.former.iter().copied());
+        former.chain(members.map(|it| it.ip())).collect()
+    }
+
+    /// Returns the addresses of the members to join, and the names that have none, while there is no other member.
+    async fn resolve_seeds(&self, is_alone: bool) -> (Vec<SocketAddr>, Vec<String>) {
+        let (mut seeds, mut unresolved) = (Vec::new(), Vec::new());
+        if is_alone {
+            let own = [self.db.advertised_addr(), self.db.gossip_addr()];
+            let addresses = self.membership.addresses_of(&self.join).await;
+            for (member, found) in self.join.iter().zip(addresses) {
+                unresolved.extend(found.is_empty().then(|| member.clone()));
+                seeds.extend(found.into_iter().filter(|addr| !own.contains(addr)));
+            }
+        }
+        (seeds, unresolved)
+    }
+
+    /// Returns the limits that have refused writes.
+    async fn read_limits(&mut self) -> Result<Vec<&'static str>, Closed> {
+        let stats = self.db.stats().await?;
+        let limits = [
+            (
+                "the memory of the tables (--memory-max)",
+                stats.refused_memory,
+            ),
+            ("the entries of a network", stats.refused_entries),
+            ("the tables of a network", stats.refused_tables),
+        ];
+        let limits = limits.into_iter();
+        let reached = limits.filter(|(name, count)| self.history.growths(*name, *count, now()) > 0);
+        Ok(reached.map(|(name, _)| name).collect())
+    }
+
+    /// Walks the tables if they have changed.
+    async fn walk_tables(
+        &mut self,
+        map: &HostMap,
+        members: &[MemberStatus],
+        path: Option<&DataPathFacts>,
+        is_full: bool,
+    ) {
+        let stopwatch = Stopwatch::start();
+        if !is_full && self.walk_due.is_some_and(|due| now() < due) {
+            return;
+        }
+        let state = |it: &MemberStatus| {
+            if is_up(it) {
+                MemberState::Alive
+            } else {
+                it.state
+            }
+        };
+        let states = members
+            .iter()
+            .map(|it| (it.id.clone(), state(it), it.epoch));
+        let networks = self.db.networks().into_iter();
+        let digests = networks.filter_map(|network| self.db.digest(&network));
+        let walked = (digests.collect(), states.collect());
+        // The map lags behind the tables, so it may have lacked the record of a host that the last walk has called old.
+        let is_confirmed = || self.tables.causes.is_empty() || map.hosts() == self.walked_hosts;
+        // Entries of a host without an agent can become visible, which changes no digest.
+        if !is_full && walked == self.walked && self.newcomers.is_empty() && is_confirmed() {
+            return;
+        }
+        let (db, members, hosts) = (self.db.clone(), members.to_vec(), map.hosts());
+        let reports = path.iter().flat_map(|it| &it.networks);
+        let running = reports.filter(|report| report.syncs.is_some());
+        let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
+        let new = self.newcomers.update(&hosts, now());
+        let encrypts =
+            self.membership.is_encryption_due() || self.membership.encrypts_new_networks();
+        let walk = move || {
+            (
+                tables::walk(&db, (&members, &hosts, &new), &running, encrypts),
+                hosts,
+            )
+        };
+        (self.tables, self.walked_hosts) = match self.machine.has_threads() {
+            true => tasks::blocking(walk).await,
+            false => walk(),
+        };
+        self.walked = walked;
+        // A host whose ports are closed cannot learn the setting, and must know which ones to open.
+        self.tables.is_all_encrypted |=
+            self.membership.is_new() && path.is_some_and(|it| it.expects_encryption);
+        let turn = Turn::among(self.walked.1.len(), self.tables.causes.is_empty());
+        self.walk_due = Some(SLOW_CHECK.next(turn.with_cost(stopwatch.cost())));
+    }
+}

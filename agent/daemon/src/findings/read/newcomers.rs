@@ -1,0 +1,72 @@
+//! Keeps a host that joins from counting as an old one. It publishes its record only after it has asked each member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use libnetwork::hosts::Hosts;
+use networkdb::NodeId;
+use overlay_sync::pace::is_large;
+use tokio::time::Instant;
+
+/// Time after which a host without a record has a release that publishes none: among many hosts, and among few.
+const PATIENCE: Duration = Duration::from_secs(60);
+const SHORT_PATIENCE: Duration = Duration::from_secs(15);
+
+/// The hosts without a record, each with the time at which it was first seen so.
+#[derive(Debug, Default)]
+pub(crate) struct Newcomers(BTreeMap<NodeId, Instant>);
+
+impl Newcomers {
+    /// Returns the hosts whose release is not known yet.
+    pub(crate) fn update(&mut self, hosts: &Hosts, now: Instant) -> BTreeSet<NodeId> {
+        let are_many = is_large(hosts.iter().count());
+        let unknown = hosts.iter().filter(|it| it.name.is_none());
+        self.follow(
+            unknown.map(|it| &it.id),
+            if are_many { PATIENCE } else { SHORT_PATIENCE },
+            now,
+        )
+    }
+
+    fn follow<'a>(
+        &mut self,
+        unknown: impl Iterator<Item = &'a NodeId>,
+        patience: Duration,
+        now: Instant,
+    ) -> BTreeSet<NodeId> {
+        self.0 = unknown
+            .map(|id| (id.clone(), *self.0.get(id).unwrap_or(&now)))
+            .collect();
+        let new = self.0.iter().filter(|(_, since)| now < **since + patience);
+        new.map(|(id, _)| id.clone()).collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use networkdb::NodeName;
+    use networkdb::internal::NodeTag;
+
+    use super::*;
+
+    #[test]
+    fn host_without_a_record_is_new_for_a_minute_after_each_start() {
+        let (mut newcomers, start) = (Newcomers::default(), networkdb::internal::tasks::now());
+        let id = NodeId::new(NodeName::new("n2").unwrap(), NodeTag(2));
+        for (second, lacks_record, is_new) in [
+            (0, true, true),
+            (59, true, true),
+            (60, true, false),
+            (61, false, false),
+            (62, true, true),
+        ] {
+            let unknown = lacks_record.then_some(&id).into_iter();
+            let new = newcomers.follow(unknown, PATIENCE, start + Duration::from_secs(second));
+            assert_eq!(new.contains(&id), is_new, "after {second} s");
+        }
+    }
+}

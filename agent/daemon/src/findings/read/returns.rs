@@ -1,0 +1,180 @@
+//! Counts how often each member was declared down and has come back.
+//!
+//! A member that was declared down returns under the next epoch. After a partition both sides do, because each has declared the
+//! other one down. So a return counts only if this node has missed the member itself, and if it has missed most of them at once,
+//! the return counts for this node.
+//!
+//! A host behind a NAT that has just started may declare healthy members down, because its tunnels are not ready. No return counts then.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use networkdb::NodeId;
+use networkdb::internal::Epoch;
+use networkdb::internal::node::{MemberState, MemberStatus};
+use overlay_sync::relay::is_inner;
+use tokio::time::Instant;
+
+use crate::findings::facts::is_silent;
+
+/// Time for which returns are remembered.
+const RETURN_TIME: Duration = Duration::from_secs(300);
+
+/// Longest time between events of one outage.
+const OUTAGE: Duration = Duration::from_secs(10);
+
+/// Time after its start in which a host behind a NAT finds its paths.
+const PATHS_TIME: Duration = Duration::from_secs(20);
+
+/// Recent returns of members.
+#[derive(Debug, Default)]
+pub(crate) struct Returns {
+    /// The epoch of each member, and the last time at which it did not answer.
+    members: BTreeMap<NodeId, (Epoch, Option<Instant>)>,
+    returns: VecDeque<(Instant, NodeId)>,
+    /// The last start of a member behind a NAT.
+    started: Option<Instant>,
+}
+
+impl Returns {
+    /// Takes the members, sorted by id. Returns how often each has caused an outage within the last five minutes.
+    pub(crate) fn update(
+        &mut self,
+        me: &NodeId,
+        members: &[MemberStatus],
+        now: Instant,
+    ) -> BTreeMap<NodeId, usize> {
+        if members.iter().any(|it| self.starts_behind_nat(it)) {
+            self.started = Some(now);
+        }
+        let is_settled = self.started.is_none_or(|at| now > at + PATHS_TIME);
+        if !self.members.keys().eq(members.iter().map(|it| &it.id)) {
+            let known = |it: &MemberStatus| {
+                self.members
+                    .get(&it.id)
+                    .copied()
+                    .unwrap_or((it.epoch, None))
+            };
+            self.members = members
+                .iter()
+                .map(|it| (it.id.clone(), known(it)))
+                .collect();
+        }
+        for (member, known) in members.iter().zip(self.members.values_mut()) {
+            let (last, missed) = *known;
+            let was_missed = missed.is_some_and(|at| now.saturating_duration_since(at) <= OUTAGE);
+            // A new process has a much higher epoch.
+            let later = member.epoch.0.saturating_sub(last.0);
+            let count = match is_settled && later < Epoch::RESTART {
+                // A node that stalls can return several times between two of its own looks.
+                true if member.id == *me => later,
+                true if was_missed => later.min(1),
+                true | false => 0,
+            };
+            self.returns
+                .extend((0..count).map(|_| (now, member.id.clone())));
+            let missed = (member.state != MemberState::Alive)
+                .then_some(now)
+                .or(missed);
+            *known = (member.epoch, missed);
+        }
+        self.returns
+            .retain(|(at, _)| now.saturating_duration_since(*at) < RETURN_TIME);
+        let up = members.iter().filter(|it| !is_silent(it));
+        self.count(me, up.count().saturating_sub(1))
+    }
+
+    fn starts_behind_nat(&self, member: &MemberStatus) -> bool {
+        let is_restarted = |last: Epoch| member.epoch.0.saturating_sub(last.0) >= Epoch::RESTART;
+        member.addr.is_some_and(|it| is_inner(it.ip()))
+            && self
+                .members
+                .get(&member.id)
+                .is_none_or(|it| is_restarted(it.0))
+    }
+
+    fn count(&self, me: &NodeId, others: usize) -> BTreeMap<NodeId, usize> {
+        let mut counts = BTreeMap::new();
+        for (at, node) in &self.returns {
+            let is_near = |other: &Instant| at.max(other).duration_since(*at.min(other)) <= OUTAGE;
+            let near = self
+                .returns
+                .iter()
+                .filter(|(at, id)| is_near(at) && id != me);
+            let missed = near.map(|(_, id)| id).collect::<BTreeSet<_>>().len();
+            let is_own = missed == 0 || (missed > 1 && missed * 2 > others);
+            if is_own == (node == me) {
+                *counts.entry(node.clone()).or_default() += 1;
+            }
+        }
+        counts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use networkdb::internal::tasks;
+
+    use super::*;
+    use crate::findings::tests::member;
+
+    /// Returns the counts of `n1` for three members, after three outages in which it misses some, and the epochs of some rise.
+    fn counts(missed: &[usize], risen: &[usize], rise: u64) -> [usize; 3] {
+        let mut members = [1, 2, 3].map(|tag| member(&format!("n{tag}"), tag));
+        let (me, mut now) = (members[0].id.clone(), tasks::now());
+        let (mut returns, mut counts) = (Returns::default(), BTreeMap::new());
+        for _ in 0..3 {
+            missed
+                .iter()
+                .for_each(|at| members[*at].state = MemberState::Down);
+            returns.update(&me, &members, now);
+            missed
+                .iter()
+                .for_each(|at| members[*at].state = MemberState::Alive);
+            risen.iter().for_each(|at| members[*at].epoch.0 += rise);
+            counts = returns.update(&me, &members, now + Duration::from_secs(1));
+            now += Duration::from_secs(30);
+        }
+        members.map(|it| counts.get(&it.id).copied().unwrap_or(0))
+    }
+
+    #[test]
+    fn returns_do_not_count_while_a_host_behind_a_nat_starts() {
+        let mut members = [member("n1", 1), member("n2", 2)];
+        members[1].addr = Some(([240, 0, 0, 2], 7_946).into());
+        let (me, start) = (members[0].id.clone(), tasks::now());
+        let mut returns = Returns::default();
+        returns.update(&me, &members[..1], start);
+        let mut return_at = |seconds, rise| {
+            members[0].epoch.0 += 1;
+            members[1].epoch.0 += rise;
+            let now = start + Duration::from_secs(seconds);
+            returns.update(&me, &members, now).get(&me).copied()
+        };
+        assert_eq!([return_at(30, 0), return_at(45, 0)], [None; 2], "it joins");
+        assert_eq!(return_at(60, 0), Some(1), "it has its paths");
+        assert_eq!(return_at(90, Epoch::RESTART), Some(1), "it restarts");
+        assert_eq!(return_at(120, 1), Some(2), "it returns");
+    }
+
+    #[test]
+    fn only_the_host_that_was_cut_off_is_counted() {
+        assert_eq!(
+            counts(&[2], &[0, 1, 2], 1),
+            [0, 0, 3],
+            "another host is cut off"
+        );
+        assert_eq!(
+            counts(&[1, 2], &[0, 1, 2], 1),
+            [3, 0, 0],
+            "this host is cut off"
+        );
+        assert_eq!(counts(&[], &[0], 1), [3, 0, 0], "this host stalls");
+        assert_eq!(counts(&[], &[0], 2), [6, 0, 0], "it misses a return");
+        assert_eq!(
+            counts(&[2], &[2], 8_000),
+            [0, 0, 0],
+            "another host restarts"
+        );
+    }
+}

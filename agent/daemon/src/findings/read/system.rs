@@ -1,0 +1,81 @@
+//! The machine of a real agent.
+
+use std::net::IpAddr;
+
+use async_trait::async_trait;
+
+use super::{ConfigFile, Losses, Machine, datapath, firewall, limits};
+use crate::directory;
+use crate::findings::facts::{DataPathFacts, Facts, KernelFacts, MachineFacts};
+use crate::parts::Parts;
+use crate::process::heap::Heap;
+
+/// The kernel, the files and the parts of this agent.
+#[derive(Debug)]
+pub(crate) struct System {
+    parts: Parts,
+    losses: Losses,
+    config: Option<ConfigFile>,
+    data_path: datapath::Inspector,
+    firewall: firewall::Inspector,
+    limits: limits::Inspector,
+    heap: Heap,
+}
+
+impl System {
+    pub(crate) fn new(parts: &Parts, losses: Option<Losses>, config: Option<ConfigFile>) -> Self {
+        Self {
+            parts: parts.clone(),
+            losses: losses.unwrap_or_default(),
+            config,
+            data_path: datapath::Inspector::default(),
+            firewall: firewall::Inspector::default(),
+            limits: limits::Inspector::default(),
+            heap: Heap::default(),
+        }
+    }
+}
+
+#[async_trait]
+impl Machine for System {
+    async fn read_data_path(&mut self, hosts: usize, is_full: bool) -> Option<DataPathFacts> {
+        let source = self.parts.data_path.as_ref()?;
+        Some(self.data_path.read(source, hosts, is_full).await)
+    }
+
+    async fn read(&mut self, facts: &Facts) -> MachineFacts {
+        if self.heap.should_release(facts.node.memory) {
+            tokio::task::spawn_blocking(diagnostic::release_memory);
+        }
+        MachineFacts {
+            firewall: self
+                .firewall
+                .read(self.parts.data_path.as_ref(), facts)
+                .await,
+            settings: match &mut self.config {
+                Some(config) => config.read().await,
+                None => None,
+            },
+            faults: self.parts.faults(),
+            losses: self.losses.clone(),
+            kernel: match &self.parts.data_path {
+                Some(source) => self.limits.read(&self.parts, &source.dir, facts).await,
+                None => KernelFacts::default(),
+            },
+        }
+    }
+
+    fn doubt(&self, host: IpAddr) {
+        if let Some(source) = &self.parts.data_path {
+            source.wireguard.doubt(host);
+        }
+    }
+
+    fn named(&self, text: &str) -> String {
+        directory::current().rename(text, |key| self.parts.endpoint_name(key))
+    }
+
+    fn has_threads(&self) -> bool {
+        true
+    }
+}

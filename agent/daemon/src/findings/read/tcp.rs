@@ -1,0 +1,183 @@
+//! Connects to the gossip ports of members, because the failure detector only uses UDP. This shows whether a silent member
+//! is down, hangs, or is behind a firewall that blocks one of the two.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use networkdb::internal::NodeTag;
+use networkdb::internal::node::{MemberStatus, NetworkDb};
+use overlay_sync::relay::is_inner;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::findings::facts::{TcpAnswer, is_silent};
+
+/// Time for each of the two steps, in addition to two round trips.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Smallest number of updates in which each member that answers is called once.
+const ROUND_MIN: usize = 5;
+
+/// Largest number of concurrent connections.
+const CONNECTIONS_MAX: usize = 8;
+
+/// The last answers, and the running connections.
+#[derive(Debug)]
+pub(crate) struct TcpProbes {
+    answers: BTreeMap<SocketAddr, TcpAnswer>,
+    running: JoinSet<(SocketAddr, TcpAnswer)>,
+    calling: BTreeSet<SocketAddr>,
+    /// All members. The one that was called last is at the end.
+    turns: Vec<SocketAddr>,
+    /// The same, in the order of the last update.
+    members: Vec<SocketAddr>,
+    updates: usize,
+    /// Connects as its streams do: from the advertised address, or through WireGuard.
+    db: NetworkDb,
+}
+
+impl TcpProbes {
+    pub(crate) fn new(db: NetworkDb) -> Self {
+        Self {
+            answers: BTreeMap::new(),
+            running: JoinSet::new(),
+            calling: BTreeSet::new(),
+            turns: Vec::new(),
+            members: Vec::new(),
+            updates: 0,
+            db,
+        }
+    }
+
+    /// Calls all members that do not answer, and one of the others in turn. Returns the last answers. `doubt` gets each address to
+    /// which the path has failed.
+    pub(super) fn update(
+        &mut self,
+        others: &[&MemberStatus],
+        doubt: impl Fn(IpAddr),
+    ) -> BTreeMap<SocketAddr, TcpAnswer> {
+        while let Some(ended) = self.running.try_join_next() {
+            let (addr, answer) = ended.expect("a call is not aborted and does not panic");
+            self.calling.remove(&addr);
+            self.answers
+                .extend(self.turns.contains(&addr).then_some((addr, answer)));
+            if matches!(answer, TcpAnswer::Silent | TcpAnswer::AnswersOutside) {
+                doubt(addr.ip());
+            }
+        }
+        let members = Vec::from_iter(others.iter().filter_map(|it| it.addr));
+        if members != self.members {
+            let addrs = BTreeSet::from_iter(members.iter().copied());
+            self.answers.retain(|addr, _| addrs.contains(addr));
+            self.turns.retain(|addr| addrs.contains(addr));
+            let known: BTreeSet<SocketAddr> = self.turns.iter().copied().collect();
+            self.turns.extend(addrs.difference(&known));
+            self.members = members;
+        }
+        let refusing = self.answers.iter().filter(|it| *it.1 != TcpAnswer::Answers);
+        let silent = others
+            .iter()
+            .filter(|it| is_silent(it))
+            .filter_map(|it| it.addr);
+        let silent: BTreeSet<SocketAddr> = silent.chain(refusing.map(|it| *it.0)).collect();
+
+        self.updates = (self.updates + 1) % ROUND_MIN;
+        let mut is_other_called =
+            self.updates >= self.turns.len() && self.answers.len() == self.turns.len();
+        let waiting = self
+            .turns
+            .iter()
+            .filter(|addr| !self.calling.contains(addr));
+        let chosen = waiting
+            .filter(|addr| silent.contains(addr) || !std::mem::replace(&mut is_other_called, true));
+        let free = CONNECTIONS_MAX.saturating_sub(self.calling.len());
+        let chosen: Vec<SocketAddr> = chosen.take(free).copied().collect();
+        self.turns.retain(|addr| !chosen.contains(addr));
+        for addr in chosen {
+            self.turns.push(addr);
+            self.calling.insert(addr);
+            let member = others.iter().find(|it| it.addr == Some(addr));
+            let (db, round_trip) = (self.db.clone(), member.and_then(|it| it.round_trip));
+            let limit = TIMEOUT * db.slowdown() + 2 * round_trip.unwrap_or_default();
+            let missed = member.filter(|it| is_silent(it) && !is_inner(addr.ip()));
+            let missed = missed.map(|it| it.id.tag());
+            self.running.spawn(async move {
+                let outside =
+                    OptionFuture::from(missed.map(|it| call_outside(&db, addr, it, limit)));
+                let (answer, outside) = tokio::join!(biased; call(&db, addr, limit), outside);
+                let counts =
+                    |it: &TcpAnswer| *it == TcpAnswer::Displaced || answer == TcpAnswer::Silent;
+                (addr, outside.flatten().filter(counts).unwrap_or(answer))
+            });
+        }
+        self.answers.clone()
+    }
+}
+
+/// Connects to a member without a tunnel, which shows whether another node has its address.
+async fn call_outside(
+    db: &NetworkDb,
+    addr: SocketAddr,
+    member: NodeTag,
+    limit: Duration,
+) -> Option<TcpAnswer> {
+    match timeout(limit, db.open_channel_outside(addr, Some(member)))
+        .await
+        .ok()?
+    {
+        Ok(_) => Some(TcpAnswer::AnswersOutside),
+        Err(error) => error.is_other_node().then_some(TcpAnswer::Displaced),
+    }
+}
+
+async fn call(db: &NetworkDb, addr: SocketAddr, limit: Duration) -> TcpAnswer {
+    let mut stream = match timeout(limit, db.connect(addr)).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
+            return TcpAnswer::Refuses;
+        }
+        Ok(Err(_)) | Err(_) => return TcpAnswer::Silent,
+    };
+    // A node closes a connection that ends before its first message. The kernel alone does not.
+    let closed = async {
+        stream.shutdown().await?;
+        stream.read(&mut [0]).await
+    };
+    match timeout(limit, closed).await {
+        Ok(_) => TcpAnswer::Answers,
+        Err(_) => TcpAnswer::Hangs,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use networkdb::internal::node::NodeConfig;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn node_answers_and_others_do_not() {
+        let config = NodeConfig {
+            bind: ([127, 0, 0, 1], 0).into(),
+            ..NodeConfig::default()
+        };
+        let db = NetworkDb::start(config).await.unwrap();
+        assert_eq!(
+            call(&db, db.gossip_addr(), TIMEOUT).await,
+            TcpAnswer::Answers
+        );
+        let stats = db.stats().await.unwrap();
+        assert_eq!((stats.refused_connections, stats.refused_seal), (0, 0));
+        // Accepts nothing, like a stopped process.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        assert_eq!(call(&db, addr, TIMEOUT).await, TcpAnswer::Hangs);
+        drop(listener);
+        assert_eq!(call(&db, addr, TIMEOUT).await, TcpAnswer::Refuses);
+    }
+}

@@ -1,0 +1,158 @@
+//! Findings about the networks, services and addresses of the cluster. They are consequences of partitions and of old hosts.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use libnetwork::cluster::leases::Disconnected;
+use libnetwork::definitions::Conflict;
+use libnetwork::hosts::UpgradeNeeded;
+use libnetwork::{NetworkDefinition, Networks, ServiceDefinition};
+use networkdb::internal::input::has_secret;
+
+use super::records::{Records, address};
+use crate::findings::codes;
+use crate::findings::requests::delete;
+use crate::findings::tracker::Cause;
+use crate::names::shown;
+
+/// Finds networks that were defined in two parts of the cluster while these could not reach each other.
+pub(in crate::findings) fn conflicts(networks: &Networks, causes: &mut Vec<Cause>) {
+    for (id, conflict) in networks.conflicts() {
+        let request = delete(&["definitions", "networks", id.as_str()]);
+        let cause = match &conflict {
+            Conflict::Name { name, id: first } => {
+                codes::network_name_shared(name, first, &id, request)
+            }
+            Conflict::Vni { vni, name } => codes::network_vni_shared(&id, vni, name, request),
+            Conflict::Subnet { .. } | _ => codes::network_conflict(&id, &conflict, request),
+        };
+        causes.push(Cause::new(format!("{id}/{conflict}"), cause));
+    }
+}
+
+/// Finds services whose network was removed in another part of the cluster.
+pub(in crate::findings) fn orphans(
+    networks: &Networks,
+    services: &[ServiceDefinition],
+    causes: &mut Vec<Cause>,
+) {
+    let is_orphan =
+        |service: &&ServiceDefinition| networks.find(service.network.as_str()).is_none();
+    for service in services.iter().filter(is_orphan) {
+        let (network, name) = (service.network.as_str(), service.name.as_str());
+        let request = delete(&["definitions", "services", network, name]);
+        let cause = codes::service_without_network(name, network, request);
+        causes.push(Cause::new(format!("{network}/{name}"), cause));
+    }
+}
+
+/// Finds networks with a token in their name. Releases up to 0.1.4 have accepted that.
+pub(in crate::findings) fn secrets(networks: &Networks, causes: &mut Vec<Cause>) {
+    for network in networks.iter().filter(|it| has_secret(it.name.as_str())) {
+        let id = network.id();
+        causes.push(Cause::new(
+            format!("{id}/secret"),
+            codes::secret_in_name(&id),
+        ));
+    }
+}
+
+/// Finds services whose names differ only in case. Earlier releases create them, and so do the parts of a partition.
+pub(in crate::findings) fn equal_names(
+    networks: &Networks,
+    services: &[ServiceDefinition],
+    causes: &mut Vec<Cause>,
+) {
+    let mut seen = BTreeMap::new();
+    for service in services {
+        let key = (&service.network, service.name.as_str().to_ascii_lowercase());
+        if let Some((one, network)) = seen
+            .insert(key, &service.name)
+            .zip(networks.find(service.network.as_str()))
+        {
+            let cause = codes::service_names_equal(one, &service.name, &network.name);
+            causes.push(Cause::new(format!("{}/case", service.key()), cause));
+        }
+    }
+}
+
+/// Finds endpoints of this host that have lost their address.
+pub(in crate::findings) fn lost_addresses(
+    networks: &Networks,
+    lost: &[Disconnected],
+    causes: &mut Vec<Cause>,
+) {
+    for lost in lost {
+        let network = networks.find(lost.network.as_str());
+        let name = network.map_or(lost.network.as_str(), |network| network.name.as_str());
+        let (endpoint, keeper) = (lost.endpoint.as_str(), lost.keeper.as_str());
+        let addresses = lost
+            .addresses
+            .iter()
+            .map(|address| address.addr().to_string());
+        let addresses = addresses.collect::<Vec<_>>().join(" and ");
+        let request = delete(&["addresses", lost.network.as_str(), endpoint]);
+        let cause = codes::address_taken_over(endpoint, name, keeper, addresses, request);
+        causes.push(Cause::new(format!("{}/{endpoint}", lost.network), cause));
+    }
+}
+
+/// Finds options and addresses of a network that `old` hosts do not respect.
+pub(in crate::findings) fn ignored_by_old_hosts(
+    network: &NetworkDefinition,
+    unprotected: &[IpAddr],
+    old: &UpgradeNeeded,
+    causes: &mut Vec<Cause>,
+) {
+    let (name, hosts) = (&network.name, old.host_list());
+    let subject = format!("{}/upgrade", network.id());
+    if network.options().restricts_addresses(network.subnets) {
+        causes.push(Cause::new(
+            subject,
+            codes::options_on_old_hosts(name, hosts),
+        ));
+    } else if let Some(first) = unprotected.first() {
+        let cause = codes::addresses_on_old_hosts(name, hosts, unprotected.len());
+        causes.push(Cause::new(subject, cause).with_value(first));
+    }
+}
+
+/// Finds networks for swarm while `old` hosts are members. These have joined later, or were downgraded.
+pub(in crate::findings) fn swarm_on_old_hosts(
+    networks: &Networks,
+    old: &UpgradeNeeded,
+    causes: &mut Vec<Cause>,
+) {
+    for network in networks.iter().filter(|it| it.swarm().is_some()) {
+        let cause = codes::swarm_on_old_hosts(&network.name, old.host_list());
+        causes.push(Cause::new(format!("{}/swarm", network.id()), cause));
+    }
+}
+
+/// Finds endpoints with an auxiliary address, which an old host has given out, or with the VIP of a service that cannot move.
+pub(in crate::findings) fn misplaced(
+    network: &NetworkDefinition,
+    services: &[ServiceDefinition],
+    records: &Records,
+    causes: &mut Vec<Cause>,
+) {
+    let (id, mut claims) = (network.id(), BTreeMap::new());
+    for (name, ip) in network.options().reserved {
+        claims.insert(ip, format!("the auxiliary address {}", shown(&name)));
+    }
+    for service in services.iter().filter(|service| service.network == id) {
+        claims.extend(
+            service
+                .vip
+                .map(|vip| (vip, format!("the VIP of service {}", service.name))),
+        );
+    }
+    for (key, peer) in &records.peers {
+        if let Some((ip, claim)) =
+            address(&peer.endpoint_ip).and_then(|ip| claims.get_key_value(&ip))
+        {
+            let cause = codes::address_reserved(key, &network.name, claim);
+            causes.push(Cause::new(format!("{id}/{key}"), cause).with_value(ip));
+        }
+    }
+}

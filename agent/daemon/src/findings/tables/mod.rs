@@ -1,0 +1,203 @@
+//! Walks all tables: addresses that several endpoints have, values that are no records, and entries without an owner.
+//!
+//! A walk takes too long for each reading. So it keeps only what is wrong, which the judge takes like the faults of other parts.
+
+pub(super) mod definitions;
+mod overlap;
+pub(super) mod records;
+pub(crate) mod underlay;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use libnetwork::Networks;
+use libnetwork::cluster::{self, leases};
+use libnetwork::hosts::{Capability, Hosts};
+use libnetwork::membership::Revocations;
+use networkdb::internal::NodeTag;
+use networkdb::internal::node::{MemberState, MemberStatus, NetworkDb};
+use networkdb::{NetworkId, NodeId};
+use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
+
+use self::records::Records;
+use self::underlay::UnderlayFacts;
+use crate::directory;
+use crate::findings::codes;
+use crate::findings::requests::delete_entry;
+use crate::findings::tracker::Cause;
+use crate::names::shown;
+
+/// Findings about the contents of the tables.
+#[derive(Clone, Debug, Default)]
+pub(in crate::findings) struct TableFacts {
+    pub(in crate::findings) causes: Vec<Cause>,
+    /// True if endpoints belong to services.
+    pub(in crate::findings) has_services: bool,
+    pub(in crate::findings) underlay: UnderlayFacts,
+    pub(in crate::findings) revoked: Revocations,
+    /// True if all networks are encrypted, and some exist or the next one will be.
+    pub(in crate::findings) is_all_encrypted: bool,
+}
+
+/// Entries of one owner in a network.
+#[derive(Debug)]
+pub(in crate::findings) struct Owned {
+    pub(in crate::findings) entries: usize,
+    /// Table and key of one of them.
+    pub(in crate::findings) example: (String, String),
+}
+
+/// Checks the contents of all tables. `running` are the networks with a data path, which reports the conflicts of its rows
+/// itself. The releases of the `new` hosts are not known yet.
+pub(in crate::findings) fn walk(
+    db: &NetworkDb,
+    (members, hosts, new): (&[MemberStatus], &Hosts, &BTreeSet<NodeId>),
+    running: &BTreeSet<String>,
+    encrypts_new_networks: bool,
+) -> TableFacts {
+    let mut facts = TableFacts::default();
+    let (networks, services) = (cluster::networks(db), cluster::services(db));
+    directory::update(hosts, &networks);
+    let hosts = &without(hosts, new);
+    for network in db.networks() {
+        let records = read_network(db, &network, members, &mut facts.causes);
+        if let Some(network) = networks.find(network.as_str()) {
+            definitions::misplaced(network, &services, &records, &mut facts.causes);
+        }
+        for (table, key) in &records.unreadable {
+            let cause = codes::record_invalid(
+                &network,
+                table,
+                key,
+                delete_entry(network.as_str(), table, key),
+            );
+            facts
+                .causes
+                .push(Cause::new(format!("{network}/{table}/{key}"), cause));
+        }
+        let is_running = running.contains(network.as_str());
+        overlap::find(network.as_str(), &records, is_running, &mut facts.causes);
+        let mut endpoints = records.endpoints.iter();
+        facts.has_services |= endpoints.any(|(_, endpoint)| !endpoint.service_id.is_empty());
+    }
+    facts.has_services |= services.iter().any(|it| !it.ports.is_empty());
+    if let Err(old) = hosts.require(Capability::Addresses) {
+        for network in networks.iter() {
+            let unprotected = leases::unprotected(db, network);
+            definitions::ignored_by_old_hosts(network, &unprotected, &old, &mut facts.causes);
+        }
+    }
+    if let Err(old) = hosts.require(Capability::Swarm) {
+        definitions::swarm_on_old_hosts(&networks, &old, &mut facts.causes);
+    }
+    let is_used = networks.iter().any(|it| it.is_encrypted()) || encrypts_new_networks;
+    if is_used && let Err(old) = hosts.require(Capability::Encryption) {
+        let cause = codes::encryption_on_old_hosts(old.host_list());
+        facts.causes.push(Cause::new("encryption", cause));
+    }
+    facts.is_all_encrypted = is_used && networks.iter().all(|it| it.is_encrypted());
+    facts.revoked = Revocations::read(db);
+    facts.underlay = underlay::find(&networks, hosts, &mut facts.causes);
+    held_addresses(db, &networks, &mut facts.causes);
+    definitions::conflicts(&networks, &mut facts.causes);
+    definitions::equal_names(&networks, &services, &mut facts.causes);
+    definitions::secrets(&networks, &mut facts.causes);
+    definitions::orphans(&networks, &services, &mut facts.causes);
+    definitions::lost_addresses(&networks, &leases::disconnected(db), &mut facts.causes);
+    facts
+}
+
+/// Returns the records of a network, and finds its entries without an owner.
+fn read_network(
+    db: &NetworkDb,
+    network: &NetworkId,
+    members: &[MemberStatus],
+    causes: &mut Vec<Cause>,
+) -> Records {
+    let mut records = Records::default();
+    let mut owners: BTreeMap<NodeId, Owned> = BTreeMap::new();
+    let mut present: BTreeSet<NodeTag> = db.peers(network).iter().map(|it| it.id.tag()).collect();
+    for left in members.iter().filter(|it| it.state == MemberState::Left) {
+        present.remove(&left.id.tag());
+    }
+    for table in db.tables(network) {
+        let is_cluster_owned = table.options().is_cluster_owned;
+        if is_cluster_owned && ![ENDPOINT_TABLE, PEER_TABLE].contains(&table.as_str()) {
+            continue;
+        }
+        db.walk(network, &table, |key, value, owner| {
+            if is_cluster_owned || present.contains(&owner.tag()) {
+                // The entry outlives its writer, or needs no check.
+            } else if let Some(owned) = owners.get_mut(owner) {
+                owned.entries += 1;
+            } else {
+                let example = (table.to_string(), key.to_owned());
+                let entries = 1;
+                owners.insert(owner.clone(), Owned { entries, example });
+            }
+            records.take(table.as_str(), key, value);
+        });
+    }
+    if !owners.is_empty() {
+        let attached = db.peers(network).into_iter().map(|peer| peer.id).collect();
+        absent_owners(network, (members, &attached), &owners, causes);
+    }
+    records
+}
+
+fn without<'a>(hosts: &'a Hosts, some: &BTreeSet<NodeId>) -> Cow<'a, Hosts> {
+    if some.is_empty() {
+        return Cow::Borrowed(hosts);
+    }
+    let others = hosts.iter().filter(|it| !some.contains(&it.id));
+    Cow::Owned(others.cloned().collect())
+}
+
+/// Finds networks in which dead hosts hold most addresses.
+fn held_addresses(db: &NetworkDb, networks: &Networks, causes: &mut Vec<Cause>) {
+    for network in networks.iter() {
+        let held = leases::held_by_down_hosts(db, &network.id());
+        let (count, hosts) = (held.offsets.len(), held.hosts.len());
+        if hosts > 1 && count * 2 >= network.free_addresses(std::iter::empty()) {
+            let cause = codes::addresses_held(&network.name, count, hosts);
+            causes.push(Cause::new(format!("held/{}", network.id()), cause));
+        }
+    }
+}
+
+/// Finds entries of nodes that have left the cluster or are not attached to the network.
+///
+/// The entries of any other node that is not up are visible only while its host forwards packets. Its containers need them.
+pub(in crate::findings) fn absent_owners(
+    network: &NetworkId,
+    (members, attached): (&[MemberStatus], &BTreeSet<NodeId>),
+    owners: &BTreeMap<NodeId, Owned>,
+    causes: &mut Vec<Cause>,
+) {
+    let states: BTreeMap<&NodeId, MemberState> =
+        members.iter().map(|it| (&it.id, it.state)).collect();
+    for (owner, Owned { entries, example }) in owners {
+        let reason = match states.get(owner) {
+            Some(MemberState::Left) => "is not in the cluster",
+            // The finding `down` names it.
+            Some(MemberState::Down | MemberState::Heard) => continue,
+            Some(MemberState::Alive | MemberState::Suspect) if attached.contains(owner) => continue,
+            Some(MemberState::Alive | MemberState::Suspect) => "is not attached to the network",
+            // It has joined since the members were read.
+            None if attached.contains(owner) => continue,
+            // It stopped before this node started.
+            None => {
+                causes.push(Cause::new(
+                    owner,
+                    codes::containers_without_agent(owner.as_str()),
+                ));
+                continue;
+            }
+        };
+        let request = delete_entry(network.as_str(), &example.0, &example.1);
+        let example = format!("{}/{}", shown(&example.0), shown(&example.1));
+        let cause =
+            codes::owner_absent(network, *entries, owner.as_str(), reason, example, request);
+        causes.push(Cause::new(format!("{network}/{owner}"), cause));
+    }
+}

@@ -1,0 +1,147 @@
+//! Findings about hosts that do not fit the networks or each other: routes, MTUs and VXLAN ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use libnetwork::fault::Coded;
+use libnetwork::hosts::{Host, Hosts};
+use libnetwork::underlay::HIDES_ROUTES;
+use libnetwork::{NetworkDefinition, Networks};
+
+use crate::findings::codes;
+use crate::findings::tracker::Cause;
+
+/// Default UDP port of VXLAN.
+const PORT: u16 = 4_789;
+
+/// Largest number of findings of each sort.
+const FINDINGS_MAX: usize = 20;
+
+/// Largest number of routes that a text names.
+const ROUTES_MAX: usize = 3;
+
+/// The results that findings about tunnels depend on.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct UnderlayFacts {
+    /// The defined networks by id.
+    pub(crate) networks: BTreeMap<String, Defined>,
+    /// VXLAN ports by tunnel address.
+    pub(crate) ports: BTreeMap<IpAddr, u16>,
+    /// Ids of the networks that a host is too small for.
+    pub(crate) too_large: BTreeSet<String>,
+}
+
+/// A defined network.
+#[derive(Clone, Debug)]
+pub(crate) struct Defined {
+    /// The name, or the id if the name means another network.
+    pub(crate) argument: String,
+    mtu_min: u32,
+}
+
+impl Defined {
+    fn new(network: &NetworkDefinition, networks: &Networks) -> Self {
+        let has_name = networks.find(network.name.as_str()) == Some(network);
+        Self {
+            argument: match has_name {
+                true => network.name.to_string(),
+                false => network.id().to_string(),
+            },
+            mtu_min: network.mtu_min(),
+        }
+    }
+
+    /// Returns the remedy for a network whose packets must not be larger than `mtu`.
+    pub(crate) fn lower_mtu(&self, mtu: u32) -> String {
+        match self.mtu_min.checked_sub(mtu).filter(|lacks| *lacks > 0) {
+            Some(lacks) => format!(
+                "raise the MTU between the hosts by {lacks} bytes, because the network needs {}",
+                self.mtu_min
+            ),
+            None => format!(
+                "run: networkdb network update {} --mtu {mtu}",
+                self.argument
+            ),
+        }
+    }
+}
+
+/// Compares the hosts with the networks and with each other.
+pub(super) fn find(networks: &Networks, hosts: &Hosts, causes: &mut Vec<Cause>) -> UnderlayFacts {
+    let (mut facts, mut mtus, mut routes) = (UnderlayFacts::default(), Vec::new(), Vec::new());
+    for network in networks.iter() {
+        let (id, defined) = (network.id().to_string(), Defined::new(network, networks));
+        if let Some(cause) = mtu_problem(network, networks, hosts) {
+            mtus.push(Cause::new(&id, cause));
+            facts.too_large.insert(id.clone());
+        }
+        if !network.labels.contains_key(HIDES_ROUTES)
+            && let Some(cause) = hidden_routes(
+                (network.name.as_str(), &defined.argument),
+                network.subnets,
+                hosts,
+                false,
+            )
+        {
+            routes.push(Cause::new(format!("{id}/routes"), cause));
+        }
+        facts.networks.insert(id, defined);
+    }
+    causes.extend(mtus.into_iter().take(FINDINGS_MAX));
+    causes.extend(routes.into_iter().take(FINDINGS_MAX));
+    if let Some((common, others)) = hosts.other_ports(PORT) {
+        let others = others.into_iter().take(FINDINGS_MAX);
+        causes.extend(others.map(|(host, port)| other_port(host, port, common)));
+    }
+    let underlays = hosts.iter().filter_map(|host| host.underlay.as_ref());
+    facts.ports = underlays.filter_map(|it| it.address.zip(it.port)).collect();
+    facts
+}
+
+/// Describes a host that is too small for a network.
+pub(crate) fn mtu_problem(
+    network: &NetworkDefinition,
+    networks: &Networks,
+    hosts: &Hosts,
+) -> Option<Coded> {
+    let is_below_min = |(_, mtu): &(&Host, u32)| *mtu < network.mtu_min();
+    let too_small = hosts.too_small_for(network);
+    let (host, mtu) = too_small.or(hosts.smallest_mtu(network).filter(is_below_min))?;
+    let (name, advice) = (
+        &network.name,
+        Defined::new(network, networks).lower_mtu(mtu),
+    );
+    Some(match network.mtu.or(network.default_mtu()) {
+        Some(own) => codes::mtu_too_large(name, own, host, mtu, advice),
+        None => codes::mtu_too_small_on_host(name, mtu, host, advice),
+    })
+}
+
+/// Describes the routes that the subnets of a network hide. Those that are wide count only `with_wide`. Commands find the network
+/// by `target`.
+pub(crate) fn hidden_routes(
+    (name, target): (&str, &str),
+    subnets: libnetwork::Subnets,
+    hosts: &Hosts,
+    with_wide: bool,
+) -> Option<Coded> {
+    let hidden = hosts.hidden_routes(subnets, with_wide);
+    let named = hidden.iter().take(ROUTES_MAX);
+    let named = named.map(|it| format!("to {} of host {}", it.route, it.host));
+    let named = named.collect::<Vec<_>>().join(", ");
+    let more = match hidden.len().saturating_sub(ROUTES_MAX) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    Some(codes::network_hides_routes(
+        name,
+        hidden.first()?.subnet,
+        named + &more,
+        target,
+    ))
+}
+
+fn other_port(host: &Host, port: u16, common: u16) -> Cause {
+    let cause = codes::tunnel_port_differs(host, port, common);
+    Cause::new(format!("{}/port", host.id), cause).with_usual_port(common)
+}

@@ -1,0 +1,695 @@
+//! Findings from facts, and findings of clusters in memory.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use libnetwork::cluster::leases::{Addresses, Disconnected};
+use libnetwork::cluster::rotation::Keys;
+use libnetwork::cluster::{Definitions, NetworkSettings, NewNetwork};
+use libnetwork::definitions::NetworkOptions;
+use libnetwork::membership::address::AddressState;
+use libnetwork::{NetworkDefinition, Networks, ServiceDefinition};
+use networkdb::internal::NetworkDb;
+use networkdb::internal::node::{MemberState, MemberStatus, NodeStatus, RefusedNode};
+use networkdb::internal::{Epoch, NodeTag};
+use networkdb::test::Cluster;
+use networkdb::{Key, NetworkId, NodeId};
+use overlay_sync::reconcile::report::NetworkReport;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::facts::{AddressFacts, TcpAnswer};
+use super::tables::records::Records;
+use super::tables::{Owned, TableFacts, definitions};
+use super::*;
+use crate::api::Finding;
+use crate::shim::{Health, Trouble};
+
+/// Returns a member that is up, at 192.0.2.`tag`.
+pub(super) fn member(name: &str, tag: u8) -> MemberStatus {
+    MemberStatus {
+        id: NodeId::new(name.parse().unwrap(), NodeTag(tag.into())),
+        addr: Some(([192, 0, 2, tag], 7_946).into()),
+        state: MemberState::Alive,
+        incarnation: None,
+        epoch: Epoch(1),
+        shortest_round_trip: None,
+        round_trip: None,
+        clock_ahead_ms: None,
+    }
+}
+
+/// Returns the facts of `n1` in a healthy cluster of four.
+pub(super) fn facts() -> Facts {
+    let members = (1..=4).map(|tag| member(&format!("n{tag}"), tag));
+    let members: Vec<MemberStatus> = members.collect();
+    Facts {
+        unix_time: Duration::ZERO,
+        me: members[0].id.clone(),
+        node: NodeStatus {
+            hostname: "h".to_owned(),
+            cluster: "c".to_owned(),
+            epoch: Epoch(1),
+            has_left: false,
+            is_sealed: true,
+            health_score: 0,
+            memory: 0,
+            memory_max: 100 << 20,
+            uptime: Duration::ZERO,
+            refused: Vec::new(),
+            silent: Vec::new(),
+            store_error: None,
+            refusal: None,
+        },
+        members,
+        mismatches: BTreeMap::new(),
+        returns: BTreeMap::new(),
+        is_cut_off: false,
+        tunnelled: [].into(),
+        called: Vec::new(),
+        tcp: BTreeMap::new(),
+        seeds: Vec::new(),
+        unresolved: Vec::new(),
+        last_member: None,
+        address: AddressFacts {
+            advertised: ([192, 0, 2, 1], 7_946).into(),
+            seen_at: None,
+            was_reached: true,
+            is_hidden: false,
+            is_choosing: false,
+            state: AddressState::default(),
+        },
+        syncs: Vec::new(),
+        differing: Vec::new(),
+        limits: Vec::new(),
+        tables: TableFacts::default(),
+        machine: MachineFacts::default(),
+        is_full: false,
+        starved: None,
+        is_searching: false,
+        has_only_new_members: false,
+        misses_lost_tables: false,
+        is_rotation_unfinished: false,
+        data_path: None,
+    }
+}
+
+/// Returns the causes of changed facts as text.
+fn found(change: impl FnOnce(&mut Facts)) -> Vec<String> {
+    let mut facts = facts();
+    change(&mut facts);
+    let causes = judge(&facts).causes;
+    causes.iter().map(ToString::to_string).collect()
+}
+
+#[track_caller]
+fn check(causes: &[String], expected: &[&str]) {
+    let is_expected = |(cause, start): (&String, &&str)| cause.starts_with(*start);
+    let is_right = causes.len() == expected.len() && causes.iter().zip(expected).all(is_expected);
+    assert!(is_right, "{causes:#?} instead of {expected:#?}");
+}
+
+#[test]
+fn silent_members_are_told_apart() {
+    check(&found(|_| {}), &[]);
+    let silent = |answer| {
+        found(|facts| {
+            facts.members[1].state = MemberState::Down;
+            let addr = facts.members[1].addr.unwrap();
+            facts
+                .tcp
+                .extend(Option::map(answer, |answer| (addr, answer)));
+        })
+    };
+    check(
+        &silent(None),
+        &[r#"down: "n2" at 192.0.2.2 is down: its host does not answer"#],
+    );
+    for (answer, expected) in [
+        (
+            TcpAnswer::Refuses,
+            r#"down: "n2" at 192.0.2.2 is down: its host answers, but no agent"#,
+        ),
+        (
+            TcpAnswer::Hangs,
+            r#"down: "n2" at 192.0.2.2 is down: its agent hangs"#,
+        ),
+        (
+            TcpAnswer::Answers,
+            r#"port: "n2" at 192.0.2.2 answers over TCP but not over UDP"#,
+        ),
+    ] {
+        check(&silent(Some(answer)), &[expected]);
+    }
+    let cut_off = found(|facts| {
+        let addr = facts.members[1].addr.unwrap();
+        facts.tcp.insert(addr, TcpAnswer::Silent);
+        facts.node.silent.push(facts.members[1].id.clone());
+    });
+    check(
+        &cut_off,
+        &[r#"port: "n2" at 192.0.2.2 is up, but this host gets no answer from it"#],
+    );
+    let blocked = found(|facts| {
+        let addr = facts.members[1].addr.unwrap();
+        facts.members[1].round_trip = Some(Duration::from_millis(1));
+        facts.tcp.insert(addr, TcpAnswer::Silent);
+    });
+    check(
+        &blocked,
+        &[r#"port: "n2" at 192.0.2.2 answers over UDP but not over TCP"#],
+    );
+    let alone = found(|facts| {
+        let others = facts.members[1..].iter_mut();
+        others.for_each(|member| member.state = MemberState::Down);
+    });
+    check(
+        &alone,
+        &["alone: this host reaches none of the 3 other hosts"],
+    );
+}
+
+#[test]
+fn host_that_hears_no_member_blames_no_port() {
+    let causes = found(|facts| {
+        let addresses = Vec::from_iter(facts.others().filter_map(|it| it.addr));
+        facts
+            .tcp
+            .extend(addresses.into_iter().map(|it| (it, TcpAnswer::Silent)));
+        facts.is_cut_off = true;
+    });
+    check(&causes, &["alone"]);
+}
+
+#[test]
+fn node_beyond_a_limit_says_which() {
+    use networkdb::internal::wire::{Counted, Refusal};
+    let (counted, nodes) = (Counted::Address, 64);
+    let refused = found(|facts| facts.node.refusal = Some(Refusal { counted, nodes }));
+    let reason = "the cluster already has its limit of 64 nodes at the IP address of this node";
+    check(
+        &refused,
+        &[&format!("alone: this host cannot join: {reason}")],
+    );
+}
+
+#[test]
+fn differences_between_hosts_are_found_on_both_sides() {
+    let ahead = |millis: &[i64]| {
+        found(|facts| {
+            for (member, millis) in facts.members[1..].iter_mut().zip(millis) {
+                member.clock_ahead_ms = Some(*millis);
+            }
+        })
+    };
+    check(&ahead(&[20_000, -20_000, 0]), &[]);
+    let theirs = r#"clock: the clock of "n3" is 300 s behind that of this host"#;
+    check(&ahead(&[0, -300_000, 5]), &[theirs]);
+    let ours = "clock: the clock of this host is 300 s behind those of the other hosts";
+    check(&ahead(&[300_000, 300_004, 300_000]), &[ours]);
+
+    let refused = found(|facts| {
+        facts.node.refused = [5, 40]
+            .map(|seconds| RefusedNode {
+                addr: [192, 0, 2, 9].into(),
+                reason: "another key".to_owned(),
+                silent_for: Duration::from_secs(seconds),
+                is_key: true,
+                node: None,
+                key: None,
+            })
+            .into();
+    });
+    check(
+        &refused,
+        &["refused: messages of the host at 192.0.2.9 are refused: another key"],
+    );
+    let shared = found(|facts| facts.members[1] = member("n1", 9));
+    let expected =
+        r#"node-id: "n1" is the id of several hosts, at 192.0.2.1:7946 and 192.0.2.9:7946"#;
+    check(&shared, &[expected]);
+    let flapping = found(|facts| {
+        let ids = [0, 1, 2].map(|index| facts.members[index].id.clone());
+        facts.returns = ids.into_iter().zip([0, 2, 3]).collect();
+    });
+    check(
+        &flapping,
+        &[r#"flapping: "n3" was declared down 3 times within five minutes"#],
+    );
+}
+
+/// Returns the causes in the report of a network, which lacks the members that are always there.
+fn found_in(report: serde_json::Value) -> Vec<String> {
+    let mut all = json!({"network": "ov", "state": "synced", "segments": [], "conflicts": [], "rejected": [],
+        "counts": {"drift": {"fdb": 0, "neighbours": 0, "devices": 0, "learned": 0}, "failures": 0, "failed_syncs": 0}});
+    let members = report.as_object().cloned().unwrap_or_default();
+    all.as_object_mut().unwrap().extend(members);
+    let report: NetworkReport = serde_json::from_value(all).unwrap();
+    found(|facts| {
+        facts.members[3].state = MemberState::Down;
+        facts.data_path = Some(DataPathFacts {
+            port: 4_789,
+            networks: vec![report],
+            ..DataPathFacts::default()
+        });
+    })
+}
+
+#[test]
+fn faults_of_the_shim_are_found() {
+    let found_with = |change: fn(&mut Health)| {
+        found(|facts| {
+            let mut path = DataPathFacts::default();
+            change(&mut path.shim);
+            facts.data_path = Some(path);
+        })
+        .join("\n")
+    };
+    assert_eq!(found_with(|_| ()), "");
+    for (change, start) in [
+        (
+            (|it| it.trouble = Some(Trouble::Slow)) as fn(&mut Health),
+            "kernel: the shim is slow",
+        ),
+        (
+            |it| it.trouble = Some(Trouble::Absent(String::new())),
+            "kernel: the shim does not run",
+        ),
+        (
+            |it| it.trouble = Some(Trouble::Hangs(String::new())),
+            "kernel: the shim does not answer",
+        ),
+        (
+            |it| it.unreachable = Some(String::new()),
+            "kernel: Docker does not reach the shim",
+        ),
+        (
+            |it| it.refused = [("dns/1".to_owned(), String::new())].into(),
+            "limit: the shim refuses 1 ",
+        ),
+    ] {
+        let found = found_with(change);
+        assert!(found.starts_with(start), "{found}");
+    }
+}
+
+#[test]
+fn faults_of_the_data_path_are_found() {
+    let down = r#"down: "n4" at 192.0.2.4 is down"#;
+    let tunnel = |last: u8, state: &str| {
+        json!({"host": format!("192.0.2.{last}"), "state": state, "sent": 9, "lost": 9, "mtu": 1450,
+            "mtu_passes": 1400, "mtu_lost": 1401, "mtu_of_host": 1450})
+    };
+    let tunnels = [
+        tunnel(2, "unreachable"),
+        tunnel(3, "mtu-mismatch"),
+        // Its host is down.
+        tunnel(4, "unreachable"),
+    ];
+    check(
+        &found_in(json!({"tunnels": tunnels})),
+        &[
+            down,
+            r#"tunnel: network "ov": the containers of "n2" at 192.0.2.2 cannot be reached: UDP port 4789"#,
+            r#"mtu: network "ov": packets of 1450 bytes, its MTU, do not reach the containers of "n3""#,
+        ],
+    );
+    let claimant = |key: &str, owner: &str| json!({"key": key, "owner": owner, "host": "x"});
+    let conflict = json!({"address": "10.0.1.11", "winner": claimant("b", "n2"), "losers": [claimant("a", "n1")]});
+    let rejected = json!({"key": "c", "owner": "n3", "reason": "no subnet"});
+    check(
+        &found_in(json!({"conflicts": [conflict], "rejected": [rejected]})),
+        &[
+            down,
+            r#"endpoint: network "ov": endpoint "c" of "n3" is not reachable: no subnet"#,
+            r#"address: network "ov": several endpoints have one address: "b" on "n2" gets its packets, "a" on "n1" does not 10.0.1.11"#,
+        ],
+    );
+    let fault = json!({"kind": "interface-down", "cause": "interface c1 is down", "command": "ip link set c1 up"});
+    check(
+        &found_in(json!({"faults": [fault]})),
+        &[down, r#"kernel: network "ov": interface c1 is down"#],
+    );
+    check(
+        &found_in(json!({"state": "refused", "reason": "MTU too large"})),
+        &[
+            down,
+            r#"layout: network "ov": its layout is refused on this host: MTU too large"#,
+        ],
+    );
+    check(
+        &found_in(json!({"is_overridden": true})),
+        &[
+            down,
+            r#"layout: network "ov": the config file of this host has another layout than the cluster"#,
+        ],
+    );
+}
+
+#[test]
+fn networks_with_one_name_or_vni_are_found() {
+    let network = |name: &str, vni: u32, third: u8| -> NetworkDefinition {
+        let subnets = [format!("10.0.{third}.0/24")];
+        serde_json::from_value(json!({"name": name, "vni": vni, "subnets": subnets})).unwrap()
+    };
+    let found = |networks: [NetworkDefinition; 2]| {
+        let mut causes = Vec::new();
+        definitions::conflicts(&networks.into_iter().collect(), &mut causes);
+        let texts = causes.iter().map(ToString::to_string);
+        texts.collect::<Vec<_>>()
+    };
+    let app = network("app", 5_000, 1);
+    check(&found([app.clone(), network("db", 5_001, 2)]), &[]);
+    check(
+        &found([app.clone(), network("app", 5_001, 2)]),
+        &["definition: two networks are named app: the name means "],
+    );
+    let same_vni = found([app, network("db", 5_000, 2)]);
+    assert!(same_vni[0].contains(" has the VNI 5000 of network "));
+}
+
+#[test]
+fn service_without_a_network_and_lost_addresses_are_found() {
+    let (mut causes, networks) = (Vec::new(), Networks::default());
+    let service = json!({"network": "0a1b", "name": "web"});
+    let service: ServiceDefinition = serde_json::from_value(service).unwrap();
+    definitions::orphans(&networks, &[service], &mut causes);
+    let lost = Disconnected {
+        network: NetworkId::new("0a1b").unwrap(),
+        endpoint: Key::new("e1").unwrap(),
+        addresses: vec!["10.0.1.5/24".parse().unwrap()],
+        keeper: "n2".parse().unwrap(),
+    };
+    definitions::lost_addresses(&networks, &[lost], &mut causes);
+    let texts = causes.iter().map(ToString::to_string);
+    check(
+        &texts.collect::<Vec<_>>(),
+        &[
+            "definition: service web is defined in network 0a1b, which was removed; run: ",
+            r#"address: endpoint "e1" in network 0a1b was disconnected: "n2" has given out its address 10.0.1.5, too"#,
+        ],
+    );
+}
+
+#[test]
+fn entries_of_a_stopped_member_are_not_offered_for_deletion() {
+    let found = |state: Option<MemberState>| {
+        let owner = member("n2", 2);
+        let example = ("overlay_peer_table".to_owned(), "c3".to_owned());
+        let owners = [(
+            owner.id.clone(),
+            Owned {
+                entries: 2,
+                example,
+            },
+        )]
+        .into();
+        let members = Vec::from_iter(state.map(|state| MemberStatus { state, ..owner }));
+        let (network, mut causes) = (NetworkId::new("net").unwrap(), Vec::new());
+        tables::absent_owners(&network, (&members, &[].into()), &owners, &mut causes);
+        Vec::from_iter(causes.iter().map(ToString::to_string))
+    };
+    check(&found(Some(MemberState::Down)), &[]);
+    check(&found(None), &[r#"down: "n2" is down: its containers run"#]);
+    for state in [MemberState::Left, MemberState::Alive] {
+        check(&found(Some(state)), &[r#"owner: network "net": 2 entries"#]);
+    }
+}
+
+#[test]
+fn owner_that_has_joined_since_the_members_were_read_is_not_down() {
+    let (id, example) = (member("n2", 2).id, Default::default());
+    let owners = [(
+        id.clone(),
+        Owned {
+            entries: 2,
+            example,
+        },
+    )]
+    .into();
+    let (network, mut causes) = (NetworkId::new("net").unwrap(), Vec::new());
+    tables::absent_owners(&network, (&[], &[id].into()), &owners, &mut causes);
+    assert!(causes.is_empty());
+}
+
+#[test]
+fn endpoints_with_an_auxiliary_address_or_a_vip_are_found() {
+    let network = json!({"name": "app", "vni": 5_000, "subnets": ["10.0.1.0/24"], "options": {"reserved": {"router": "10.0.1.5"}}});
+    let network: NetworkDefinition = serde_json::from_value(network).unwrap();
+    let service = json!({"network": network.id(), "name": "web", "vip": "10.0.1.7"});
+    let services = [serde_json::from_value(service).unwrap()];
+    let (mut records, mut causes) = (Records::default(), Vec::new());
+    for last in 5..=7 {
+        let value = format!("\x0a\x0b10.0.1.{last}/24");
+        records.take("overlay_peer_table", &format!("e{last}"), value.as_bytes());
+    }
+    definitions::misplaced(&network, &services, &records, &mut causes);
+    check(
+        &Vec::from_iter(causes.iter().map(ToString::to_string)),
+        &[
+            r#"address: endpoint "e5" in network app has the auxiliary address "router" 10.0.1.5"#,
+            r#"address: endpoint "e7" in network app has the VIP of service web 10.0.1.7"#,
+        ],
+    );
+}
+
+#[test]
+fn services_whose_names_differ_in_case_are_found() {
+    let network = json!({"name": "app", "vni": 5_000, "subnets": ["10.0.1.0/24"]});
+    let network: NetworkDefinition = serde_json::from_value(network).unwrap();
+    let service =
+        |name| serde_json::from_value(json!({"network": network.id(), "name": name})).unwrap();
+    let (services, mut causes) = (["SHOP", "api", "shop"].map(service), Vec::new());
+    definitions::equal_names(&Networks::from_iter([network]), &services, &mut causes);
+    let texts = Vec::from_iter(causes.iter().map(ToString::to_string));
+    check(
+        &texts,
+        &["definition: the services SHOP and shop of network app"],
+    );
+}
+
+#[test]
+fn member_without_answers_is_found() {
+    let found = found(|facts| facts.node.silent = vec![facts.members[1].id.clone()]);
+    let expected = r#"silent: "n2" is up but does not answer requests"#;
+    check(&found, &[expected]);
+}
+
+#[test]
+fn starved_host_calls_no_other_one_old_or_blocked() {
+    let found = |starved| {
+        let mut facts = facts();
+        facts.starved = starved;
+        facts
+            .tcp
+            .insert(facts.members[1].addr.unwrap(), TcpAnswer::Silent);
+        facts.tables.causes.push(tracker::Cause::new(
+            "",
+            codes::encryption_on_old_hosts("n3"),
+        ));
+        facts.node.store_error = Some("full".to_owned());
+        Vec::from_iter(judge(&facts).causes.iter().map(|it| it.coded.code.function))
+    };
+    assert_eq!(
+        found(None),
+        [
+            "encryption_on_old_hosts",
+            "member_unreachable",
+            "state_not_stored"
+        ]
+    );
+    assert_eq!(found(Some(3)), ["state_not_stored", "node_late"]);
+}
+
+/// A machine without a data path.
+#[derive(Debug)]
+struct Bare;
+
+#[async_trait::async_trait]
+impl Machine for Bare {
+    async fn read_data_path(&mut self, _: usize, _: bool) -> Option<DataPathFacts> {
+        None
+    }
+
+    async fn read(&mut self, _: &Facts) -> MachineFacts {
+        MachineFacts::default()
+    }
+
+    fn doubt(&self, _: IpAddr) {}
+
+    fn named(&self, text: &str) -> String {
+        text.to_owned()
+    }
+
+    fn has_threads(&self) -> bool {
+        false
+    }
+}
+
+/// Nodes of a cluster in memory, each with a watcher that reads the facts once a second.
+struct Rig {
+    cluster: Cluster,
+    watchers: BTreeMap<String, Watcher>,
+}
+
+impl Rig {
+    fn new(seed: u64) -> Self {
+        Self {
+            cluster: Cluster::new(seed),
+            watchers: BTreeMap::new(),
+        }
+    }
+
+    async fn watch(&mut self, name: &str, db: NetworkDb) {
+        let definitions = Definitions::open(&db).await.unwrap();
+        tokio::spawn(definitions.membership.clone().run_unless_started());
+        let watcher = Watcher::new(Sources {
+            db,
+            keys: Keys::new(&definitions, None),
+            membership: definitions.membership,
+            join: Vec::new(),
+            address: watch::channel(AddressState::default()).1,
+            machine: Box::new(Bare),
+        });
+        self.watchers.insert(name.to_owned(), watcher);
+    }
+
+    async fn start(&mut self, name: &str) {
+        let db = self.cluster.start(name).await;
+        db.network("net").await.unwrap();
+        self.watch(name, db.into_node()).await;
+    }
+
+    async fn restart(&mut self, name: &str) {
+        let db = self.cluster.restart(name).await;
+        self.watch(name, db.into_node()).await;
+    }
+
+    async fn crash(&mut self, name: &str) {
+        self.watchers.remove(name);
+        self.cluster.crash(name).await;
+    }
+
+    /// Waits and returns all findings of all nodes.
+    async fn findings(&mut self, seconds: u64) -> Vec<(String, Finding)> {
+        let mut found = Vec::new();
+        for _ in 0..seconds {
+            sleep(PERIOD).await;
+            for (name, watcher) in &mut self.watchers {
+                let status = watcher.evaluate(false).await.unwrap();
+                let findings = status.findings.into_iter();
+                found.extend(findings.map(|it| (name.clone(), it.finding)));
+            }
+        }
+        found
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clusters_whose_nodes_join_leave_and_restart_have_no_findings() {
+    churn(0..10).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "takes long; a nightly step runs it"]
+async fn many_more_such_clusters_have_no_findings() {
+    churn(10..100).await;
+}
+
+async fn churn(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
+        let (mut rig, mut rng) = (Rig::new(seed), StdRng::seed_from_u64(seed));
+        for name in ["a", "b", "c", "d"] {
+            rig.start(name).await;
+        }
+        for round in 0..10 {
+            let names: Vec<String> = rig.watchers.keys().cloned().collect();
+            let name = &names[rng.random_range(0..names.len())];
+            match rng.random_range(0..3) {
+                // A restart that takes some seconds.
+                0 => {
+                    rig.crash(name).await;
+                    let found = rig.findings(rng.random_range(0..8)).await;
+                    assert_eq!(found, [], "seed {seed}, {name} restarts");
+                    rig.restart(name).await;
+                }
+                1 if names.len() > 2 => {
+                    let watcher = rig.watchers.remove(name).unwrap();
+                    watcher.reader.db.depart().await;
+                }
+                _ => rig.start(&format!("new{round}")).await,
+            }
+            let found = rig.findings(rng.random_range(0..8)).await;
+            assert_eq!(found, [], "seed {seed}, round {round}");
+        }
+        // Their tasks would keep the nodes running.
+        for name in Vec::from_iter(rig.watchers.keys().cloned()) {
+            rig.crash(&name).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_is_down_is_found_until_it_returns() {
+    let mut rig = Rig::new(1);
+    for name in ["a", "b", "c"] {
+        rig.start(name).await;
+    }
+    rig.crash("c").await;
+    assert_eq!(rig.findings(10).await, []);
+    rig.findings(5).await;
+    let found = rig.findings(1).await;
+    let kinds: Vec<(&str, Kind)> = found.iter().map(|it| (&*it.0, it.1.kind)).collect();
+    assert_eq!(kinds, [("a", Kind::Down), ("b", Kind::Down)]);
+    rig.restart("c").await;
+    rig.findings(8).await;
+    assert_eq!(rig.findings(1).await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_an_old_host_ignores_is_found_until_it_is_upgraded() {
+    let mut rig = Rig::new(2);
+    let db = rig.cluster.start("new").await.into_node();
+    rig.watch("new", db.clone()).await;
+    let definitions = Definitions::open(&db).await.unwrap();
+    tokio::spawn(definitions.clone().maintain());
+    let addresses = Addresses::start(&db).await.unwrap();
+    let network = |name: &str, subnet: &str| NewNetwork {
+        name: name.to_owned().try_into().unwrap(),
+        vni: None,
+        subnets: Some(vec![subnet.to_owned()].try_into().unwrap()),
+        settings: NetworkSettings::default(),
+    };
+    let mail = network("mail", "10.1.0.0/24");
+    let mail = definitions.create_network(&mail).await.unwrap().definition;
+    let (id, key, ip) = (
+        mail.id(),
+        Key::new("dns").unwrap(),
+        "10.1.0.254".parse().ok(),
+    );
+    addresses.assign(&id, mail.subnets, &key, ip).await.unwrap();
+    assert_eq!(rig.findings(8).await, []);
+
+    // Without `maintain` it publishes no record.
+    let db = rig.cluster.start("old").await.into_node();
+    let old = Definitions::open(&db).await.unwrap();
+    old.networks().await.unwrap();
+    let (ranged, mut options) = (network("ranged", "10.2.0.0/24"), NetworkOptions::default());
+    options.ranges.push("10.2.0.0/25".parse().unwrap());
+    let created = definitions.create_network_with(&ranged, &options).await;
+    created.unwrap();
+    // A slow host of this release looks the same.
+    assert_eq!(rig.findings(12).await, []);
+    rig.findings(11).await;
+    let found = Vec::from_iter(rig.findings(1).await.iter().map(|it| it.1.to_string()));
+    let expected = [
+        "definition: network ranged has an address range, a gateway or auxiliary addresses, which the old agents on old at ",
+        "address: network mail: the old agents on old at ",
+    ];
+    check(&found, &expected);
+    tokio::spawn(old.maintain());
+    rig.findings(8).await;
+    assert_eq!(rig.findings(1).await, []);
+}

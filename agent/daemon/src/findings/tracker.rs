@@ -1,0 +1,193 @@
+//! Decides when a cause becomes a finding, and when the finding ends.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use libnetwork::fault::Coded;
+use libnetwork::{Fault, Subject};
+use tokio::time::Instant;
+
+use super::located::{Located, Place, kind_of};
+use crate::api::Kind;
+
+/// Time without its cause after which a finding ends, so that it does not come and go.
+const GAP: Duration = Duration::from_secs(3);
+
+/// Something that is not well at the moment. It becomes a finding when it has lasted for some time.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Cause {
+    pub(super) coded: Coded,
+    value: Option<String>,
+    /// Distinguishes causes of one kind. Their codes and arguments can change while a finding lasts.
+    subject: String,
+    after: Duration,
+    pub(super) place: Place,
+}
+
+#[derive(Debug)]
+struct Tracked {
+    since: Instant,
+    last: Instant,
+    /// `None` until it has lasted.
+    found: Option<Located>,
+}
+
+/// Change of the findings.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) enum Change {
+    Found(Located),
+    Ended(Located),
+}
+
+/// The current causes, by kind and subject.
+#[derive(Debug, Default)]
+pub(super) struct Tracker(BTreeMap<(Kind, String), Tracked>);
+
+impl Cause {
+    pub(super) fn new(subject: impl ToString, coded: Coded) -> Self {
+        Self {
+            subject: subject.to_string(),
+            after: Duration::from_secs(coded.code.after),
+            place: Place::default(),
+            value: None,
+            coded,
+        }
+    }
+
+    /// Converts the faults of containers, their networks and their engines.
+    pub(super) fn of_faults<'a>(
+        faults: impl Iterator<Item = &'a Fault>,
+    ) -> impl Iterator<Item = Self> {
+        let mut counts: BTreeMap<Subject, usize> = BTreeMap::new();
+        faults.map(move |fault| {
+            let count = counts.entry(fault.subject.clone()).or_default();
+            *count += 1;
+            Self::new(
+                format!("{:?}/{count}", fault.subject),
+                fault.cause().clone(),
+            )
+        })
+    }
+
+    /// Returns its finding. `named` replaces ids by names.
+    pub(super) fn located(&self, named: &dyn Fn(&str) -> String) -> Located {
+        let mut located = Located::new(&self.coded, named);
+        (located.finding.value, located.place) = (self.value.clone(), self.place.clone());
+        located
+    }
+
+    /// Sets the VXLAN port of the cluster.
+    pub(super) fn with_usual_port(mut self, port: u16) -> Self {
+        self.place.usual_port = Some(port);
+        self
+    }
+
+    /// Sets another time after which it becomes a finding than that of its code.
+    pub(super) fn after(self, seconds: u64) -> Self {
+        let after = Duration::from_secs(seconds);
+        Self { after, ..self }
+    }
+
+    /// Sets the host that it is about, and the ports that are closed.
+    pub(super) fn about(mut self, host: Option<IpAddr>, ports: &[u16]) -> Self {
+        (self.place.host, self.place.ports) = (host, ports.to_vec());
+        self
+    }
+
+    /// Sets the network whose tunnel is broken.
+    pub(super) fn in_network(mut self, id: &str) -> Self {
+        self.place.network = Some(id.to_owned());
+        self
+    }
+
+    /// Adds an address from the value of an entry.
+    pub(super) fn with_value(mut self, value: impl ToString) -> Self {
+        self.value = Some(value.to_string());
+        self
+    }
+}
+
+impl Tracker {
+    /// Replaces the current causes, and returns the findings that have appeared or ended.
+    pub(super) fn update(
+        &mut self,
+        causes: Vec<Cause>,
+        now: Instant,
+        named: &dyn Fn(&str) -> String,
+    ) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for cause in causes {
+            let key = (kind_of(cause.coded.code), cause.subject.clone());
+            let tracked = self.0.entry(key).or_insert(Tracked {
+                since: now,
+                last: now,
+                found: None,
+            });
+            tracked.last = now;
+            if tracked.found.is_some()
+                || now.saturating_duration_since(tracked.since) >= cause.after
+            {
+                let located = cause.located(named);
+                if tracked.found.replace(located.clone()).is_none() {
+                    changes.push(Change::Found(located));
+                }
+            }
+        }
+        self.0.retain(|_, tracked| {
+            let absent = now.saturating_duration_since(tracked.last);
+            let has_ended = !absent.is_zero() && (tracked.found.is_none() || absent >= GAP);
+            changes.extend(tracked.found.take_if(|_| has_ended).map(Change::Ended));
+            !has_ended
+        });
+        changes
+    }
+
+    /// Returns the findings, the most important first.
+    pub(super) fn findings(&self) -> Vec<Located> {
+        self.0.values().filter_map(|it| it.found.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+impl std::fmt::Display for Cause {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.located(&str::to_owned).finding.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cause(text: &str) -> Cause {
+        Cause::new(
+            "n1",
+            crate::findings::codes::host_down(text, [192, 0, 2, 1].into(), ""),
+        )
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "some instant to count from")]
+    fn cause_becomes_a_finding_when_it_has_lasted_and_ends_after_a_gap() {
+        let (start, mut tracker) = (Instant::now(), Tracker::default());
+        let mut update = |seconds, causes: &[Cause]| {
+            let changes = tracker.update(
+                causes.to_vec(),
+                start + Duration::from_secs(seconds),
+                &str::to_owned,
+            );
+            (changes, tracker.findings().len())
+        };
+        assert_eq!(update(0, &[cause("a")]), (vec![], 0));
+        assert_eq!(update(9, &[]), (vec![], 0), "too short");
+        assert_eq!(update(10, &[cause("a")]), (vec![], 0), "it begins again");
+        assert_eq!(update(19, &[cause("a")]), (vec![], 0));
+        let found = Change::Found(cause("b").located(&str::to_owned));
+        assert_eq!(update(20, &[cause("b")]), (vec![found], 1));
+        assert_eq!(update(22, &[]), (vec![], 1), "a short gap");
+        assert_eq!(update(24, &[cause("c")]), (vec![], 1));
+        let ended = Change::Ended(cause("c").located(&str::to_owned));
+        assert_eq!(update(27, &[]), (vec![ended], 0));
+    }
+}

@@ -1,0 +1,102 @@
+//! The files with the gossip keys and with the invitations. [`libnetwork::cluster`] has the rules for them.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+use std::{fmt, fs, io};
+
+use anyhow::{Context as _, Result};
+use async_trait::async_trait;
+use libnetwork::cluster::invitations::{Content, LedgerFile};
+use libnetwork::cluster::rotation::{KeyFile, Ring};
+use networkdb::GossipKey;
+use rand::SeedableRng as _;
+use rand::rngs::{StdRng, SysRng};
+use tokio::task::spawn_blocking;
+
+use crate::private_file::{read_secret, write_private_with};
+
+/// Name of the file with the invitations, in the state directory.
+pub const LEDGER: &str = "invitations.json";
+
+#[derive(Debug)]
+struct File(PathBuf);
+
+#[async_trait]
+impl KeyFile for File {
+    fn read(&self) -> Result<Ring, String> {
+        read(&self.0).map_err(|error| format!("{error:#}"))
+    }
+
+    async fn write(&self, ring: &Ring) -> Result<(), String> {
+        let text = ring.to_string();
+        LedgerFile::write(self, Box::new(|_| text)).await
+    }
+}
+
+#[async_trait]
+impl LedgerFile for File {
+    fn read(&self) -> Result<Option<String>, String> {
+        match fs::read(&self.0) {
+            Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(format!("cannot read {self}: {error}")),
+        }
+    }
+
+    async fn write(&self, text: Content) -> Result<(), String> {
+        let path = self.0.clone();
+        let write = move || write_private_with(&path, |new| text(&origin(new)));
+        let written = spawn_blocking(write).await;
+        let written = written.map_err(|error| error.to_string())?;
+        written.map_err(|error| format!("{error:#}"))
+    }
+
+    fn origin(&self) -> String {
+        origin(&self.0)
+    }
+}
+
+impl fmt::Display for File {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.display().fmt(f)
+    }
+}
+
+/// Returns the file with the invitations in a state directory.
+pub(crate) fn ledger(dir: &Path) -> Arc<dyn LedgerFile> {
+    Arc::new(File(dir.join(LEDGER)))
+}
+
+/// Returns the key file at a path.
+pub(crate) fn file(path: PathBuf) -> Arc<dyn KeyFile> {
+    Arc::new(File(path))
+}
+
+/// Reads a key file.
+pub fn read(path: &Path) -> Result<Ring> {
+    let name = format!("key file {}", path.display());
+    Ring::parse(&read_secret(&name, path)?).context(name)
+}
+
+/// Generates a key with the random number generator of the operating system.
+pub fn fresh_key() -> Result<GossipKey> {
+    let mut rng =
+        StdRng::try_from_rng(&mut SysRng).context("cannot read random numbers from the system")?;
+    Ok(GossipKey::generate_from(&mut rng))
+}
+
+/// Identifies a file by the time of its creation, which no copy keeps and a rename does. A copy of the disk runs on another machine.
+fn origin(path: &Path) -> String {
+    let created = fs::metadata(path).and_then(|it| it.created()).ok();
+    let created = created.and_then(|it| Some(it.duration_since(UNIX_EPOCH).ok()?.as_nanos()));
+    // Some file systems lack that time. The node's key is written once, and no copy keeps its time of change.
+    let of_key = || {
+        let key = fs::metadata(path.with_file_name("key"));
+        key.map(|it| format!("{}.{}", it.ctime(), it.ctime_nsec()))
+    };
+    let time = created.map_or_else(|| of_key().unwrap_or_default(), |it| it.to_string());
+    let machine = fs::read_to_string("/sys/class/dmi/id/product_uuid").unwrap_or_default();
+    format!("{time} {}", machine.trim().to_lowercase())
+}

@@ -1,0 +1,193 @@
+//! The agent. The crate `agent` has its command line, and exports the items that are not hidden.
+//!
+//! A module imports only those after it in this table; `cargo xtask tidy` rejects a cycle.
+//!
+//! | module | |
+//! |---|---|
+//! | `supervisor` | starts, supervises and stops the parts of an agent |
+//! | `routes` | the HTTP API and the metrics |
+//! | `check`, `survey`, `rotation` | ask many hosts: trace a path, describe the cluster, replace the gossip key |
+//! | `rpc` | requests between hosts, and the answers of this one |
+//! | `findings` | what `networkdb status` reports |
+//! | `datapath`, `firewall`, `encryption`, `membership` | run the data path, the rules of the host, WireGuard and the map of the hosts |
+//! | `discovery` | the sockets that list the containers of all hosts |
+//! | `parts` | the handle of a running agent |
+//! | `shim`, `engines`, `keys` | the second process; Docker, Podman and CNI; the gossip keys |
+//! | `process`, `settings`, `address` | output, log, signals and systemd; flags and config file; the address of the host |
+//! | `directory`, `names`, `private_file`, `compat` | names for ids; quoting; files with secrets; released metric names |
+//! | `api`, `swarm_overlays` | the types of the HTTP API; the inspection of swarm's own overlay networks |
+
+#[doc(hidden)]
+pub mod address;
+pub mod api;
+mod check;
+mod compat;
+#[doc(hidden)]
+pub mod datapath;
+#[doc(hidden)]
+pub mod directory;
+mod discovery;
+mod encryption;
+#[doc(hidden)]
+pub mod engines;
+#[doc(hidden)]
+pub mod findings;
+mod firewall;
+#[doc(hidden)]
+pub mod keys;
+mod membership;
+#[doc(hidden)]
+pub mod names;
+mod parts;
+#[doc(hidden)]
+pub mod private_file;
+#[doc(hidden)]
+pub mod process;
+mod rotation;
+#[doc(hidden)]
+pub mod routes;
+mod rpc;
+#[doc(hidden)]
+pub mod settings;
+#[doc(hidden)]
+pub mod shim;
+#[doc(hidden)]
+pub mod supervisor;
+mod survey;
+#[doc(hidden)]
+pub mod swarm_overlays;
+
+use std::pin::pin;
+use std::time::Duration;
+
+use diagnostic::api::Problem;
+use diagnostic::{Call, Client, ClientError};
+use serde::de::DeserializeOwned;
+use tokio::time::sleep;
+
+/// A second name of the agent's socket, in a directory that the container of `ssd` mounts.
+#[doc(hidden)]
+pub const SHARED_SOCKET: &str = "/var/run/docker/netns/networkdb.sock";
+
+/// Longest time for which a command repeats a request, and the pause between two.
+const RETRY_MAX: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Sends a request. Repeats it while the agent restarts or has just started, and while a member is too slow to reply.
+pub async fn call<T: DeserializeOwned>(client: &Client, call: &Call<T>) -> Result<T, ClientError> {
+    let is_passing = |error: &ClientError| {
+        let is_refused_for_now = |it: &Problem| {
+            it.is_starting()
+                || it.code() == "no-consent" && it.to_string().contains("no reply from")
+        };
+        client.is_restart(error)
+            || matches!(error, ClientError::Refused(it) if is_refused_for_now(it))
+    };
+    let mut deadline = pin!(sleep(RETRY_MAX));
+    loop {
+        match client.call(call).await {
+            Err(error) if is_passing(&error) => tokio::select! {
+                biased;
+                () = &mut deadline => return Err(error),
+                () = sleep(RETRY_PAUSE) => {}
+            },
+            done => return done,
+        }
+    }
+}
+
+/// Describes why an agent could not be asked: its address, the cause and the next step.
+#[must_use]
+pub fn describe(client: &Client, error: &anyhow::Error) -> String {
+    let text = format!("agent at {}: {error:#}", client.addr());
+    let advice = error.downcast_ref().and_then(ClientError::advice);
+    // There, `up` would found a cluster without the safe settings.
+    let is_new = matches!(std::fs::exists("/var/lib/networkdb/agent.json"), Ok(false));
+    match advice {
+        Some(advice) if is_new && advice.contains("`networkdb up`") => {
+            format!("{text}; on a new host use `networkdb init` or `networkdb join`, else {advice}")
+        }
+        Some(advice) => format!("{text}; {advice}"),
+        None => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use diagnostic::{ServerAddr, restart};
+    use hyper::Method;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    /// Answers one request with each reply: `None` hangs up, and an empty text is a success.
+    async fn serve(listener: UnixListener, replies: &[Option<&str>]) {
+        for reply in replies {
+            let (mut stream, mut request) = (listener.accept().await.unwrap().0, Vec::new());
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(stream.read_u8().await.unwrap());
+            }
+            let (status, body) = match *reply {
+                None => continue,
+                Some("") => (200, "7".to_owned()),
+                Some(it) => (
+                    503,
+                    format!(r#"{{"type":"urn:networkdb:problem:no-consent","detail":"{it}"}}"#),
+                ),
+            };
+            let head = format!("content-length: {}\r\nconnection: close", body.len());
+            let response = format!("HTTP/1.1 {status} -\r\n{head}\r\n\r\n{body}");
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    }
+
+    async fn post(socket: &Path) -> Result<u8, ClientError> {
+        let client = Client::new(ServerAddr::Unix(socket.to_owned()));
+        call(&client, &Call::new(Method::POST, &["any"])).await
+    }
+
+    #[tokio::test]
+    async fn request_is_repeated_only_for_a_slow_member_or_an_announced_restart() {
+        let slow = Some("no reply from host2");
+        for (replies, restarts, passes) in [
+            ([slow, slow], false, true),
+            ([slow, Some("host2 runs an earlier version")], false, false),
+            ([None, None], true, true),
+            ([slow, None], false, false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let socket = dir.path().join("socket");
+            if restarts {
+                restart::announce(&socket, Duration::from_secs(25)).unwrap();
+            }
+            let listener = UnixListener::bind(&socket).unwrap();
+            tokio::spawn(async move { serve(listener, &[replies[0], replies[1], Some("")]).await });
+            assert_eq!(post(&socket).await.is_ok(), passes, "{replies:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn client_waits_for_a_socket_only_while_an_agent_is_expected() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
+        restart::announce(&socket, Duration::from_secs(25)).unwrap();
+        let late = async {
+            sleep(RETRY_PAUSE).await;
+            serve(UnixListener::bind(&socket).unwrap(), &[Some("")]).await;
+        };
+        let answered = tokio::try_join!(biased; post(&socket), async { late.await; Ok(()) });
+        assert_eq!(answered.unwrap().0, 7);
+        restart::end(&socket);
+        assert!(!restart::is_expected(&socket));
+        assert!(matches!(
+            post(&socket).await,
+            Err(ClientError::Connect { .. })
+        ));
+        // The clock was set back.
+        restart::announce(&socket, Duration::from_hours(1)).unwrap();
+        assert!(!restart::is_expected(&socket));
+    }
+}

@@ -1,0 +1,98 @@
+//! Makes names and texts from other nodes safe for file names and terminals.
+
+use std::fmt::Write;
+
+pub use libnetwork::fault::{foreign, phrase, shown};
+pub use networkdb::internal::input::{one_line as line, shell_word as argument};
+use sha2::{Digest, Sha256};
+
+/// Longest file name; the end of a longer one is replaced by a hash.
+const FILE_BYTES_MAX: usize = 100;
+
+/// Converts any name to a file name.
+pub fn file(name: &str) -> String {
+    let escaped = encode(name);
+    if escaped.len() <= FILE_BYTES_MAX && !escaped.bytes().all(|byte| byte == b'.') {
+        return escaped;
+    }
+    if escaped.len() <= FILE_BYTES_MAX {
+        // The names "", "." and ".." are not file names.
+        return format!("%{}", escaped.replace('.', "%2E"));
+    }
+    // The escaped name is ASCII, so it can be cut anywhere.
+    let mut cut = escaped[..FILE_BYTES_MAX - 17].to_owned();
+    cut.push('-');
+    for byte in &Sha256::digest(name)[..8] {
+        push(&mut cut, format_args!("{byte:02x}"));
+    }
+    cut
+}
+
+fn encode(name: &str) -> String {
+    let mut encoded = String::new();
+    for byte in name.bytes() {
+        if byte.is_ascii_alphanumeric() || b"._-".contains(&byte) {
+            encoded.push(byte.into());
+        } else {
+            push(&mut encoded, format_args!("%{byte:02X}"));
+        }
+    }
+    encoded
+}
+
+fn push(text: &mut String, what: std::fmt::Arguments<'_>) {
+    text.write_fmt(what)
+        .expect("writing to a string cannot fail");
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn any_name_becomes_a_file_name() {
+        let long = "a".repeat(101);
+        let longer = "a".repeat(255);
+        let names = [
+            "",
+            ".",
+            "..",
+            "...",
+            "%",
+            "%2E",
+            "%2E%2E",
+            "/etc/passwd",
+            "../x",
+            "a\nb",
+            "é",
+            "a b",
+            &long,
+            &longer,
+        ];
+        let files: BTreeSet<_> = names.iter().map(|name| file(name)).collect();
+        assert_eq!(files.len(), names.len(), "{files:?}");
+        for file in &files {
+            assert!((1..=FILE_BYTES_MAX).contains(&file.len()), "{file}");
+            assert!(!file.starts_with('.') || file.contains('x'), "{file}");
+            let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"%._-".contains(&byte);
+            assert!(file.bytes().all(is_safe), "{file}");
+        }
+        assert_eq!(file("net-1_x.y"), "net-1_x.y");
+        assert_eq!(file("a/b"), "a%2Fb");
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(
+            shown("a\nFLAG \x1b[31m\"\\"),
+            r#""a\u{a}FLAG \u{1b}[31m\"\\""#
+        );
+        assert_eq!(shown("\u{202e}x\u{200b}"), r#""\u{202e}x\u{200b}""#);
+        assert_eq!(shown(&"x".repeat(200)).len(), 128 + 5);
+        assert_eq!(line("é ok\r"), "é ok\\u{d}");
+        assert_eq!(argument("net-1"), "net-1");
+        assert_eq!(argument("a'; reboot"), r"'a'\''; reboot'");
+    }
+}

@@ -1,0 +1,229 @@
+//! The handle of all parts of a running agent. The daemon starts them one by one.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use diagnostic::api::Problem;
+use libnetwork::cluster::invitations::Invitations;
+use libnetwork::cluster::leases::Addresses;
+use libnetwork::cluster::rotation::Keys;
+use libnetwork::cluster::{self, Definitions};
+use libnetwork::controller::{EXPOSED_NAME, Endpoint};
+use libnetwork::engine::Health;
+use libnetwork::services::image::ImageLabels;
+use libnetwork::{Controller, Fault};
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::Lookup;
+use networkdb::{Key, NetworkId, TableName};
+use overlay_sync::DataPath;
+use overlay_sync::kernel::firewall::Firewall;
+use overlay_sync::kernel::wireguard::WireGuard;
+use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
+use tokio::sync::watch;
+
+use crate::api::definitions::NetworkDefinition;
+use crate::engines::docker::{Docker, ID_MIN};
+use crate::engines::plugged::Plugged;
+use crate::shim;
+
+/// The parts that start in the background.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Started {
+    pub(crate) addresses: Option<Addresses>,
+    /// Needs a data path.
+    pub(crate) controller: Option<Controller>,
+    /// Needs a shim.
+    pub(crate) docker: Option<Docker>,
+    /// Starts with the controller.
+    pub(crate) plugged: Option<Plugged>,
+}
+
+/// The parts that exist only with `--data-path on`.
+#[derive(Clone, Debug)]
+pub(crate) struct DataPathParts {
+    pub(crate) path: DataPath,
+    pub(crate) firewall: Firewall,
+    pub(crate) wireguard: WireGuard,
+    pub(crate) wireguard_port: u16,
+    /// UDP port of VXLAN.
+    pub(crate) port: u16,
+    pub(crate) shim: watch::Receiver<shim::Health>,
+    /// Directory of the namespaces. A shim that systemd has not started has its log there.
+    pub(crate) dir: PathBuf,
+    pub(crate) image_labels: ImageLabels,
+    /// The host has the settings of `init`, so its cluster probably encrypts.
+    pub(crate) expects_encryption: bool,
+}
+
+/// The parts of this agent. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Parts {
+    pub(crate) db: NetworkDb,
+    pub(crate) definitions: Definitions,
+    pub(crate) keys: Keys,
+    pub(crate) invitations: Invitations,
+    pub(crate) has_state_dir: bool,
+    pub(crate) data_path: Option<DataPathParts>,
+    /// Unix socket of the diagnostic server.
+    pub(crate) socket: Option<PathBuf>,
+    pub(crate) started: watch::Receiver<Started>,
+}
+
+impl Parts {
+    /// Waits until containers can be attached. Returns at once if this agent attaches none.
+    pub(crate) async fn ready(mut self) {
+        while self
+            .controller()
+            .is_err_and(|problem| problem.is_starting())
+        {
+            if self.started.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns an error if this node would forget the addresses.
+    pub(crate) fn require_state_dir(&self) -> Result<(), Problem> {
+        match self.has_state_dir {
+            true => Ok(()),
+            false => Err(Problem::no_state_dir(
+                "this agent would forget the address when it restarts; start it with --state-dir",
+            )),
+        }
+    }
+
+    pub(crate) fn addresses(&self) -> Result<Addresses, Problem> {
+        let addresses = self.started.borrow().addresses.clone();
+        addresses.ok_or_else(|| Problem::starting("this host has just started"))
+    }
+
+    pub(crate) fn controller(&self) -> Result<Controller, Problem> {
+        if self.data_path.is_none() {
+            return Err(Problem::no_data_path(
+                "this agent does not connect containers; start it with --data-path on",
+            ));
+        }
+        self.require_state_dir()?;
+        let controller = self.started.borrow().controller.clone();
+        controller.ok_or_else(|| Problem::starting("this host has just started"))
+    }
+
+    /// Returns the Docker engine of this host.
+    pub(crate) fn docker(&self) -> Result<Docker, Problem> {
+        self.controller()?;
+        let docker = self.started.borrow().docker.clone();
+        docker.ok_or_else(|| Problem::no_data_path("no shim runs, so no engine is connected"))
+    }
+
+    /// Returns the engines of this host that have a plugin.
+    pub(crate) fn plugged(&self) -> Result<Plugged, Problem> {
+        self.controller()?;
+        let plugged = self.started.borrow().plugged.clone();
+        plugged.ok_or_else(|| Problem::starting("this host has just started"))
+    }
+
+    /// Returns the health that its engine reports for the container of an endpoint.
+    pub(crate) fn health(&self, endpoint: &Endpoint) -> Option<Health> {
+        let (started, name) = (self.started.borrow().clone(), endpoint.name.as_str());
+        match endpoint.engine()? {
+            "docker" => started.docker?.health(name),
+            "podman" => started.plugged?.podman.health(name),
+            _ => None,
+        }
+    }
+
+    /// Returns what does not work for the containers of this host.
+    pub(crate) fn faults(&self) -> Vec<Fault> {
+        let own = self
+            .started
+            .borrow()
+            .controller
+            .as_ref()
+            .map(Controller::networks);
+        let routes = self.definitions.hidden_routes(&own.unwrap_or_default());
+        [self.definitions.faults.list(|_| true), routes].concat()
+    }
+
+    /// Returns the id of a network of the cluster for its name, or for its id in Docker or in swarm.
+    pub(crate) fn network_id(&self, name: &str) -> Option<NetworkId> {
+        let is_attached = |id: &NetworkId| self.db.is_attached(id);
+        // Other programs can use networks that are not defined, with any id.
+        if NetworkId::new(name).is_ok_and(|id| is_attached(&id)) {
+            return None;
+        }
+        let defined = self.definitions.known_networks();
+        let is_named = |network: &&libnetwork::NetworkDefinition| {
+            network.swarm().is_some_and(|swarm| {
+                let has_id =
+                    name.len() >= ID_MIN && swarm.ids.iter().any(|id| id.starts_with(name));
+                has_id || swarm.name.as_str() == name || network.local_name() == name
+            })
+        };
+        let found = defined.find(name).or_else(|| defined.iter().find(is_named));
+        let defined = found.map(|network| network.id());
+        defined.or_else(|| self.started.borrow().docker.as_ref()?.network(name))
+    }
+
+    /// Returns the networks of this host.
+    pub(crate) fn networks(&self) -> Vec<NetworkDefinition> {
+        let networks = self
+            .started
+            .borrow()
+            .controller
+            .as_ref()
+            .map(Controller::networks);
+        let networks = networks.unwrap_or_default().into_iter();
+        networks.filter_map(NetworkDefinition::of_host).collect()
+    }
+
+    /// Returns a network of this host, given by id or name.
+    pub(crate) fn network(&self, id_or_name: &str) -> Option<NetworkDefinition> {
+        let networks = self.networks().into_iter();
+        let is_wanted =
+            |it: &NetworkDefinition| it.id.as_str() == id_or_name || it.name.as_str() == id_or_name;
+        networks.into_iter().find(is_wanted)
+    }
+
+    /// Returns the containers that are attached, by the key of their records. The endpoint of an exposed network has none.
+    pub(crate) fn containers(&self) -> BTreeMap<Key, Option<String>> {
+        let endpoints = self
+            .started
+            .borrow()
+            .controller
+            .as_ref()
+            .map(Controller::endpoints)
+            .unwrap_or_default();
+        let described = endpoints.into_iter().map(|endpoint| {
+            let network = self.definition_name(&endpoint.network);
+            let is_host = endpoint.name.as_str() == EXPOSED_NAME && endpoint.engine().is_none();
+            (
+                endpoint.id,
+                (!is_host).then(|| format!("{} in network {network}", endpoint.name)),
+            )
+        });
+        described.collect()
+    }
+
+    /// Returns the name of the container whose records have a key, on any host.
+    pub(crate) fn endpoint_name(&self, key: &str) -> Option<String> {
+        let (table, key) = (TableName::new(ENDPOINT_TABLE).ok()?, Key::new(key).ok()?);
+        self.db.networks().iter().find_map(|network| {
+            let Lookup::Visible { value, .. } = self.db.lookup(network, &table, &key) else {
+                return None;
+            };
+            Some(EndpointRecord::decode(&value).ok()?.name)
+        })
+    }
+
+    /// Returns the name of a network, or its id if it has none.
+    fn definition_name(&self, id: &NetworkId) -> String {
+        let of_host = self.network(id.as_str()).map(|network| network.name);
+        let name = of_host.or_else(|| {
+            let defined = cluster::networks(&self.db);
+            defined
+                .find(id.as_str())
+                .map(|network| network.name.clone())
+        });
+        name.map_or_else(|| id.to_string(), |name| name.to_string())
+    }
+}

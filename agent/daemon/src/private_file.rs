@@ -1,0 +1,104 @@
+//! Reads and writes private files. A power cut leaves the old content or the new one, and the new one after a success.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail};
+use networkdb::internal::input::{SmallFile, shell_word};
+use rustix::fs::{Mode, fchmod};
+use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use rustix::process::geteuid;
+
+/// Writes a file that only the owner of its directory can read, as a whole or not at all.
+pub fn write_private(path: &Path, text: &str) -> Result<()> {
+    write_private_with(path, |_| text)
+}
+
+/// The same, for a text that depends on the new file. `text` gets its path before the rename.
+pub(crate) fn write_private_with<T: AsRef<[u8]>>(
+    path: &Path,
+    text: impl FnOnce(&Path) -> T,
+) -> Result<()> {
+    let new = path.with_extension("new");
+    let write = || {
+        // The owner of the directory could have put a link there.
+        drop(fs::remove_file(&new));
+        let mut options = File::options();
+        let mut file = options
+            .create_new(true)
+            .write(true)
+            .mode(0o600)
+            .open(&new)?;
+        if let Some(dir) = path.parent().filter(|_| geteuid().is_root()) {
+            let dir = fs::metadata(dir)?;
+            fchown(&file, Some(dir.uid()), Some(dir.gid()))?;
+        }
+        file.write_all(text(&new).as_ref())?;
+        file.sync_all()?;
+        fs::rename(&new, path)?;
+        sync_parent(path)
+    };
+    let written = write().inspect_err(|_| drop(fs::remove_file(&new)));
+    written.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Removes a file if it exists.
+pub fn remove_file(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("cannot remove {}", path.display()))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Listens at a path. From the first moment, only this user can connect.
+pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
+    let socket = net::socket_with(
+        AddressFamily::UNIX,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )?;
+    // The file gets the mode of the socket.
+    fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
+    net::bind(&socket, &SocketAddrUnix::new(path)?)?;
+    net::listen(&socket, -1)?;
+    Ok(socket.into())
+}
+
+/// Moves a file that was just written into its place, durably.
+pub(crate) fn replace(new: &Path, path: &Path) -> io::Result<()> {
+    File::open(new)?.sync_all()?;
+    fs::rename(new, path)?;
+    sync_parent(path)
+}
+
+/// Makes the creation, renaming or removal of a file durable; see fsync(2).
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+}
+
+/// Reads a file of keys or tokens; refuses one that other users may access.
+pub fn read_secret(name: &str, path: &Path) -> Result<String> {
+    let unreadable = || format!("cannot read {name}");
+    let file = SmallFile::open(path).with_context(unreadable)?;
+    let (mode, kind) = (
+        file.metadata().permissions().mode(),
+        file.metadata().file_type(),
+    );
+    let text = file.text_lossy().with_context(unreadable)?;
+    if mode & 0o077 != 0 {
+        let (mode, path) = (mode & 0o777, shell_word(&path.to_string_lossy()));
+        let advice = match kind.is_file() {
+            true => format!("run `chmod 600 {path}`"),
+            false => "use a regular file with the mode 0600".to_owned(),
+        };
+        bail!("{name} is accessible to other users (mode {mode:04o}): {advice}");
+    }
+    Ok(text)
+}

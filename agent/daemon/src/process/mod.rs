@@ -1,0 +1,74 @@
+//! Output, log, runtime, signals and service manager of this process.
+
+pub(crate) mod duplicate;
+pub(crate) mod heap;
+pub mod install;
+pub mod log;
+pub(crate) mod recent;
+pub mod signals;
+pub mod sudo;
+pub(crate) mod systemd;
+
+use std::io::Write as _;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result};
+use networkdb::internal::input::hide_secrets;
+use rustix::process::geteuid;
+
+/// Returns the time since the Unix epoch.
+#[expect(clippy::disallowed_methods, reason = "the wall clock of this program")]
+pub fn unix_time() -> Duration {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+}
+
+/// Runs a future to completion, without waiting for tasks that are still running afterwards.
+pub fn block_on<T>(main: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
+    let result = runtime.block_on(main);
+    // A pending name lookup would delay a normal shutdown by seconds.
+    runtime.shutdown_background();
+    result
+}
+
+/// Prints a line on stderr.
+pub fn print_error(line: &str) {
+    // The agent advises users of curl. Root is refused only with --agent, and gets that advice.
+    let line = match line.split_once("\n  sudo curl") {
+        Some((reason, rest)) if !rest.starts_with(" --unix-socket") => {
+            let reason = reason.replace("this server controls the data path of its host, so ", "");
+            format!("{reason}; run the command with sudo")
+        }
+        Some(_) if !geteuid().is_root() => {
+            let has_flag =
+                std::env::args_os().any(|it| it.as_encoded_bytes().starts_with(b"--agent"));
+            let more = if has_flag {
+                ", and without --agent"
+            } else {
+                ""
+            };
+            format!("only root may do that; run the command with sudo{more}")
+        }
+        None if line.ends_with("Bearer TOKEN\"") => {
+            format!("{line}; give --token-file, or on its host run the command with sudo")
+        }
+        Some(_) | None => sudo::for_reader(line),
+    };
+    // If stderr is closed, the exit code still reports the result.
+    drop(writeln!(
+        std::io::stderr(),
+        "networkdb: {}",
+        hide_secrets(&line)
+    ));
+}
+
+/// Prints a line on stdout.
+pub fn print_line(line: &str) {
+    // A node keeps running if stdout is closed.
+    drop(writeln!(std::io::stdout(), "{line}"));
+}

@@ -1,0 +1,213 @@
+//! `/v1/invitations`. Each invitation lives on its issuer, so these requests ask other hosts.
+
+use std::collections::BTreeSet;
+
+use axum::extract::State;
+use axum::middleware::from_fn;
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use libnetwork::cluster::invitations::{End, Issued, Record, show};
+use libnetwork::hosts::Capability;
+use libnetwork::membership::HostEntry;
+use networkdb::NodeId;
+use networkdb::internal::tasks;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use utoipa::IntoParams;
+use utoipa_axum::routes;
+
+use crate::api::invitations::{Invitation, InvitationRequest, Invitations, IssuedInvitation};
+use crate::directory::{self, list_hosts};
+use crate::names::shown;
+use crate::rpc::{Request, Rpc};
+
+/// Number of reachable members that a host behind a NAT tries as issuers.
+const ISSUERS_MAX: usize = 3;
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct InvitationPath {
+    /// Id of the invitation.
+    invitation: String,
+}
+
+/// Returns the endpoints with their part of the document.
+pub(super) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(list, create))
+        .routes(routes!(revoke))
+        .route_layer(from_fn(no_query))
+        .with_state(rpc.clone())
+}
+
+/// Lists the invitations of all hosts.
+#[utoipa::path(get, path = "/v1/invitations", tag = "node", operation_id = "listInvitations", responses(
+    (status = 200, description = "The invitations.", body = Invitations)
+))]
+async fn list(State(rpc): State<Rpc>) -> Result<Json<Invitations>, Problem> {
+    let (mut list, hosts) = (Invitations::default(), issuers(&rpc).await?);
+    let own = rpc.parts.db.id();
+    let others = hosts.iter().filter(|it| *it != own);
+    let requests = others.map(|it| (it, Request::Invitations));
+    let mut answers = rpc.ask_each::<Vec<Record>>(requests.collect()).await;
+    answers.push((own, change(&rpc, own, Request::Invitations).await?));
+    let mut held = Vec::new();
+    for (node, answer) in answers {
+        match answer {
+            Ok(records) => held.extend(records.into_iter().map(|it| (node, it))),
+            Err(reason) => list.missing.extend(list_hosts(&[(node, reason)])),
+        }
+    }
+    // The record of the issuer replaces those of its copies. Records with one end stay in the order of their creation.
+    let is_issuer = |node: &NodeId, it: &Record| rpc.parts.invitations.is_issuer(node.tag(), it);
+    let issued = held.iter().filter(|(node, it)| is_issuer(node, it));
+    let mut listed = BTreeSet::from_iter(issued.map(|(_, it)| it.number));
+    held.retain(|(node, it)| is_issuer(node, it) || listed.insert(it.number));
+    list.invitations = held.iter().map(|(node, it)| describe(node, it)).collect();
+    list.invitations.sort_by_key(|it| it.expires);
+    Ok(Json(list))
+}
+
+/// Creates an invitation. A host behind a NAT lets a reachable member issue it.
+#[utoipa::path(post, path = "/v1/invitations", tag = "node", operation_id = "createInvitation", request_body = InvitationRequest, responses(
+    (status = 200, description = "The invitation, without its secret.", body = IssuedInvitation),
+    (status = 409, description = "A limit is exceeded, or the issuer cannot store it.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn create(
+    State(rpc): State<Rpc>,
+    JsonBody(asked): JsonBody<InvitationRequest>,
+) -> Result<Json<IssuedInvitation>, Problem> {
+    let (able, own) = (issuers(&rpc).await?, rpc.parts.db.id());
+    let map = rpc.parts.definitions.membership.map();
+    let is_hidden = |it: &HostEntry| it.site.as_ref().is_some_and(|it| it.is_inner);
+    let behind_nat = map.get(own).is_some_and(is_hidden);
+    let reachable = able
+        .iter()
+        .filter(|it| behind_nat && map.get(it).is_some_and(|it| it.is_up() && !is_hidden(it)));
+    let mut failures = Vec::new();
+    for node in reachable.take(ISSUERS_MAX).chain([own]) {
+        let request = Request::Invite {
+            seconds: asked.seconds,
+            uses: asked.uses,
+        };
+        match change::<Issued>(&rpc, node, request).await? {
+            Ok(Issued {
+                record,
+                addresses,
+                fingerprint,
+            }) => {
+                let mut issued = IssuedInvitation::default();
+                (issued.invitation, issued.addresses) = (describe(node, &record), addresses);
+                (issued.issuer_tag, issued.key_id) =
+                    (node.tag().to_string(), format!("{:08x}", record.key));
+                issued.issuer_fingerprint =
+                    fingerprint.map(|it| format!("{:032x}", u128::from_be_bytes(it.0)));
+                issued.behind_nat = behind_nat && node == own;
+                return Ok(Json(issued));
+            }
+            Err(reason) => failures.push((node, reason)),
+        }
+    }
+    Err(Problem::invitation(format!(
+        "no invitation from {}",
+        list_hosts(&failures).unwrap_or_default()
+    )))
+}
+
+/// Revokes an invitation of any host. Hosts that have used it stay members.
+#[utoipa::path(delete, path = "/v1/invitations/{invitation}", tag = "node", operation_id = "revokeInvitation", params(InvitationPath), responses(
+    (status = 200, description = "The invitation admits no further host.", body = Invitation),
+    (status = 404, description = "No host has the invitation.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "It may still be valid, because hosts have not confirmed the request.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn revoke(
+    State(rpc): State<Rpc>,
+    PathParams(path): PathParams<InvitationPath>,
+) -> Result<Json<Invitation>, Problem> {
+    let unknown = || {
+        Problem::undefined(format!(
+            "no host has the invitation {}; `networkdb invite ls` lists them. To end those of a host that was removed or replaced by a copy, run: networkdb key rotate",
+            shown(&path.invitation)
+        ))
+    };
+    let number = u64::from_str_radix(&path.invitation, 16).map_err(|_| unknown())?;
+    let (hosts, own) = (issuers(&rpc).await?, rpc.parts.db.id());
+    let mut answers = vec![(own, change(&rpc, own, Request::Revoke(number)).await?)];
+    let is_issuer = |node: &NodeId, it: &Record| rpc.parts.invitations.is_issuer(node.tag(), it);
+    if !matches!(&answers[0].1, Ok(Some(it)) if is_issuer(own, it)) {
+        let requests = hosts
+            .iter()
+            .filter(|it| *it != own)
+            .map(|it| (it, Request::Revoke(number)));
+        answers.extend(rpc.ask_each::<Option<Record>>(requests.collect()).await);
+    }
+    let (mut failures, mut other) = (Vec::new(), None);
+    for (node, answer) in answers {
+        match answer {
+            Ok(Some(it)) if is_issuer(node, &it) => return Ok(Json(describe(node, &it))),
+            Ok(Some(it)) => other = Some(describe(node, &it)),
+            Ok(None) => {}
+            Err(reason) => failures.push((node, reason)),
+        }
+    }
+    // A record that does not show its issuer counts only if every host has ended the invitation.
+    if let Some(ended) = other.filter(|_| failures.is_empty()) {
+        return Ok(Json(ended));
+    }
+    Err(list_hosts(&failures).map_or_else(unknown, |hosts| {
+        Problem::invitation(format!("the invitation is not revoked, because one of these hosts may be its issuer: {hosts}. Start them, and run the command again. To end all invitations and cut these hosts off, run: networkdb key rotate --force"))
+    }))
+}
+
+/// Sends a change to a host. A write of this one must not end halfway, so it continues if the client disconnects.
+async fn change<T: DeserializeOwned + Send + 'static>(
+    rpc: &Rpc,
+    node: &NodeId,
+    request: Request,
+) -> Result<Result<T, String>, Problem> {
+    let (rpc, node) = (rpc.clone(), node.to_string());
+    tasks::spawn_request(async move { rpc.ask(&node, request).await })
+        .await
+        .map_err(Problem::closed)
+}
+
+/// Returns the hosts whose version has invitations, or is not known; those with the version of this one first. Updates the names of the hosts.
+async fn issuers(rpc: &Rpc) -> Result<Vec<NodeId>, Problem> {
+    let definitions = &rpc.parts.definitions;
+    let hosts = definitions.hosts().await?;
+    let able = hosts.iter().filter(|it| {
+        it.capabilities.is_empty() || it.capabilities.contains(Capability::Invitations.name())
+    });
+    let own = hosts.iter().find(|it| it.id == *rpc.parts.db.id());
+    let mut able = Vec::from_iter(able);
+    able.sort_by_key(|it| own.is_some_and(|own| own.version != it.version));
+    let able = able.into_iter().map(|it| it.id.clone()).collect();
+    directory::update(&hosts, &definitions.known_networks());
+    Ok(able)
+}
+
+fn describe(issuer: &NodeId, record: &Record) -> Invitation {
+    let mut invitation = Invitation {
+        id: show(record.number),
+        ..Invitation::default()
+    };
+    invitation.issuer = directory::current().host(issuer.as_str()).to_owned();
+    invitation.state = match record.end() {
+        None => "open",
+        Some(End::Used) => "used",
+        Some(End::Expired) => "expired",
+        Some(End::Revoked) => "revoked",
+        Some(End::Rotated) => "rotated",
+    }
+    .to_owned();
+    (invitation.expires, invitation.uses, invitation.used) =
+        (record.expires, record.uses, record.used);
+    invitation.used_by = record
+        .hosts
+        .iter()
+        .map(|(ip, name)| format!("{ip} {}", shown(name)))
+        .collect();
+    invitation
+}

@@ -1,0 +1,430 @@
+//! `/v1/definitions/services`: the services of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use axum::extract::{FromRef, State};
+use axum::http::StatusCode;
+use axum::middleware::from_fn;
+use diagnostic::Families;
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use futures_util::future::join_all;
+use libnetwork::cluster::{self, Definitions, ServiceRecord, VipRequest};
+use libnetwork::hosts::{Capability, Host};
+use libnetwork::services::{PortRule, Selection, ServiceOptions, checked_ports};
+use libnetwork::{Name, ServiceDefinition};
+use overlay_sync::record::Protocol;
+use overlay_sync::service::Scheduler;
+use serde::Deserialize;
+use tokio::time::timeout;
+use utoipa::IntoParams;
+use utoipa_axum::routes;
+
+use super::definitions::{change_problem, create_problem, reply};
+use crate::api::definitions::EndpointMode;
+use crate::api::services::{
+    ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
+};
+use crate::names::foreign;
+use crate::rpc::{Request, Rpc, no_answer};
+
+/// Time in which a host has to say which programs have the ports of a service.
+const USERS_MAX: Duration = Duration::from_secs(3);
+
+/// Time in which the data path has to say which containers it uses.
+const DATA_PATH_MAX: Duration = Duration::from_secs(3);
+
+/// Path parameters of a service.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct ServicePath {
+    /// Id or name of the network.
+    #[param(min_length = 1, max_length = 255)]
+    network: String,
+    /// Name of the service.
+    #[param(min_length = 1, max_length = 255)]
+    service: String,
+}
+
+impl FromRef<Rpc> for Definitions {
+    fn from_ref(rpc: &Rpc) -> Self {
+        rpc.parts.definitions.clone()
+    }
+}
+
+/// Returns all endpoints with their part of the document.
+pub(crate) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(list_services, create_service))
+        .routes(routes!(get_service, change_service, remove_service))
+        .route_layer(from_fn(no_query))
+        .with_state(rpc.clone())
+}
+
+/// Lists the services of the cluster.
+#[utoipa::path(get, path = "/v1/definitions/services", tag = "definitions", operation_id = "listServiceDefinitions", responses(
+    (status = 200, description = "The services.", body = ServiceList)
+))]
+async fn list_services(State(rpc): State<Rpc>) -> Result<Json<ServiceList>, Problem> {
+    let (mut list, definitions) = (ServiceList::default(), &rpc.parts.definitions);
+    list.services = describe_all(definitions, definitions.services().await?);
+    mark_used(&rpc, &mut list.services).await;
+    Ok(Json(list))
+}
+
+/// Creates a service.
+///
+/// All live hosts have to accept it, and know it afterwards. If the network has a service with the name and the endpoint mode,
+/// and with the VIP if it is given, that is returned as it is.
+#[utoipa::path(post, path = "/v1/definitions/services", tag = "definitions", operation_id = "createServiceDefinition",
+    request_body = ServiceRequest, responses(
+    (status = 200, description = "The service exists.", body = ServiceDetails),
+    (status = 201, description = "The service was created.", body = ServiceDetails),
+    (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another service has the name, the VIP or a port, an endpoint has the VIP, or hosts need an upgrade for it.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "A setting is invalid, or the address cannot be a VIP of the network.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn create_service(
+    State(rpc): State<Rpc>,
+    JsonBody(new): JsonBody<ServiceRequest>,
+) -> Result<(StatusCode, Json<ServiceDetails>), Problem> {
+    let vip = match (new.endpoint_mode, new.vip) {
+        (EndpointMode::Vip, None) => VipRequest::Any,
+        (EndpointMode::Vip, Some(vip)) => VipRequest::Fixed(vip),
+        (EndpointMode::Dnsrr, None) => VipRequest::None,
+        (EndpointMode::Dnsrr, Some(_)) => {
+            return Err(Problem::shape(
+                "a service with the endpoint mode dnsrr has no VIP",
+            ));
+        }
+    };
+    let mut options = ServiceOptions::default();
+    (options.check, options.port_rules) = (new.check, new.port_rules);
+    options.select(checked_scheduler(new.scheduler, new.near)?.flatten());
+    let new = cluster::NewService {
+        network: new.network,
+        name: new.name,
+        vip,
+        settings: cluster::ServiceSettings {
+            aliases: new.aliases,
+            ports: checked_ports(new.ports).map_err(Problem::shape)?,
+        },
+    };
+    let created = rpc
+        .parts
+        .definitions
+        .create_service_with(&new, &options)
+        .await;
+    let (status, Json(service)) = reply(created.map_err(create_problem)?);
+    Ok((status, with_warnings(&rpc, service).await?))
+}
+
+/// Returns a service of the cluster.
+#[utoipa::path(get, path = "/v1/definitions/services/{network}/{service}", tag = "definitions", operation_id = "getServiceDefinition",
+    params(ServicePath), responses(
+    (status = 200, description = "The service.", body = ServiceDetails),
+    (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn get_service(
+    State(rpc): State<Rpc>,
+    PathParams(path): PathParams<ServicePath>,
+) -> Result<Json<ServiceDetails>, Problem> {
+    let definitions = &rpc.parts.definitions;
+    let service = definitions.service(&path.network, &path.service).await;
+    let service = service.map_err(change_problem)?;
+    let records = definitions.service_records(&service.network);
+    let mut details = with_containers(service, records.as_ref(), &definitions.trouble_causes());
+    mark_used(&rpc, std::slice::from_mut(&mut details)).await;
+    Ok(Json(details))
+}
+
+/// Replaces the settings of a service that can change.
+///
+/// A service that labels have defined no longer follows them, and stays until it is removed.
+#[utoipa::path(put, path = "/v1/definitions/services/{network}/{service}", tag = "definitions", operation_id = "putServiceDefinition",
+    params(ServicePath), request_body = ServiceChange, responses(
+    (status = 200, description = "The changed service.", body = ServiceDetails),
+    (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another service has a port, or hosts need an upgrade for it.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn change_service(
+    State(rpc): State<Rpc>,
+    PathParams(path): PathParams<ServicePath>,
+    JsonBody(change): JsonBody<ServiceChange>,
+) -> Result<Json<ServiceDetails>, Problem> {
+    let ports = checked_ports(change.ports).map_err(Problem::shape)?;
+    let ServicePath { network, service } = &path;
+    let scheduler = checked_scheduler(change.scheduler, change.near)?;
+    let changed = rpc
+        .parts
+        .definitions
+        .edit_service(network, service, |held, options| {
+            let previous = change.previous.as_ref();
+            apply_difference(
+                &mut held.aliases,
+                previous.map(|it| &it.aliases[..]),
+                &change.aliases,
+                Name::eq,
+            );
+            apply_difference(
+                &mut held.ports,
+                previous.map(|it| &it.ports[..]),
+                &ports,
+                |one, two| (one.protocol, one.published_port) == (two.protocol, two.published_port),
+            );
+            if let Some(rules) = &change.port_rules {
+                apply_difference(
+                    &mut options.port_rules,
+                    previous.map(|it| &it.port_rules[..]),
+                    rules,
+                    PortRule::eq,
+                );
+            }
+            options.select(scheduler.unwrap_or(options.selection()));
+            options.check = change.check.clone().unwrap_or(options.check.take());
+        });
+    with_warnings(&rpc, changed.await.map_err(change_problem)?.into()).await
+}
+
+/// Refuses a scheduler that a host may lack. Round robin is stored as none, because it needs no newer version.
+fn checked_scheduler(
+    given: Option<Scheduler>,
+    is_near: bool,
+) -> Result<Option<Option<Selection>>, Problem> {
+    let checked = Selection::join(given, is_near).map_err(Problem::shape)?;
+    Ok(checked.map(|it| Some(it).filter(|it| *it != Selection::RoundRobin)))
+}
+
+/// Removes and adds what differs between two lists. An item replaces its `rival`. Without the first list, it replaces all.
+fn apply_difference<T: Clone + PartialEq>(
+    held: &mut Vec<T>,
+    before: Option<&[T]>,
+    after: &[T],
+    is_rival: impl Fn(&T, &T) -> bool,
+) {
+    let Some(before) = before.filter(|it| it != held) else {
+        return after.clone_into(held);
+    };
+    let added = after.iter().filter(|it| !before.contains(it));
+    let removed = before.iter().filter(|it| !after.contains(it));
+    let named = added.clone().chain(removed);
+    held.retain(|own| !named.clone().any(|it| is_rival(it, own)));
+    held.extend(added.cloned());
+}
+
+/// Removes a service from the cluster.
+#[utoipa::path(delete, path = "/v1/definitions/services/{network}/{service}", tag = "definitions", operation_id = "removeServiceDefinition",
+    params(ServicePath), responses(
+    (status = 204, description = "The service was removed."),
+    (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn remove_service(
+    State(definitions): State<Definitions>,
+    PathParams(path): PathParams<ServicePath>,
+) -> Result<StatusCode, Problem> {
+    let removed = definitions.remove_service(&path.network, &path.service);
+    removed.await.map_err(change_problem)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Describes a service. `records` has those of its network, if this host knows them.
+fn with_containers(
+    service: ServiceDefinition,
+    records: Option<&BTreeMap<String, Vec<ServiceRecord>>>,
+    troubles: &BTreeMap<(String, IpAddr), String>,
+) -> ServiceDetails {
+    let containers = records.map(|records| {
+        let mut all: BTreeMap<_, ServiceContainer> = BTreeMap::new();
+        let own = records.get(&service.key()).into_iter().flatten();
+        for ServiceRecord { record, host, .. } in own.filter(|it| it.is_visible) {
+            let container = all.entry((host, &record.name)).or_default();
+            (container.name, container.node) = (record.name.clone(), host.name().to_string());
+            container.addresses.push(record.endpoint_ip);
+            container.ready = !record.is_service_disabled;
+            container.trouble = troubles.get(&(service.key(), record.endpoint_ip)).cloned();
+        }
+        all.into_values().collect()
+    });
+    let mut details = ServiceDetails::from(service);
+    details.containers = containers;
+    details
+}
+
+/// Says which containers of the services with `near` get new connections from the data path of this host. Warns if that does not answer.
+async fn mark_used(rpc: &Rpc, services: &mut [ServiceDetails]) {
+    let Some(parts) = rpc
+        .parts
+        .data_path
+        .as_ref()
+        .filter(|_| services.iter().any(|it| it.near))
+    else {
+        return;
+    };
+    let answer = match timeout(DATA_PATH_MAX, parts.path.services()).await {
+        Ok(answer) => answer.map_err(|_| "has ended".to_owned()),
+        Err(_) => Err(format!(
+            "has not answered within {} s",
+            DATA_PATH_MAX.as_secs()
+        )),
+    };
+    let reports = match answer {
+        Ok(reports) => reports,
+        Err(cause) => {
+            for service in services.iter_mut().filter(|it| it.near) {
+                service.warnings.push(format!(
+                    "cannot tell which containers this host uses: its data path {cause}"
+                ));
+            }
+            return;
+        }
+    };
+    let reports: BTreeMap<&str, _> = reports
+        .iter()
+        .flat_map(|it| &it.services)
+        .map(|it| (it.id.as_str(), &it.frontends))
+        .collect();
+    for service in services.iter_mut().filter(|it| it.near) {
+        let key = format!("{}/{}", service.definition.network, service.definition.name);
+        let Some(frontends) = reports.get(key.as_str()).filter(|it| !it.is_empty()) else {
+            continue;
+        };
+        let active = frontends
+            .iter()
+            .flat_map(|it| &it.targets)
+            .filter(|(_, weight)| **weight > 0);
+        let address = |text: &str| {
+            text.parse()
+                .ok()
+                .or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
+        };
+        let used: BTreeSet<IpAddr> = active.filter_map(|(target, _)| address(target)).collect();
+        for container in service.containers.iter_mut().flatten() {
+            container.used = Some(container.addresses.iter().any(|it| used.contains(it)));
+        }
+    }
+}
+
+/// Names the hosts that do not open the ports of a service, because of their version or another program.
+async fn with_warnings(
+    rpc: &Rpc,
+    mut service: ServiceDetails,
+) -> Result<Json<ServiceDetails>, Problem> {
+    let (ports, hosts) = (service.all_ports(), rpc.parts.definitions.hosts().await?);
+    if let (false, Err(old)) = (ports.is_empty(), hosts.require(Capability::Services)) {
+        service.warnings.push(format!(
+            "its ports are closed on hosts with an older version: {}",
+            old.host_list()
+        ));
+    }
+    let needed = if service.near {
+        Capability::Near
+    } else {
+        Capability::ServiceOptions
+    };
+    if let (Some(_), Err(old)) = (service.selection(), hosts.require(needed)) {
+        service.warnings.push(format!(
+            "its scheduler has no effect on hosts with an older version: {}",
+            old.host_list()
+        ));
+    }
+    let is_able = |host: &&Host| {
+        host.is_up
+            && host
+                .capabilities
+                .contains(Capability::ServiceOptions.name())
+    };
+    let asked = hosts
+        .iter()
+        .filter(|it| !ports.is_empty() && is_able(it))
+        .map(async |host| {
+            let (id, host) = (
+                &host.id,
+                foreign(host.name.as_deref().unwrap_or(host.id.as_str())),
+            );
+            let request = Request::PortUsers(ports.plain.clone(), ports.rules.clone());
+            let users = timeout(
+                USERS_MAX,
+                rpc.ask::<Vec<(Protocol, SocketAddr)>>(id.as_str(), request),
+            )
+            .await;
+            match users.unwrap_or_else(|_| Err(no_answer(USERS_MAX))) {
+                Ok(users) => users.first().map(|(protocol, at)| {
+                    format!(
+                        "another program has {at}/{} on host {host}, and keeps it",
+                        protocol.name()
+                    )
+                }),
+                Err(error) => Some(format!(
+                    "it is not known whether a program has its ports on host {host}: {error}"
+                )),
+            }
+        });
+    service
+        .warnings
+        .extend(join_all(asked).await.into_iter().flatten());
+    Ok(Json(service))
+}
+
+/// Returns the numbers of containers of the services whose networks this host is in.
+pub(super) fn families(definitions: &Definitions) -> Families {
+    let (mut families, mut rows) = (Families::default(), Vec::new());
+    let (services, networks) = (
+        describe_all(definitions, definitions.known_services()),
+        definitions.known_networks(),
+    );
+    for service in &services {
+        let (id, name) = (
+            service.definition.network.as_str(),
+            service.definition.name.as_str(),
+        );
+        let network = networks.find(id).map_or(id, |it| it.name.as_str());
+        for (all, state) in service
+            .containers
+            .iter()
+            .flat_map(|all| ["ready", "failing", "not-ready"].map(|it| (all, it)))
+        {
+            let state_of = |it: &ServiceContainer| match (it.ready, &it.trouble) {
+                (true, None) => "ready",
+                (true, Some(_)) => "failing",
+                (false, _) => "not-ready",
+            };
+            let count = all.iter().filter(|it| state_of(it) == state).count();
+            rows.push((
+                [("network", network), ("service", name), ("state", state)],
+                count as f64,
+            ));
+        }
+    }
+    families.labelled_gauges(
+        "service_containers",
+        "Running containers of each service, by the names of network and service.",
+        rows.iter().map(|(labels, count)| (&labels[..], *count)),
+    );
+    families
+}
+
+/// Describes services.
+fn describe_all(
+    definitions: &Definitions,
+    mut services: Vec<ServiceDefinition>,
+) -> Vec<ServiceDetails> {
+    let (troubles, mut all) = (definitions.trouble_causes(), Vec::new());
+    services.sort_by_cached_key(ServiceDefinition::key);
+    for services in services.chunk_by(|one, other| one.network == other.network) {
+        let records = definitions.service_records(&services[0].network);
+        all.extend(
+            services
+                .iter()
+                .map(|it| with_containers(it.clone(), records.as_ref(), &troubles)),
+        );
+    }
+    all
+}

@@ -1,0 +1,257 @@
+//! Requests between agents: JSON over channels of the database. Released agents must understand every request and answer.
+//!
+//! `report` describes this host, and `probe` makes the observations of a check, with real `packets`. `published` does that
+//! for a port of this host.
+
+pub(crate) mod packets;
+pub(crate) mod probe;
+pub(crate) mod published;
+mod report;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use libnetwork::cluster::rotation::Step;
+use libnetwork::membership;
+use libnetwork::services::{PortRule, Ports};
+use networkdb::NodeId;
+use networkdb::internal::keyring::KeyId;
+use networkdb::internal::node::{Channel, ChannelRequest, MemberStatus, NetworkDb, Peer};
+use networkdb::internal::tasks;
+use networkdb::internal::tasks::now;
+use overlay_sync::record::{PortConfig, Protocol};
+use rand::TryRng as _;
+use rand::rngs::SysRng;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use self::probe::{Probe, Prober};
+pub(crate) use self::report::Report;
+use crate::encryption::Question;
+use crate::findings::Monitor;
+use crate::names::foreign;
+use crate::parts::Parts;
+
+/// Time for the answer of a host that first makes the checks that take long.
+pub(crate) const FULL_MAX: Duration = Duration::from_secs(15);
+
+/// Time for one step of a change. A client waits a minute for all steps.
+const STEP_MAX: Duration = Duration::from_secs(12);
+
+/// Round trip from which on lost packets can use up the time in which a connection must open.
+const FAR: Duration = Duration::from_millis(100);
+
+/// Number of requests of other hosts that are served at once. Further ones wait.
+const SERVED_MAX: usize = 64;
+
+/// A request of one agent to another, in JSON. So is its result.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Request {
+    Report {
+        is_full: bool,
+    },
+    Probe(Probe),
+    Encryption(Question),
+    Keys(Step),
+    /// Returns the sockets of other programs on these ports.
+    PortUsers(Vec<PortConfig>, Vec<PortRule>),
+    /// Returns the [`published::State`] of a port.
+    Published(Protocol, u16),
+    /// Succeeds as soon as the kernel forwards none of these ports.
+    Closed(Vec<PortConfig>, Vec<PortRule>),
+    /// Issues an invitation.
+    Invite {
+        seconds: u64,
+        uses: u16,
+    },
+    /// Lists the invitations of the host.
+    Invitations,
+    /// Revokes the invitation with a number, if the host has it.
+    Revoke(u64),
+    #[serde(untagged)]
+    Membership(membership::Request),
+}
+
+/// Asks other hosts, and answers them. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Rpc {
+    pub(crate) parts: Parts,
+    monitor: Monitor,
+    prober: Prober,
+}
+
+impl Rpc {
+    pub(crate) fn new(parts: &Parts, monitor: &Monitor) -> Self {
+        Self {
+            parts: parts.clone(),
+            monitor: monitor.clone(),
+            prober: Prober::new(parts),
+        }
+    }
+
+    /// Answers the requests of other hosts, until the node stops.
+    pub(crate) async fn serve(self) {
+        let Ok(mut requests) = self.parts.db.accept_requests().await else {
+            return;
+        };
+        let slots = Arc::new(Semaphore::new(SERVED_MAX));
+        while let Some(request) = requests.recv().await
+            && let Ok(slot) = Arc::clone(&slots).acquire_owned().await
+        {
+            let rpc = self.clone();
+            tasks::spawn_request(async move {
+                rpc.respond(request).await;
+                drop(slot);
+            });
+        }
+    }
+
+    async fn respond(&self, request: ChannelRequest) {
+        let response = match serde_json::from_slice(&request.body) {
+            Ok(Request::Membership(asked)) => {
+                let source = request.from.ip().to_canonical();
+                self.parts
+                    .definitions
+                    .membership
+                    .answer(asked, source)
+                    .await
+            }
+            Ok(known) => self.answer(known, request.key).await,
+            Err(_) => encode::<()>(&Err("its version does not know the request".to_owned())),
+        };
+        request.respond(response.into());
+    }
+
+    /// Answers a request that has arrived under a gossip key, or one of this host.
+    async fn answer(&self, request: Request, key: Option<KeyId>) -> Vec<u8> {
+        match request {
+            Request::Report { is_full } => encode(&self.report(is_full).await),
+            Request::Probe(probe) => self.prober.answer(probe).await,
+            Request::Encryption(question) => encode(&question.answer(&self.parts).await),
+            Request::Keys(step) => encode(&self.parts.keys.apply(step, key).await),
+            Request::PortUsers(plain, rules) => {
+                let users = self
+                    .parts
+                    .definitions
+                    .port_users(&Ports { plain, rules })
+                    .await;
+                encode(&users.map_err(|it| it.to_string()))
+            }
+            Request::Closed(plain, rules) => {
+                encode(&published::await_closed(&self.parts, &Ports { plain, rules }).await)
+            }
+            Request::Invite { seconds, uses } => encode(&match SysRng.try_next_u64() {
+                Ok(number) => self.parts.invitations.issue(number, seconds, uses).await,
+                Err(error) => Err(error.to_string()),
+            }),
+            Request::Invitations => encode(&self.parts.invitations.list().await),
+            Request::Revoke(number) => encode(&self.parts.invitations.revoke(number).await),
+            Request::Membership(_) => encode::<()>(&Err("a host does not join itself".to_owned())),
+            Request::Published(protocol, port) => {
+                encode(&published::observe(&self.parts, (protocol, port)).await)
+            }
+        }
+    }
+
+    /// Sends a request to a host, which can be this one.
+    pub(crate) async fn ask<T: DeserializeOwned>(
+        &self,
+        node: &str,
+        asked: Request,
+    ) -> Result<T, String> {
+        let db = &self.parts.db;
+        if node == db.id().as_str() {
+            return decode(&self.answer(asked, None).await);
+        }
+        let members = db.members().await.map_err(|it| it.to_string())?;
+        let members = members.iter().filter(|it| it.id.as_str() == node);
+        // The id of a host that has lost its key belongs to its predecessor, too.
+        let member = members.max_by_key(|it| it.epoch);
+        let peer = member.and_then(peer).ok_or("its address is not known")?;
+        Ok(request(db, &peer, None, &asked, FULL_MAX).await?.0)
+    }
+
+    /// Sends requests to several nodes at once. This one can be among them.
+    pub(crate) async fn ask_each<'a, T: DeserializeOwned>(
+        &self,
+        requests: Vec<(&'a NodeId, Request)>,
+    ) -> Vec<(&'a NodeId, Result<T, String>)> {
+        let db = &self.parts.db;
+        // A node that is closed reaches no one.
+        let members = &db.members().await.unwrap_or_default();
+        let ask = |node: &'a NodeId, asked| async move {
+            if node == db.id() {
+                return decode(&self.answer(asked, None).await);
+            }
+            let member = members.iter().find(|it| it.id == *node);
+            let peer = member.and_then(peer).ok_or("it is down")?;
+            Ok(request(db, &peer, None, &asked, STEP_MAX).await?.0)
+        };
+        let (nodes, asked): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
+        let answers = join_all(nodes.iter().zip(asked).map(|(node, it)| ask(node, it)));
+        let answers = answers.await;
+        nodes.into_iter().zip(answers).collect()
+    }
+}
+
+/// Returns the peer for a member whose address is known.
+pub(crate) fn peer(member: &MemberStatus) -> Option<Peer> {
+    let (id, addr) = (member.id.clone(), member.addr?);
+    Some(Peer { id, addr })
+}
+
+/// Sends a request, and returns its result and duration. Opens another channel if the host has closed the given one.
+pub(crate) async fn request<T: DeserializeOwned>(
+    db: &NetworkDb,
+    peer: &Peer,
+    open: Option<Channel>,
+    request: &Request,
+    limit: Duration,
+) -> Result<(T, Duration, Channel), String> {
+    let body = serde_json::to_vec(request).expect("a request has no maps");
+    let send = async |channel: Channel| {
+        let start = now();
+        let (response, channel) = channel.request(&body).await?;
+        Ok((response, now() - start, channel))
+    };
+    let sent = timeout(limit, async {
+        if let Some(open) = open
+            && let Ok(sent) = send(open).await
+        {
+            return Ok(sent);
+        }
+        let opened = match db.open_channel(peer).await {
+            // The request was not sent, so it is not served twice.
+            Err(_) if is_far(db, peer).await => db.open_channel(peer).await,
+            opened => opened,
+        };
+        send(opened?).await
+    });
+    let sent = sent.await.map_err(|_| no_answer(limit))?;
+    let (response, took, channel) =
+        sent.map_err(|error: networkdb::internal::node::ChannelError| error.to_string())?;
+    Ok((decode(&response).map_err(|it| foreign(&it))?, took, channel))
+}
+
+/// Returns true if a peer answers probes, with a long round trip.
+async fn is_far(db: &NetworkDb, peer: &Peer) -> bool {
+    // A node that is closed reaches no one.
+    let mut members = db.members().await.unwrap_or_default().into_iter();
+    members.any(|it| it.id == peer.id && it.round_trip >= Some(FAR))
+}
+
+pub(crate) fn no_answer(limit: Duration) -> String {
+    format!("no answer within {limit:?}")
+}
+
+fn encode<T: Serialize>(result: &Result<T, String>) -> Vec<u8> {
+    serde_json::to_vec(result).expect("the keys of all maps are texts")
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    serde_json::from_slice(bytes).map_err(|error| format!("its answer cannot be read: {error}"))?
+}

@@ -1,0 +1,132 @@
+//! The description that this host gives of itself.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use libnetwork::controller::Endpoint;
+use libnetwork::{cluster, engine};
+use serde::{Deserialize, Serialize};
+
+use super::{Rpc, now};
+use crate::api::cluster::{ClusterContainer, ClusterNetwork, Health};
+use crate::findings::Located;
+use crate::parts::Parts;
+
+/// Largest number of findings in a report.
+const FINDINGS_MAX: usize = 1_000;
+
+/// The containers and findings of a host. Its containers lack their node.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    pub(crate) containers: Vec<ClusterContainer>,
+    /// Its own networks that have containers.
+    pub(crate) networks: Vec<ClusterNetwork>,
+    /// Addresses that it holds for balancers, stopped containers and other programs, by network.
+    pub(crate) reserved: BTreeMap<String, Vec<IpAddr>>,
+    pub(crate) findings: Vec<Located>,
+    /// Its services of Compose that have a volume, each with the id of a network.
+    pub(crate) with_volumes: BTreeSet<(String, String)>,
+    /// The implementation of its WireGuard device.
+    pub(crate) wireguard: Option<String>,
+    /// Limits of its fast path; `None` if that is off.
+    pub(crate) fast_path: Option<Vec<String>>,
+    /// Time that it needed for the report.
+    pub(crate) took: Duration,
+}
+
+impl Rpc {
+    /// Describes this host.
+    pub(crate) async fn report(&self, is_full: bool) -> Result<Report, String> {
+        let (parts, monitor, start) = (&self.parts, &self.monitor, now());
+        if is_full {
+            monitor.ask(true).await.map_err(|it| it.to_string())?;
+        }
+        let endpoints = match parts.controller() {
+            Ok(controller) => controller.endpoints(),
+            Err(problem) if problem.is_starting() => return Err(problem.to_string()),
+            // Such an agent has no containers.
+            Err(_) => Vec::new(),
+        };
+        let containers = containers(parts, &endpoints);
+        let used: BTreeSet<&str> = containers.iter().map(|it| it.network.as_str()).collect();
+        let networks = parts.networks().into_iter();
+        let networks = networks
+            .filter(|it| used.contains(it.id.as_str()))
+            .map(|own| {
+                let mut network = ClusterNetwork::default();
+                (network.id, network.name) = (own.id.to_string(), own.name.to_string());
+                network.subnets = own.subnets.iter().collect();
+                network
+            });
+        let running = containers
+            .iter()
+            .flat_map(|it| it.addresses.iter().map(|ip| (it.network.as_str(), *ip)));
+        let running: BTreeSet<(&str, IpAddr)> = running.collect();
+        let mut reserved: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
+        for assigned in parts.addresses().iter().flat_map(|it| it.endpoints()) {
+            let network = assigned.network.as_str();
+            let ip = assigned.addresses.first().map(|net| net.addr());
+            if let Some(ip) = ip.filter(|ip| !running.contains(&(network, *ip))) {
+                reserved.entry(network.to_owned()).or_default().push(ip);
+            }
+        }
+        let device = parts
+            .data_path
+            .as_ref()
+            .and_then(|it| it.wireguard.state().device?.ok());
+        let fast_path = match &parts.data_path {
+            Some(it) => it.path.fast_path().await.ok().filter(|it| it.on),
+            None => None,
+        };
+        Ok(Report {
+            fast_path: fast_path.map(|it| it.problems),
+            wireguard: device.map(|it| it.to_string()),
+            networks: networks.collect(),
+            reserved,
+            with_volumes: parts
+                .docker()
+                .map(|it| it.services_with_volumes())
+                .unwrap_or_default(),
+            findings: monitor.latest().into_iter().take(FINDINGS_MAX).collect(),
+            took: now() - start,
+            containers,
+        })
+    }
+}
+
+fn containers(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
+    let services = LazyCell::new(|| cluster::services(&parts.db));
+    let is_checked = |endpoint: &Endpoint| {
+        let mut own = services.iter().filter(|it| it.network == endpoint.network);
+        own.any(|it| Some(&it.name) == endpoint.service() && it.options().check.is_some())
+    };
+    let describe = |endpoint: &Endpoint| {
+        let mut container = ClusterContainer::default();
+        container.name = endpoint.name.to_string();
+        container.network = endpoint.network.to_string();
+        container.addresses = endpoint.addresses.iter().map(|net| net.addr()).collect();
+        container.aliases = endpoint.further_names().map(str::to_owned).collect();
+        container.ports = endpoint.ports.iter().map(ToString::to_string).collect();
+        container.service = endpoint.service().map(ToString::to_string);
+        container.engine = endpoint.engine().map(str::to_owned);
+        container.health = match parts.health(endpoint) {
+            _ if endpoint.is_ready() => Some(Health::Ready),
+            Some(engine::Health::Starting) => Some(Health::Starting),
+            Some(engine::Health::Unhealthy) => Some(Health::Unhealthy),
+            Some(engine::Health::Paused) => Some(Health::Paused),
+            Some(engine::Health::Stopping) => Some(Health::Stopping),
+            of_engine if container.service.is_none() => of_engine.map(|_| Health::Healthy),
+            _ if endpoint.has_check() || is_checked(endpoint) => Some(Health::Failing),
+            _ => Some(Health::Starting),
+        };
+        container
+    };
+    endpoints
+        .iter()
+        .filter(|it| !it.is_starting)
+        .map(describe)
+        .collect()
+}

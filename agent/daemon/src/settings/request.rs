@@ -1,0 +1,144 @@
+//! Changes the config file so that a command which ends at any step leaves nothing weaker than it has requested.
+//!
+//! A command [stores](store) the whole file that it wants before it changes anything else, and [writes](write()) it when no agent runs. If it ends
+//! in between, the next agent or command [resumes](resume). So the config file never differs from the settings of a running agent.
+//!
+//! Encryption is a setting of the cluster. A command requests it with the key `encrypted`, which every release with encryption follows
+//! at each start. A mark next to the file says that the key stays only until the cluster has the setting.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use anyhow::{Context as _, Result};
+use networkdb::internal::input::SmallFile;
+use serde_json::{Map, Value};
+
+use super::{parse_config, read_config};
+use crate::private_file::{remove_file, write_private};
+
+/// Returns the file with the settings that a command has requested, and not written yet.
+pub fn requested(config: &Path) -> PathBuf {
+    config.with_added_extension("requested")
+}
+
+/// Returns the copy of the settings that a command has last written.
+pub fn backup(config: &Path) -> PathBuf {
+    config.with_added_extension("backup")
+}
+
+/// Returns the file that exists while the key `encrypted` is the request of a command.
+pub fn encryption_mark(config: &Path) -> PathBuf {
+    config.with_added_extension("encrypt-once")
+}
+
+/// Stores the next content of a config file.
+pub fn store(config: &Path, text: &str) -> Result<()> {
+    let path = requested(config);
+    write_private(&path, text)?;
+    // After the clock was set back, the file would seem to be edited later.
+    if let Some(stored) = changed(&path).filter(|it| changed(config) > Some(*it)) {
+        File::open(config)
+            .and_then(|it| it.set_modified(stored))
+            .with_context(|| format!("cannot set the time of {}", config.display()))?;
+    }
+    Ok(())
+}
+
+fn changed(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|it| it.modified()).ok()
+}
+
+/// Replaces a config file, which ends the stored request.
+pub fn write(config: &Path, text: &str) -> Result<()> {
+    let encrypts = parse_config(text).is_ok_and(|it| it.encrypted == Some(true));
+    if encrypts && !read_config(config).is_ok_and(|it| it.encrypted == Some(true)) {
+        write_private(&encryption_mark(config), "")?;
+    }
+    write_private(&backup(config), text)?;
+    write_private(config, text)?;
+    if !encrypts {
+        remove_file(&encryption_mark(config))?;
+    }
+    remove_file(&requested(config))
+}
+
+/// Writes the settings of a command that has not finished. No agent may run with the file.
+pub fn resume(config: &Path) -> Result<()> {
+    let path = requested(config);
+    let Some(stored) = changed(&path) else {
+        return Ok(());
+    };
+    // The operator has edited the file since.
+    if changed(config).is_some_and(|it| it > stored) {
+        return remove_file(&path);
+    }
+    // A new host that has not got its key yet is in no cluster.
+    if config.exists() || read_config(&path)?.key_file.is_some_and(|it| it.exists()) {
+        write(config, &SmallFile::open(&path)?.text()?)?;
+    }
+    Ok(())
+}
+
+/// Removes a command's key `encrypted`, because the agent has stored the setting. A later start would undo `--encrypted=false`.
+pub fn end_encryption(config: &Path) -> Result<()> {
+    let path = encryption_mark(config);
+    let mark = match File::open(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        opened => opened,
+    };
+    // The command and the agent both get here.
+    let _lock = mark
+        .and_then(|it| it.lock().map(|()| it))
+        .with_context(|| format!("cannot lock {}", path.display()))?;
+    let mut settings: Map<String, Value> = serde_json::from_str(&SmallFile::open(config)?.text()?)?;
+    if settings.remove("encrypted").is_some() {
+        let text = serde_json::to_string_pretty(&settings)? + "\n";
+        write_private(&backup(config), &text)?;
+        write_private(config, &text)?;
+    }
+    remove_file(&path)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use super::*;
+
+    #[test]
+    fn request_yields_only_to_a_later_edit() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = dir.path().join("agent.json");
+        for (is_edited, expected) in [(false, Some(false)), (true, None)] {
+            write(&config, "{}").unwrap();
+            // The clock was ahead then.
+            let future = changed(&config).unwrap() + Duration::from_secs(7_200);
+            File::open(&config).unwrap().set_modified(future).unwrap();
+            store(&config, r#"{"image-labels": false}"#).unwrap();
+            if is_edited {
+                let stored = File::open(requested(&config)).unwrap();
+                stored.set_modified(UNIX_EPOCH).unwrap();
+            }
+            resume(&config).unwrap();
+            assert_eq!(read_config(&config).unwrap().image_labels, expected);
+            assert!(!requested(&config).exists());
+        }
+    }
+
+    #[test]
+    fn only_the_key_of_a_command_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = dir.path().join("agent.json");
+        for (before, expected) in [("{}", None), (r#"{"encrypted": true}"#, Some(true))] {
+            fs::write(&config, before).unwrap();
+            write(&config, r#"{"encrypted": true, "relay": false}"#).unwrap();
+            end_encryption(&config).unwrap();
+            for file in [config.clone(), backup(&config)] {
+                let read = read_config(&file).unwrap();
+                assert_eq!((read.encrypted, read.relay), (expected, Some(false)));
+            }
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Tokens and invitations in the config file. Earlier releases have stored them as names and addresses.
+
+use std::path::Path;
+
+use anyhow::{Result, bail};
+use networkdb::internal::input::{SECRET_REFUSED, SmallFile, has_secret};
+use serde_json::{Map, Value};
+
+use super::args::AgentArgs;
+
+/// Returns the settings without the secrets that the agent would send to other hosts or to a name server.
+///
+/// Paths and the name of the cluster stay, because the host would lose its state or its members.
+pub(super) fn dropped(mut args: AgentArgs) -> AgentArgs {
+    args.join.retain(|it| !has_secret(it));
+    args.network.retain(|it| !has_secret(it.as_str()));
+    args.diagnostic_host.retain(|it| !has_secret(it));
+    args.overlay_networks
+        .retain(|id, _| !has_secret(id.as_str()));
+    args.hostname.take_if(|it| has_secret(it));
+    args.advertise_addr
+        .take_if(|it| has_secret(&it.to_string()));
+    args
+}
+
+/// Returns the first key of a config file whose value has a secret.
+pub(crate) fn find(path: &Path) -> Option<String> {
+    // A pipe has its content only once.
+    let text = path
+        .is_file()
+        .then(|| SmallFile::open(path)?.text())?
+        .ok()?;
+    let settings: Map<String, Value> = serde_json::from_str(&text).ok()?;
+    let mut settings = settings.into_iter();
+    Some(
+        settings
+            .find(|(_, value)| has_secret(&value.to_string()))?
+            .0,
+    )
+}
+
+/// Refuses a config file with a secret.
+pub fn refuse(path: &Path) -> Result<()> {
+    match find(path) {
+        Some(key) => bail!(
+            "config file {}: key \"{key}\" {SECRET_REFUSED}",
+            path.display()
+        ),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,345 @@
+//! The shim: its process, and the task of the agent that probes and replaces it.
+//!
+//! A probe passes the table of the shim, the thread of its name server, and the socket on which it answers Docker. [`Judge`] rates
+//! the results.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, ErrorKind};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use diagnostic::Families;
+use libnetwork::dns::NameServer;
+use networkdb::internal::NetworkDb;
+use networkdb::internal::tasks;
+use networkdb::internal::tasks::now;
+use overlay_sync::pace::Pace;
+use overlay_sync::shim::Shim;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::{MissedTickBehavior, interval};
+use tracing::warn;
+
+use crate::engines::docker;
+use crate::process::log;
+
+/// Interval between two probes.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Duration from which a probe is late. It usually takes a millisecond.
+const LATE: Duration = Duration::from_millis(500);
+
+/// Failed probes in a row that lead to a finding, and to a new shim.
+const FAILURES: [u32; 2] = [2, 3];
+
+/// Number of times that the failures for a new shim double, while the new ones hang too.
+const DOUBLINGS_MAX: u32 = 6;
+
+/// Number of recent probes that are counted, and the late ones among them that lead to a finding and to a new shim.
+const WINDOW: usize = 10;
+const LATE_PROBES: [usize; 2] = [4, 6];
+
+/// Fewest and most probes between two replacements of a slow shim. On an overloaded host the new one is slow, too.
+const PAUSES: [u32; 2] = [30, 960];
+
+/// State of the shim at the last probe.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Health {
+    /// The reason why it does not work.
+    pub(crate) trouble: Option<Trouble>,
+    /// The reason why it cannot be replaced.
+    pub(crate) stuck: Option<String>,
+    /// The reason why Docker does not reach it.
+    pub(crate) unreachable: Option<String>,
+    /// It runs as the user of the agent.
+    pub(crate) shares_user: bool,
+    /// Keys of the entries that it refuses, each with the reason.
+    pub(crate) refused: BTreeMap<String, String>,
+    /// Duration of the last probe, `None` if that has failed.
+    latency: Option<Duration>,
+    counters: BTreeMap<String, u64>,
+    replacements: u64,
+}
+
+/// A lasting fault of the shim.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum Trouble {
+    /// None runs, for this reason.
+    Absent(String),
+    /// It runs and fails its probes, for this reason.
+    Hangs(String),
+    /// It answers late.
+    Slow,
+}
+
+/// Handle of the task that probes the shim. The task ends with it.
+#[derive(Debug)]
+pub(crate) struct Supervisor {
+    health: watch::Receiver<Health>,
+    task: AbortHandle,
+}
+
+/// Decides from the results of probes when the shim is in trouble, and when it is replaced.
+#[derive(Debug, Default)]
+struct Judge {
+    /// Failed probes in a row, and those of them that a running shim has failed.
+    failures: u32,
+    hangs: u32,
+    /// Replacements since the last prompt answer.
+    futile: u32,
+    /// The recent probes. True stands for one that was late or has failed.
+    recent: VecDeque<bool>,
+    /// Probes since a slow shim was replaced, and their number until the next one may be.
+    since: u32,
+    pause: u32,
+}
+
+/// Runs the shim in this process.
+pub fn run() -> io::Result<()> {
+    log::start_for_shim();
+    let services = (NameServer::default(), docker::Plugin::default());
+    overlay_sync::shim::run(services, docker::given_socket())
+}
+
+impl Supervisor {
+    /// Starts the task.
+    pub(crate) fn start(shim: Shim, db: NetworkDb) -> Self {
+        let (sender, health) = watch::channel(Health::default());
+        let task = tasks::spawn("shim-probes", supervise(shim, db, sender)).abort_handle();
+        Self { health, task }
+    }
+
+    /// Returns a receiver of the state of the shim.
+    pub(crate) fn health(&self) -> watch::Receiver<Health> {
+        self.health.clone()
+    }
+}
+
+impl Drop for Supervisor {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Health {
+    /// Returns the metrics.
+    pub(crate) fn families(&self) -> Families {
+        let mut families = Families::default();
+        let help = "1 if the shim has answered the last probe.";
+        families.gauge("shim_up", help, f64::from(u8::from(self.latency.is_some())));
+        let help = "Duration of the last probe of the shim; 0 if it has failed.";
+        families.gauge(
+            "shim_probe_seconds",
+            help,
+            self.latency.unwrap_or_default().as_secs_f64(),
+        );
+        let help = "Shims that this agent has killed because they hung or were slow.";
+        families.counter("shim_replacements_total", help, self.replacements);
+        for (name, counter, help) in [
+            (
+                "shim_descriptors",
+                "descriptors",
+                "Descriptors that the shim holds, of at most 8,192.",
+            ),
+            (
+                "dns_containers",
+                "dns/containers",
+                "Containers whose DNS queries the shim answers.",
+            ),
+        ] {
+            let count = self.counters.get(counter).copied().unwrap_or_default();
+            families.gauge(name, help, count as f64);
+        }
+        let counters = self.counters.iter();
+        families.counters(
+            "dns_queries_total",
+            "DNS queries of containers since the shim started, by the source of the answer.",
+            "outcome",
+            counters.filter_map(|(name, count)| Some((name.strip_prefix("dns/queries/")?, *count))),
+        );
+        families
+    }
+}
+
+impl Judge {
+    /// Takes the duration of a probe or its failure. Returns the trouble, and true if the shim must be replaced.
+    fn update(&mut self, probe: Result<Duration, Trouble>) -> (Option<Trouble>, bool) {
+        self.since = self.since.saturating_add(1);
+        let is_hanging = matches!(probe, Err(Trouble::Hangs(_)));
+        self.hangs = if is_hanging { self.hangs + 1 } else { 0 };
+        self.failures = if probe.is_err() { self.failures + 1 } else { 0 };
+        self.recent
+            .push_front(is_hanging || probe.as_ref().is_ok_and(|took| *took >= LATE));
+        self.recent.truncate(WINDOW);
+        if probe.as_ref().is_ok_and(|took| *took < LATE) {
+            self.futile = 0;
+        }
+        let late = self.recent.iter().filter(|is_late| **is_late).count();
+        let trouble = probe.err().filter(|_| self.failures >= FAILURES[0]);
+        let trouble = trouble.or((late >= LATE_PROBES[0]).then_some(Trouble::Slow));
+        let is_slow = late >= LATE_PROBES[1] && self.since >= self.pause;
+        if is_slow {
+            let is_repeated = self.since < 2 * PAUSES[1];
+            let pause = if is_repeated { 2 * self.pause } else { 0 };
+            (self.since, self.pause) = (0, pause.clamp(PAUSES[0], PAUSES[1]));
+        }
+        let patience = FAILURES[1] << self.futile.saturating_sub(1).min(DOUBLINGS_MAX);
+        let replaces = is_slow || self.hangs >= patience;
+        if replaces {
+            (self.hangs, self.futile) = (0, self.futile.saturating_add(1));
+            self.recent.clear();
+        }
+        (trouble, replaces)
+    }
+}
+
+async fn supervise(shim: Shim, db: NetworkDb, sender: watch::Sender<Health>) {
+    let (mut judge, mut health) = (Judge::default(), Health::default());
+    let mut tick = interval(PERIOD);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        tick.reset_after(Pace::every(PERIOD).until_beat(&db, false));
+        let start = now();
+        let probed = probe(&shim, &mut health).await;
+        let probed = probed.map(|()| now().saturating_duration_since(start));
+        health.latency = probed.as_ref().ok().copied();
+        // If this process runs late too, another shim would be no faster.
+        if health.latency.is_some_and(|it| it >= LATE)
+            && (db.slowdown() > 1 || db.status().await.is_ok_and(|it| it.health_score > 0))
+        {
+            continue;
+        }
+        let (trouble, replaces) = judge.update(probed);
+        if trouble.is_none() {
+            health.stuck = None;
+        }
+        if replaces {
+            warn!(?trouble, "replacing the shim");
+            let replaced = blocking(&shim, Shim::replace).await;
+            health.replacements += u64::from(replaced.is_ok());
+            health.stuck = replaced.err().map(|error| error.to_string());
+        }
+        if !judge.recent.contains(&true)
+            && judge.failures == 0
+            && health.refused.is_empty()
+            && health.unreachable.is_none()
+        {
+            tick.reset_after(Pace::every(PERIOD).until_beat(&db, true));
+        }
+        health.trouble = trouble;
+        sender.send_replace(health.clone());
+    }
+}
+
+/// Probes the shim, and notes what it reports.
+async fn probe(shim: &Shim, health: &mut Health) -> Result<(), Trouble> {
+    let probe = |shim: &Shim| Ok((shim.probe()?, shim.retry_refused(), docker_socket(shim)));
+    let probed = blocking(shim, probe).await;
+    let (counters, refused, docker) =
+        probed.map_err(
+            |error: io::Error| match error.kind() == ErrorKind::NotConnected {
+                true => Trouble::Absent(error.to_string()),
+                false => Trouble::Hangs(error.to_string()),
+            },
+        )?;
+    (health.counters, health.refused) = (counters, refused);
+    health.shares_user = shim.shares_user();
+    health.unreachable = None;
+    let Some(path) = docker else {
+        return Ok(());
+    };
+    match docker::probe_driver(&path).await {
+        Ok(()) => Ok(()),
+        // Another shim would get the same socket.
+        Err(error)
+            if [
+                ErrorKind::NotFound,
+                ErrorKind::ConnectionRefused,
+                ErrorKind::PermissionDenied,
+            ]
+            .contains(&error.kind()) =>
+        {
+            health.unreachable = Some(format!("{}: {error}", path.display()));
+            Ok(())
+        }
+        Err(error) => Err(Trouble::Hangs(format!("{}: {error}", path.display()))),
+    }
+}
+
+/// Returns the path at which the shim answers Docker, if it does.
+fn docker_socket(shim: &Shim) -> Option<PathBuf> {
+    let socket = shim.read(docker::SOCKET_KEY, |it| {
+        it.descriptors.first()?.try_clone().ok()
+    })??;
+    let address = UnixListener::from(socket).local_addr().ok()?;
+    address.as_pathname().map(Path::to_owned)
+}
+
+/// Calls the shim on a thread that may wait.
+async fn blocking<T: Send + 'static>(shim: &Shim, call: fn(&Shim) -> T) -> T {
+    let shim = shim.clone();
+    tasks::blocking(move || call(&shim)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Judges probes that are prompt (`.`), late (`l`), unanswered (`h`) or without a shim (`a`). Returns the troubles in the same
+    /// letters, and `R` for a replacement.
+    fn judge(probes: &str) -> String {
+        let mut judge = Judge::default();
+        let verdicts = probes.chars().map(|probe| {
+            match judge.update(match probe {
+                '.' => Ok(LATE / 2),
+                'l' => Ok(LATE),
+                'h' => Err(Trouble::Hangs(String::new())),
+                _ => Err(Trouble::Absent(String::new())),
+            }) {
+                (_, true) => 'R',
+                (None, _) => '.',
+                (Some(Trouble::Slow), _) => 'l',
+                (Some(Trouble::Hangs(_)), _) => 'h',
+                (Some(Trouble::Absent(_)), _) => 'a',
+            }
+        });
+        verdicts.collect()
+    }
+
+    #[test]
+    fn single_bad_probes_mean_nothing() {
+        assert_eq!(judge(".h..a..l...l."), ".............");
+    }
+
+    #[test]
+    fn hung_shim_is_reported_until_another_one_answers() {
+        assert_eq!(judge(".hhha.."), "..hRa..");
+        assert_eq!(judge("hhhhhhh."), ".hRhhRh.");
+    }
+
+    #[test]
+    fn shims_that_all_hang_are_replaced_ever_less_often() {
+        let verdicts = judge(&("h".repeat(300) + ".hhh"));
+        assert!(verdicts.matches('R').count() < 20, "{verdicts}");
+        assert!(verdicts[300..].contains('R'), "{verdicts}");
+    }
+
+    #[test]
+    fn starting_shim_is_reported_and_not_killed() {
+        assert_eq!(judge("aaaaaaaah."), ".aaaaaaah.");
+    }
+
+    #[test]
+    fn slow_shim_is_replaced_also_if_some_answers_are_prompt() {
+        assert_eq!(judge("ll.lh.ll.."), "....lllR..");
+    }
+
+    #[test]
+    fn slow_shims_are_replaced_ever_less_often() {
+        let verdicts = judge(&"l".repeat(3_000));
+        let pauses: Vec<usize> = verdicts.split('R').map(|it| it.len() + 1).collect();
+        assert_eq!(pauses[..8], [6, 30, 60, 120, 240, 480, 960, 960]);
+    }
+}

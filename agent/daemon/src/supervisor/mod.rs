@@ -1,0 +1,586 @@
+//! `networkdb agent`: starts the parts of an agent, supervises them, and stops them.
+//!
+//! The order is node, data path, definitions, addresses, controller, engines. Routes and findings do not wait for the last three.
+//! If a [lasting task](tasks) panics, the agent ends with its name, so that its service manager starts it again.
+
+mod settings;
+
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, bail};
+use futures_util::FutureExt as _;
+use libnetwork::cluster::Definitions;
+use libnetwork::cluster::invitations::Invitations;
+use libnetwork::cluster::leases::{self, Addresses};
+use libnetwork::cluster::rotation::Keys;
+use libnetwork::controller::{HeldByShim, OfKernel};
+use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
+use libnetwork::fault::{Coded, Registry, codes};
+use libnetwork::membership::Membership;
+use libnetwork::membership::address::{OwnAddress, Restart};
+use libnetwork::{Controller, Subject};
+use networkdb::internal::node::{NetworkDb, NodeConfig, StartError};
+use networkdb::internal::tasks::{self, named};
+use networkdb::{NetworkError, NetworkId, StopReason};
+use overlay_sync::DataPath;
+use overlay_sync::driver::Balancing;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{error, info, warn};
+
+use self::settings::Settings;
+pub use self::settings::check_settings;
+use crate::datapath::RunningDataPath;
+use crate::discovery::Discovery;
+use crate::engines::docker::Docker;
+use crate::engines::plugged::Plugged;
+use crate::findings::{ConfigFile, Losses, Monitor, Sources, System};
+use crate::parts::{DataPathParts, Parts, Started};
+use crate::process::log::Log;
+use crate::process::signals::{SignalAction, Signals};
+use crate::process::{block_on, duplicate, heap, print_line, systemd};
+use crate::routes::info::AgentInfo;
+use crate::routes::server::DiagnosticServer;
+use crate::rpc::Rpc;
+use crate::settings::args::AgentArgs;
+use crate::settings::request;
+use crate::survey::Survey;
+use crate::{address, encryption, firewall, keys, membership, routes};
+
+/// Pause after a part has failed to start.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Pause between two attempts to reach a network plugin.
+const PLUGIN_PAUSE: Duration = Duration::from_secs(10);
+
+/// Longest delay of the last listener line, which is printed after joining, so that its reader can write immediately.
+const STARTUP_WAIT: Duration = Duration::from_secs(2);
+
+/// Longest wait for a member before the networks are attached. Joining first provides the clocks of the cluster.
+const JOIN_WAIT: Duration = Duration::from_secs(1);
+
+/// Time in which a service manager restarts an agent, and that in which the agent starts again by itself.
+const RESTART_MAX: Duration = Duration::from_secs(3);
+const OWN_RESTART_MAX: Duration = Duration::from_secs(20);
+
+/// A running agent.
+#[derive(Debug)]
+struct Agent {
+    db: NetworkDb,
+    diagnostics: DiagnosticServer,
+    log: Log,
+    info: AgentInfo,
+    keys: Keys,
+    membership: Membership,
+    data_path: Option<RunningDataPath>,
+    monitor: Monitor,
+    /// The Unix socket.
+    socket: Option<PathBuf>,
+    /// The parts that run as tasks. They end with the node.
+    running: JoinSet<()>,
+}
+
+/// Why an agent has ended.
+#[derive(Clone, Copy, Debug)]
+enum End {
+    Stopped,
+    /// The host has another address. The caller must [`start_again`].
+    Moved,
+}
+
+/// Runs an agent until it is stopped. It starts again in this process if it gets another address or identity.
+pub fn run(flags: &AgentArgs, version: &str) -> Result<()> {
+    heap::limit_arenas();
+    flags.config.as_deref().map_or(Ok(()), request::resume)?;
+    let identity = duplicate::Identity::read(flags);
+    match block_on(supervise(flags, version)) {
+        Ok(End::Stopped) => return Ok(()),
+        Ok(End::Moved) => {}
+        Err(error) => identity.renew_after(error)?,
+    }
+    Err(start_again())
+}
+
+/// Replaces this process by a new agent with the same arguments. Returns only if that fails.
+fn start_again() -> anyhow::Error {
+    let mut args = std::env::args_os();
+    let mut again = Command::new("/proc/self/exe");
+    again.arg0(args.next().unwrap_or_default()).args(args);
+    anyhow!(again.exec()).context("cannot start the agent again")
+}
+
+/// Runs a node until SIGTERM or Ctrl-C, or until one of its tasks panics.
+async fn supervise(flags: &AgentArgs, version: &str) -> Result<End> {
+    // An orderly stop could wait for the task that has panicked. Other hosts see a crash, and containers keep their connections.
+    tokio::select! {
+        biased;
+        failure = tasks::failed() => Err(failure.into()),
+        end = run_parts(flags, version) => tasks::failed().now_or_never().map_or(end, |it| Err(it.into())),
+    }
+}
+
+async fn run_parts(flags: &AgentArgs, version: &str) -> Result<End> {
+    let loading = systemd::Loading::begin();
+    let file = ConfigFile::new(flags, check_settings);
+    let mut settings = Settings::read_at_start(flags)?;
+    let log = Log::start(settings.log_level, settings.log_format);
+    let info = AgentInfo::new(settings.shown.clone(), log.recent());
+    let socket = reserve_host(&settings)?;
+    let server = match &settings.diagnostic {
+        Some(settings) => Some((settings, settings.bind().await?)),
+        None => None,
+    };
+    let mut signals = Signals::listen()?;
+    let seeds = settings.node.join.clone();
+    let losses = settings.node.state_dir.as_deref().map(Losses::find);
+    let ledger = settings.node.state_dir.as_deref().map(keys::ledger);
+    let mut address = address::select(settings.address, &mut settings.node)?;
+    let join = settings.node.join.clone();
+    let db = start_node(settings.node).await?;
+    let path = settings.data_path.as_ref();
+    let (has_path, tunnel) = (path.is_some(), path.map(|it| it.tunnel_addr(&db)));
+    let has_lost_state = address.has_earlier_run() && db.networks().is_empty();
+    duplicate::or_stopped(&db, address.move_records(&db, tunnel).await)?;
+    let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
+    let known = open_definitions(&db, has_lost_state, settings.expiry, version).await?;
+    encryption::note_request(&known, settings.encrypted, flags);
+    let loaded = loading.end();
+    let (started, receiver) = watch::channel(Started::default());
+    let keys = Keys::new(&known, settings.key_file.map(keys::file));
+    let parts = Parts {
+        db: db.clone(),
+        invitations: Invitations::new(&known, &keys, ledger),
+        keys,
+        definitions: known,
+        has_state_dir: losses.is_some(),
+        data_path: data_path.as_ref().map(|it| it.parts.clone()),
+        socket: socket.as_ref().map(diagnostic::Server::local_addr),
+        started: receiver,
+    };
+    let hosts = membership::start(parts.clone(), address.handle(settings.relay, seeds));
+    let follow = |it: &RunningDataPath| it.follow(&parts.definitions);
+    data_path.iter().for_each(follow);
+    let for_containers = |it: &mut RunningDataPath| (it.parts.path.clone(), it.take_shim());
+    let path = data_path.as_mut().map(for_containers);
+    let (mut running, (attached, is_attached)) = (JoinSet::new(), oneshot::channel());
+    let joining = (join.clone(), settings.networks, attached);
+    let serving = join_and_serve(parts.clone(), joining, path, started);
+    running.spawn(named("start", serving));
+    running.spawn(named("hosts", hosts));
+    spawn_parts(&mut running, &parts, settings.encrypted, flags);
+    // After the timeout, the task continues in the background and logs its result.
+    drop(timeout(STARTUP_WAIT, is_attached).await);
+    let monitor = start_findings(&parts, join, &address, System::new(&parts, losses, file));
+    let rpc = Rpc::new(&parts, &monitor);
+    running.spawn(named("host-requests", rpc.clone().serve()));
+    let extras = routes::all(&info, &monitor, &parts, &Survey::new(&rpc));
+    let mut agent = Agent {
+        diagnostics: DiagnosticServer::start(db.clone(), extras, has_path, socket, server),
+        data_path,
+        monitor,
+        socket: parts.socket.clone(),
+        running,
+        db,
+        log,
+        info,
+        keys: parts.keys.clone(),
+        membership: parts.definitions.membership.clone(),
+    };
+    // The servers have built and dropped their OpenAPI documents.
+    diagnostic::release_memory();
+    loaded.report(parts.ready());
+    agent.serve(flags, &mut signals, address).await
+}
+
+async fn start_node(config: NodeConfig) -> Result<NetworkDb> {
+    let db = NetworkDb::start(config).await.map_err(name_flags)?;
+    print_line(&format!("gossip listening on {}", db.gossip_addr()));
+    overlay_sync::pace::set_phase(&db);
+    Ok(db)
+}
+
+fn start_findings(
+    parts: &Parts,
+    join: Vec<String>,
+    address: &OwnAddress,
+    system: System,
+) -> Monitor {
+    Monitor::start(Sources {
+        db: parts.db.clone(),
+        membership: parts.definitions.membership.clone(),
+        keys: parts.keys.clone(),
+        join,
+        address: address.state(),
+        machine: Box::new(system),
+    })
+}
+
+/// Starts the tasks that need only the parts. `encrypted` is the flag.
+fn spawn_parts(
+    running: &mut JoinSet<()>,
+    parts: &Parts,
+    encrypted: Option<bool>,
+    flags: &AgentArgs,
+) {
+    running.spawn(named("firewall", firewall::run(parts.clone())));
+    running.spawn(named(
+        "encryption",
+        encryption::run(parts.clone(), encrypted, flags.config.clone()),
+    ));
+    running.spawn(named("invitations", parts.invitations.clone().serve()));
+}
+
+/// Takes the data path of this host, and the Unix socket.
+fn reserve_host(settings: &Settings) -> Result<Option<diagnostic::Server<PathBuf>>> {
+    if let Some(path) = &settings.data_path {
+        path.lock_host()?;
+    }
+    // Creates /run/networkdb, in which the data path has its namespaces.
+    let socket = settings.socket.bind()?;
+    if let Some(path) = &settings.data_path {
+        path.check()?;
+    }
+    Ok(socket)
+}
+
+async fn open_definitions(
+    db: &NetworkDb,
+    has_lost_state: bool,
+    expiry: Option<Duration>,
+    version: &str,
+) -> Result<Definitions> {
+    let definitions = duplicate::or_stopped(db, Definitions::open(db).await)?;
+    if has_lost_state {
+        definitions.membership.note_lost_state();
+    }
+    definitions.membership.set_expiry(expiry);
+    Ok(definitions.with_version(version))
+}
+
+impl Agent {
+    /// Runs until a signal, until the node stops, or until the host has another address.
+    async fn serve(
+        &mut self,
+        flags: &AgentArgs,
+        signals: &mut Signals,
+        address: OwnAddress,
+    ) -> Result<End> {
+        let (membership, stored) = (self.membership.clone(), address.file());
+        let mut outdated = pin!(address.outdated(&membership));
+        let end = loop {
+            tokio::select! {
+                request = signals.next() => match request {
+                    SignalAction::Reload => self.reload(flags).await,
+                    SignalAction::Stop => break Ok(End::Stopped),
+                },
+                restart = &mut outdated => break match restart {
+                    Restart::Moved => Ok(End::Moved),
+                    Restart::Copy(addr) => Err(StopReason::DuplicateNodeId { addr }.into()),
+                },
+                reason = self.db.stopped() => {
+                    if matches!(reason, Some(StopReason::DuplicateNodeId { .. })) {
+                        self.announce_restart(OWN_RESTART_MAX);
+                    }
+                    self.stop_data_path().await;
+                    self.diagnostics.stop().await;
+                    if let Some(reason) = reason {
+                        // The caller needs the lock of the state directory.
+                        self.db.close().await;
+                        return Err(reason.into());
+                    }
+                    // The node has left. If the file stays, the next one has the same address.
+                    stored.inspect(|it| it.remove());
+                    return Ok(End::Stopped);
+                }
+            }
+        };
+        let is_stopped = matches!(end, Ok(End::Stopped));
+        self.announce_restart(if is_stopped {
+            RESTART_MAX
+        } else {
+            OWN_RESTART_MAX
+        });
+        tokio::select! {
+            () = self.stop() => end,
+            () = signals.stop_again() => match end {
+                Ok(End::Moved) => Ok(End::Stopped),
+                Ok(End::Stopped) | Err(_) => bail!("interrupted by a second signal while stopping"),
+            },
+        }
+    }
+
+    /// Lets commands wait for the next agent.
+    fn announce_restart(&self, within: Duration) {
+        if let Some(Err(error)) = self
+            .socket
+            .as_ref()
+            .map(|it| diagnostic::restart::announce(it, within))
+        {
+            warn!(%error, "commands will not wait for the next start");
+        }
+    }
+
+    /// Reloads the files and applies the settings that can change at run time. An invalid file changes nothing.
+    async fn reload(&mut self, flags: &AgentArgs) {
+        let settings = match Settings::read(flags) {
+            Ok(settings) => settings,
+            Err(error) => {
+                error!(
+                    error = format!("{error:#}"),
+                    "reload failed; all settings unchanged"
+                );
+                return;
+            }
+        };
+        self.log.set_level(settings.log_level);
+        self.info.set_log_level(&settings.shown);
+        let wanted = settings.diagnostic.as_ref();
+        let reconfigured = self.diagnostics.reconfigure(&settings.socket, wanted).await;
+        match reconfigured {
+            Ok(()) => self.info.set_diagnostic(&settings.shown),
+            Err(error) => error!(
+                error = format!("{error:#}"),
+                "could not reconfigure the diagnostic server"
+            ),
+        }
+        if let (Some(running), Some(path)) = (&self.data_path, &settings.data_path) {
+            if running.parts.image_labels != path.image_labels {
+                warn!("changing image-labels requires a restart; setting unchanged");
+            }
+            match running.reload(path).await {
+                Ok(()) => self.info.set_overlay_networks(&settings.shown),
+                Err(error) => error!(%error, "could not change the network layouts"),
+            }
+        } else if self.data_path.is_some() != settings.data_path.is_some() {
+            warn!("turning the data path on or off requires a restart; setting unchanged");
+        }
+        match self.keys.reload(settings.key_file.map(keys::file)).await {
+            Ok(true) => self.info.set_key_file(&settings.shown),
+            Ok(false) => {
+                warn!("turning gossip encryption on or off requires a restart; setting unchanged")
+            }
+            Err(error) => error!(error, "could not change the gossip keys"),
+        }
+    }
+
+    async fn stop_data_path(&mut self) {
+        self.monitor.stop();
+        self.running.abort_all();
+        if let Some(path) = self.data_path.take() {
+            path.stop().await;
+        }
+    }
+
+    /// Stops the node and the diagnostic server. Without a state directory, the node leaves the cluster.
+    async fn stop(&mut self) {
+        // Stop the data path first: leaving empties the tables, but containers must keep their connections.
+        self.stop_data_path().await;
+        info!("stopping");
+        tokio::join!(self.db.close(), self.diagnostics.stop());
+    }
+}
+
+/// Adds the flags to check to the error of a failed start.
+fn name_flags(error: StartError) -> anyhow::Error {
+    let flag = match &error {
+        StartError::NoSeed { .. } | StartError::Setting { name: "seeds", .. } => "--join",
+        StartError::Setting { name: "bind", .. } => "--bind-addr, --bind-port",
+        StartError::Setting {
+            name: "advertise", ..
+        } => "--advertise-addr",
+        StartError::Setting {
+            name: "state_dir", ..
+        } => "--state-dir",
+        StartError::Insecure(_) => "--bind-addr, --key-file, --insecure-gossip",
+        StartError::Name(_) => "--node-id",
+        StartError::OtherNode { .. } => "--node-id, --state-dir",
+        StartError::Setting { .. } | _ => "configuration",
+    };
+    anyhow!("{flag}: {error}")
+}
+
+/// Joins the cluster through `members`, attaches to `networks`, and runs the parts that need the other hosts.
+async fn join_and_serve(
+    parts: Parts,
+    (members, networks, attached): (Vec<String>, Vec<NetworkId>, oneshot::Sender<()>),
+    path: Option<(DataPath, Option<HeldByShim>)>,
+    started: watch::Sender<Started>,
+) {
+    let mut joined = tasks::spawn("join", report_join(parts.db.clone(), members));
+    // Attach even if no member has responded yet; joining continues in the background.
+    drop(timeout(JOIN_WAIT, &mut joined).await);
+    let attach = async {
+        attach(parts.db.clone(), networks).await;
+        drop(attached);
+    };
+    let serve = async {
+        if let Err(error) = serve_containers(&parts, path, &started).await {
+            report_start(
+                &parts.definitions,
+                Some(codes::controller_failed(format!("{error:#}"))),
+            );
+        }
+    };
+    let definitions = named("definitions", parts.definitions.clone().maintain());
+    tokio::join!(definitions, serve, attach);
+}
+
+/// Starts the addresses of this host, until that succeeds. Returns `None` if the node has stopped.
+async fn start_addresses(db: &NetworkDb, definitions: &Definitions) -> Option<Addresses> {
+    loop {
+        match Addresses::start_in(db, definitions.faults.clone()).await {
+            Ok(addresses) => {
+                report_start(definitions, None);
+                return Some(addresses);
+            }
+            Err(leases::StartError::Closed(_)) => return None,
+            Err(error) => {
+                let error = format!("{:#}", anyhow!(error));
+                report_start(definitions, Some(codes::addresses_unavailable(error)));
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// Starts addresses, controller and engines, and runs the engines.
+async fn serve_containers(
+    parts: &Parts,
+    path: Option<(DataPath, Option<HeldByShim>)>,
+    started: &watch::Sender<Started>,
+) -> Result<()> {
+    let (db, definitions) = (&parts.db, &parts.definitions);
+    if path.is_some() {
+        Discovery::prepare(parts.socket.as_deref());
+    }
+    let Some(addresses) = start_addresses(db, definitions).await else {
+        return Ok(());
+    };
+    started.send_modify(|it| it.addresses = Some(addresses.clone()));
+    let (Some((path, mut shim)), Some(DataPathParts { image_labels, .. })) =
+        (path, &parts.data_path)
+    else {
+        return Ok(());
+    };
+    let of_docker = shim.as_mut().map(|(shim, held)| {
+        let held: Vec<_> = held.extract_if(.., |entry| Docker::owns(entry)).collect();
+        (shim.clone(), held)
+    });
+    let drivers: Vec<Arc<dyn Driver>> = vec![
+        Arc::new(HostNetwork),
+        Arc::new(Null),
+        Arc::new(Overlay::new(db, definitions, &addresses, &path).await?),
+        Arc::new(Bridge::default()),
+    ];
+    let faults = definitions.faults.clone();
+    let controller = Controller::start_in(db, drivers, shim, Arc::new(OfKernel), faults).await?;
+    let balances = *path.balancing() == Balancing::On;
+    let services = controller.follow_cluster(definitions, balances);
+    let (socket, labels) = (parts.socket.as_deref(), *image_labels);
+    let docker = of_docker.map(|(shim, held)| {
+        let docker = Docker::new(&controller, definitions, shim, parts.socket.clone(), labels);
+        (docker, held)
+    });
+    let plugged = Plugged::new(&controller, definitions, socket, labels);
+    started.send_modify(|it| {
+        it.plugged = Some(plugged.clone());
+        it.controller = Some(controller.clone());
+        it.docker = docker.as_ref().map(|(docker, _)| docker.clone());
+    });
+    let engines = async {
+        if let Some((docker, held)) = docker {
+            docker.run(held).await;
+        }
+    };
+    tokio::join!(
+        named("docker", engines),
+        named("plugins", plugged.run()),
+        named("services", services),
+        named(
+            "discovery",
+            Discovery::run(controller.clone(), definitions.clone(), socket)
+        ),
+        named(
+            "drivers",
+            find_plugins(db, &controller, &definitions.faults)
+        )
+    );
+    Ok(())
+}
+
+/// Records why the parts for containers have not started.
+fn report_start(definitions: &Definitions, cause: Option<Coded>) {
+    let fault = cause.map(|it| it.of(Subject::Program("agent".to_owned())));
+    definitions.faults.set("agent", "start", fault);
+}
+
+/// Connects to the network plugins of existing networks. They may start later than this agent.
+async fn find_plugins(db: &NetworkDb, controller: &Controller, registry: &Registry) {
+    loop {
+        let mut faults = Vec::new();
+        for network in controller.networks() {
+            if controller.has_driver(&network.driver) {
+                continue;
+            }
+            match Remote::find(db, &network.driver).await {
+                Ok(plugin) => controller.add_driver(Arc::new(plugin)),
+                Err(error) => {
+                    let cause = codes::driver_missing(&network.name, error);
+                    faults.push((
+                        cause.of(Subject::Network(network.name.into())),
+                        Duration::ZERO,
+                    ));
+                }
+            }
+        }
+        let is_done = faults.is_empty();
+        registry.replace("drivers", faults);
+        if is_done {
+            return;
+        }
+        sleep(PLUGIN_PAUSE).await;
+    }
+}
+
+/// Attaches to the configured networks, to all at once.
+async fn attach(db: NetworkDb, networks: Vec<NetworkId>) {
+    let attach = |network| {
+        let db = db.clone();
+        async move {
+            match db.join_network(&network).await {
+                // A node that resumes from its state directory is already attached. The database logs slow peers.
+                Ok(())
+                | Err(NetworkError::AlreadyAttached { .. } | NetworkError::Incomplete { .. }) => {}
+                Err(error) => error!(%network, %error, "could not attach to the network"),
+            }
+        }
+    };
+    let attaching: JoinSet<()> = networks.into_iter().map(attach).collect();
+    attaching.join_all().await;
+}
+
+/// Logs the result of joining. If no member responds, the node itself keeps retrying.
+async fn report_join(db: NetworkDb, members: Vec<String>) {
+    if members.is_empty() {
+        return;
+    }
+    match db.join(&members).await {
+        Ok(()) => info!("joined the cluster"),
+        Err(error) => {
+            let failures = error.failures.iter();
+            let failures: Vec<_> = failures
+                .map(|failure| format!("{}: {}", failure.member, failure.reason))
+                .collect();
+            warn!(
+                failures = failures.join(", "),
+                "no member responded; retrying in the background"
+            );
+        }
+    }
+}

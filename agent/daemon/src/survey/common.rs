@@ -1,0 +1,237 @@
+//! Reduces the findings of all hosts to one for each cause. Does no I/O.
+//!
+//! A fault of one host shows on all others, in each network, and that host blames them in turn.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::api::cluster::{ClusterFinding, ClusterHost};
+use crate::api::{Finding, Kind};
+use crate::findings::Located;
+use crate::names::line;
+
+/// A finding with the positions of the host that reports it, and of the one that it is about.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reported<'a> {
+    pub(super) found: &'a Located,
+    pub(super) by: usize,
+    pub(super) about: Option<usize>,
+}
+
+/// Equal for the findings of one cause.
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum Key<'a> {
+    /// A host, with the ports that are closed, or the remedy for an MTU.
+    Host(Kind, usize, &'a [u16], &'a str),
+    Text(Kind, &'a str, Option<&'a str>, &'a str),
+}
+
+/// Returns one finding for each cause, the most important first.
+pub(super) fn causes(all: Vec<Reported<'_>>, hosts: &[ClusterHost]) -> Vec<ClusterFinding> {
+    let mut accusers: BTreeMap<(Kind, usize), BTreeSet<usize>> = BTreeMap::new();
+    let mut closed = BTreeSet::new();
+    for Reported { found, by, about } in &all {
+        if let Some(about) = about {
+            accusers
+                .entry((found.finding.kind, *about))
+                .or_default()
+                .insert(*by);
+            closed.extend(
+                found
+                    .place
+                    .ports
+                    .iter()
+                    .filter(|_| about == by)
+                    .map(|port| (*by, *port)),
+            );
+        }
+    }
+    let mut groups: BTreeMap<Key<'_>, Vec<Reported<'_>>> = BTreeMap::new();
+    for reported in all {
+        let (Located { finding, place, .. }, by) = (reported.found, reported.by);
+        let kind = finding.kind;
+        let key = match reported.about {
+            None => Key::Text(
+                kind,
+                &finding.text,
+                finding.value.as_deref(),
+                &finding.remedy,
+            ),
+            Some(about) => {
+                // The firewall that closes the port is a finding of its own.
+                let is_closed = |host| {
+                    place
+                        .ports
+                        .iter()
+                        .any(|port| closed.contains(&(host, *port)))
+                };
+                if about != by && (is_closed(about) || is_closed(by)) {
+                    continue;
+                }
+                // Of two hosts that blame each other, the one with more accusers has the cause.
+                let rank = (accusers[&(kind, about)].len(), about);
+                // In a large cluster, the other end of a broken tunnel may not have probed it yet.
+                let is_late = |count: usize| place.network.is_some() && count > rank.0.max(1);
+                let of_reporter = accusers.get(&(kind, by));
+                let of_reporter = of_reporter.filter(|it| it.contains(&about) || is_late(it.len()));
+                if of_reporter.is_some_and(|it| (it.len(), by) > rank) {
+                    continue;
+                }
+                let is_own_rule = about == by && !place.ports.is_empty();
+                let remedy = if kind == Kind::Mtu || is_own_rule {
+                    finding.remedy.as_str()
+                } else {
+                    ""
+                };
+                Key::Host(kind, about, &place.ports, remedy)
+            }
+        };
+        groups.entry(key).or_default().push(reported);
+    }
+    let merged = groups.into_values().map(|group| merged(group, hosts));
+    let mut merged: Vec<ClusterFinding> = merged.collect();
+    merged.sort_by_key(|it| it.finding.kind);
+    merged
+}
+
+fn merged(mut group: Vec<Reported<'_>>, hosts: &[ClusterHost]) -> ClusterFinding {
+    // A host knows more about itself than the others do.
+    group.sort_by_key(|it| (it.about != Some(it.by), it.by));
+    let Finding {
+        kind,
+        text,
+        value,
+        remedy,
+    } = &group[0].found.finding;
+    let networks: BTreeSet<_> = group.iter().map(|it| &it.found.place.network).collect();
+    let text = match networks.len() - 1 {
+        0 => line(text),
+        1 => format!("{} (also in 1 other network)", line(text)),
+        more => format!("{} (also in {more} other networks)", line(text)),
+    };
+    let is_own = |it: &Reported<'_>| it.about == Some(it.by);
+    let reporters = group.iter().filter(|it| is_own(it) == is_own(&group[0]));
+    let mut nodes: Vec<String> = reporters.map(|it| hosts[it.by].node.clone()).collect();
+    nodes.dedup();
+    let finding = Finding {
+        kind: *kind,
+        text,
+        value: value.as_deref().map(line),
+        remedy: line(remedy),
+    };
+    let mut merged = ClusterFinding::new(finding, nodes);
+    merged.code.clone_from(&group[0].found.code);
+    merged
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::findings::Place;
+
+    pub(in crate::survey) fn found(
+        kind: Kind,
+        text: &str,
+        about: Option<u8>,
+        network: &str,
+    ) -> Located {
+        let (text, remedy) = (text.to_owned(), "mend it".to_owned());
+        let place = Place {
+            host: about.map(|number| [192, 0, 2, number].into()),
+            network: (!network.is_empty()).then(|| network.to_owned()),
+            ports: Vec::from_iter(matches!(kind, Kind::Tunnel | Kind::Port).then_some(4_789)),
+            usual_port: None,
+        };
+        let finding = Finding {
+            kind,
+            text,
+            value: None,
+            remedy,
+        };
+        Located {
+            finding,
+            place,
+            code: None,
+        }
+    }
+
+    /// Takes the reporting host, the kind, the other host and the network of each finding.
+    fn lines(all: &[(u8, Kind, Option<u8>, &str)]) -> Vec<String> {
+        let hosts = (0..5).map(|number| {
+            let mut host = ClusterHost::default();
+            host.node = format!("h{number}");
+            host
+        });
+        let text = |about: Option<u8>, network| format!("{about:?} {network}");
+        let located = all
+            .iter()
+            .map(|(_, kind, about, network)| found(*kind, &text(*about, network), *about, network));
+        let located: Vec<Located> = located.collect();
+        let reported = all
+            .iter()
+            .zip(&located)
+            .map(|((by, _, about, _), found)| Reported {
+                found,
+                by: usize::from(*by),
+                about: about.map(usize::from),
+            });
+        let merged = causes(reported.collect(), &hosts.collect::<Vec<_>>()).into_iter();
+        merged
+            .map(|it| {
+                format!(
+                    "{}: {} {}",
+                    it.nodes.join(","),
+                    it.finding.kind,
+                    it.finding.text
+                )
+            })
+            .collect()
+    }
+
+    fn tunnels(pairs: &[(u8, u8)]) -> Vec<(u8, Kind, Option<u8>, &'static str)> {
+        let ends = pairs.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]);
+        ends.flat_map(|(by, to)| ["a", "b"].map(|net| (by, Kind::Tunnel, Some(to), net)))
+            .collect()
+    }
+
+    #[test]
+    fn host_that_all_others_blame_is_one_cause() {
+        let mut all = tunnels(&[(0, 1), (2, 1), (3, 1)]);
+        assert_eq!(
+            lines(&all),
+            ["h0,h2,h3: tunnel Some(1) a (also in 1 other network)"]
+        );
+        all.push((1, Kind::Port, Some(1), ""));
+        assert_eq!(
+            lines(&all),
+            ["h1: port Some(1) "],
+            "its firewall explains them"
+        );
+    }
+
+    #[test]
+    fn host_that_several_blame_is_the_cause_before_all_have_probed_it() {
+        let of = |(by, to)| (by, Kind::Tunnel, Some(to), "a");
+        let all = [(0, 1), (2, 1), (1, 3), (1, 4)].map(of);
+        assert_eq!(lines(&all), ["h0,h2: tunnel Some(1) a"]);
+    }
+
+    #[test]
+    fn different_causes_stay() {
+        assert_eq!(lines(&tunnels(&[(0, 1), (2, 3)])).len(), 2);
+        let all = [
+            (0, Kind::Late, None, ""),
+            (2, Kind::Late, None, ""),
+            (2, Kind::Late, None, "x"),
+            (0, Kind::Clock, Some(4), ""),
+            (4, Kind::Clock, Some(4), ""),
+            (1, Kind::Down, Some(3), ""),
+        ];
+        let expected = [
+            "h4: clock Some(4) ",
+            "h1: down Some(3) ",
+            "h0,h2: late None ",
+            "h2: late None x",
+        ];
+        assert_eq!(lines(&all), expected);
+    }
+}

@@ -1,0 +1,392 @@
+//! Makes one cluster of the answers of its hosts. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use libnetwork::hosts::Host;
+use libnetwork::services::ports_text;
+use libnetwork::{Networks, ServiceDefinition};
+use networkdb::NetworkId;
+use overlay_sync::relay::is_inner;
+use overlay_sync::relay::paths::{Path, Route};
+
+use super::common::{self, Reported};
+use crate::api::cluster::{
+    BrokenTunnel, Cluster, ClusterContainer, ClusterHost, ClusterNetwork, ClusterService, HostState,
+};
+use crate::api::{Kind, Note};
+use crate::directory::Directory;
+use crate::findings::{Located, codes};
+use crate::names::{foreign, line};
+use crate::rpc::Report;
+
+/// Returns the offsets of the addresses that hosts which are down hold in a network.
+type Held<'a> = &'a dyn Fn(&NetworkId) -> BTreeSet<u32>;
+
+/// A host with its report, or with the reason for which it has sent none.
+#[derive(Debug)]
+pub(super) struct Answer {
+    pub(super) host: Asked,
+    pub(super) round_trip: Option<Duration>,
+    /// The path that this host has chosen to it.
+    pub(super) path: Option<Path>,
+    pub(super) report: Result<Arc<Report>, String>,
+}
+
+/// A host as the database knows it.
+#[derive(Debug)]
+pub(super) struct Asked {
+    node: String,
+    /// Its address for gossip, and that of its tunnels.
+    addresses: [Option<IpAddr>; 2],
+    version: String,
+    /// Its state if it does not answer.
+    state: HostState,
+}
+
+impl From<&Host> for Asked {
+    fn from(host: &Host) -> Self {
+        Self {
+            node: host.id.to_string(),
+            addresses: [
+                host.address,
+                host.underlay.as_ref().and_then(|it| it.address),
+            ],
+            version: host.version.clone(),
+            state: match (host.is_up, &host.name) {
+                (false, _) => HostState::Down,
+                (true, None) => HostState::Old,
+                (true, Some(_)) => HostState::Silent,
+            },
+        }
+    }
+}
+
+/// Returns the cluster as the node `me` sees it.
+pub(super) fn cluster(
+    me: &str,
+    mut answers: Vec<Answer>,
+    (networks, services): (&Networks, &[ServiceDefinition]),
+    (directory, held): (&Directory, Held<'_>),
+) -> Cluster {
+    answers.sort_by_cached_key(|it| natural(directory.host(&it.host.node)));
+    // A live host takes precedence over a failed one that had its address.
+    let mut order: Vec<usize> = (0..answers.len()).collect();
+    order.sort_by_key(|at| answers[*at].report.is_ok());
+    let located = order.into_iter().flat_map(|at| {
+        let addresses = answers[at].host.addresses.into_iter().flatten();
+        addresses.map(move |ip| (ip, at))
+    });
+    let located: BTreeMap<IpAddr, usize> = located.collect();
+    let mut cluster = Cluster {
+        node: me.to_owned(),
+        ..Cluster::default()
+    };
+    for answer in &answers {
+        let node_at = |ip| Some(answers[*located.get(&ip)?].host.node.clone());
+        cluster.hosts.push(host(answer, directory, node_at));
+        let containers = answer.report.iter().flat_map(|it| &it.containers).cloned();
+        cluster.containers.extend(containers.map(|mut container| {
+            container.node.clone_from(&answer.host.node);
+            container
+        }));
+    }
+    let order = |it: &ClusterContainer| {
+        let (host, network) = (directory.host(&it.node), directory.network(&it.network));
+        [&it.name, host, network].map(natural)
+    };
+    cluster.containers.sort_by_cached_key(order);
+    cluster.services = services.iter().map(service).collect();
+    cluster.services.sort_by_cached_key(|it| natural(&it.name));
+    cluster.networks = all_networks(&cluster, &answers, networks, (directory, held));
+    let unanswered = unanswered(&cluster, &answers, &located);
+    let asker = answers
+        .iter()
+        .position(|it| it.host.node == me)
+        .unwrap_or_default();
+    let of_hosts = answers.iter().enumerate().flat_map(|(by, answer)| {
+        let findings = answer.report.iter().flat_map(|it| &it.findings);
+        findings.map(move |found| (by, found))
+    });
+    let all = of_hosts.chain(unanswered.iter().map(|found| (asker, found)));
+    let all = all.map(|(by, found)| Reported {
+        about: found.place.host.and_then(|ip| located.get(&ip).copied()),
+        found,
+        by,
+    });
+    cluster.findings = common::causes(all.collect(), &cluster.hosts);
+    cluster.notes = split_volumes(&answers, directory);
+    cluster
+}
+
+/// Finds the services of Compose that have one name in a network, and a volume on each of several hosts.
+fn split_volumes(answers: &[Answer], directory: &Directory) -> Vec<Note> {
+    let mut hosts: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for answer in answers {
+        for service in answer.report.iter().flat_map(|it| &it.with_volumes) {
+            hosts
+                .entry(service)
+                .or_default()
+                .push(foreign(directory.host(&answer.host.node)));
+        }
+    }
+    hosts.retain(|_, hosts| hosts.len() > 1);
+    let causes = hosts
+        .iter()
+        .map(|((service, _), hosts)| codes::volume_on_several_hosts(service, hosts.join(", ")));
+    let notes = BTreeSet::from_iter(causes).into_iter().map(|cause| {
+        let mut note = Note::default();
+        (note.code, note.text) = (
+            cause.code.name(),
+            format!("{}; {}", cause.text(), cause.remedy()),
+        );
+        note
+    });
+    notes.collect()
+}
+
+fn host(
+    answer: &Answer,
+    directory: &Directory,
+    node_at: impl Fn(IpAddr) -> Option<String>,
+) -> ClusterHost {
+    let (asked, mut host) = (&answer.host, ClusterHost::default());
+    host.node.clone_from(&asked.node);
+    host.name = directory.host(&asked.node).to_owned();
+    (host.address, host.version) = (asked.addresses[0], asked.version.clone());
+    host.round_trip_ms = answer.round_trip.map(|it| it.as_micros() as f64 / 1e3);
+    let path = match answer.path.map(|it| (it.route, it.works)) {
+        Some((_, Some(false))) if answer.report.is_err() => Some("none"),
+        Some((Route::Via(relay), Some(true))) => {
+            host.relay = Some(
+                node_at(relay)
+                    .map_or_else(|| relay.to_string(), |it| directory.host(&it).to_owned()),
+            );
+            Some("relayed")
+        }
+        Some((Route::Direct, Some(true))) if asked.addresses[0].is_some_and(is_inner) => {
+            Some("direct")
+        }
+        Some(_) | None => answer.round_trip.map(|_| "direct"),
+    };
+    host.path = path.map(str::to_owned);
+    match &answer.report {
+        Ok(report) => {
+            let names: BTreeSet<&str> = report
+                .containers
+                .iter()
+                .map(|it| it.name.as_str())
+                .collect();
+            (host.containers, host.wireguard) = (Some(names.len()), report.wireguard.clone());
+            host.fast_path = Some(report.fast_path.is_some());
+            host.fast_path_problems = report.fast_path.clone().unwrap_or_default();
+            let broken = report
+                .findings
+                .iter()
+                .filter_map(|Located { finding, place, .. }| {
+                    let mut tunnel = BrokenTunnel::default();
+                    (tunnel.to, tunnel.network) = (node_at(place.host?)?, place.network.clone()?);
+                    let is_small = finding.kind == Kind::Mtu;
+                    tunnel.state = if is_small {
+                        "mtu-mismatch"
+                    } else {
+                        "unreachable"
+                    }
+                    .to_owned();
+                    Some(tunnel)
+                });
+            host.broken_tunnels = broken.collect();
+        }
+        Err(reason) => {
+            host.state = asked.state;
+            host.reason = Some(match asked.state {
+                HostState::Old => "it has not stated its version".to_owned(),
+                HostState::Up | HostState::Silent | HostState::Down => line(reason),
+            });
+        }
+    }
+    host
+}
+
+fn service(defined: &ServiceDefinition) -> ClusterService {
+    let mut service = ClusterService::default();
+    (service.name, service.network) = (defined.name.to_string(), defined.network.to_string());
+    service.vip = defined.vip;
+    service.aliases = defined.aliases.iter().map(ToString::to_string).collect();
+    service.ports = defined.ports.chunks(1).map(ports_text).collect();
+    service
+}
+
+fn all_networks(
+    cluster: &Cluster,
+    answers: &[Answer],
+    defined: &Networks,
+    (directory, held): (&Directory, Held<'_>),
+) -> Vec<ClusterNetwork> {
+    let mut used: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
+    for container in &cluster.containers {
+        used.entry(&container.network)
+            .or_default()
+            .extend(&container.addresses);
+    }
+    for service in &cluster.services {
+        used.entry(&service.network)
+            .or_default()
+            .extend(service.vip);
+    }
+    let mut all = BTreeMap::new();
+    for answer in answers {
+        let Ok(report) = &answer.report else { continue };
+        for (network, addresses) in &report.reserved {
+            used.entry(network).or_default().extend(addresses);
+        }
+        for mut network in report.networks.iter().cloned() {
+            // All hosts have the networks `host` and `none`.
+            network.node = (!network.subnets.is_empty()).then(|| answer.host.node.clone());
+            all.insert(network.id.clone(), network);
+        }
+    }
+    for definition in defined.iter() {
+        let mut network = ClusterNetwork::default();
+        network.id = definition.id().to_string();
+        network.name = directory.network(&network.id).to_owned();
+        network.subnets = definition.subnets.iter().collect();
+        network.encrypted = definition.is_encrypted();
+        let used = used.remove(network.id.as_str()).unwrap_or_default();
+        let held = held(&definition.id());
+        network.held_addresses = Some(held.len()).filter(|it| *it > 0);
+        let held = held
+            .into_iter()
+            .filter_map(|it| definition.subnets.addresses(it).next());
+        let used = used.into_iter().chain(held.map(|it| it.addr()));
+        network.free_addresses = Some(definition.free_addresses(used));
+        all.insert(network.id.clone(), network);
+    }
+    let mut all: Vec<ClusterNetwork> = all.into_values().collect();
+    all.sort_by_cached_key(|it| natural(&it.name));
+    all
+}
+
+/// Returns a finding for each host that has not answered, unless another host reports why.
+fn unanswered(
+    cluster: &Cluster,
+    answers: &[Answer],
+    located: &BTreeMap<IpAddr, usize>,
+) -> Vec<Located> {
+    let reports = answers.iter().flat_map(|it| &it.report);
+    let explaining = reports
+        .flat_map(|it| &it.findings)
+        .filter(|it| matches!(it.finding.kind, Kind::Down | Kind::Port | Kind::Silent));
+    let explained: BTreeSet<&usize> = explaining
+        .filter_map(|it| located.get(&it.place.host?))
+        .collect();
+    let hosts = cluster
+        .hosts
+        .iter()
+        .enumerate()
+        .filter(|(at, _)| !explained.contains(at));
+    let findings = hosts.filter_map(|(_, host)| {
+        let (name, reason) = (&host.name, host.reason.as_ref()?);
+        let cause = match host.state {
+            HostState::Old => codes::report_of_old_host(name, reason),
+            HostState::Down => codes::report_of_down_host(name, reason),
+            HostState::Up | HostState::Silent => codes::report_unanswered(name, reason),
+        };
+        Some(Located::new(&cause, &str::to_owned))
+    });
+    findings.collect()
+}
+
+/// Returns a key by which `host2` sorts before `host10`.
+fn natural(name: &str) -> Vec<(usize, Vec<u8>)> {
+    let runs = name
+        .as_bytes()
+        .chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit());
+    let key = |run: &[u8]| match run[0].is_ascii_digit() {
+        true => (run.len(), run.to_vec()),
+        false => (usize::MAX, run.to_ascii_lowercase()),
+    };
+    runs.map(key).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(number: u8, state: HostState, report: Option<Report>) -> Answer {
+        let host = Asked {
+            node: format!("host{number}"),
+            addresses: [Some([192, 0, 2, number].into()), None],
+            version: "1".to_owned(),
+            state,
+        };
+        let report = report.map(Arc::new).ok_or("timeout\n".to_owned());
+        Answer {
+            host,
+            round_trip: None,
+            path: None,
+            report,
+        }
+    }
+
+    #[test]
+    fn hosts_without_an_answer_are_named_once_and_the_rest_is_shown() {
+        let mut container = ClusterContainer::default();
+        container.name = "web".to_owned();
+        let report = Report {
+            containers: vec![container.clone(), container],
+            findings: vec![common::tests::found(
+                Kind::Down,
+                "host3 is down",
+                Some(3),
+                "",
+            )],
+            ..Report::default()
+        };
+        let answers = vec![
+            answer(10, HostState::Old, None),
+            answer(3, HostState::Down, None),
+            answer(2, HostState::Silent, None),
+            answer(1, HostState::Silent, Some(report)),
+        ];
+        let defined = (&Networks::default(), &[][..]);
+        let cluster = cluster(
+            "host1",
+            answers,
+            defined,
+            (&Directory::default(), &|_| BTreeSet::new()),
+        );
+        let hosts = cluster
+            .hosts
+            .iter()
+            .map(|it| format!("{} {} {:?}", it.name, it.state, it.containers));
+        assert_eq!(
+            hosts.collect::<Vec<_>>(),
+            [
+                "host1 up Some(1)",
+                "host2 silent None",
+                "host3 down None",
+                "host10 old None"
+            ]
+        );
+        assert!(cluster.containers.iter().all(|it| it.node == "host1"));
+        let texts: Vec<_> = cluster
+            .findings
+            .iter()
+            .map(|it| it.finding.text.as_str())
+            .collect();
+        let unknown = "so its containers and findings are not known";
+        assert_eq!(
+            texts,
+            [
+                &format!(
+                    r#""host10" is old or has just joined, {unknown}: it has not stated its version"#
+                ),
+                &format!(r#""host2" does not answer, {unknown}: timeout\u{{a}}"#),
+                "host3 is down",
+            ]
+        );
+    }
+}

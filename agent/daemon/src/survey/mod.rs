@@ -1,0 +1,147 @@
+//! Asks all hosts for their containers and findings, when a command or the page needs them.
+//!
+//! Hosts do not replicate the networks that they are not in. So each one describes itself in a [`Report`], `peers` fetches the
+//! reports, and `merge` makes one cluster of them. Nothing runs while no client asks.
+
+mod common;
+mod merge;
+mod peers;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{OptionFuture, join_all};
+use libnetwork::cluster;
+use libnetwork::hosts::Host;
+use networkdb::internal::node::{Closed, MemberStatus};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use self::merge::Answer;
+use self::peers::Reports;
+use crate::api::cluster::Cluster;
+use crate::directory;
+use crate::rpc::{FULL_MAX, Report, Rpc, no_answer, peer};
+
+/// Time for the answer of a host.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
+
+/// The same for a host that seems to be down or old. It answers if only UDP is blocked, or if it has just started.
+const UNLIKELY_MAX: Duration = Duration::from_millis(500);
+
+/// Round trips that a host gets in addition: three for the request, and the rest for packets that TCP repeats.
+const ROUND_TRIPS: u32 = 12;
+
+/// Number of hosts that make their long checks at the same time, because many may share a machine. One that takes longer than a turn
+/// no longer counts, so silent hosts delay the others little.
+const CHECKS_MAX: usize = 16;
+const TURN_MAX: Duration = Duration::from_secs(1);
+
+/// Asks all hosts for their reports. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Survey {
+    pub(crate) rpc: Rpc,
+    reports: Reports,
+}
+
+/// Options of a survey.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Depth {
+    /// Each host first makes the checks that take long.
+    pub(crate) is_full: bool,
+    /// After this time, the previous answer of a slow host is used.
+    pub(crate) wait: Option<Duration>,
+}
+
+impl Survey {
+    pub(crate) fn new(rpc: &Rpc) -> Self {
+        let (rpc, reports) = (rpc.clone(), Reports::default());
+        Self { rpc, reports }
+    }
+
+    /// Asks all hosts at once.
+    pub(crate) async fn cluster(&self, depth: Depth) -> Result<Cluster, Closed> {
+        let (db, definitions) = (&self.rpc.parts.db, &self.rpc.parts.definitions);
+        let (hosts, map) = (
+            definitions.hosts().await?,
+            definitions.membership.refresh().await?,
+        );
+        let turns = Semaphore::new(CHECKS_MAX);
+        let answers = join_all(hosts.iter().map(async |host| {
+            let entry = map.get(&host.id);
+            let member = entry.and_then(|it| it.member.as_ref());
+            let mut report = pin!(self.report_of(host, member, depth));
+            let turn = OptionFuture::from(depth.is_full.then(|| turns.acquire())).await;
+            let early = timeout(TURN_MAX, &mut report).await;
+            drop(turn);
+            let answered = match early {
+                Ok(answered) => answered,
+                Err(_) => report.await,
+            };
+            let measured = answered.as_ref().ok().and_then(|it| it.1);
+            Answer {
+                host: host.into(),
+                round_trip: measured.and(member.and_then(|it| it.round_trip).or(measured)),
+                path: entry.and_then(|it| it.path),
+                report: answered.map(|it| it.0),
+            }
+        }));
+        let (answers, networks) = (answers.await, definitions.known_networks());
+        let directory = directory::update(&hosts, &networks);
+        let defined = (&networks, &cluster::services(db)[..]);
+        let held = |network: &_| cluster::leases::held_by_down_hosts(db, network).offsets;
+        Ok(merge::cluster(
+            db.id().as_str(),
+            answers,
+            defined,
+            (&directory, &held),
+        ))
+    }
+
+    /// Returns the report of a host, and the round-trip time if it is another one.
+    async fn report_of(
+        &self,
+        host: &Host,
+        member: Option<&MemberStatus>,
+        Depth { is_full, wait }: Depth,
+    ) -> Result<(Arc<Report>, Option<Duration>), String> {
+        let db = &self.rpc.parts.db;
+        let limit = match (host.is_up && host.name.is_some(), is_full) {
+            (true, true) => FULL_MAX,
+            (true, false) => ANSWER_MAX,
+            (false, _) => UNLIKELY_MAX,
+        };
+        if host.id == *db.id() {
+            let read = timeout(FULL_MAX, self.rpc.report(is_full)).await;
+            let report = read.map_err(|_| no_answer(FULL_MAX))??;
+            return Ok((Arc::new(report), None));
+        }
+        let peer = member.and_then(peer).ok_or("its address is not known")?;
+        let limit = with_round_trips(limit, member.and_then(|it| it.round_trip));
+        let (report, round_trip) = match is_full {
+            true => peers::report(db, &peer, None, true, limit).await?.0,
+            false => self.reports.get(db, peer, limit, wait).await?,
+        };
+        Ok((report, Some(round_trip)))
+    }
+}
+
+/// Lengthens a time limit for a far host, by whole seconds because errors name it.
+fn with_round_trips(limit: Duration, round_trip: Option<Duration>) -> Duration {
+    let more = round_trip.unwrap_or_default() * ROUND_TRIPS;
+    (limit + Duration::from_secs(more.as_secs())).min(FULL_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_far_host_gets_more_time() {
+        let limit = |limit, millis| with_round_trips(limit, Some(Duration::from_millis(millis)));
+        assert_eq!(limit(UNLIKELY_MAX, 20), UNLIKELY_MAX);
+        assert_eq!(limit(UNLIKELY_MAX, 300), Duration::from_millis(3_500));
+        assert_eq!(limit(FULL_MAX, 700), FULL_MAX);
+    }
+}

@@ -1,0 +1,99 @@
+//! Fetches the reports of other hosts. A page asks every second, so connections stay open for a while, and clients share answers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use networkdb::internal::node::{Channel, NetworkDb, Peer};
+use networkdb::internal::tasks;
+use networkdb::internal::tasks::now;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::rpc::{Report, Request, no_answer, request};
+
+/// Time without a request after which the connection and the last answer of a host are dropped.
+const KEEP: Duration = Duration::from_secs(5);
+
+/// A report with the round-trip time of its request.
+type Answered = (Arc<Report>, Duration);
+
+/// The hosts that were asked lately. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Reports(Arc<Mutex<BTreeMap<Peer, Arc<Slot>>>>);
+
+#[derive(Debug, Default)]
+struct Slot {
+    /// Locked during a request.
+    channel: tokio::sync::Mutex<Option<Channel>>,
+    /// The last result, with the start of its request.
+    last: Mutex<Option<(Instant, Result<Answered, String>)>>,
+}
+
+impl Reports {
+    /// Returns a report that a host has made after this call, or its previous one after `wait`.
+    pub(super) async fn get(
+        &self,
+        db: &NetworkDb,
+        peer: Peer,
+        limit: Duration,
+        wait: Option<Duration>,
+    ) -> Result<Answered, String> {
+        let slot = Arc::clone(self.0.lock().entry(peer.clone()).or_default());
+        let (done, is_done) = tokio::sync::oneshot::channel();
+        let (reports, db, own, since) = (self.clone(), db.clone(), Arc::clone(&slot), now());
+        // The request continues after the wait, for the next call.
+        tasks::spawn_request(async move {
+            let started = own.refresh(&db, &peer, limit, since).await;
+            drop((done, db));
+            sleep(KEEP).await;
+            let is_last = own.last.lock().as_ref().is_none_or(|it| it.0 == started);
+            if is_last && own.channel.try_lock().is_ok() {
+                reports.0.lock().remove(&peer);
+            }
+        });
+        let waited: Result<Result<(), _>, _> = timeout(wait.unwrap_or(limit * 2), is_done).await;
+        let last = slot.last.lock().clone().map(|it| it.1);
+        let last = last.filter(|_| wait.is_some() || waited.is_ok());
+        last.unwrap_or_else(|| Err(no_answer(wait.unwrap_or(limit))))
+    }
+}
+
+impl Slot {
+    /// Queries the host, unless another caller has begun to after `since`. Returns the start of the request.
+    async fn refresh(
+        &self,
+        db: &NetworkDb,
+        peer: &Peer,
+        limit: Duration,
+        since: Instant,
+    ) -> Instant {
+        let mut channel = self.channel.lock().await;
+        let last = self.last.lock().as_ref().map(|it| it.0);
+        if let Some(started) = last.filter(|started| *started >= since) {
+            return started;
+        }
+        let started = now();
+        let result = report(db, peer, channel.take(), false, limit).await;
+        let result = result.map(|(answered, open)| {
+            *channel = Some(open);
+            answered
+        });
+        *self.last.lock() = Some((started, result));
+        started
+    }
+}
+
+/// Requests the report of a host.
+pub(super) async fn report(
+    db: &NetworkDb,
+    peer: &Peer,
+    open: Option<Channel>,
+    is_full: bool,
+    limit: Duration,
+) -> Result<(Answered, Channel), String> {
+    let asked = Request::Report { is_full };
+    let (report, took, channel): (Report, _, _) = request(db, peer, open, &asked, limit).await?;
+    let round_trip = took.saturating_sub(report.took);
+    Ok(((Arc::new(report), round_trip), channel))
+}

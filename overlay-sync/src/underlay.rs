@@ -1,0 +1,34 @@
+//! The network between the hosts.
+
+use std::net::IpAddr;
+
+/// The network between the hosts, as this host sees it.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Underlay {
+    /// Address of this host.
+    pub local: IpAddr,
+    /// MTU in bytes.
+    pub mtu: u32,
+    /// UDP port of the VXLAN devices.
+    pub port: u16,
+    /// Handling of unknown addresses by the devices.
+    pub flavour: Flavour,
+    /// Adds rows to the bridges of other hosts, for probes.
+    pub probes: bool,
+}
+
+/// Behaviour of a VXLAN device towards unknown addresses.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Flavour {
+    /// Answers ARP and neighbour solicitations from its table; does not learn, flood or report misses.
+    #[default]
+    Quiet,
+    /// Docker's behaviour: also learns addresses from received packets and reports misses.
+    Docker,
+}
+
+/// Returns the bytes that WireGuard adds to a packet: 32 of its own, and the headers of UDP and IP.
+#[must_use]
+pub fn overhead(is_v6: bool) -> u32 {
+    if is_v6 { 80 } else { 60 }
+}
