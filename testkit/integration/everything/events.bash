@@ -36,6 +36,8 @@ event_engine-restart() {
 
 event_engine-kill() {
     host "$1" 'systemctl reset-failed; systemctl kill --signal KILL docker'
+    # Its containers run until it starts again.
+    patiently host "$1" 'docker info'
 }
 
 event_reboot() {

@@ -18,7 +18,7 @@ MASKS = [
     (r"\b10\.60\.[23]\.\d+|\bfd60::[23][0-9a-f]{2}\b", "IN-APP"),
     (r"\b10\.63\.0\.\d+", "IN-BACK"),
     (r"\b172\.(1[6-9]|[23]\d)\.\d+\.\d+", "IN-GATEWAY"),
-    (r"\b(24\d|25[0-4]|0)\.\d+\.\d+\.\d+|(?<=inner.number=)\d+", "INNER"),
+    (r"\b(24\d|25[0-5]|0)\.\d+\.\d+\.\d+|(?<=inner.number=)\d+", "INNER"),
     (r"(-(vips|ports)[46]-\d+-)\d+", r"\1N"),
     (r"veth[0-9a-f]{7}|(nd|dk)[0-9a-f]{13}", "PORT"),
     (r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{8,}", "ID"),
@@ -36,12 +36,14 @@ KEPT = [
     r"^record _cluster security plain/",
     # Clients may have cached the VIP of a removed service.
     r"^record _cluster freed-vips ",
+    # Discovery updates its last lists only while a program reads them.
+    r"^record _host-\S+ last-lists ",
     # It dates the last contact with another host.
     r"^record _host-\S+ contact ",
     # A restarted container gets the address that was released last.
     r"^record _host-\S+ addresses \S+ .Released",
     # These say where the host has joined, and with which address. The state file has the present addresses of its members.
-    r"^file (agent.json .join|address.json .inner.members)|^record _cluster members \S+ .origin",
+    r"^file (agent.json .join|address.json .(inner.members|contacts))|^record _cluster members \S+ .origin",
     # A container keeps the MAC address that it has requested or got, until it is removed.
     r"^record _host-\S+ (endpoints \S+ .Attached.mac|kept-macs )",
     # Compose has given its containers the earlier id of a network.
