@@ -194,9 +194,14 @@ impl Lives {
 
     /// Returns the hosts that are removed or replaced, also those that have left nothing in the tables of the cluster.
     pub(crate) fn ended(&self) -> BTreeSet<NodeTag> {
-        let known = self.iter().filter(|it| it.1.has_ended());
-        let known = known.map(|it| it.0.tag());
-        known.chain(self.former.iter().copied()).collect()
+        let mut ended = BTreeSet::from_iter(self.former.iter().copied());
+        for (id, life) in self.iter() {
+            match life.has_ended() {
+                true => ended.insert(id.tag()),
+                false => ended.remove(&id.tag()),
+            };
+        }
+        ended
     }
 
     pub(crate) fn expired(&self) -> &[SocketAddr] {

@@ -104,6 +104,23 @@ impl Host {
         }
     }
 
+    /// Gives a container its way out and its ports if it lacks them. After a restored backup, an endpoint can move to another namespace.
+    pub(super) async fn restore_gateway(&self, container: &Endpoint) -> Result<(), AttachError> {
+        let name = container.container();
+        let key = self
+            .networks
+            .find(GATEWAY)
+            .map(|it| format!("{}/{name}", it.id));
+        if !container.uses_gateway || key.is_some_and(|it| self.endpoints.get(&it).is_some()) {
+            return Ok(());
+        }
+        {
+            let _lock = self.gateway_locks.lock(name.as_str()).await;
+            self.connect_gateway(container).await?;
+        }
+        self.update_ports(container).await
+    }
+
     /// Keeps a container from the others on its gateway bridge, whichever that is.
     pub(super) async fn confine(&self, container: &Endpoint) -> Result<(), AttachError> {
         let own = self.networks.find(GATEWAY).map(|it| bridge_name(&it.id));

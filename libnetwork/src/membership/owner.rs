@@ -184,13 +184,8 @@ impl Owner {
                 .read(membership, &sources.introduced, sources.keyring.as_ref());
             // A host that was removed while it was cut off comes back with a join request.
             let is_introduced = |tag| sources.introduced.iter().any(|it| it.0 == tag);
-            let ended = lives
-                .iter()
-                .filter(|(id, life)| life.has_ended() && !is_introduced(id.tag()));
-            let out: BTreeSet<NodeTag> = ended
-                .map(|(id, _)| id.tag())
-                .chain(revoked.tags().map(|it| it.0))
-                .collect();
+            let ended = lives.ended().into_iter().filter(|it| !is_introduced(*it));
+            let out: BTreeSet<NodeTag> = ended.chain(revoked.tags().map(|it| it.0)).collect();
             self.select_peers(membership, sources, members, &out)
         });
         let stored = lives.with_tunnels().map(|(tag, life, tunnel)| {

@@ -192,6 +192,7 @@ impl Host {
                     driver.disconnect(id, &endpoint.id).await?;
                     return Err(lost());
                 }
+                self.restore_gateway(&endpoint).await?;
             }
             Step::Connect => {
                 if !self.announce_again(driver, &endpoint).await? {
@@ -206,8 +207,11 @@ impl Host {
                 if endpoint.is_exposed {
                     self.serve_host(network, &endpoint, true).await;
                 }
-                self.endpoints.set(&key, Stored::Attached(endpoint)).await?;
+                self.endpoints
+                    .set(&key, Stored::Attached(endpoint.clone()))
+                    .await?;
                 info!(network = %network_name, endpoint = %name, "container connected again");
+                self.restore_gateway(&endpoint).await?;
             }
             Step::Remove => {
                 info!(network = %network_name, endpoint = %name, "container has ended, its endpoint is removed");
