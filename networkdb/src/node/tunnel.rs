@@ -75,7 +75,13 @@ impl NetworkDb {
     }
 
     /// Connects to a port on the path that the streams of this node take.
-    pub async fn connect(
+    pub async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
+        self.context().await?.source.connect(to).await
+    }
+
+    /// Does the same, also in a simulated network.
+    #[doc(hidden)]
+    pub async fn connect_stream(
         &self,
         to: SocketAddr,
     ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {

@@ -135,7 +135,7 @@ async fn call_outside(
 }
 
 async fn call(db: &NetworkDb, addr: SocketAddr, limit: Duration) -> TcpAnswer {
-    let mut stream = match timeout(limit, db.connect(addr)).await {
+    let mut stream = match timeout(limit, db.connect_stream(addr)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
             return TcpAnswer::Refuses;
