@@ -408,33 +408,4 @@ mod tests {
             assert_eq!(unknown, flag == "config", "{flag}");
         }
     }
-
-    #[test]
-    fn lists_accept_a_string_and_only_members_split_at_commas() {
-        let text = r#"{"join": "a,b:1", "network": "n,1"}"#;
-        let args: AgentArgs = serde_json::from_str(text).unwrap();
-        assert_eq!(args.join, ["a", "b:1"]);
-        assert_eq!(args.network, [NetworkId::new("n,1").unwrap()]);
-        let text = r#"{"join": ["a", "b"], "network": []}"#;
-        let args: AgentArgs = serde_json::from_str(text).unwrap();
-        assert_eq!(args.join, ["a", "b"]);
-        assert!(args.network.is_empty());
-    }
-
-    #[test]
-    fn flag_can_disable_insecure_gossip() {
-        let parse = |flag| {
-            let args = Args::try_parse_from(["networkdb", "agent", flag]).unwrap();
-            let Some(Command::Agent(flags)) = args.command else {
-                panic!("not the agent");
-            };
-            let file = AgentArgs {
-                insecure_gossip: Some(true),
-                ..AgentArgs::default()
-            };
-            flags.or(file).insecure_gossip
-        };
-        assert_eq!(parse("--insecure-gossip"), Some(true));
-        assert_eq!(parse("--insecure-gossip=false"), Some(false));
-    }
 }

@@ -13,7 +13,7 @@ use crate::kernel::Flavour;
 use crate::kernel::balancer::memory::MemoryBalancer;
 use crate::kernel::memory::MemoryKernel;
 use crate::reconcile::Clock;
-use crate::reconcile::report::{NetworkReport, State};
+use crate::reconcile::report::{Counts, NetworkReport, State};
 use crate::record::EndpointRecord;
 use crate::{Mac, NetworkConfig, Settings, Timing};
 

@@ -397,3 +397,38 @@ impl<'de> Visitor<'de> for Texts {
         Ok(texts)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
+    use super::*;
+
+    #[test]
+    fn lists_accept_a_string_and_only_members_split_at_commas() {
+        let text = r#"{"join": "a,b:1", "network": "n,1"}"#;
+        let args: AgentArgs = serde_json::from_str(text).unwrap();
+        assert_eq!(args.join, ["a", "b:1"]);
+        assert_eq!(args.network, [NetworkId::new("n,1").unwrap()]);
+        let text = r#"{"join": ["a", "b"], "network": []}"#;
+        let args: AgentArgs = serde_json::from_str(text).unwrap();
+        assert_eq!(args.join, ["a", "b"]);
+        assert!(args.network.is_empty());
+    }
+
+    #[test]
+    fn flag_can_disable_insecure_gossip() {
+        let parse = |flag| {
+            let command = AgentArgs::augment_args(clap::Command::new("agent"));
+            let flags =
+                AgentArgs::from_arg_matches(&command.get_matches_from(["agent", flag])).unwrap();
+            let file = AgentArgs {
+                insecure_gossip: Some(true),
+                ..AgentArgs::default()
+            };
+            flags.or(file).insecure_gossip
+        };
+        assert_eq!(parse("--insecure-gossip"), Some(true));
+        assert_eq!(parse("--insecure-gossip=false"), Some(false));
+    }
+}

@@ -151,15 +151,15 @@ pub(super) mod tests {
             finding,
             place,
             code: None,
+            cause: None,
         }
     }
 
     /// Takes the reporting host, the kind, the other host and the network of each finding.
     fn lines(all: &[(u8, Kind, Option<u8>, &str)]) -> Vec<String> {
-        let hosts = (0..5).map(|number| {
-            let mut host = ClusterHost::default();
-            host.node = format!("h{number}");
-            host
+        let hosts = (0..5).map(|number| ClusterHost {
+            node: format!("h{number}"),
+            ..ClusterHost::default()
         });
         let text = |about: Option<u8>, network| format!("{about:?} {network}");
         let located = all

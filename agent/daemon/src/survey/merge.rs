@@ -333,8 +333,10 @@ mod tests {
 
     #[test]
     fn hosts_without_an_answer_are_named_once_and_the_rest_is_shown() {
-        let mut container = ClusterContainer::default();
-        container.name = "web".to_owned();
+        let container = ClusterContainer {
+            name: "web".to_owned(),
+            ..ClusterContainer::default()
+        };
         let report = Report {
             containers: vec![container.clone(), container],
             findings: vec![common::tests::found(
