@@ -38,14 +38,14 @@ struct Evidence {
 impl Evidence {
     fn judge(self) -> Option<Mismatch> {
         Some(match (self.key, self.had_own_key) {
-            (Some((_, true)), _) | (None, Some(false)) => Mismatch::Theirs,
+            (Some((_, true)), _) => Mismatch::Theirs,
             (_, None) => return None,
             (_, Some(true)) => Mismatch::Ours,
             // The other host never had the key of this one, and no rotation has made it. So the operator has replaced its file.
-            (Some((_, false)), Some(false)) if !self.has_rotated => return None,
+            (_, Some(false)) if !self.has_rotated => return None,
             // Both have rotated. They must not take each other's keys, so the higher id stays.
             (Some((key, false)), Some(false)) if key > self.own_key => Mismatch::Ours,
-            (Some((_, false)), Some(false)) => Mismatch::Theirs,
+            (_, Some(false)) => Mismatch::Theirs,
         })
     }
 }
@@ -162,17 +162,20 @@ mod tests {
 
     #[test]
     fn unrelated_keys_are_a_missed_rotation_only_if_this_host_has_rotated() {
-        let judge = |own_key, has_rotated| {
+        let judge = |own_key, has_rotated, key: Option<u32>| {
             let evidence = Evidence {
                 own_key,
                 has_rotated,
-                key: Some((5, false)),
+                key: key.map(|it| (it, false)),
                 had_own_key: Some(false),
             };
             evidence.judge()
         };
-        assert_eq!(judge(4, true), Some(Mismatch::Ours));
-        assert_eq!(judge(6, true), Some(Mismatch::Theirs));
-        assert_eq!([judge(4, false), judge(6, false)], [None, None]);
+        assert_eq!(judge(4, true, Some(5)), Some(Mismatch::Ours));
+        assert_eq!(judge(6, true, Some(5)), Some(Mismatch::Theirs));
+        assert_eq!(judge(6, true, None), Some(Mismatch::Theirs));
+        for key in [Some(3), Some(5), None] {
+            assert_eq!(judge(4, false, key), None);
+        }
     }
 }

@@ -147,7 +147,9 @@ impl Joining {
             .map
             .iter()
             .filter(|it| it.path.is_some_and(|it| it.works == Some(false)));
+        // A member with an old copy of the tables can introduce the key of a host that has long been removed.
         let broken: BTreeSet<IpAddr> = broken
+            .filter(|it| it.member.is_some() || !facts.has_tables)
             .filter_map(|it| it.tunnel)
             .filter(|it| !blocked.contains(it))
             .collect();

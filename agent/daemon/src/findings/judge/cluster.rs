@@ -121,7 +121,9 @@ fn is_refused(member: &MemberStatus, facts: &Facts) -> bool {
             .refused
             .iter()
             .filter(|it| it.silent_for < REFUSED_TIME);
-        facts.tcp.get(&addr) == Some(&TcpAnswer::Answers) && recent.any(|it| it.addr == addr.ip())
+        // Without a common key there is no tunnel to connect through, but the refusal names its node.
+        let answers = facts.tcp.get(&addr) == Some(&TcpAnswer::Answers);
+        recent.any(|it| it.addr == addr.ip() && (answers || it.node == Some(member.id.tag())))
     };
     member.addr.is_some_and(|it| {
         facts.mismatches.contains_key(&it.ip()) || is_silent(member) && refuses(it)

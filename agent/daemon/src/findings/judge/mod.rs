@@ -30,8 +30,6 @@ pub(super) fn judge(facts: &Facts) -> Verdict {
     machine::causes(facts, &mut causes);
     let new = || Cause::new("new", codes::only_new_members());
     causes.extend(facts.has_only_new_members.then(new));
-    let rotation = || Cause::new("rotation", codes::rotation_unfinished());
-    causes.extend(facts.is_rotation_unfinished.then(rotation));
     explain_by_starvation(facts, &mut causes);
 
     let noted = causes.extract_if(.., |it| it.coded.code.is_note());
@@ -60,6 +58,8 @@ fn of_cluster(facts: &Facts) -> Vec<Cause> {
         return vec![cause];
     }
     let mut causes = facts.tables.causes.clone();
+    let rotation = || Cause::new("rotation", codes::rotation_unfinished());
+    causes.extend(facts.is_rotation_unfinished.then(rotation));
     // A host that is cut off by its own address knows nothing about the others.
     if address::causes(facts, &mut causes) == address::Reach::CutOff {
         cluster::database(facts, &mut causes);
