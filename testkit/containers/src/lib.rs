@@ -44,9 +44,10 @@ pub use self::swarm::Fault;
 pub use self::world::Failure;
 pub use self::years::{run_autoscaling, run_years};
 
-/// Runs a seed with some of the `allowed` faults, and describes it. The nodes do not follow the `disabled` rules.
+/// Runs a seed with some of the `allowed` faults, and describes it. Without a number of `hosts`, it has a few. The nodes do not follow the `disabled` rules.
 pub fn run(
     seed: u64,
+    hosts: Option<usize>,
     steps: usize,
     allowed: &[Fault],
     disabled: &[Rule],
@@ -58,7 +59,7 @@ pub fn run(
     let runtime = runtime.expect("the system has room for a runtime");
     runtime.block_on(async {
         let mut swarm = Swarm::new(seed, allowed);
-        let hosts = swarm.hosts();
+        let hosts = hosts.unwrap_or(swarm.hosts());
         let mut world = World::new(seed, hosts, disabled).await?;
         swarm.run(&mut world, steps).await?;
         let faults: Vec<String> = swarm.faults.iter().map(ToString::to_string).collect();

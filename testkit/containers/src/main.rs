@@ -16,6 +16,9 @@ struct Args {
     /// Operations, including faults.
     #[arg(long, default_value_t = 40)]
     steps: usize,
+    /// Number of hosts. By default every fourth seed has 11 to 16, and the others have a few.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=100))]
+    hosts: Option<u8>,
     /// Faults to leave out, such as `partition,olddisk`.
     #[arg(long, value_delimiter = ',')]
     without: Vec<Fault>,
@@ -52,6 +55,7 @@ impl Simulator for Args {
     fn arguments(&self) -> Vec<String> {
         let only = self.only.and_then(|it| it.to_possible_value());
         let mut arguments = vec![format!("--steps {}", self.steps)];
+        arguments.extend(self.hosts.map(|it| format!("--hosts {it}")));
         arguments.extend(only.map(|it| format!("--only {}", it.get_name())));
         arguments.extend(self.without.iter().map(|it| format!("--without {it}")));
         arguments.extend(self.twins.then(|| "--twins".to_owned()));
@@ -67,6 +71,12 @@ impl Simulator for Args {
 fn report(args: &Args, seed: u64) -> Result<String, String> {
     let all = Fault::value_variants().iter().copied();
     let allowed: Vec<Fault> = all.filter(|fault| !args.without.contains(fault)).collect();
+    // Above ten hosts, agents follow other rules.
+    let many = seed.is_multiple_of(4).then_some(11 + seed / 4 % 6);
+    let hosts = args
+        .hosts
+        .or(many.and_then(|it| it.try_into().ok()))
+        .map(usize::from);
     let parts = Part::value_variants().iter();
     let parts = parts.filter(|part| {
         args.only
@@ -75,10 +85,10 @@ fn report(args: &Args, seed: u64) -> Result<String, String> {
             })
     });
     let summaries = parts.map(|part| match part {
-        Part::Cluster => run(seed, args.steps, &allowed, &[]),
-        Part::Years => run_years(seed, args.steps, args.twins),
-        Part::Engines => run_engines(seed, args.steps),
-        Part::Programs => run_programs(seed, args.steps),
+        Part::Cluster => run(seed, hosts, args.steps, &allowed, &[]),
+        Part::Years => run_years(seed, hosts, args.steps, args.twins),
+        Part::Engines => run_engines(seed, hosts, args.steps),
+        Part::Programs => run_programs(seed, hosts, args.steps),
     });
     let done = catch_unwind(AssertUnwindSafe(|| {
         summaries.collect::<Result<Vec<_>, _>>()

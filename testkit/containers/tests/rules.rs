@@ -9,7 +9,7 @@ const STEPS: usize = 40;
 
 /// Returns true if a seed breaks an invariant. With all rules, none does: `.ci/nightly` simulates thousands.
 fn breaks(faults: &[Fault], disabled: Rule) -> bool {
-    (1..=100).any(|seed| run(seed, STEPS, faults, &[disabled]).is_err())
+    (1..=100).any(|seed| run(seed, None, STEPS, faults, &[disabled]).is_err())
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn addresses_are_given_out_twice_if_hosts_decide_before_they_are_ready() {
 #[test]
 fn same_seed_gives_the_same_run() {
     let faults = [Fault::Loss, Fault::Delay, Fault::Crash, Fault::Partition];
-    let runs = [3, 3].map(|seed| run(seed, STEPS, &faults, &[]).ok());
+    let runs = [3, 3].map(|seed| run(seed, None, STEPS, &faults, &[]).ok());
     assert!(runs[0].is_some());
     assert_eq!(runs[0], runs[1]);
 }
@@ -41,7 +41,7 @@ fn same_seed_gives_the_same_run() {
 #[test]
 fn concurrent_commands_merge_or_are_reported() {
     for seed in [344, 1_778, 6_827, 7_053] {
-        let done = run(seed, STEPS, Fault::value_variants(), &[]);
+        let done = run(seed, None, STEPS, Fault::value_variants(), &[]);
         assert_eq!(done.err().map(|it| it.why), None);
     }
 }
@@ -49,19 +49,25 @@ fn concurrent_commands_merge_or_are_reported() {
 /// The creator of the service takes the host of the container for down, and lacks its lease.
 #[test]
 fn service_gets_no_address_that_only_other_members_know_to_be_leased() {
-    let done = run(19_320, STEPS, Fault::value_variants(), &[]);
+    let done = run(19_320, None, STEPS, Fault::value_variants(), &[]);
     assert_eq!(done.err().map(|it| it.why), None);
 }
 
 /// A removed host returns through a tunnel, and one that takes an inner address has a neighbour that still knows its outer one.
 #[test]
 fn hosts_behind_routers_return_and_keep_their_identity() {
-    assert_eq!(run_years(6, STEPS, false).err().map(|it| it.why), None);
+    assert_eq!(
+        run_years(6, None, STEPS, false).err().map(|it| it.why),
+        None
+    );
 }
 
 #[test]
 fn copy_of_a_host_without_its_tables_founds_no_cluster() {
-    assert_eq!(run_years(431, STEPS, false).err().map(|it| it.why), None);
+    assert_eq!(
+        run_years(431, None, STEPS, false).err().map(|it| it.why),
+        None
+    );
 }
 
 #[test]

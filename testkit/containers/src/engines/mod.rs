@@ -60,7 +60,7 @@ struct World {
 }
 
 /// Runs a seed, and describes it.
-pub fn run_engines(seed: u64, steps: usize) -> Result<String, Failure> {
+pub fn run_engines(seed: u64, count: Option<usize>, steps: usize) -> Result<String, Failure> {
     let runtime = Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -69,7 +69,7 @@ pub fn run_engines(seed: u64, steps: usize) -> Result<String, Failure> {
     runtime.block_on(async {
         let (cluster, mut rng) = (Cluster::new(seed), StdRng::seed_from_u64(seed));
         let mut hosts = Vec::new();
-        for number in 0..rng.random_range(1..=3) {
+        for number in 0..count.unwrap_or(rng.random_range(1..=3)) {
             hosts.push(Host::start(&cluster, format!("h{number}")).await);
         }
         let (is_harsh, history) = (rng.random_bool(0.5), Vec::new());

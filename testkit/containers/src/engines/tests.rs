@@ -51,13 +51,13 @@ async fn container_of_a_removed_network_does_not_enter_the_next_one_with_its_sub
 #[test]
 fn seeds_that_have_found_faults_of_services_pass() {
     for seed in [73, 446] {
-        assert_eq!(run_engines(seed, 40).err().map(|it| it.why), None);
+        assert_eq!(run_engines(seed, None, 40).err().map(|it| it.why), None);
     }
 }
 
 #[test]
 fn leases_from_before_a_loss_of_state_do_not_keep_an_address_shared() {
-    assert_eq!(run_engines(14_548, 40).err().map(|it| it.why), None);
+    assert_eq!(run_engines(14_548, None, 40).err().map(|it| it.why), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -128,7 +128,7 @@ async fn container_that_started_during_a_crash_keeps_its_address() {
 #[test]
 fn lists_follow_the_balancer_in_the_first_seeds() {
     for seed in 1..=2 {
-        assert_eq!(run_programs(seed, 20).err().map(|it| it.why), None);
+        assert_eq!(run_programs(seed, None, 20).err().map(|it| it.why), None);
     }
 }
 

@@ -4,17 +4,21 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use libnetwork::fault::Coded;
 use libnetwork::membership::address::{self, AddressSettings, OwnAddress, Restart, Wanted};
 use networkdb::NodeName;
 use networkdb::internal::{Config, NodeConfig};
 use networkdb::test::Disk;
 use rand::RngExt as _;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::World;
 use super::machine::{Agent, File, Machine, Settings, Start};
 use super::net::{GOSSIP_PORT, Interface, WireGuard, name_of};
 use crate::agent::now;
+
+/// Time for which a finding about a port can outlast its cause.
+const ECHO: Duration = Duration::from_secs(30);
 
 impl World {
     /// Starts a machine at a place that has none, with an empty disk or with an image.
@@ -132,6 +136,7 @@ impl World {
             db,
             address,
             device,
+            has_containers: self.has_containers,
             file,
             settings,
             ended,
@@ -164,6 +169,7 @@ impl World {
     }
 
     async fn stop_agent(&self, place: &str) {
+        self.machines[place].agent.monitor.stop();
         self.cluster.crash(place).await;
         self.machines[place].agent.addresses.lock().take();
     }
@@ -191,27 +197,7 @@ impl World {
                 if let Some(plain) = networks.iter().find(|it| !it.is_encrypted()) {
                     return Err(format!("Y4: {} is plain on {place}", plain.name));
                 }
-                // A twin takes over the sessions of its original, and a router that misleads does block the port.
-                let had_twin = |(id, at): &(_, _)| {
-                    id == agent.db.id() && now() < *at + Duration::from_secs(30)
-                };
-                let is_excused = || {
-                    self.copied.as_ref().is_some_and(had_twin)
-                        || !self.net.misleading_routers().is_empty()
-                        || self
-                            .freed
-                            .is_some_and(|it| now() < it + Duration::from_secs(30))
-                };
-                let mut faults = agent.definitions.faults.list(|_| true).into_iter();
-                if let Some(fault) = faults
-                    .find(|it| ["udp-blocked", "caller-without-tunnel"].contains(&&*it.code()))
-                    && !is_excused()
-                {
-                    return Err(format!(
-                        "Y10: {place} names a port that is open: {}",
-                        fault.text
-                    ));
-                }
+                self.check_ports(&place, &agent)?;
                 let restart = *agent.restart.lock();
                 match restart {
                     Some(Restart::Moved) => self.restart_agent(&place, None).await?,
@@ -225,6 +211,32 @@ impl World {
             if now() >= end {
                 return Ok(());
             }
+        }
+    }
+
+    /// Checks Y10.
+    fn check_ports(&self, place: &str, agent: &Agent) -> Result<(), String> {
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now() < at + ECHO);
+        // A twin takes over the sessions of its original, and a router that misleads does block the port.
+        let copied = self.copied.as_ref().filter(|it| it.0 == *agent.db.id());
+        if is_recent(copied.map(|it| it.1)) || is_recent(self.freed) {
+            return Ok(());
+        }
+        let is_port = |it: &Coded| match it.code.function {
+            "udp_blocked" | "caller_without_tunnel" => true,
+            "gossip_port_blocked" => !is_recent(self.rerouted),
+            _ => false,
+        };
+        match agent
+            .findings()
+            .iter()
+            .find(|it| is_port(it) && !self.has_made(place, it))
+        {
+            Some(cause) => Err(format!(
+                "Y10: {place} names a port that is open: {}",
+                cause.text()
+            )),
+            None => Ok(()),
         }
     }
 }

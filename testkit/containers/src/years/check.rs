@@ -1,17 +1,16 @@
 //! Ends all faults, follows the remedies, and compares what the hosts say with what has happened.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::rotation::Mismatch;
-use libnetwork::membership::life::lives;
 use networkdb::NodeId;
 
 use super::World;
 use super::commands::Change;
-use super::machine::{Agent, EPHEMERAL};
+use super::machine::EPHEMERAL;
 use super::net::Resolver;
+use super::remedies::Remedy;
+use super::truth::is_memory;
 use crate::agent::{entries, now};
 use crate::check::check_upkeep;
 
@@ -21,58 +20,11 @@ pub(super) const SETTLE: Duration = Duration::from_secs(20);
 /// Time in which hosts find a path. They look for a host that is down once a minute.
 const SEARCH_MAX: Duration = Duration::from_secs(150);
 
-/// Number of remedies after which all must be well.
-const REMEDIES_MAX: usize = 20;
+/// Time after that in which their findings become true. The slowest one waits 30 s.
+const QUIET: Duration = Duration::from_secs(45);
 
-/// A finding of a host, in the order in which an operator mends them.
-#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) enum Finding {
-    /// The second address has the token that the first one needs.
-    Outdated(IpAddr, IpAddr),
-    /// An unknown host has another key.
-    Refused(IpAddr),
-    /// It is in another group than a machine that runs, and no host of either knows where it reaches the other.
-    Apart,
-    /// It has seeds or has lost its tables, and knows no other host or only new ones.
-    Alone,
-    /// It has no path to another machine that runs.
-    NoPath,
-    Down(NodeId),
-    Unfinished,
-}
-
-async fn findings(agent: &Agent) -> Result<Vec<Finding>, String> {
-    let (db, own) = (&agent.db, agent.db.advertised_addr().ip());
-    let status = db.status().await.map_err(|it| it.to_string())?;
-    let lives = lives(db).await.map_err(|it| it.to_string())?;
-    let mismatches = agent.keys.mismatches(&status.refused, &lives);
-    let mismatches = mismatches.iter();
-    if let Some((other, _)) = mismatches.clone().find(|it| *it.1 == Mismatch::Ours) {
-        // The agent then reports nothing else.
-        return Ok(vec![Finding::Outdated(own, *other)]);
-    }
-    let outdated = mismatches.map(|(other, mismatch)| match mismatch {
-        Mismatch::Ours => Finding::Outdated(own, *other),
-        Mismatch::Theirs => Finding::Outdated(*other, own),
-    });
-    let live = db.cluster_peers();
-    let refused = status
-        .refused
-        .iter()
-        .filter(|it| it.silent_for < Duration::from_secs(15));
-    let refused = refused.filter(|node| live.iter().all(|it| it.addr.ip() != node.addr));
-    let mut found: Vec<Finding> = outdated
-        .chain(refused.map(|it| Finding::Refused(it.addr)))
-        .collect();
-    found.extend(lives.down().map(|(id, _)| Finding::Down(id.clone())));
-    let membership = &agent.definitions.membership;
-    let is_alone = lives.hosts().iter().count() == 1
-        || membership.has_only_new_members()
-        || membership.misses_lost_tables();
-    found.extend(is_alone.then_some(Finding::Alone));
-    found.extend(agent.keys.is_unfinished().then_some(Finding::Unfinished));
-    Ok(found)
-}
+/// Number of remedies after which all must be well, and two more for each machine.
+const REMEDIES_MAX: usize = 14;
 
 impl World {
     pub(super) async fn check(&mut self) -> Result<(), String> {
@@ -87,8 +39,8 @@ impl World {
         self.has_mistaken = false;
         self.provide_paths().await?;
         self.wait(SETTLE + EPHEMERAL).await?;
-        for _ in 0..REMEDIES_MAX {
-            let mut all = self.await_paths().await?;
+        for _ in 0..REMEDIES_MAX + 2 * self.size {
+            let mut all = self.await_quiet().await?;
             if self
                 .running()
                 .all(|(_, it)| it.db.cluster_peers().len() == self.machines.len())
@@ -99,8 +51,14 @@ impl World {
                 }
                 self.check_changes().await?;
             }
-            let Some((finding, place)) = all.pop_first() else {
+            let Some((remedy, place)) = all.pop_first() else {
                 self.wait(SETTLE / 2).await?;
+                if self
+                    .running()
+                    .any(|(_, it)| !it.findings().iter().all(is_memory))
+                {
+                    continue;
+                }
                 if self.check_members().await.is_err() {
                     // A key that belongs to no host is deleted after a minute.
                     self.wait(SETTLE * 4).await?;
@@ -110,62 +68,68 @@ impl World {
                     .try_for_each(|(_, agent)| check_upkeep(&agent.definitions))?;
                 return self.check_changes().await;
             };
-            self.note(format_args!("{place} reports {finding:?}"));
-            self.mend(&place, finding).await?;
+            self.note(format_args!("{place} advises {remedy:?}"));
+            self.disturbed = Some(now());
+            self.mend(&place, remedy).await?;
         }
         Err("Y1: the remedies do not lead to good".to_owned())
     }
 
-    /// Returns the findings as soon as one names a key, or the hosts use all paths.
-    async fn await_paths(&mut self) -> Result<BTreeSet<(Finding, String)>, String> {
-        let end = now() + SEARCH_MAX;
+    /// Waits until a finding names a key or the hosts use all paths, and until their findings are true. Returns the remedies, each with
+    /// the place that prints it.
+    pub(super) async fn await_quiet(&mut self) -> Result<BTreeSet<(Remedy, String)>, String> {
+        let (end, mut quiet_since) = (now() + SEARCH_MAX, None);
         loop {
-            let all = self.findings().await?;
-            if all.first().is_some_and(|it| it.0 < Finding::Apart) {
-                return Ok(all);
-            }
-            match self.check_paths().await {
-                Err(_) if now() < end => {
-                    // That is the remedy of the manual.
-                    for home in self
-                        .net
-                        .misleading_routers()
-                        .into_iter()
-                        .filter(|_| now() + SEARCH_MAX / 2 > end)
-                    {
-                        self.note(format_args!(
-                            "the router of home {home} is restarted to free its ports"
-                        ));
-                        self.net.restart_router(home, false);
-                        self.freed = Some(now());
-                    }
-                    self.wait(SETTLE / 4).await?;
+            let all = self.run_status().await?;
+            let paths = match all.first() {
+                Some((remedy, _)) if *remedy < Remedy::Connect => Ok(()),
+                Some(_) | None => self.check_paths().await,
+            };
+            match paths.map(|()| self.check_findings()) {
+                Ok(Ok(())) => return Ok(all),
+                Ok(Err(why)) if now() >= *quiet_since.get_or_insert(now()) + QUIET => {
+                    return Err(why);
                 }
-                checked => return checked.map(|()| all),
+                Ok(Err(_)) => {}
+                Err(why) if now() >= end => return Err(why),
+                Err(_) => {
+                    quiet_since = None;
+                    if now() + SEARCH_MAX / 2 > end {
+                        self.free_ports();
+                    }
+                }
             }
+            self.wait(SETTLE / 4).await?;
         }
     }
 
-    /// Returns the findings of all hosts, each with its place.
-    async fn findings(&mut self) -> Result<BTreeSet<(Finding, String)>, String> {
+    /// Follows the manual, which advises to restart the routers that mislead.
+    fn free_ports(&mut self) {
+        for home in self.net.misleading_routers() {
+            self.note(format_args!(
+                "the router of home {home} is restarted to free its ports"
+            ));
+            self.net.restart_router(home, false);
+            (self.freed, self.disturbed) = (Some(now()), Some(now()));
+        }
+    }
+
+    /// Runs `status` on all hosts, and returns the remedies.
+    async fn run_status(&mut self) -> Result<BTreeSet<(Remedy, String)>, String> {
         while self.running().any(|(_, it)| it.restart.lock().is_some()) {
             self.wait(SETTLE).await?;
         }
         let mut all = BTreeSet::new();
         for (place, agent) in self.running() {
-            let is_apart = self
-                .group(place, |one, other| self.is_member(one, other))
-                .len()
-                < self.machines.len();
-            all.extend(is_apart.then(|| (Finding::Apart, place.clone())));
-            let lacks_path = self.running().any(|(_, other)| agent.lacks_path_to(other));
-            all.extend(lacks_path.then(|| (Finding::NoPath, place.clone())));
-            all.extend(
-                findings(agent)
-                    .await?
-                    .into_iter()
-                    .map(|it| (it, place.clone())),
-            );
+            // An agent that ends just now keeps its last findings.
+            drop(agent.monitor.ask(true).await);
+            let group = self.group(place, |one, other| self.is_member(one, other));
+            let apart = (group.len() < self.machines.len()).then_some(Remedy::Connect);
+            let remedies = agent
+                .findings()
+                .into_iter()
+                .flat_map(|it| Remedy::of(agent, &it));
+            all.extend(remedies.chain(apart).map(|it| (it, place.clone())));
         }
         Ok(all)
     }

@@ -17,9 +17,10 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::World;
 use super::machine::{Agent, Channels, EPHEMERAL};
+use crate::agent::now;
 
 /// The network with the containers and the services.
-const APP: &str = "app";
+pub(super) const APP: &str = "app";
 
 /// Something that all hosts must know in the end.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -306,6 +307,7 @@ impl World {
     }
 
     pub(super) async fn rotate_with(&mut self, place: &str, is_forced: bool) -> Result<(), String> {
+        self.disturbed = Some(now());
         let machine = &self.machines[place];
         let (agent, old) = (machine.agent.clone(), machine.file.ring.lock().lines());
         let members = agent.db.cluster_peers();
@@ -320,6 +322,7 @@ impl World {
             "{place}: rotate, forced {is_forced}: {rotated:?}"
         ));
         let Ok(rotated) = rotated else {
+            self.has_failed_rotation = true;
             return Ok(());
         };
         for (other, machine) in &self.machines {

@@ -14,15 +14,22 @@ use super::machine::{File, Image, Machine};
 use super::{DAY, World};
 use crate::agent::now;
 
-/// Largest number of machines at a time.
-const MACHINES_MAX: usize = 5;
-
 impl World {
     /// Lets one thing happen, and some time pass.
     pub(super) async fn event(&mut self) -> Result<(), String> {
         let place = self.pick(|_| true).expect("the last machines do not die");
-        let (has_room, has_spare) = (self.machines.len() < MACHINES_MAX, self.machines.len() > 2);
-        match self.rng.random_range(0..32) {
+        let (has_room, has_spare) = (
+            self.machines.len() < self.size + 2,
+            self.machines.len() >= self.size,
+        );
+        let kind = self.rng.random_range(0..32);
+        if (2..=21).contains(&kind) {
+            self.disturbed = Some(now());
+        }
+        if [14, 19, 20].contains(&kind) {
+            self.rerouted = Some(now());
+        }
+        match kind {
             0 | 1 if has_room => self.join(None).await?,
             2 if has_spare => self.kill(&place).await,
             3 if has_room => {

@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use daemon::findings::{Monitor, Sources};
 use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::rotation::{Caller, KeyFile, Keys, Rank, Ring, Step};
+use libnetwork::fault::Coded;
 use libnetwork::membership::Tunnels;
 use libnetwork::membership::address::{AddressFile, OwnAddress, Restart, Stored, Wanted};
 use networkdb::internal::NetworkDb;
@@ -23,6 +25,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::net::{WIREGUARD_PORT, WireGuard};
+use super::probes::Probes;
+use super::truth::address_in;
 
 /// Time down after which an ephemeral host is removed. Agents have ten minutes.
 pub(super) const EPHEMERAL: Duration = Duration::from_secs(20);
@@ -69,6 +73,7 @@ pub(super) struct Start<'a> {
     pub db: NetworkDb,
     pub address: OwnAddress,
     pub device: Arc<WireGuard>,
+    pub has_containers: bool,
     pub file: &'a Arc<File>,
     pub settings: &'a Settings,
     /// Gets a signal when the agent has ended.
@@ -95,6 +100,7 @@ pub(super) struct Agent {
     pub db: NetworkDb,
     pub definitions: Definitions,
     pub keys: Keys,
+    pub monitor: Monitor,
     pub addresses: Arc<Mutex<Option<Addresses>>>,
     /// Why it has ended, if it must start again.
     pub restart: Arc<Mutex<Option<Restart>>>,
@@ -156,6 +162,7 @@ impl Agent {
             db,
             mut address,
             device,
+            has_containers,
             file,
             settings,
             ended,
@@ -180,40 +187,61 @@ impl Agent {
             Some(tunnels),
             address.handle(settings.relay, settings.seeds.clone()),
         );
+        let keys = Keys::new(&definitions, Some(Arc::clone(file) as _));
         let agent = Self {
-            keys: Keys::new(&definitions, Some(Arc::clone(file) as _)),
+            monitor: Monitor::start(Sources {
+                db: db.clone(),
+                join: db.seeds(),
+                keys: keys.clone(),
+                address: address.state(),
+                machine: Box::new(Probes::new(&db, &definitions, &device, has_containers)),
+                membership,
+            }),
+            keys,
             addresses: Arc::default(),
             restart: Arc::default(),
             definitions,
             db,
         };
-        let this = agent.clone();
-        tokio::spawn(async move {
-            let mut tasks = JoinSet::new();
-            tasks.spawn(hosts);
-            tasks.spawn(async move { device.keep_paths().await });
-            tasks.spawn(this.clone().join_and_serve());
-            tasks.spawn(this.clone().serve_requests());
-            let restart = tokio::select! {
-                biased;
-                reason = this.db.stopped() => match reason {
-                    Some(StopReason::DuplicateNodeId { addr }) => Restart::Copy(addr),
-                    Some(_) | None => return,
-                },
-                restart = address.outdated(&this.definitions.membership) => restart,
-            };
-            drop(tasks);
-            *this.restart.lock() = Some(restart);
-            ended.notify_one();
-        });
+        let mut tasks = JoinSet::new();
+        tasks.spawn(hosts);
+        tasks.spawn(async move { device.keep_paths().await });
+        tokio::spawn(agent.clone().run(tasks, address, ended));
         Ok(agent)
     }
 
-    /// Returns true if a fault names the missing path to another agent.
+    async fn run(self, mut tasks: JoinSet<()>, address: OwnAddress, ended: Arc<Notify>) {
+        tasks.spawn(self.clone().join_and_serve());
+        tasks.spawn(self.clone().serve_requests());
+        let restart = tokio::select! {
+            biased;
+            reason = self.db.stopped() => match reason {
+                Some(StopReason::DuplicateNodeId { addr }) => Restart::Copy(addr),
+                Some(_) | None => return,
+            },
+            restart = address.outdated(&self.definitions.membership) => restart,
+        };
+        self.monitor.stop();
+        drop(tasks);
+        *self.restart.lock() = Some(restart);
+        ended.notify_one();
+    }
+
+    /// Returns the causes of its present findings.
+    pub(super) fn findings(&self) -> Vec<Coded> {
+        self.monitor
+            .latest()
+            .into_iter()
+            .filter_map(|it| it.cause)
+            .collect()
+    }
+
+    /// Returns true if a finding names the missing path to another agent.
     pub(super) fn lacks_path_to(&self, other: &Self) -> bool {
-        let named = format!("at {},", other.db.advertised_addr().ip());
-        let mut faults = self.definitions.faults.list(|_| true).into_iter();
-        faults.any(|it| it.code().starts_with("path-") && it.text.contains(&named))
+        let is_named = |it: &Coded| address_in(it) == Some(other.db.advertised_addr().ip());
+        self.findings()
+            .iter()
+            .any(|it| it.code.function.starts_with("path_") && is_named(it))
     }
 
     async fn join_and_serve(self) {

@@ -1,11 +1,11 @@
 //! A cluster that lives for weeks, while its hosts come and go.
 //!
-//! The machines run the agent's decisions about addresses, paths, hosts, keys, encryption and definitions. A day of the database lasts [`DAY`], so that
+//! The machines run the agent's decisions about addresses, paths, hosts, keys, encryption and definitions, and its findings. A day of the database lasts [`DAY`], so that
 //! its entries expire as they do over weeks; a power cut lasts real days. After some events all faults end. The invariants:
 //!
 //! | | |
 //! |---|---|
-//! | Y1 | A host reports a fault exactly if a member is missing, keys differ or a conflict remains. The remedies lead to `good`. |
+//! | Y1 | The remedies of the findings lead to a cluster in which all hosts are `good`. |
 //! | Y2 | Then all hosts list exactly the machines that run, and no other node has a lease, a key or a record. |
 //! | Y3 | An acknowledged change is in effect, was superseded or is named by a finding, while one disk that had it survives. |
 //! | Y4 | No host ever has a plain network, because the cluster encrypts. |
@@ -14,7 +14,9 @@
 //! | Y7 | Two groups with a common key join by themselves if a host of one knows an address or a name at which it reaches the other. Members with a direct or a relayed path get a tunnel. |
 //! | Y8 | A host without a copy never changes its identity. |
 //! | Y9 | A host reports a missing path to another one exactly if their tunnel does not work. |
-//! | Y10 | No host ever reports a blocked port, because none is. |
+//! | Y10 | No host ever reports a blocked port that no firewall blocks. |
+//! | Y11 | After a quiet period, a host is `good` only if all works that it can know of. |
+//! | Y12 | Then each finding names a cause that the simulation has made. So a host is `good` if all works. |
 
 mod boot;
 mod check;
@@ -24,8 +26,11 @@ mod machine;
 mod net;
 mod paths;
 mod places;
+mod probes;
 mod remedies;
+mod strangers;
 mod tokens;
+mod truth;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -55,6 +60,9 @@ const DAY: Duration = Duration::from_secs(50);
 /// The same in every third seed. Its nodes forget nothing, which would end some faults.
 const LONG_DAY: Duration = Duration::from_secs(3_600);
 
+/// Number of the first machines, unless another one is given.
+const FEW: usize = 3;
+
 /// Number of events between two checks.
 const ROUND: usize = 20;
 
@@ -66,6 +74,15 @@ struct World {
     homes: Vec<Model>,
     /// A copy may keep running alongside its original, although there are routers.
     has_twins: bool,
+    /// Number of the machines that found the cluster. It then has one less at least, and two more at most.
+    size: usize,
+    /// The hosts have containers, so they probe their tunnels.
+    has_containers: bool,
+    /// The last time at which a running host may have lost its way to another one.
+    disturbed: Option<Instant>,
+    /// The last time at which a firewall, a router or a link has changed.
+    rerouted: Option<Instant>,
+    has_failed_rotation: bool,
     /// The original of the last copy that may have been a twin for some seconds, and the time of its start.
     copied: Option<(NodeId, Instant)>,
     /// The last time at which a router was restarted because it misled.
@@ -95,33 +112,50 @@ struct World {
 }
 
 /// Runs a seed, and describes it. Every tenth one has no routers. `has_twins` allows copies that hosts behind routers may not notice.
-pub fn run_years(seed: u64, steps: usize, has_twins: bool) -> Result<String, Failure> {
+pub fn run_years(
+    seed: u64,
+    hosts: Option<usize>,
+    steps: usize,
+    has_twins: bool,
+) -> Result<String, Failure> {
     let homes = places::homes(&mut StdRng::seed_from_u64(!seed), !seed.is_multiple_of(10));
-    simulate(seed, homes, has_twins, async |world| {
-        for step in 1..=steps {
-            world.event().await?;
-            if step.is_multiple_of(ROUND) || step == steps {
+    simulate(
+        seed,
+        hosts.unwrap_or(FEW),
+        homes,
+        has_twins,
+        async |world| {
+            if hosts.is_some() {
+                // Many hosts have joined at once, and nothing else has happened.
                 world.check().await?;
             }
-        }
-        let days = (now() - world.started - world.dark).as_secs() / world.day.as_secs();
-        let days = days + world.dark.as_secs() / 86_400;
-        let (machines, homes) = (world.places.len(), world.homes.len());
-        Ok(format!(
-            "{machines} machines and {homes} routers in {days} days"
-        ))
-    })
+            for step in 1..=steps {
+                world.event().await?;
+                if step.is_multiple_of(ROUND) || step == steps {
+                    world.check().await?;
+                    world.meet_stranger().await?;
+                }
+            }
+            let days = (now() - world.started - world.dark).as_secs() / world.day.as_secs();
+            let days = days + world.dark.as_secs() / 86_400;
+            let (machines, homes) = (world.places.len(), world.homes.len());
+            Ok(format!(
+                "{machines} machines and {homes} routers in {days} days"
+            ))
+        },
+    )
 }
 
 /// Lets ephemeral hosts pass through a cluster, four at a time, each with a container in a /24. No operator acts.
 pub fn run_autoscaling(hosts: usize) -> Result<String, Failure> {
-    simulate(1, Vec::new(), false, async |world| {
+    simulate(1, FEW, Vec::new(), false, async |world| {
         world.autoscale(hosts).await
     })
 }
 
 fn simulate(
     seed: u64,
+    size: usize,
     homes: Vec<Model>,
     has_twins: bool,
     run: impl AsyncFnOnce(&mut World) -> Result<String, String>,
@@ -144,6 +178,11 @@ fn simulate(
                 },
                 homes,
                 has_twins,
+                size,
+                has_containers: !seed.is_multiple_of(5),
+                disturbed: None,
+                rerouted: None,
+                has_failed_rotation: false,
                 copied: None,
                 freed: None,
                 ended: Arc::default(),
@@ -176,7 +215,7 @@ fn simulate(
 }
 
 impl World {
-    /// Starts an encrypted cluster of three hosts with one network.
+    /// Starts an encrypted cluster with one network.
     async fn found(&mut self) -> Result<(), String> {
         self.note(format!("# the routers are {:?}", self.homes));
         let key = GossipKey::generate_from(&mut self.rng).to_base64();
@@ -192,7 +231,7 @@ impl World {
         if self.rng.random_bool(0.3) {
             self.cut_off(&first);
         }
-        for _ in 0..2 {
+        for _ in 1..self.size {
             let place = self.new_place();
             self.install_with_token(&place, &first, false).await?;
         }

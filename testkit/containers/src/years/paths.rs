@@ -60,7 +60,7 @@ impl World {
         Ok(())
     }
 
-    /// Adds the map of each host to the history.
+    /// Adds the map and the findings of each host to the history.
     pub(super) fn note_maps(&mut self) {
         let describe = |(place, agent): (&String, &Agent)| {
             let map = agent.definitions.membership.map();
@@ -77,7 +77,10 @@ impl World {
                     it.path
                 )
             });
-            hosts.collect::<Vec<_>>()
+            let findings = agent.findings().into_iter();
+            let findings =
+                findings.map(|it| format!("# {place} reports {}: {}", it.code.name(), it.text()));
+            hosts.chain(findings).collect::<Vec<_>>()
         };
         let lines: Vec<String> = self.running().flat_map(describe).collect();
         lines.into_iter().for_each(|it| self.note(it));
@@ -112,31 +115,49 @@ impl World {
 
     /// Returns true if both have a common key, and the first one knows an address or a name at which it reaches the second one.
     fn finds(&self, one: &str, other: &str) -> bool {
-        let (machine, theirs, host) =
-            (&self.machines[one], &self.machines[other], self.host(other));
+        let host = self.host(other);
         let Some(way) = self.net.way(self.host(one), host) else {
             return false;
         };
-        let name = Some(format!("{}:{GOSSIP_PORT}", name_of(host)))
-            .filter(|_| way == self.net.outer_address(host));
-        let is_given = name
-            .iter()
-            .chain([&with_port(way)])
-            .any(|it| machine.settings.given.contains(it));
+        let names = self.names_of(one, other);
+        let machine = &self.machines[one];
+        let is_given = names.iter().any(|it| machine.settings.given.contains(it));
         let map = machine.agent.definitions.membership.map();
         let is_missed = map
             .others()
             .filter(|it| it.life.is_some_and(|it| !it.has_ended()) && !it.is_up())
             .any(|it| {
-                let has_name = name.is_some()
+                let has_name = way == self.net.outer_address(host)
                     && it
                         .site
                         .as_ref()
                         .is_some_and(|it| it.name == Some(name_of(host)));
                 has_name || it.address().is_some_and(|it| it.ip() == way)
             });
-        let [own, keys] = [machine, theirs].map(|it| it.file.ring.lock().lines());
-        (is_given || is_missed) && own.contains(&keys[0]) && keys.contains(&own[0])
+        (is_given || is_missed) && self.share_a_key(one, other)
+    }
+
+    /// Returns the address and the name at which one machine reaches another, with the port.
+    fn names_of(&self, one: &str, other: &str) -> Vec<String> {
+        let host = self.host(other);
+        let way = self.net.way(self.host(one), host);
+        let name = (way == Some(self.net.outer_address(host)))
+            .then(|| format!("{}:{GOSSIP_PORT}", name_of(host)));
+        way.map(with_port).into_iter().chain(name).collect()
+    }
+
+    /// Returns true if the settings of one machine tell it to join another.
+    pub(super) fn was_given(&self, one: &str, other: &str) -> bool {
+        let seeds = &self.machines[one].settings.seeds;
+        self.names_of(one, other)
+            .iter()
+            .any(|it| seeds.contains(it))
+    }
+
+    /// Returns true if each of two machines accepts the messages of the other.
+    pub(super) fn share_a_key(&self, one: &str, other: &str) -> bool {
+        let [own, keys] = [one, other].map(|it| self.machines[it].file.ring.lock().lines());
+        own.contains(&keys[0]) && keys.contains(&own[0])
     }
 
     /// Returns true if the routers and the settings certainly allow a direct path, or one through a relay of a group.

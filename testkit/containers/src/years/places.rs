@@ -8,6 +8,7 @@ use rand::seq::IndexedRandom as _;
 
 use super::World;
 use super::net::{Model, Resolver, Translation};
+use crate::agent::now;
 
 /// Place of the server that has founded the cluster.
 pub(super) const FIRST: &str = "m0";
@@ -145,6 +146,9 @@ impl World {
 
     pub(super) fn heal(&mut self) {
         self.note("all links heal");
+        if !self.side.is_empty() {
+            self.disturbed = Some(now());
+        }
         for place in std::mem::take(&mut self.side) {
             self.net.set_cut_off(self.host(&place), false);
         }

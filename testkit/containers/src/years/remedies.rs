@@ -5,13 +5,61 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use libnetwork::cluster::rotation::TokenFit;
+use libnetwork::fault::Coded;
 use libnetwork::membership::address::Wanted;
 use libnetwork::sites::is_public;
+use networkdb::NodeId;
 use overlay_sync::relay::is_inner;
 
 use super::World;
-use super::check::{Finding, SETTLE};
+use super::check::SETTLE;
+use super::machine::Agent;
 use super::net::Translation;
+use super::truth::{address_in, argument};
+use crate::agent::now;
+
+/// What an operator does for a finding. The first ones come first.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) enum Remedy {
+    /// The host at an address has the token that this one needs.
+    TakeToken(IpAddr),
+    GiveToken(IpAddr),
+    /// An unknown host has another key.
+    EitherToken(IpAddr),
+    /// The host is in another group than a machine that runs, and no host of either knows where it reaches the other.
+    Connect,
+    /// It goes on without the tables of its cluster.
+    GoOn,
+    Advertise(IpAddr),
+    Relay,
+    Remove(NodeId),
+    Rotate,
+}
+
+impl Remedy {
+    /// Returns those of a finding. One that has none follows from another.
+    pub(super) fn of(agent: &Agent, cause: &Coded) -> Vec<Self> {
+        let map = agent.definitions.membership.map();
+        let down = map.lives().down().map(|(id, _)| id.clone());
+        match (cause.code.function, address_in(cause)) {
+            ("own_key_outdated", Some(other)) => vec![Self::TakeToken(other)],
+            ("member_key_outdated", Some(other)) => vec![Self::GiveToken(other)],
+            ("messages_refused", Some(other)) => vec![Self::EitherToken(other)],
+            ("only_new_members" | "tables_lost", _) => vec![Self::GoOn],
+            ("path_missing" | "path_needs_relay", _) => vec![Self::Relay],
+            ("host_down" | "host_missing" | "host_displaced", _) => {
+                let named = down.filter(|it| Some(it.as_str()) == argument(cause, "host"));
+                named.map(Self::Remove).collect()
+            }
+            ("hosts_down" | "no_member_reached" | "addresses_held", _) => {
+                down.map(Self::Remove).collect()
+            }
+            ("address_replaced", Some(new)) => vec![Self::Advertise(new)],
+            ("rotation_unfinished", _) => vec![Self::Rotate],
+            (_, _) => Vec::new(),
+        }
+    }
+}
 
 impl World {
     /// Makes sure that the network allows a path between all machines. If they need a server and have none, one is added.
@@ -41,6 +89,7 @@ impl World {
         if !has_paths(self) || all.iter().any(is_cut) {
             self.note("the broken link is mended");
             self.net.mend_link();
+            self.rerouted = Some(now());
         }
         if has_paths(self) {
             return Ok(());
@@ -51,6 +100,7 @@ impl World {
                 .is_some()
         }) {
             self.note(format_args!("the obstacle of {place} ends"));
+            self.rerouted = Some(now());
             return Ok(());
         }
         self.wait(SETTLE).await?;
@@ -101,26 +151,17 @@ impl World {
         self.call_peer(&one, way).await
     }
 
-    pub(super) async fn mend(&mut self, place: &str, finding: Finding) -> Result<(), String> {
+    pub(super) async fn mend(&mut self, place: &str, remedy: Remedy) -> Result<(), String> {
         let issuers = self.token_issuers().await;
         let at = |ip| self.machine_at(ip, place, &issuers);
-        match finding {
-            Finding::Outdated(needs, has) => {
-                let (needs, has) = (at(needs)?, at(has)?);
-                let token = self.token(&has).ring;
-                // The refusal of an ended token advises the other way.
-                let is_ended =
-                    self.machines[&needs].file.ring.lock().fit(&token) == TokenFit::Ended;
-                let (needs, has) = if is_ended { (has, needs) } else { (needs, has) };
-                if !self.join_again(&needs, &has).await? {
-                    return Err(format!("Y1: {needs} refuses the token of {has}"));
-                }
-            }
+        match remedy {
+            Remedy::TakeToken(other) => self.pass_token(&at(other)?, place).await?,
+            Remedy::GiveToken(other) => self.pass_token(place, &at(other)?).await?,
             // This remedy leaves it to the operator which host needs the token.
-            Finding::Refused(other) => self.join_either(place, &at(other)?).await?,
-            Finding::Apart => self.connect(place).await?,
+            Remedy::EitherToken(other) => self.join_either(place, &at(other)?).await?,
+            Remedy::Connect => self.connect(place).await?,
             // All machines are in one group, so no other one has the tables.
-            Finding::Alone => {
+            Remedy::GoOn => {
                 self.note(format_args!("{place} runs up --encrypted"));
                 let chosen = self.machines[place]
                     .agent
@@ -129,7 +170,12 @@ impl World {
                     .await;
                 chosen.map_err(|it| it.to_string())?;
             }
-            Finding::NoPath => {
+            Remedy::Advertise(address) => {
+                let machine = self.machines.get_mut(place).expect("a known place");
+                machine.settings.advertise = Some(Wanted::Ip(address));
+                self.restart_agent(place, None).await?;
+            }
+            Remedy::Relay => {
                 let refusing = self
                     .machines
                     .iter_mut()
@@ -141,7 +187,7 @@ impl World {
                 self.note(format_args!("{other} turns relays on"));
                 self.restart_agent(&other, None).await?;
             }
-            Finding::Down(id) => {
+            Remedy::Remove(id) => {
                 let running = self.running().find(|(_, it)| *it.db.id() == id);
                 if let Some((other, _)) = running {
                     return Err(format!(
@@ -151,42 +197,41 @@ impl World {
                 self.remove(place, &id).await?;
                 return self.wait(Duration::from_secs(1)).await;
             }
-            Finding::Unfinished => self.rotate_with(place, false).await?,
+            Remedy::Rotate => self.rotate_with(place, false).await?,
         }
         self.wait(SETTLE).await
     }
 
-    /// Returns the machine that an address in a finding of `place` stands for. Of several behind one router, it is one with other keys.
+    /// Returns true if an address in a finding of `place` can stand for a machine.
+    pub(super) fn is_at(&self, other: &str, ip: IpAddr, place: &str) -> bool {
+        let (host, db) = (self.host(other), &self.machines[other].agent.db);
+        // The finding also has the name of a known host, whose address may be outdated.
+        let map = self.machines[place].agent.definitions.membership.map();
+        let named = map
+            .others()
+            .find(|it| it.address().is_some_and(|it| it.ip() == ip));
+        let is_meant =
+            is_public(ip) || is_inner(ip) || self.net.share_a_home(self.host(place), host);
+        let addresses = [
+            db.advertised_addr().ip(),
+            self.net.address(host),
+            self.net.outer_address(host),
+        ];
+        named.and_then(|it| it.id()) == Some(db.id()) || is_meant && addresses.contains(&ip)
+    }
+
+    /// Returns the other machine that such an address stands for. Of several behind one router, it is one with other keys.
     fn machine_at(
         &self,
         ip: IpAddr,
         place: &str,
         issuers: &BTreeSet<String>,
     ) -> Result<String, String> {
-        let (own, own_host) = (&self.machines[place], self.host(place));
-        if ip == own.agent.db.advertised_addr().ip() {
-            return Ok(place.to_owned());
-        }
-        // The finding also has the name of a known host, whose address may be outdated.
-        let map = own.agent.definitions.membership.map();
-        let named = map
-            .others()
-            .find(|it| it.address().is_some_and(|it| it.ip() == ip));
-        let is_there = |place: &str| {
-            let (host, db) = (self.host(place), &self.machines[place].agent.db);
-            let gossip = db.advertised_addr();
-            let is_meant = is_public(ip) || is_inner(ip) || self.net.share_a_home(own_host, host);
-            named.and_then(|it| it.id()) == Some(db.id())
-                || is_meant
-                    && [
-                        gossip.ip(),
-                        self.net.address(host),
-                        self.net.outer_address(host),
-                    ]
-                    .contains(&ip)
-        };
-        let keys = own.file.ring.lock().lines();
-        let there = self.machines.iter().filter(|(it, _)| is_there(it));
+        let keys = self.machines[place].file.ring.lock().lines();
+        let there = self
+            .machines
+            .iter()
+            .filter(|(it, _)| *it != place && self.is_at(it, ip, place));
         let found = there.max_by_key(|(place, it)| {
             (
                 it.file.ring.lock().lines() != keys,
@@ -196,6 +241,17 @@ impl World {
         found
             .map(|(place, _)| place.clone())
             .ok_or(format!("Y1: no machine has {ip}"))
+    }
+
+    async fn pass_token(&mut self, has: &str, needs: &str) -> Result<(), String> {
+        let token = self.token(has).ring;
+        // The refusal of an ended token advises the other way.
+        let is_ended = self.machines[needs].file.ring.lock().fit(&token) == TokenFit::Ended;
+        let (needs, has) = if is_ended { (has, needs) } else { (needs, has) };
+        match self.join_again(needs, has).await? {
+            true => Ok(()),
+            false => Err(format!("Y1: {needs} refuses the token of {has}")),
+        }
     }
 
     async fn join_either(&mut self, one: &str, other: &str) -> Result<(), String> {

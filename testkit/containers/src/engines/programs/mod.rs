@@ -62,14 +62,14 @@ struct World {
 }
 
 /// Runs a seed, and describes it.
-pub fn run_programs(seed: u64, steps: usize) -> Result<String, Failure> {
+pub fn run_programs(seed: u64, hosts: Option<usize>, steps: usize) -> Result<String, Failure> {
     let runtime = Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build();
     let runtime = runtime.expect("the system has room for a runtime");
     runtime.block_on(async {
-        let mut world = World::new(seed).await;
+        let mut world = World::new(seed, hosts).await;
         match world.run(steps).await {
             Ok(count) => Ok(format!(
                 "{} hosts, {count} entries checked",
@@ -106,10 +106,10 @@ impl Machine {
 }
 
 impl World {
-    async fn new(seed: u64) -> Self {
+    async fn new(seed: u64, hosts: Option<usize>) -> Self {
         let (cluster, mut rng) = (Cluster::new(seed), StdRng::seed_from_u64(seed));
         let (wire, mut machines) = (Arc::<Mutex<Wire>>::default(), Vec::new());
-        for number in 0..rng.random_range(2..=4) {
+        for number in 0..hosts.unwrap_or(rng.random_range(2..=4)) {
             let port = Port(Arc::clone(&wire), number);
             let host = Host::start_at(&cluster, format!("h{number}"), Some(port.clone())).await;
             machines.push(Machine {

@@ -206,6 +206,11 @@ impl Net {
             .map_or(host.address, |it| it.public)
     }
 
+    /// Returns the position of a machine's router.
+    pub(super) fn home(&self, host: IpAddr) -> Option<usize> {
+        self.0.lock().host(host).home
+    }
+
     pub(super) fn is_forwarded(&self, host: IpAddr) -> bool {
         self.0.lock().host(host).is_forwarded
     }

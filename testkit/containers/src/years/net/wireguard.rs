@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use libnetwork::membership::Device;
 use networkdb::test::{Arrival, Packet};
-use overlay_sync::kernel::wireguard::{Config, PublicKey, WireGuardError};
+use overlay_sync::kernel::wireguard::{self, Config, Implementation, PublicKey, WireGuardError};
 use overlay_sync::relay::paths::{Path, Paths, Route};
 use overlay_sync::relay::{self, Number, Topology};
 use rand::RngExt as _;
@@ -75,6 +75,13 @@ impl Kernel {
         self.paths.as_ref().is_some_and(|it| it.carries_gossip(to))
     }
 
+    fn doubt(&mut self, peer: IpAddr) {
+        if let Some(paths) = &mut self.paths {
+            paths.doubt(peer, now());
+            self.due.notify_one();
+        }
+    }
+
     fn topology(&self) -> Option<&Topology> {
         self.config
             .as_ref()?
@@ -116,22 +123,15 @@ impl Net {
     pub(in crate::years) fn has_tunnel(&self, one: IpAddr, other: IpAddr) -> bool {
         let mut state = self.0.lock();
         [(one, other), (other, one)].map(|(from, to)| {
-            let address = state
-                .host(to)
-                .device
-                .config
-                .as_ref()
-                .map(|it| it.local.ip());
-            let received = address.and_then(|it| state.route(from, it, SMALL));
-            let (has_passed, device) = (
-                received.is_some_and(|it| it.host == to),
-                &mut state.host(from).device,
-            );
-            if let Some((paths, address)) =
-                device.paths.as_mut().zip(address).filter(|_| !has_passed)
-            {
-                paths.doubt(address, now());
-                device.due.notify_one();
+            let config = state.host(to).device.config.as_ref();
+            let Some(address) = config.map(|it| it.local.ip()) else {
+                return false;
+            };
+            let has_passed = state
+                .route(from, address, SMALL)
+                .is_some_and(|it| it.host == to);
+            if !has_passed {
+                state.host(from).device.doubt(address);
             }
             has_passed
         }) == [true; 2]
@@ -292,6 +292,40 @@ impl WireGuard {
             paths: watch::Sender::default(),
             observed: watch::Sender::default(),
         }
+    }
+
+    /// Has the paths test the one to a peer.
+    pub(in crate::years) fn doubt(&self, peer: IpAddr) {
+        self.net.0.lock().host(self.host).device.doubt(peer);
+    }
+
+    /// Returns true if a probe of the data path reaches a tunnel address, and its answer returns.
+    pub(in crate::years) fn probe(&self, to: IpAddr) -> bool {
+        let mut state = self.net.0.lock();
+        let request = state.route(self.host, to, SMALL);
+        let reply = request.and_then(|it| state.route(it.host, it.source, SMALL));
+        reply.is_some_and(|it| it.host == self.host)
+    }
+
+    /// Returns what the kernel reports. The wall clock shows `unix`.
+    pub(in crate::years) fn state(&self, unix: Duration) -> wireguard::State {
+        let mut net = self.net.0.lock();
+        let (device, mut state) = (&net.host(self.host).device, wireguard::State::default());
+        let Some(config) = &device.config else {
+            return state;
+        };
+        state.device = Some(Ok(Implementation::Kernel));
+        for (key, tunnel) in &config.peers {
+            let (peer, known) = (
+                state.peers.entry(tunnel.ip()).or_default(),
+                &device.peers[key],
+            );
+            (peer.port, peer.endpoint) = (tunnel.port(), known.endpoint);
+            peer.handshake = known.sessions[0]
+                .and(known.greeted)
+                .map(|at| unix - (now() - at));
+        }
+        state
     }
 
     /// Sends the pings, as the agent does.

@@ -1,0 +1,160 @@
+//! Compares the findings of each host with what the simulation has made.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use libnetwork::cluster::encrypts_new_networks;
+use libnetwork::fault::Coded;
+
+use super::World;
+use super::commands::APP;
+use crate::agent::now;
+
+/// Time for which a host reports that another one has flapped, and in which that can follow from a disturbance.
+const FLAPPING_TIME: Duration = Duration::from_secs(300 + 60);
+
+/// Returns an argument of a cause.
+pub(super) fn argument<'a>(cause: &'a Coded, parameter: &str) -> Option<&'a str> {
+    cause.argument(parameter).map(|it| it.1.as_str())
+}
+
+/// Returns the address of the host that a cause is about. A phrase about a host ends with it.
+pub(super) fn address_in(cause: &Coded) -> Option<IpAddr> {
+    let text = argument(cause, "address").or(argument(cause, "host"))?;
+    text.rsplit(' ').next()?.parse().ok()
+}
+
+/// Returns true if a cause tells of the past. It has no remedy, and ends by itself.
+pub(super) fn is_memory(cause: &Coded) -> bool {
+    cause.code.kind == "flapping"
+}
+
+impl World {
+    /// Checks Y11 and Y12.
+    pub(super) fn check_findings(&self) -> Result<(), String> {
+        for (place, agent) in self.running() {
+            let findings = agent.findings();
+            if let Some(cause) = findings.iter().find(|it| !self.has_made(place, it)) {
+                let (code, text) = (cause.code.name(), cause.text());
+                return Err(format!(
+                    "Y12: {place} reports {code}, which nothing has caused: {text}"
+                ));
+            }
+            if findings.iter().all(is_memory)
+                && let Some(fault) = self.fault_of(place)
+            {
+                return Err(format!("Y11: {place} is good, although {fault}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns something that does not work for a host. It cannot know of a machine that it has never met, or has removed.
+    fn fault_of(&self, place: &str) -> Option<String> {
+        let machine = &self.machines[place];
+        let (db, map) = (
+            &machine.agent.db,
+            machine.agent.definitions.membership.map(),
+        );
+        let listed = map
+            .lives()
+            .iter()
+            .filter(|it| !it.1.has_ended() && it.0 != db.id());
+        for (id, _) in listed {
+            let mut runs = self.running().filter(|(_, it)| it.db.id() == id);
+            if !runs.any(|(other, _)| self.works(place, other)) {
+                return Some(format!("it does not reach {id}"));
+            }
+        }
+        let is_given = |(other, _): (&String, _)| other != place && self.was_given(place, other);
+        if !self.has_members(place) && self.running().any(is_given) {
+            return Some("it has not joined".to_owned());
+        }
+        (machine.file.ring.lock().lines().len() > 1).then(|| "it has several keys".to_owned())
+    }
+
+    /// Returns true if gossip and the packets of containers pass from one machine to another.
+    fn works(&self, one: &str, other: &str) -> bool {
+        let has_tunnel = || self.net.has_tunnel(self.host(one), self.host(other));
+        self.is_member(one, other)
+            && (!encrypts_new_networks(&self.machines[one].agent.db) || has_tunnel())
+    }
+
+    fn has_members(&self, place: &str) -> bool {
+        self.running()
+            .any(|(other, _)| other != place && self.is_member(place, other))
+    }
+
+    /// Returns true if the simulation has made the cause of a finding. It makes none for the codes that are missing here.
+    pub(super) fn has_made(&self, place: &str, cause: &Coded) -> bool {
+        let (own, address) = (self.host(place), address_in(cause));
+        let others = || self.running().filter(|(other, _)| *other != place);
+        let named =
+            || others().filter(|(_, it)| Some(it.db.id().as_str()) == argument(cause, "host"));
+        let answers_there =
+            |other: &str| address.is_some() && self.net.way(own, self.host(other)) == address;
+        let mut there = others().filter(|(_, it)| Some(it.db.advertised_addr().ip()) == address);
+        let lacks_tunnel = |other: &str| !self.net.has_tunnel(own, self.host(other));
+        let misleads = || !self.net.misleading_routers().is_empty();
+        let has_other_key = || {
+            let mut strangers = others().filter(|(other, _)| !self.share_a_key(place, other));
+            address.is_some_and(|ip| strangers.any(|(other, _)| self.is_at(other, ip, place)))
+        };
+        match cause.code.function {
+            "host_down" => {
+                !named().any(|(other, _)| answers_there(other) || self.works(place, other))
+            }
+            "host_missing" => !named().any(|(other, _)| self.works(place, other)),
+            "host_displaced" => others().any(|(other, it)| {
+                answers_there(other) && Some(it.db.id().as_str()) != argument(cause, "host")
+            }),
+            "hosts_down" | "addresses_held" => self.fault_of(place).is_some(),
+            "no_member_reached" | "not_joined" | "members_behind_nat" => !self.has_members(place),
+            "behind_nat" | "nat_closed" | "address_not_reached" => {
+                !self.has_members(place) && self.net.address(own) != self.net.outer_address(own)
+            }
+            "only_new_members" | "tables_lost" => {
+                let group = self.group(place, |one, other| self.works(one, other));
+                group.iter().all(|it| {
+                    self.machines[it]
+                        .agent
+                        .definitions
+                        .known_networks()
+                        .find(APP)
+                        .is_none()
+                })
+            }
+            "own_key_outdated" | "messages_refused" => has_other_key(),
+            "member_key_outdated" => {
+                has_other_key() && !self.machines[place].file.ring.lock().former.is_empty()
+            }
+            "address_replaced" => {
+                let wanted = argument(cause, "wanted").and_then(|it| it.parse().ok());
+                wanted.is_some_and(|it: IpAddr| it != self.net.outer_address(own))
+            }
+            "rotation_unfinished" => {
+                self.has_failed_rotation
+                    || self
+                        .machines
+                        .values()
+                        .any(|it| it.file.ring.lock().lines().len() > 1)
+            }
+            "path_missing"
+            | "path_needs_relay"
+            | "containers_unreachable"
+            | "wireguard_key_missing" => there.all(|(other, _)| lacks_tunnel(other)),
+            "wireguard_blocked" | "member_unreachable" | "host_outside_tunnel" => {
+                misleads()
+                    || there.any(|(other, _)| {
+                        self.net.is_broken(own, self.host(other)) && lacks_tunnel(other)
+                    })
+            }
+            "udp_blocked" | "caller_without_tunnel" => misleads(),
+            "gossip_port_blocked" => misleads() || !named().any(|(other, _)| answers_there(other)),
+            "own_flapping" | "member_flapping" => {
+                self.disturbed.is_some_and(|at| now() < at + FLAPPING_TIME)
+            }
+            _ => false,
+        }
+    }
+}
