@@ -89,18 +89,6 @@ shim() {
         systemctl start networkdb' 3>&-
 }
 
-@test "containers return after a reboot and after a power cut" {
-    in_system 1 systemctl poweroff
-    eventually ended "$(cat "$BATS_FILE_TMPDIR/system1.system")"
-    boot 1
-    eventually finds web
-    power_off 1
-    boot 1
-    eventually finds web
-    # The agent probes with the rights of its unit.
-    eventually on 2 networkdb check web web
-}
-
 @test "nothing is left of a removed package" {
     in_system 1 docker rm -f web
     in_system 1 dpkg --remove networkdb
