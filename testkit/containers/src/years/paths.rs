@@ -146,7 +146,7 @@ impl World {
         way.map(with_port).into_iter().chain(name).collect()
     }
 
-    /// Returns true if the settings of one machine tell it to join another.
+    /// Returns true if one machine has another as a seed.
     pub(super) fn was_given(&self, one: &str, other: &str) -> bool {
         let seeds = &self.machines[one].settings.seeds;
         self.names_of(one, other)

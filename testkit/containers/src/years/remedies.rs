@@ -18,7 +18,7 @@ use super::net::Translation;
 use super::truth::{address_in, argument};
 use crate::agent::now;
 
-/// What an operator does for a finding. The first ones come first.
+/// The action of an operator for a finding, in the order of urgency.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Remedy {
     /// The host at an address has the token that this one needs.
@@ -28,7 +28,7 @@ pub(super) enum Remedy {
     EitherToken(IpAddr),
     /// The host is in another group than a machine that runs, and no host of either knows where it reaches the other.
     Connect,
-    /// It goes on without the tables of its cluster.
+    /// It continues without the tables of its cluster.
     GoOn,
     Advertise(IpAddr),
     Relay,

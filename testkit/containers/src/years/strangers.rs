@@ -1,4 +1,4 @@
-//! Hosts that keep running beside a cluster that is well, although they no longer have its key.
+//! Hosts that keep running next to a cluster that is well, although they no longer have its key.
 
 use std::collections::BTreeMap;
 

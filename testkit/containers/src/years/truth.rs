@@ -24,7 +24,7 @@ pub(super) fn address_in(cause: &Coded) -> Option<IpAddr> {
     text.rsplit(' ').next()?.parse().ok()
 }
 
-/// Returns true if a cause tells of the past. It has no remedy, and ends by itself.
+/// Returns true if a cause is about the past. It has no remedy, and ends by itself.
 pub(super) fn is_memory(cause: &Coded) -> bool {
     cause.code.kind == "flapping"
 }
