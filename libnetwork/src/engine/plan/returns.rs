@@ -80,10 +80,12 @@ impl Known<'_> {
             let action = Action::KeepId(first.clone(), network.clone());
             plan.add(networks::key(first), subject, action, Duration::ZERO);
         } else if let Some((network, after)) = lost {
-            // The engine has released its earlier endpoint while no agent ran. That has its names, and perhaps its fixed address.
+            // The engine has released its earlier endpoints while no agent ran. They have its names, and perhaps its fixed addresses.
+            // Each can also get an interface again, whose name Docker would want for the new one.
             let mut endpoints = self.facts.endpoints.iter().map(|(it, _)| it);
             let earlier = endpoints.find(|it| {
-                it.network == self.ours[network.as_str()]
+                let mut addresses = container.attachments.iter().filter_map(|it| it.address);
+                !addresses.any(|ip| it.has_address(ip))
                     && it.is_of(self.facts.engine)
                     && container.namespace.as_ref() == Some(&it.namespace)
                     && !self.facts.memory.starting.contains(&it.id)

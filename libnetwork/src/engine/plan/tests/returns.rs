@@ -110,3 +110,15 @@ fn earlier_endpoint_of_a_disconnected_container_ends_first() {
     assert_eq!(host.plan_of("docker").steps[&key].after, Duration::ZERO);
     assert_eq!(host.step("container/web"), None);
 }
+
+#[test]
+fn earlier_endpoints_in_other_networks_end_first_too() {
+    let mut host = Host::new();
+    host.run("web", &["app"]);
+    host.endpoints[0].0.network = NetworkId::new("other").unwrap();
+    host.snapshot.networks.push(placeholder("was", &["web"]));
+    host.snapshot.containers[0].attachments[0].network_name = "other".to_owned();
+    assert_eq!(host.step("container/web"), reconnect(), "it is in use");
+    host.snapshot.containers[0].attachments.clear();
+    assert_eq!(host.step("container/web"), None);
+}
