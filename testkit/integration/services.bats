@@ -179,3 +179,27 @@ all_are_good() {
     fails_with 'no subnet with the IP version' on 1 networkdb service update --publish-add '[fd77::/64]:80:80' db
     all_are_good
 }
+
+# Makes a container keep the entries of its neighbour caches for an hour: keep_neighbours NAME
+keep_neighbours() {
+    inside "$1" sysctl -qw net.ipv{4,6}.neigh.eth0.base_reachable_time_ms=3600000
+}
+
+@test "containers learn the MAC addresses of a host with a new address at once" {
+    start --subnet fd50::/64
+    vip=$(on 1 networkdb service create --network app --publish 8080:80 web)
+    replica 1 app web a
+    replica 2 app web b
+    keep_neighbours a
+    keep_neighbours b
+    host_2_balances() {
+        eventually served_by a,b "$vip" 80 inside b
+        eventually served_by a,b 127.0.0.1 8080 on 2
+        eventually outside_gets "a $OUTSIDE_V6,b $OUTSIDE_V6" tcp fd77::3 8080
+    }
+    host_2_balances
+    in_network 2 'ip -4 address flush dev eth0; ip address add 10.77.0.22/24 dev eth0; ip route add default via 10.77.0.1'
+    eventually on 1 sh -c 'networkdb node ls | grep -F 10.77.0.22'
+    host_2_balances
+    all_are_good
+}

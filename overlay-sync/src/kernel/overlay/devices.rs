@@ -14,6 +14,7 @@ use networkdb::NetworkId;
 use rustix::io::Errno;
 use tracing::info;
 
+use super::announcements::Unusual;
 use crate::kernel::Device;
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::gro;
@@ -46,6 +47,7 @@ pub(in crate::kernel) struct OpenNamespace {
     /// Forwarding rows that name a group of hosts, as of the last dump. They must be removed before they can name a
     /// host: the kernel reports a successful replacement but does not perform it.
     pub(in crate::kernel) groups: BTreeSet<(Vni, Mac)>,
+    pub(super) unusual: Unusual,
     file: File,
 }
 
@@ -91,6 +93,7 @@ impl OpenNamespace {
             id,
             socket,
             groups: BTreeSet::new(),
+            unusual: Unusual::default(),
             file,
         }))
     }
@@ -269,7 +272,14 @@ impl OpenNamespace {
         );
         requests.extend(self.update_link_local(&bridge, device)?);
         requests.extend(self.update_gateways(&bridge, device)?);
-        Ok(self.batch(requests)?)
+        self.batch(requests)?;
+        if is_moved {
+            let mac = Mac::of_bridge(device.vni, device.local);
+            let own = addresses::list(&mut self.socket, Some(bridge.index))?;
+            let own = Vec::from_iter(own.iter().map(|(_, net)| (net.addr(), mac)));
+            self.announce(network, &bridge, &own);
+        }
+        Ok(())
     }
 
     /// Returns requests that give a bridge the link-local address of its MAC address. The kernel answers probes from

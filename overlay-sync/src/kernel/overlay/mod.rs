@@ -1,5 +1,6 @@
 //! Namespaces and devices of overlay networks, and the [`Kernel`](super::Kernel) that changes them.
 
+mod announcements;
 pub mod check;
 pub(super) mod devices;
 mod interfaces;

@@ -305,6 +305,7 @@ impl NetlinkKernel {
         namespace.socket.batch(requests, |position, error| {
             failures.insert(sent[position].0, error);
         });
+        namespace.announce_rows(network, ops);
         let failures = failures.into_iter().map(|(at, error)| OpFailure {
             index: first + at,
             error: kernel_error(describe(network, &ops[at]), error),
