@@ -181,12 +181,15 @@ event_clock() {
     host "$1" "docker restart site$1; rm /run/clock-ahead"
 }
 
-# Containers end and start while nothing can be stored.
+# The agent starts while nothing can be stored.
 event_full-disk() {
     host "$1" 'cat /dev/zero >/srv/filler 2>/dev/null || true'
+    # The file of the database has some room of its own.
+    host "$1" "for key in \$(seq 30); do networkdb table put notes filler \$key $(printf %030000d 0); done" || true
     host "$1" "networkdb service create --network app unstored; systemctl restart networkdb" || true
     await_finding "$1" 'No space'
     host "$1" 'rm /srv/filler'
+    patiently host "$1" "for key in \$(seq 30); do networkdb table rm notes filler \$key || [ \$? = 1 ]; done"
     patiently host "$1" 'networkdb service create --network app unstored && networkdb service rm unstored'
 }
 

@@ -51,6 +51,8 @@ impl World {
         self.disturbed = Some(now());
         if rotated.is_err() {
             self.has_failed_rotation = true;
+            // The rotation may have revoked it before it failed.
+            self.excused.push(id.name().clone());
             self.kill(place).await;
             return self.check().await;
         }
