@@ -200,9 +200,10 @@ impl OwnKey {
         error!("this host was removed from the cluster for good");
         let own = Keyring::new(GossipKey::generate());
         *self.isolation.lock() = Some(own.clone());
-        db.set_keyring(own)
-            .await
-            .map_err(|Closed| WriteError::Closed)
+        // Members would report its gossip once it has another address.
+        let muted = db.mute().await;
+        let isolated = muted.and(db.set_keyring(own).await);
+        isolated.map_err(|Closed| WriteError::Closed)
     }
 }
 

@@ -98,6 +98,7 @@ pub(crate) enum Command {
     /// Queues more of their snapshots for watchers that have read everything queued so far.
     QueueSnapshots,
     SetKeyring(Keyring, oneshot::Sender<()>),
+    Mute(oneshot::Sender<()>),
     NetworkStats(NetworkId, oneshot::Sender<Option<NetworkStats>>),
     JoinProgress(NetworkId, oneshot::Sender<Option<JoinProgress>>),
     Inspect(Question, NodeId, oneshot::Sender<Result<Inspected, String>>),
@@ -176,6 +177,8 @@ pub(crate) struct State {
     /// Counters of frames. All others are 0.
     frames: Stats,
     applying: Histogram,
+    /// The node sends no datagram, and opens no stream.
+    is_muted: bool,
 }
 
 /// Reads the monotonic clock, which tests can pause.
@@ -369,6 +372,10 @@ impl Driver {
                 self.context.keyring.send_replace(Some(keyring));
                 reply(to, ());
             }
+            Command::Mute(to) => {
+                self.state.is_muted = true;
+                reply(to, ());
+            }
             Command::NetworkStats(network, to) => reply(to, engine.network_stats(&network)),
             Command::JoinProgress(network, to) => reply(to, engine.join_progress(&network, now)),
             Command::Inspect(question, peer, to) => {
@@ -501,6 +508,11 @@ impl Driver {
             let output = self.engine.lock().poll_output();
             let Some(output) = output else { return };
             match output {
+                Output::SendDatagram { .. } if self.state.is_muted => {}
+                Output::OpenStream { stream, .. } if self.state.is_muted => {
+                    let error = Some("this node is muted".to_owned());
+                    self.handle_event(Event::StreamClosed { stream, error });
+                }
                 Output::SendDatagram { to, node, payload } => {
                     self.socket.send(to, node, &payload).await;
                 }

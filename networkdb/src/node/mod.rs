@@ -519,6 +519,11 @@ impl NetworkDb {
         self.request(|to| Command::SetKeyring(keyring, to)).await
     }
 
+    /// Ends all gossip of this node until it is started again. Its tables stay readable.
+    pub async fn mute(&self) -> Result<(), Closed> {
+        self.request(Command::Mute).await
+    }
+
     /// Returns the gossip keys, now and after each change.
     #[must_use]
     pub fn keyring(&self) -> watch_channel::Receiver<Option<Keyring>> {
