@@ -12,7 +12,7 @@ use networkdb::NetworkId;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{MsgFlags, sendto};
 use socket2::{Domain, Socket, Type};
-use tracing::debug;
+use tracing::warn;
 
 use super::devices::OpenNamespace;
 use crate::checksum::checksum;
@@ -87,7 +87,7 @@ impl OpenNamespace {
             netns::inside(self.file(), || send(&ports, addresses)).map_err(RequestError::from)
         });
         if let Err(error) = sent {
-            debug!(%network, ?error, "new MAC addresses are not announced");
+            warn!(%network, ?error, "new MAC addresses are not announced, so containers may use old ones for a minute");
         }
     }
 }
