@@ -42,6 +42,8 @@ impl Reconciler {
             Action::Define(id, name, settings) => self.define(id, name, settings).await?,
             Action::Undefine(id, network) => self.undefine(id, network).await?,
             Action::ForgetRequest(id) => delete(&self.0.requested, &id).await?,
+            Action::Pin(id, true) => drop(self.0.pinned.put(&id, &true).await?),
+            Action::Pin(id, false) => delete(&self.0.pinned, &id).await?,
             Action::Hold(network) => controller.hold(name, &network).await?,
             Action::Unhold(network) => controller.unhold(name, &network).await?,
             Action::HoldService(key, is_held) => {
@@ -234,9 +236,11 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
         }
         Action::HoldService(..) => codes::labels_not_applied(name, error),
         Action::Undefine(..) => codes::network_not_removed(name, error),
-        Action::ForgetRequest(_) | Action::Hold(_) | Action::Unhold(_) | Action::ShareId(..) => {
-            codes::network_not_updated(name, error)
-        }
+        Action::ForgetRequest(_)
+        | Action::Pin(..)
+        | Action::Hold(_)
+        | Action::Unhold(_)
+        | Action::ShareId(..) => codes::network_not_updated(name, error),
         Action::Reclaim(_, (address, _), _) => {
             codes::container_not_reclaimed(format!("{name} at {address}"), error, engine, target)
         }

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::apply::fault;
 use super::plan::{Facts, Memory, Pool, Requested, Step, plan};
@@ -45,6 +45,8 @@ pub(super) struct Shared {
     pub(super) definitions: Definitions,
     /// Keys: ids in the engine.
     pub(super) requested: Table<Requested>,
+    /// Keys: ids in the engine.
+    pub(super) pinned: Table<bool>,
     /// Ends the wait for the next round.
     pub(super) wake: Notify,
     /// Changes at the end of each round.
@@ -101,6 +103,7 @@ impl Reconciler {
     ) -> Self {
         Self(Arc::new(Shared {
             requested: controller.table(&format!("{}-requests", engine.name())),
+            pinned: controller.table(&format!("{}-networks", engine.name())),
             controller: controller.clone(),
             definitions: definitions.clone(),
             wake: Notify::new(),
@@ -222,6 +225,7 @@ impl Reconciler {
             held: &controller.held(engine),
             attached: &controller.attached(),
             requested: &requested.map(|it| (it.key.to_string(), it.value)).collect(),
+            pinned: &shared.pinned.iter().map(|it| it.key.to_string()).collect(),
             held_services: &shared.definitions.services_held_by(engine),
             published: &published,
             listings: &controller.own_listings(endpoints.iter().map(|(it, _)| it)),
@@ -293,6 +297,14 @@ impl Reconciler {
             }
         }
         for network in local.iter().filter(|it| it.is_ours) {
+            // The stored ids end when this host leaves.
+            let mut stopped = snapshot.containers.iter().filter(|it| !it.is_running);
+            if stopped.any(|it| it.is_pinned_to(&network.id))
+                && snapshot.networks.iter().all(|it| it.name != network.id)
+                && let Err(error) = engine.create_placeholder(&network.id).await
+            {
+                warn!(network = network.name, %error, "stopped containers may not be connected again");
+            }
             let removed = self.remove_network(&network.id).await;
             errors.extend(
                 removed
@@ -305,7 +317,7 @@ impl Reconciler {
         }
         for config in local
             .iter()
-            .filter(|it| it.is_config && it.copy_of.is_some() || it.keeps_only_an_id())
+            .filter(|it| it.is_config && it.copy_of.is_some())
         {
             self.remove_config(&config.id).await?;
         }

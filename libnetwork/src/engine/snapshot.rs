@@ -270,12 +270,11 @@ impl Snapshot {
     }
 }
 
-impl Network {
-    /// Returns true for a placeholder that a later agent can create again.
-    pub(super) fn keeps_only_an_id(&self) -> bool {
-        self.placeholder
-            .as_ref()
-            .is_some_and(|it| it.containers.is_empty())
+impl Container {
+    /// Returns true if it names a network by its id, so that it cannot start after the removal of that network.
+    pub(super) fn is_pinned_to(&self, id: &str) -> bool {
+        let mut attachments = self.attachments.iter();
+        attachments.any(|it| it.network.as_deref() == Some(id))
     }
 }
 

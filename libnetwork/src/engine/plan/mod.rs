@@ -59,6 +59,8 @@ pub(super) struct Facts<'a> {
     pub(super) attached: &'a BTreeSet<NetworkId>,
     /// Networks that users have created in the engine and the cluster does not have yet, by their ids.
     pub(super) requested: &'a BTreeMap<String, Requested>,
+    /// Ids of present and removed networks of our driver. They are stored, because a container does not know the driver.
+    pub(super) pinned: &'a BTreeSet<String>,
     /// Services that this host keeps for the engine, by their keys in lower case.
     pub(super) held_services: &'a BTreeSet<String>,
     /// Services with published ports, in the same form.
@@ -168,6 +170,8 @@ pub(super) enum Action {
     Undefine(String, NetworkId),
     /// Forget that a user has created a network.
     ForgetRequest(String),
+    /// Store that the network with an id has our driver, or with false forget it.
+    Pin(String, bool),
     /// Keep this host in a network.
     Hold(NetworkId),
     /// Let this host leave a network.

@@ -1,7 +1,7 @@
 //! Connects containers again whose network has left the engine, and has returned with another id.
 //!
 //! That happens when a host leaves and joins, when the package is removed and installed, and when a user removes a network that other
-//! hosts use.
+//! hosts use. A name proves nothing: the lost network may have been a private bridge. So its id must be stored, or have a placeholder.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,6 +39,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     for container in &snapshot.containers {
         known.plan_container(container, plan);
     }
+    pins(facts, plan);
     for network in &snapshot.networks {
         let is_needed = |kept: &&Placeholder| {
             snapshot.containers.iter().any(|it| {
@@ -46,6 +47,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
                 !is_described
                     || it.first_network.as_ref() == Some(&network.name)
                     || is_disconnected(it, kept)
+                    || it.is_pinned_to(&kept.id)
             })
         };
         if let Some(kept) = network.placeholder.as_ref().filter(|it| !is_needed(it)) {
@@ -56,7 +58,37 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     }
 }
 
+/// Keeps the ids of our networks for as long as the engine has them, or a container names them.
+fn pins(facts: Facts<'_>, plan: &mut Plan) {
+    let (snapshot, all) = (facts.snapshot, facts.snapshot.networks.iter());
+    let ours = all.filter(|it| it.is_ours && !snapshot.has_plugin);
+    let ours = BTreeMap::from_iter(ours.map(|it| (&it.id, &it.name)));
+    let mut add = |id: &String, name: &str, is_kept: bool, after: Duration| {
+        let action = Action::Pin(id.clone(), is_kept);
+        plan.add(format!("pin/{id}"), networks::subject(name), action, after);
+    };
+    for (id, name) in ours.iter().filter(|it| !facts.pinned.contains(*it.0)) {
+        add(id, name, true, Duration::ZERO);
+    }
+    let is_named = |id: &str| {
+        let mut containers = snapshot.containers.iter();
+        containers.any(|it| it.error.is_some() || it.is_pinned_to(id))
+    };
+    for id in facts.pinned.iter().filter(|it| !ours.contains_key(it)) {
+        if !is_named(id) {
+            add(id, id, false, LATE);
+        }
+    }
+}
+
 impl Known<'_> {
+    /// Returns true if a removed network is known to have had our driver.
+    fn was_ours(&self, id: &String) -> bool {
+        self.facts.pinned.contains(id)
+            || self.facts.memory.bound.contains_key(id)
+            || self.placeholders.values().any(|it| it.id == *id)
+    }
+
     fn plan_container(&self, container: &Container, plan: &mut Plan) {
         let (Container { id, name, .. }, snapshot) = (container, self.facts.snapshot);
         let (subject, key) = (Subject::Container(name.clone()), format!("container/{id}"));
@@ -66,6 +98,7 @@ impl Known<'_> {
         let removed = attachments.clone().filter(|it| {
             !container.is_running && container.task.is_none() && snapshot.network_of(it).is_none()
         });
+        let removed = removed.filter(|it| it.network.as_ref().is_none_or(|id| self.was_ours(id)));
         let removed = removed.map(|it| (&it.network_name, Duration::ZERO));
         let mut lost = removed.chain(kept.clone().map(|it| (&it.name, delay(snapshot, it))));
         let is_ours = |name: &String| self.ours.contains_key(name.as_str());

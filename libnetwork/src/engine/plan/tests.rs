@@ -18,6 +18,7 @@ struct Host {
     held: BTreeSet<NetworkId>,
     attached: BTreeSet<NetworkId>,
     requested: BTreeMap<String, Requested>,
+    pinned: BTreeSet<String>,
     published: BTreeSet<String>,
     memory: Memory,
 }
@@ -42,6 +43,7 @@ impl Host {
             held: BTreeSet::new(),
             attached: BTreeSet::new(),
             requested: BTreeMap::new(),
+            pinned: BTreeSet::from(["app".to_owned()]),
             published: BTreeSet::new(),
             memory: Memory::default(),
             app,
@@ -92,6 +94,7 @@ impl Host {
             held: &self.held,
             attached: &self.attached,
             requested: &self.requested,
+            pinned: &self.pinned,
             held_services: &BTreeSet::new(),
             published: &self.published,
             listings: &BTreeMap::new(),

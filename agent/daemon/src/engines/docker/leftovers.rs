@@ -2,6 +2,7 @@
 //!
 //! Docker retries each call to a missing driver for 15 s, also while it starts. So no network may outlast the driver.
 
+use std::collections::HashMap;
 use std::fs;
 use std::os::unix::net::{self, UnixStream};
 use std::path::Path;
@@ -11,10 +12,12 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use bollard::API_DEFAULT_VERSION;
 use bollard::errors::Error;
 use bollard::models::NetworkDisconnectRequest;
+use bollard::query_parameters::ListContainersOptionsBuilder;
 use http_body_util::Full;
 use hyper::Response;
 use libnetwork::engine::Network;
 use overlay_sync::kernel::lock;
+use serde_json::Value;
 use tokio::net::UnixListener;
 
 use super::client::{create, failure};
@@ -129,8 +132,24 @@ impl Leftovers {
         if users.is_empty() {
             return Ok(());
         }
-        match create(&self.api, &placeholders::for_containers(network, users)).await {
-            // An interrupted command has stored them.
+        self.keep(&placeholders::for_containers(network, users))
+            .await
+    }
+
+    /// Keeps the id of a network that has stopped containers. It tells a later agent that the network was ours.
+    async fn keep_id(&self, id: &str) -> Result<(), Error> {
+        let filters = HashMap::from([("network", vec![id])]);
+        let options = ListContainersOptionsBuilder::new().all(true);
+        let options = Some(options.filters(&filters).build());
+        match self.api.list_containers(options).await?.is_empty() {
+            true => Ok(()),
+            false => self.keep(&placeholders::for_id(id)).await,
+        }
+    }
+
+    async fn keep(&self, placeholder: &Value) -> Result<(), Error> {
+        match create(&self.api, placeholder).await {
+            // An interrupted command has created it.
             Err(Error::DockerResponseServerError {
                 status_code: 409, ..
             }) => Ok(()),
@@ -142,6 +161,11 @@ impl Leftovers {
         self.disconnect().await;
         let mut errors = Vec::new();
         for Network { id, name, .. } in &self.networks {
+            if let Err(error) = self.keep_id(id).await.map_err(failure) {
+                print_error(&line(&format!(
+                    "warning: the stopped containers of network {name} may not be connected again by themselves: {error}"
+                )));
+            }
             let error = self.api.remove_network(id).await.err();
             errors.extend(error.map(|it| format!("network {name}: {}", failure(it))));
         }

@@ -42,6 +42,7 @@ fn stopped_container_gets_its_old_id_and_then_the_new_network() {
     let mut host = host();
     let web = &mut host.snapshot.containers[0];
     (web.is_running, web.attachments) = (false, vec![attachment("old")]);
+    host.pinned.insert("old".to_owned());
     let keep = Action::KeepId("old".to_owned(), "app".to_owned());
     assert_eq!(host.step("network/old"), Some(keep));
     assert_eq!(host.step("container/web"), None);
@@ -69,6 +70,29 @@ fn container_of_a_bridge_is_left_alone() {
         [host.step("container/web"), host.step("network/old")],
         [None, None]
     );
+}
+
+#[test]
+fn container_of_a_removed_bridge_does_not_enter_our_network_of_that_name() {
+    let mut host = host();
+    let web = &mut host.snapshot.containers[0];
+    (web.is_running, web.first_network) = (false, None);
+    web.attachments = vec![attachment("old")];
+    assert_eq!(host.step("container/web"), None);
+    host.snapshot.networks.push(placeholder("old", &[]));
+    assert_eq!(host.step("container/web"), reconnect(), "the host has left");
+    assert_eq!(host.step("network/old"), None);
+}
+
+#[test]
+fn id_of_our_network_is_stored_while_a_container_names_it() {
+    let mut host = host();
+    let pin = |id: &str, is_kept| Some(Action::Pin(id.to_owned(), is_kept));
+    host.pinned = BTreeSet::from(["old".to_owned()]);
+    assert_eq!(host.step("pin/app"), pin("app", true));
+    assert_eq!(host.step("pin/old"), pin("old", false));
+    host.snapshot.containers[0].attachments = vec![attachment("old")];
+    assert_eq!(host.step("pin/old"), None);
 }
 
 #[test]
