@@ -98,7 +98,7 @@ pub(crate) enum Command {
     /// Queues more of their snapshots for watchers that have read everything queued so far.
     QueueSnapshots,
     SetKeyring(Keyring, oneshot::Sender<()>),
-    Mute(oneshot::Sender<()>),
+    Mute,
     NetworkStats(NetworkId, oneshot::Sender<Option<NetworkStats>>),
     JoinProgress(NetworkId, oneshot::Sender<Option<JoinProgress>>),
     Inspect(Question, NodeId, oneshot::Sender<Result<Inspected, String>>),
@@ -177,7 +177,6 @@ pub(crate) struct State {
     /// Counters of frames. All others are 0.
     frames: Stats,
     applying: Histogram,
-    /// The node sends no datagram, and opens no stream.
     is_muted: bool,
 }
 
@@ -321,8 +320,7 @@ impl Driver {
     async fn handle_command(&mut self, command: Command) {
         let is_snapshot = matches!(command, Command::Watch(..) | Command::QueueSnapshots);
         if is_snapshot {
-            // The snapshot contains changes that are still queued as outputs. Drain them first, or a new watcher would
-            // receive them twice.
+            // The snapshot contains changes that are still queued as outputs. A new watcher must not receive them twice.
             self.engine.set_direct_writes(false);
             self.drain().await;
         }
@@ -372,10 +370,7 @@ impl Driver {
                 self.context.keyring.send_replace(Some(keyring));
                 reply(to, ());
             }
-            Command::Mute(to) => {
-                self.state.is_muted = true;
-                reply(to, ());
-            }
+            Command::Mute => self.state.is_muted = true,
             Command::NetworkStats(network, to) => reply(to, engine.network_stats(&network)),
             Command::JoinProgress(network, to) => reply(to, engine.join_progress(&network, now)),
             Command::Inspect(question, peer, to) => {

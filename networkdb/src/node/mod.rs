@@ -521,7 +521,7 @@ impl NetworkDb {
 
     /// Ends all gossip of this node until it is started again. Its tables stay readable.
     pub async fn mute(&self) -> Result<(), Closed> {
-        self.request(Command::Mute).await
+        self.commands.send(Command::Mute).await.map_err(|_| Closed)
     }
 
     /// Returns the gossip keys, now and after each change.
