@@ -168,6 +168,15 @@ impl World {
         Ok(self.cluster.disk(place).with_new_key(secret, Some(name)))
     }
 
+    /// Starts the agent of a machine without the files of its identity.
+    pub(super) async fn rename(&mut self, place: &str) -> Result<(), String> {
+        self.stop_agent(place).await;
+        self.forget_changes_of(place).await;
+        let (secret, name) = (self.rng.random(), self.new_name());
+        let disk = self.cluster.disk(place).with_new_key(secret, Some(name));
+        self.restart_agent(place, Some(disk)).await
+    }
+
     async fn stop_agent(&self, place: &str) {
         self.machines[place].agent.monitor.stop();
         self.cluster.crash(place).await;

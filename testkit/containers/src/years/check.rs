@@ -129,6 +129,14 @@ impl World {
                 .findings()
                 .into_iter()
                 .flat_map(|it| Remedy::of(agent, &it));
+            // The finding cannot know whether the other host runs. The operator can, and removes one that is dead.
+            let remedies = remedies.filter(|it| {
+                let runs = |ip| {
+                    self.running()
+                        .any(|(_, it)| it.db.advertised_addr().ip() == ip)
+                };
+                !matches!(it, Remedy::Relay(ip) if !runs(*ip))
+            });
             all.extend(remedies.chain(apart).map(|it| (it, place.clone())));
         }
         Ok(all)
@@ -169,6 +177,14 @@ impl World {
             let expected: Vec<(&NodeId, bool)> = ids.iter().map(|it| (it, true)).collect();
             if listed != expected || ids.len() != self.machines.len() {
                 return Err(format!("Y2: {place} lists {listed:?}, and {ids:?} run"));
+            }
+            if let Some((key, _)) = entries(&agent.db, "outages")
+                .into_iter()
+                .find(|it| it.1.is_some())
+            {
+                return Err(format!(
+                    "Y2: {place} has an outage of {key}, and all hosts run"
+                ));
             }
             for table in ["members", "keys", "hosts", "leases"] {
                 let mut held = entries(&agent.db, table)

@@ -24,14 +24,17 @@ pub(super) enum Remedy {
     /// The host at an address has the token that this one needs.
     TakeToken(IpAddr),
     GiveToken(IpAddr),
-    /// An unknown host has another key.
-    EitherToken(IpAddr),
+    /// An unknown host has another key. With true, this one has members, and gives the other its key first.
+    EitherToken(IpAddr, bool),
     /// The host is in another group than a machine that runs, and no host of either knows where it reaches the other.
     Connect,
     /// It continues without the tables of its cluster.
     GoOn,
     Advertise(IpAddr),
-    Relay,
+    /// The host at a tunnel address has no path.
+    Relay(IpAddr),
+    /// Several machines have this name.
+    Rename(String),
     Remove(NodeId),
     Rotate,
 }
@@ -44,9 +47,15 @@ impl Remedy {
         match (cause.code.function, address_in(cause)) {
             ("own_key_outdated", Some(other)) => vec![Self::TakeToken(other)],
             ("member_key_outdated", Some(other)) => vec![Self::GiveToken(other)],
-            ("messages_refused", Some(other)) => vec![Self::EitherToken(other)],
+            ("messages_refused", Some(other)) => vec![Self::EitherToken(
+                other,
+                argument(cause, "has_members") == Some("true"),
+            )],
             ("only_new_members" | "tables_lost", _) => vec![Self::GoOn],
-            ("path_missing" | "path_needs_relay", _) => vec![Self::Relay],
+            ("path_missing" | "path_needs_relay", Some(other)) => vec![Self::Relay(other)],
+            ("node_id_shared", _) => {
+                Vec::from_iter(argument(cause, "id").map(|it| Self::Rename(it.to_owned())))
+            }
             ("host_down" | "host_missing" | "host_displaced", _) => {
                 let named = down.filter(|it| Some(it.as_str()) == argument(cause, "host"));
                 named.map(Self::Remove).collect()
@@ -157,8 +166,9 @@ impl World {
         match remedy {
             Remedy::TakeToken(other) => self.pass_token(&at(other)?, place).await?,
             Remedy::GiveToken(other) => self.pass_token(place, &at(other)?).await?,
-            // This remedy leaves it to the operator which host needs the token.
-            Remedy::EitherToken(other) => self.join_either(place, &at(other)?).await?,
+            // A host that refuses a key advises the other way.
+            Remedy::EitherToken(other, true) => self.join_either(&at(other)?, place).await?,
+            Remedy::EitherToken(other, false) => self.join_either(place, &at(other)?).await?,
             Remedy::Connect => self.connect(place).await?,
             // All machines are in one group, so no other one has the tables.
             Remedy::GoOn => {
@@ -175,7 +185,12 @@ impl World {
                 machine.settings.advertise = Some(Wanted::Ip(address));
                 self.restart_agent(place, None).await?;
             }
-            Remedy::Relay => {
+            Remedy::Rename(name) => {
+                let found = self.running().filter(|(_, it)| it.db.id().as_str() == name);
+                let (other, _) = found.last().ok_or(format!("Y1: no machine is {name}"))?;
+                self.rename(&other.clone()).await?;
+            }
+            Remedy::Relay(_) => {
                 let refusing = self
                     .machines
                     .iter_mut()

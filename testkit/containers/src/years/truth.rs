@@ -105,8 +105,13 @@ impl World {
                 !named().any(|(other, _)| answers_there(other) || self.works(place, other))
             }
             "host_missing" => !named().any(|(other, _)| self.works(place, other)),
+            // A machine that has lost its key is another node with the same name.
             "host_displaced" => others().any(|(other, it)| {
-                answers_there(other) && Some(it.db.id().as_str()) != argument(cause, "host")
+                let map = self.machines[place].agent.definitions.membership.map();
+                let mut down = map.lives().down().map(|(id, _)| id);
+                answers_there(other)
+                    && down
+                        .any(|id| Some(id.as_str()) == argument(cause, "host") && id != it.db.id())
             }),
             "hosts_down" | "addresses_held" => self.fault_of(place).is_some(),
             "no_member_reached" | "not_joined" | "members_behind_nat" => !self.has_members(place),
@@ -132,13 +137,6 @@ impl World {
                 let wanted = argument(cause, "wanted").and_then(|it| it.parse().ok());
                 wanted.is_some_and(|it: IpAddr| it != self.net.outer_address(own))
             }
-            "rotation_unfinished" => {
-                self.has_failed_rotation
-                    || self
-                        .machines
-                        .values()
-                        .any(|it| it.file.ring.lock().lines().len() > 1)
-            }
             "path_missing"
             | "path_needs_relay"
             | "containers_unreachable"
@@ -151,6 +149,26 @@ impl World {
             }
             "udp_blocked" | "caller_without_tunnel" => misleads(),
             "gossip_port_blocked" => misleads() || !named().any(|(other, _)| answers_there(other)),
+            _ => self.has_made_in_cluster(cause),
+        }
+    }
+
+    /// Does the same for the causes that do not depend on the host that reports them.
+    fn has_made_in_cluster(&self, cause: &Coded) -> bool {
+        match cause.code.function {
+            "rotation_unfinished" => {
+                self.has_failed_rotation
+                    || self
+                        .machines
+                        .values()
+                        .any(|it| it.file.ring.lock().lines().len() > 1)
+            }
+            "node_id_shared" => {
+                let named = self
+                    .running()
+                    .filter(|(_, it)| Some(it.db.id().as_str()) == argument(cause, "id"));
+                named.count() > 1
+            }
             "own_flapping" | "member_flapping" => {
                 self.disturbed.is_some_and(|at| now() < at + FLAPPING_TIME)
             }
