@@ -42,6 +42,8 @@ pub mod engine;
 #[doc(hidden)]
 pub mod fault;
 pub mod hosts;
+#[doc(hidden)]
+pub mod inventory;
 mod layout;
 pub mod leases;
 #[doc(hidden)]

@@ -66,6 +66,15 @@ pub(crate) enum End {
     Removed,
 }
 
+/// The time at which a host went down. The first member that has seen it stores it.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Outage {
+    /// The last epoch of the host. It has a later one if it has returned since.
+    pub(crate) epoch: Epoch,
+    /// Unix time, by the clock of that member. It is only shown.
+    pub(crate) since: u64,
+}
+
 /// All that a host knows about another one, or about itself.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Facts {
@@ -75,6 +84,7 @@ pub(crate) struct Facts {
     /// With the time of its entry.
     pub(crate) profile: Option<(Arc<Profile>, LamportTime)>,
     pub(crate) end: Option<End>,
+    pub(crate) outage: Option<Outage>,
     /// Its end was deleted, because it has answered some host since.
     pub(crate) is_restored: bool,
     pub(crate) is_revoked: bool,
@@ -88,7 +98,7 @@ pub(crate) struct Facts {
 pub struct Lives {
     me: NodeId,
     hosts: BTreeMap<NodeId, (Life, Facts)>,
-    /// Tags of WireGuard keys that belong to no known node.
+    /// Tags of WireGuard keys and outages that belong to no known node.
     stray_keys: BTreeSet<NodeTag>,
     /// Addresses of the hosts that have expired.
     expired: Vec<SocketAddr>,
@@ -125,6 +135,13 @@ impl Facts {
     fn has_moved(&self) -> bool {
         let origin = self.profile().and_then(|it| it.origin);
         origin.is_some_and(|origin| Some(origin) != self.address())
+    }
+
+    /// Returns the start of its outage, unless the stored one is that of an earlier outage.
+    fn down_since(&self) -> Option<u64> {
+        let known = self.member.as_ref().map(|it| it.epoch);
+        let last = known.max(self.record.as_ref().map(|it| it.epoch));
+        Some(self.outage.filter(|it| Some(it.epoch) >= last)?.since)
     }
 
     fn expires_after(&self) -> Option<u64> {
@@ -266,6 +283,12 @@ impl Lives {
     pub fn down(&self) -> impl Iterator<Item = (&NodeId, Option<SocketAddr>)> {
         let down = self.hosts.iter().filter(|(_, it)| it.0 == Life::Down);
         down.map(|(id, (_, facts))| (id, facts.address()))
+    }
+
+    /// Returns the hosts that are down, each with the Unix time since which it is, if a member has stored that.
+    pub fn outages(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        let down = self.hosts.iter().filter(|(_, it)| it.0 == Life::Down);
+        down.filter_map(|(id, (_, facts))| Some((id.clone(), facts.down_since()?)))
     }
 
     /// Returns the members and the hosts that are down.

@@ -37,6 +37,8 @@ pub(crate) use self::backends::{Replica, Trouble, Troubles, obstacle};
 pub use self::encryption::EncryptionError;
 pub(crate) use self::near::NearServices;
 pub(crate) use self::networks::routes;
+#[doc(hidden)]
+pub use self::networks::with_default_mtu;
 pub use self::networks::{NetworkSettings, NewNetwork};
 pub use self::service_records::ServiceRecord;
 pub(crate) use self::service_records::services_of;

@@ -435,7 +435,9 @@ impl Definitions {
 }
 
 /// Gives a network without an MTU the largest one that all hosts allow.
-pub(super) fn with_default_mtu(network: NetworkDefinition, hosts: &Hosts) -> NetworkDefinition {
+#[doc(hidden)]
+#[must_use]
+pub fn with_default_mtu(network: NetworkDefinition, hosts: &Hosts) -> NetworkDefinition {
     let smallest = hosts
         .smallest_mtu(&network)
         .filter(|_| network.mtu.is_none());

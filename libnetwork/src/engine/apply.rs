@@ -12,6 +12,7 @@ use crate::addresses::Subnets;
 use crate::cluster::{ChangeError, NetworkSettings, NewNetwork};
 use crate::controller::{Endpoint, Identity};
 use crate::definitions::Name;
+use crate::dns::View;
 use crate::endpoint::Phase;
 use crate::fault::{Fault, Subject, codes};
 use crate::tables::delete;
@@ -62,15 +63,7 @@ impl Reconciler {
             }
             Action::Identify(endpoint, identity) => self.identify(&endpoint, identity).await?,
             Action::SetView(endpoint, instance, view) => {
-                controller.set_view(&endpoint, view.clone()).await;
-                let known = self
-                    .state()
-                    .memory
-                    .views
-                    .insert(endpoint.id.clone(), (instance.clone(), view));
-                if known.is_none_or(|(earlier, _)| earlier != instance) {
-                    controller.renew_name_server(&endpoint).await;
-                }
+                self.set_view(&endpoint, instance, view).await
             }
             Action::Revisit(endpoint, stage) => {
                 controller.revisit(&endpoint);
@@ -124,6 +117,19 @@ impl Reconciler {
                 Ok(())
             }
             removed => removed,
+        }
+    }
+
+    async fn set_view(&self, endpoint: &Endpoint, instance: String, view: View) {
+        let controller = &self.0.controller;
+        controller.set_view(endpoint, view.clone()).await;
+        let known = self
+            .state()
+            .memory
+            .views
+            .insert(endpoint.id.clone(), (instance.clone(), view));
+        if known.is_none_or(|(earlier, _)| earlier != instance) {
+            controller.renew_name_server(endpoint).await;
         }
     }
 

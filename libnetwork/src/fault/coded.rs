@@ -2,6 +2,7 @@
 
 use networkdb::internal::input::{one_line, shell_word};
 
+use super::remedy::{Advice, Step, in_one_line};
 use super::{foreign, phrase, shown};
 
 /// A sort of fault. [`codes!`](crate::codes) defines them.
@@ -21,8 +22,8 @@ pub struct Code {
     pub roles: &'static [Role],
     /// Description of the fault. `{parameter}` stands for an argument.
     pub text: &'static str,
-    /// The action that repairs it, in the same form.
-    pub remedy: &'static str,
+    /// The steps that repair it.
+    pub remedy: &'static [Advice],
 }
 
 /// The type of an argument, which decides how it is written. In a command, the first four are one word of the shell, with their ids.
@@ -36,8 +37,8 @@ pub enum Role {
     Word,
     /// Words of the agent, whose foreign texts have quotes already. The ids in it are replaced by names.
     Phrase,
-    /// The same, for a remedy: it can have commands.
-    Advice,
+    /// The same, for words that have no foreign text at all.
+    Words,
     /// A part of a command that is quoted already.
     Command,
     /// A count, a size or a port.
@@ -46,6 +47,8 @@ pub enum Role {
     Ip,
     /// A subnet.
     Net,
+    /// A fact that only selects steps of the remedy.
+    Flag,
 }
 
 /// A code with its arguments.
@@ -78,10 +81,34 @@ impl Coded {
         self.write(self.code.text, &str::to_owned)
     }
 
-    /// Returns the action that repairs it, with ids.
+    /// Returns the steps that repair it in one line, with ids.
     #[must_use]
     pub fn remedy(&self) -> String {
-        self.write(self.code.remedy, &str::to_owned)
+        self.remedy_with(&str::to_owned)
+    }
+
+    /// Does the same. `named` replaces the ids by names.
+    pub fn remedy_with(&self, named: &dyn Fn(&str) -> String) -> String {
+        in_one_line(&self.steps(named))
+    }
+
+    /// Returns the steps that suit its arguments.
+    pub fn steps(&self, named: &dyn Fn(&str) -> String) -> Vec<Step<String>> {
+        let is_set = |parameter| {
+            let argument = self.argument(parameter);
+            argument
+                .is_some_and(|(role, it)| !it.is_empty() && (*role, &**it) != (Role::Flag, "false"))
+        };
+        let all = self.code.remedy.iter();
+        let suited = all.filter(|it| it.condition.is_none_or(|(name, set)| is_set(name) == set));
+        let steps = suited.map(|it| Step {
+            situation: self.write(it.situation, named),
+            host: self.write(it.host, named),
+            action: self.write(it.action, named),
+            command: self.fill(it.command, true, named),
+            condition: None,
+        });
+        steps.collect()
     }
 
     /// Returns the argument for a parameter.
@@ -94,14 +121,18 @@ impl Coded {
 
     /// Fills in a sentence of its code. `named` replaces the ids in an argument by names, and quotes those as their place requires.
     pub fn write(&self, sentence: &str, named: &dyn Fn(&str) -> String) -> String {
+        self.fill(sentence, false, named)
+    }
+
+    fn fill(&self, sentence: &str, is_command: bool, named: &dyn Fn(&str) -> String) -> String {
         let mut parts = sentence.split('{');
         let mut written = parts.next().unwrap_or_default().to_owned();
-        let mut own = written.clone();
         for (parameter, rest) in parts.filter_map(|part| part.split_once('}')) {
-            let is_command = own.contains("run: ") || own.matches('`').count() % 2 == 1;
             written += &match self.argument(parameter) {
-                Some((Role::Command | Role::Number | Role::Ip | Role::Net, it)) => one_line(it),
-                Some((Role::Advice, advice)) => one_line(&named(advice)),
+                Some((Role::Command | Role::Number | Role::Ip | Role::Net | Role::Flag, it)) => {
+                    one_line(it)
+                }
+                Some((Role::Words, words)) => one_line(&named(words)),
                 Some((_, word)) if is_command => shell_word(word),
                 Some((Role::Id, id)) => named(&shown(id)),
                 Some((Role::Text, text)) => named(&foreign(text)),
@@ -110,7 +141,6 @@ impl Coded {
                 None => format!("{{{parameter}}}"),
             };
             written += rest;
-            own += rest;
         }
         written
     }
@@ -118,7 +148,7 @@ impl Coded {
 
 /// Defines codes: for each one a function that returns its [`Coded`], and the list `ALL`. The name of the function is the code.
 ///
-/// An entry is `code(parameter: Role, ...) in "kind" after SECONDS unless starved: "text", "remedy";`.
+/// An entry is `code(parameter: Role, ...) in "kind" after SECONDS unless starved: "text", STEP, ...;`. [`remedy`](super::remedy) builds the steps.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! codes {
@@ -126,9 +156,10 @@ macro_rules! codes {
     (@type Number) => { impl Copy + TryInto<u64> + ToString };
     (@type Ip) => { std::net::IpAddr };
     (@type Net) => { ipnet::IpNet };
+    (@type Flag) => { bool };
     (@type $text:ident) => { impl ToString };
     ($visibility:vis $($code:ident($($parameter:ident: $role:ident),*) in $kind:literal $(after $after:literal)? $(unless $unless:ident)?:
-        $text:literal, $remedy:expr;)*) => {
+        $text:literal, $($step:expr),+;)*) => {
         $visibility const ALL: &[$crate::fault::Code] = &[$($crate::fault::Code {
             function: stringify!($code),
             kind: $kind,
@@ -137,7 +168,7 @@ macro_rules! codes {
             parameters: &[$(stringify!($parameter)),*],
             roles: &[$($crate::fault::Role::$role),*],
             text: $text,
-            remedy: $remedy,
+            remedy: &[$($step),+],
         }),*];
 
         /// The codes, as positions in `ALL`.
@@ -146,7 +177,7 @@ macro_rules! codes {
         $visibility enum Name { $($code),* }
 
         $(
-            #[allow(clippy::needless_pass_by_value, reason = "callers pass values and references")]
+            #[allow(clippy::needless_pass_by_value, clippy::too_many_arguments, reason = "they are the blanks of its sentences")]
             $visibility fn $code($($parameter: $crate::codes!(@type $role)),*) -> $crate::fault::Coded {
                 $crate::fault::Coded {
                     code: &ALL[Name::$code as usize],
@@ -159,20 +190,36 @@ macro_rules! codes {
 
 #[cfg(test)]
 mod tests {
+    use crate::fault::remedy::{THEN, run, tell};
+
     crate::codes! {
         pub(super)
-        sample(host: Id, error: Text, network: Word) in "kernel": "{host} fails: {error}", "run: rm {network}";
+        sample(host: Id, error: Text, network: Word, is_new: Flag) in "kernel": "{host} fails: {error}",
+            run("start").on("{host}").when("if it is new").only("is_new"),
+            tell("wait").when(THEN).only("is_new"),
+            tell("stop {network}").run("rm {network}");
     }
 
     #[test]
     fn arguments_stay_text_and_get_names_except_in_commands() {
-        let cause = sample("a1", "a1 says {network}\n", "a1; reboot");
+        let cause = sample("a1", "a1 says {network}\n", "a1; reboot", false);
         let named = |text: &str| text.replace("a1", "web");
-        let written = [cause.code.text, cause.code.remedy].map(|it| cause.write(it, &named));
         let expected = [
             r#""web" fails: "web says {network}\u{a}""#,
-            "run: rm 'a1; reboot'",
+            r#"stop "a1; reboot", then run: rm 'a1; reboot'"#,
         ];
-        assert_eq!(written, expected);
+        assert_eq!(
+            [
+                cause.write(cause.code.text, &named),
+                cause.remedy_with(&named)
+            ],
+            expected
+        );
+    }
+
+    #[test]
+    fn only_the_last_command_of_a_line_follows_a_colon() {
+        let expected = r#"if it is new, on "a" run `start`; then wait; stop c, then run: rm c"#;
+        assert_eq!(sample("a", "b", "c", true).remedy(), expected);
     }
 }

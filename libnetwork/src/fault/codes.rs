@@ -1,47 +1,64 @@
 //! The codes of the faults of containers, their networks and their engines.
 
-/// Remedy of a fault whose text has the cause.
-pub const RETRIED: &str = "remove the cause; the agent tries again";
+use super::remedy::{ANY, Advice, run, tell};
 
-const RETRIED_OR_RESTART: &str = "the agent tries again; if this lasts, restart the container";
-const EVERYWHERE: &str =
-    "to change a network, remove its containers and the network on all hosts first";
-const RECREATE: &str = "remove its containers on this host, and create them again";
-const RESTART: &str = "run `{engine} restart {target}`";
+/// Remedy of a fault whose text has the cause.
+pub const RETRIED: Advice = tell("remove the cause; the agent tries again");
+
+/// Restarts an agent that is known to have its state.
+pub const RESTART_AGENT: Advice = run("networkdb down && networkdb up");
+
+/// Remedy for hosts that the text names.
+pub const UPGRADE: Advice = tell("upgrade networkdb on those hosts");
+
+const RETRIED_OR_RESTART: Advice =
+    tell("the agent tries again; if this lasts, restart the container");
+const EVERYWHERE: Advice =
+    tell("remove its containers and the network on all hosts first").when("to change a network");
+const RECREATE: Advice = tell("remove its containers on this host, and create them again");
+const RESTART: Advice = run("{engine} restart {target}");
+const REMOVE_OURS: Advice = run("networkdb network rm {ours}")
+    .when("if no host needs the network")
+    .on(ANY);
+const REMOVE_OTHER: Advice =
+    run("{engine} network rm {other}").when("if no container needs the other network");
+const WITH_COMPOSE: Advice = run("docker compose up -d --force-recreate")
+    .when("with Compose, in the directory of its project");
 
 crate::codes! {
     pub
-    other(text: Phrase, remedy: Command) in "endpoint" after 1: "{text}", "{remedy}";
+    other(text: Phrase, remedy: Command) in "endpoint" after 1: "{text}", tell("{remedy}");
 
     // The start of the controller and of engines.
-    controller_failed(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}", "restart the agent";
+    controller_failed(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}",
+        tell("remove the cause").run("networkdb down && networkdb up");
     addresses_unavailable(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}", RETRIED;
     upkeep_failed(task: Phrase, error: Text) in "definition" after 30: "this host cannot {task}: {error}", RETRIED;
     driver_missing(network: Text, error: Text) in "definition" after 1:
-        "network {network} has no driver: {error}", "start its plugin";
+        "network {network} has no driver: {error}", tell("start its plugin");
     docker_socket_unavailable(socket: Text, error: Text) in "endpoint" after 1:
         "Docker cannot use the networks of the cluster: {socket}: {error}", RETRIED;
     podman_cannot_inspect(container: Word, error: Text) in "endpoint" after 1:
         "podman cannot inspect container {container}, so its names and health are not followed: {error}",
-        "if Podman has refused to connect it to a network, run `podman network disconnect NETWORK {container}`; else restart it";
+        run("podman network disconnect NETWORK {container}").when("if Podman has refused to connect it to a network"),
+        tell("restart it").when("otherwise");
 
     // The controller.
     controller_left() in "endpoint" after 1:
-        "this host cannot attach containers: it has left the cluster or its own network, which had its state",
-        "run: networkdb down && networkdb up";
+        "this host cannot attach containers: it has left the cluster or its own network, which had its state", RESTART_AGENT;
     network_broken(network: Text, error: Text) in "definition" after 1:
         "network {network} does not work on this host: {error}", RETRIED;
     bridge_hides_route(network: Word, subnet: Net, route: Net) in "definition" after 1:
         "network {network} of this host has the subnet {subnet}, which overlaps the route to {route}",
-        "remove its containers, then run: networkdb network rm {network}";
+        tell("remove its containers").run("networkdb network rm {network}");
     attached_not_connected(container: Word, network: Word, error: Text) in "endpoint" after 1:
         "container {container} is not connected to network {network}: {error}",
-        "if this lasts, attach it again after you run: networkdb detach --network {network} {container}";
+        run("networkdb detach --network {network} {container}").when("if this lasts, to attach it again");
     container_not_connected(container: Text, network: Text, error: Text) in "endpoint" after 1:
         "container {container} is not connected to network {network}: {error}",
-        "if this lasts, restart the container, or create it again if it has a fixed address";
+        tell("if this lasts, restart the container, or create it again if it has a fixed address");
     container_mtu(container: Text, mtu: Number, error: Text) in "endpoint" after 1:
-        "container {container} does not get the MTU {mtu}: {error}", "restart the container";
+        "container {container} does not get the MTU {mtu}: {error}", tell("restart the container");
     names_unavailable(container: Text, error: Text) in "endpoint" after 1:
         "container {container} does not find others by name: {error}", RETRIED_OR_RESTART;
     names_unreliable(container: Text, error: Text) in "endpoint" after 1:
@@ -50,41 +67,46 @@ crate::codes! {
         "container {container} does not know the order of its networks: {error}", RETRIED_OR_RESTART;
     names_outdated(network: Text, error: Text) in "definition" after 1:
         "network {network}: the name server does not get new names: {error}",
-        "check the memory and the open files of the agent";
+        tell("raise the limits of the agent on memory and open files, if it has reached one; the agent tries again");
     wireguard_claimed(claimant: Phrase, holder: Phrase, address: Ip) in "endpoint" after 10:
         "host {claimant} claims the WireGuard address or key of {holder} at {address}, so this host exchanges no encrypted traffic with it",
-        "give each host a tunnel address of its own, or remove the one that is not yours or no longer exists: networkdb key rotate --remove HOST";
+        tell("give each host a tunnel address of its own"),
+        run("networkdb key rotate --remove HOST").when("if one of them is not yours or no longer exists").on(ANY);
 
     // Hosts with inner addresses, and relays.
     inner_address_refused(hosts: Phrase, source: Ip) in "address" after 4:
         "the others do not reach this host at its address, and those at {hosts} cannot reach it through WireGuard either",
-        "upgrade networkdb there, and run it with a data path and without --data-path-addr; or let your router forward the ports of this host, and run: networkdb up --advertise-addr {source}";
+        tell("upgrade networkdb, and run it with a data path and without --data-path-addr").on("those hosts"),
+        tell("let your router forward the ports of this host").when("otherwise").run("networkdb up --advertise-addr {source}");
     inner_address_needs_encryption(member: Ip, network: Word) in "address" after 1:
         "the host at {member} can reach this host only through WireGuard, and this host uses the plain network {network}",
-        "run: networkdb network update {network} --encrypted";
+        run("networkdb network update {network} --encrypted").on(ANY);
     ip_version_differs(member: Ip, interface: Word) in "address" after 1:
         "the host at {member} has another IP version, and this host cannot take an inner address while its own is fixed",
-        "remove any --bind-addr, and run: networkdb up --advertise-addr {interface}";
+        tell("remove any --bind-addr").run("networkdb up --advertise-addr {interface}");
     inner_address_unreachable(hosts: Phrase) in "address" after 10:
         "the hosts at {hosts} cannot reach the hosts that are behind a NAT or have another IP version",
-        "upgrade networkdb there, and run it with a data path and without --data-path-addr";
+        tell("upgrade networkdb, and run it with a data path and without --data-path-addr").on("those hosts");
     ipv6_port_unavailable(port: Number, error: Text) in "port" after 1:
         "hosts with only IPv6 cannot join through this one, because it cannot listen on TCP port {port} of IPv6: {error}", RETRIED;
     udp_blocked(endpoints: Phrase) in "port" after 5 unless starved:
         "another host answers this one over TCP, but WireGuard gets no answer from {endpoints}",
-        "open that UDP port on that host, and let the network of this host send UDP to it";
+        tell("open that UDP port on that host, and let the network of this host send UDP to it");
     caller_without_tunnel(address: Ip, port: Number) in "port" after 0:
         "a host at {address} reaches this one over TCP and wants to join, but WireGuard gets no answer from it",
-        "let it reach UDP port {port} of this host; for its own findings, on it run: networkdb status";
+        tell("let it reach UDP port {port} of this host"),
+        run("networkdb status").when("for its own findings").on("the host at {address}");
     member_address_unreachable(answered: Ip, advertised: Ip) in "address" after 5:
         "another host answers this one at {answered}, but not at {advertised}, the address that it advertises",
-        "if all hosts reach it at {answered}, on that host run: networkdb up --advertise-addr {answered}";
+        run("networkdb up --advertise-addr {answered}").when("if all hosts reach it at {answered}").on("that host");
     path_needs_relay(address: Ip) in "tunnel" after 10:
         "this host has no direct path to the one at {address}, and one of the two has --relay=false, or runs in a user namespace in which the kernel refuses the rules for relays",
-        "on that one of them run: networkdb up --relay; a host with the note about its user namespace needs a direct path, or a privileged container";
+        tell("give it a direct path, or a privileged container").when("if one of them has the note about its user namespace"),
+        run("networkdb up --relay").when("otherwise").on("the one with --relay=false");
     path_missing(address: Ip, port: Number) in "tunnel" after 10:
         "this host has no path to the one at {address}, neither direct nor through a relay",
-        "both must reach UDP port {port} of one host that does not have --relay=false; to see the paths, run: networkdb node ls";
+        tell("let both reach UDP port {port} of one host that does not have --relay=false"),
+        run("networkdb node ls").when("to see the paths");
     relay_failed(error: Text) in "tunnel" after 3:
         "this host cannot use relays, or reach hosts behind a NAT: {error}", RETRIED;
 
@@ -94,72 +116,81 @@ crate::codes! {
     backend_not_prepared(container: Text, error: Text) in "endpoint" after 1:
         "container {container} is not in its service: {error}", RETRIED_OR_RESTART;
     labels_invalid(container: Text, errors: Phrase) in "service" after 1:
-        "container {container}: {errors}", "correct its labels, and create it again";
+        "container {container}: {errors}", tell("correct its labels, and create it again");
     image_labels_applied(container: Text, image: Word, labels: Word) in "note":
         "the image {image} of container {container} configures services of the cluster with its labels: {labels}",
-        "to keep images from doing that, run on each host: networkdb up --image-labels=false";
+        run("networkdb up --image-labels=false").when("to keep images from doing that").on("each host");
     image_labels_ignored(container: Text, image: Word, labels: Word) in "service" after 1:
         "labels of container {container} have no effect, because they come from its image {image}: {labels}",
-        "create it again, and give each of these labels another value or an empty one";
+        tell("create it again, and give each of these labels another value or an empty one");
     image_labels_unknown(container: Text, image: Word, error: Text) in "service" after 1:
         "the labels of container {container} have no effect, because those of its image {image} cannot be read: {error}",
-        "create the container again from an image that exists, for example with `docker compose up -d --force-recreate`";
+        tell("create the container again from an image that exists"),
+        WITH_COMPOSE;
     labels_not_applied(service: Text, error: Text) in "service" after 1:
         "service {service} does not follow the labels of its containers: {error}", RETRIED;
     label_port_taken(service: Text, network: Text, container: Text, port: Text, owner: Text, owner_network: Text)
         in "service" after 1:
         "service {service} of network {network} lacks a port of container {container}: port {port} belongs to service {owner} of network {owner_network}",
-        "correct its label networkdb.publish, or remove the other service with its containers, stopped ones included";
+        tell("correct its label networkdb.publish, or remove the other service with its containers, stopped ones included");
     label_ports_differ(service: Word, network: Word, container: Text, ports: Word, others: Phrase) in "service" after 1:
         "service {service} of network {network} lacks a port of container {container}: its label asks for {ports}, {others}",
-        "correct the labels, or run: networkdb service update --network {network} --publish-add {ports} {service}";
+        tell("correct the labels"),
+        run("networkdb service update --network {network} --publish-add {ports} {service}").when("or, so that the service no longer follows them").on(ANY);
     service_port_taken(service: Word, network: Word, port: Word, owner: Text, owner_network: Text) in "service" after 1:
         "service {service} of network {network} lacks a port: port {port} belongs to service {owner} of network {owner_network}",
-        "run: networkdb service update --network {network} --publish-rm {port} {service}";
+        run("networkdb service update --network {network} --publish-rm {port} {service}").on(ANY);
     service_changes_conflict(service: Word, network: Word, setting: Phrase, kept: Phrase, lost: Phrase) in "service" after 5:
         "two commands have set the {setting} of service {service} of network {network} at the same time: {kept}, which counts, and {lost}",
-        "set it again, or to keep it, run: networkdb service update --network {network} {service}";
+        tell("set it again"),
+        run("networkdb service update --network {network} {service}").when("to keep it instead").on(ANY);
     service_removed_and_changed(service: Word, network: Word, remover: Text, changer: Text) in "service" after 5:
         "service {service} of network {network} was removed on host {remover} while host {changer} changed it",
-        "create it again, or to confirm the removal, run: networkdb service rm --network {network} {service}";
+        tell("create it again"),
+        run("networkdb service rm --network {network} {service}").when("to confirm the removal instead").on(ANY);
     network_changes_conflict(network: Word, setting: Phrase, kept: Phrase, lost: Phrase) in "definition" after 5:
         "two commands have set the {setting} of network {network} at the same time: {kept}, which counts, and {lost}",
-        "set it again, or to keep it, run: networkdb network update {network}";
+        tell("set it again"),
+        run("networkdb network update {network}").when("to keep it instead").on(ANY);
     network_removed_and_changed(network: Text, remover: Text, changer: Text, id: Word) in "definition" after 5:
         "network {network} was removed on host {remover} while host {changer} changed it",
-        "create it again, or to confirm the removal, run: networkdb network rm {id}";
+        tell("create it again"),
+        run("networkdb network rm {id}").when("to confirm the removal instead").on(ANY);
     network_removed_and_kept(network: Word, remover: Text, changer: Text) in "definition" after 5:
         "network {network} was removed on host {remover} while host {changer} changed it, so it has stayed",
-        "remove it again, or to keep it, run: networkdb network update {network}";
+        tell("remove it again"),
+        run("networkdb network update {network}").when("to keep it instead").on(ANY);
     service_without_containers(service: Text, network: Text, ports: Phrase) in "note":
         "service {service} of network {network} has no running container, so its ports refuse connections: {ports}",
-        "start its containers, or remove the service";
+        tell("start its containers, or remove the service");
     port_serves_nobody(port: Text, service: Text, network: Text, cause: Phrase) in "service":
         "port {port} of service {service} in network {network} serves nobody: {cause}",
-        "repair the container, or correct the target of the port or the check";
+        tell("repair the container, or correct the target of the port or the check");
     port_shared(service: Text, port: Text, address: Ip) in "note":
         "another program of this host has port {port} at {address}, so service {service} does not",
-        "clients have to use another address";
+        tell("clients have to use another address");
     port_users_unknown(error: Text) in "service" after 5:
         "this host cannot keep track of the programs that have published ports: {error}", RETRIED;
     label_scheduler_differs(container: Text, scheduler: Word, service: Word, network: Word) in "service" after 3:
         "container {container} asks for the scheduler {scheduler}, and service {service} of network {network} has another one",
-        "correct the labels, or run: networkdb service update --network {network} --scheduler {scheduler} {service}";
+        tell("correct the labels"),
+        run("networkdb service update --network {network} --scheduler {scheduler} {service}").when("or, so that the service no longer follows them").on(ANY);
     label_on_network(label: Word, network: Word) in "service" after 1:
-        "label {label} of network {network} has no effect", "move it to the containers; `networkdb network update --label-rm` removes it";
+        "label {label} of network {network} has no effect",
+        tell("move it to the containers").on(ANY).run("networkdb network update --label-rm {label} {network}");
     label_on_swarm_service(label: Word, service: Word) in "service" after 1:
         "label {label} of the swarm service {service} has no effect, because its containers do not have it",
-        "use --container-label, or in a stack file `labels` outside of `deploy`";
+        tell("use --container-label, or in a stack file the labels of the service itself, not those under deploy");
     service_options_on_old_hosts(services: Phrase, hosts: Phrase) in "service" after 5 unless starved:
         "service {services} needs a newer version on some hosts for its addresses, ranges, scheduler or shared containers: {hosts}",
-        "upgrade networkdb on those hosts";
+        UPGRADE;
     features_on_old_hosts(networks: Phrase, hosts: Phrase) in "definition" after 5 unless starved:
-        "network {networks} needs a newer version on some hosts for multicast or discovery: {hosts}", "upgrade networkdb on those hosts";
+        "network {networks} needs a newer version on some hosts for multicast or discovery: {hosts}", UPGRADE;
     container_without_multicast(container: Text, error: Text) in "endpoint" after 1:
         "container {container} cannot send multicast to its network: {error}", RETRIED_OR_RESTART;
     group_on_gateway(container: Text, group: Ip, network: Text, address: Ip) in "endpoint" after 1:
         "container {container} has joined the group {group} only on its interface to the outside, so it gets no multicast of network {network}",
-        "let its program use the interface with {address}; for JGroups, set jgroups.bind_addr";
+        tell("let its program use the interface with {address}; for JGroups, set jgroups.bind_addr");
     container_not_confined(container: Text, error: Text) in "endpoint" after 1:
         "container {container} can take the addresses of other containers on its gateway bridge: {error}", RETRIED;
     container_not_listed(container: Text, error: Text) in "endpoint" after 1:
@@ -168,38 +199,43 @@ crate::codes! {
         "this host does not list the containers of network {network}: {error}", RETRIED;
     discovery_directory_foreign(network: Text, directory: Word, user: Number) in "definition" after 1:
         "this host does not list the containers of network {network}: {directory} belongs to another user than the agent",
-        "run: chown {user} {directory}";
+        run("chown {user} {directory}");
     host_not_connected(network: Word, error: Text) in "endpoint" after 1:
         "programs of this host do not reach network {network}: {error}",
-        "remove the cause; to end their access instead, run: networkdb unexpose {network}";
+        RETRIED,
+        run("networkdb unexpose {network}").when("to end their access instead");
     host_without_names(network: Text, error: Text) in "endpoint" after 1:
         "programs of this host do not find the names of network {network}: {error}", RETRIED;
     ports_not_followed(network: Text, error: Text) in "service" after 1:
         "this host does not follow the published ports of network {network}: {error}", RETRIED;
     ports_on_old_hosts(services: Phrase, hosts: Phrase) in "service" after 5 unless starved:
-        "the ports of service {services} are closed on hosts with an older version: {hosts}",
-        "upgrade networkdb on those hosts";
+        "the ports of service {services} are closed on hosts with an older version: {hosts}", UPGRADE;
 
     // The networks of an engine.
     engine_silent(engine: Word, error: Text) in "endpoint" after 1:
-        "{engine} does not list its networks and containers: {error}", "check `{engine} ps`";
+        "{engine} does not list its networks and containers: {error}",
+        tell("restart {engine} if it hangs"),
+        run("{engine} ps").when("to see whether it answers");
     engine_network_missing(network: Text, engine: Word, error: Text, ours: Word) in "definition" after 1:
-        "network {network} is missing in {engine}: {error}", "remove the cause, or run `networkdb network rm {ours}`";
+        "network {network} is missing in {engine}: {error}",
+        RETRIED,
+        REMOVE_OURS;
     engine_needs_ipv4(network: Text, engine: Word) in "definition" after 1:
         "network {network} is missing in {engine}: it has no IPv4 subnet",
-        "create it with an IPv4 subnet, too, or run `networkdb engine remove` if {engine} needs no networks";
+        tell("create it with an IPv4 subnet, too"),
+        run("networkdb engine remove").when("only if {engine} needs no networks of the cluster");
     engine_network_reserved(network: Text, engine: Word, reason: Phrase, ours: Word) in "definition" after 1:
         "network {network} is missing in {engine}: {reason}",
-        "run `networkdb network rm {ours}`, and create it with another name";
+        run("networkdb network rm {ours}").when("to create it with another name").on(ANY);
     engine_network_taken(network: Text, engine: Word, reason: Phrase, ours: Word, other: Word) in "definition" after 1:
         "network {network} is missing in {engine}: {reason}",
-        "run `{engine} network rm {other}` on this host, or `networkdb network rm {ours}`";
+        REMOVE_OTHER,
+        REMOVE_OURS.when("to remove the network of the cluster instead");
     engine_gateway_overlaps(network: Text, subnet: Net, theirs: Net, other: Word, engine: Word) in "definition" after 1:
         "containers cannot start in network {network}: its subnet {subnet} overlaps {theirs} of {other}",
-        "stop the containers in {other}, and run `{engine} network rm {other}`; it returns with another subnet";
+        tell("stop the containers in {other}").when("so that it returns with another subnet").run("{engine} network rm {other}");
     engine_network_not_encrypted(network: Text, engine: Word, ours: Word) in "definition" after 1:
-        "network {network} is encrypted in {engine}, but not in the cluster",
-        "run: networkdb network update {ours} --encrypted";
+        "network {network} is encrypted in {engine}, but not in the cluster", run("networkdb network update {ours} --encrypted").on(ANY);
     engine_network_differs(network: Text, setting: Phrase, engine: Word) in "definition" after 1:
         "network {network} has {setting} in {engine} than in the cluster", EVERYWHERE;
     engine_option_unsupported(network: Text, reason: Phrase) in "definition" after 1:
@@ -207,15 +243,15 @@ crate::codes! {
     engine_network_not_internal(network: Text, engine: Word) in "definition" after 1:
         "network {network} is internal, but its containers in {engine} reach the outside", RECREATE;
     engine_network_returned(network: Text) in "note":
-        "network {network} was removed here while other hosts used it, so it has returned with its old settings",
-        "to change a network, remove its containers and the network on all hosts first";
+        "network {network} was removed here while other hosts used it, so it has returned with its old settings", EVERYWHERE;
     engine_network_twice(network: Text, engine: Word) in "definition" after 1:
         "network {network} exists twice in {engine}", RECREATE;
     engine_network_invalid(network: Id, engine: Word, reason: Phrase, target: Word) in "definition" after 1:
-        "the cluster cannot have network {network} of {engine}: {reason}", "run `{engine} network rm {target}`";
+        "the cluster cannot have network {network} of {engine}: {reason}", run("{engine} network rm {target}");
     engine_network_undefined(network: Text, engine: Word, error: Text, target: Word) in "definition" after 1:
         "network {network} of {engine} is missing in the cluster: {error}",
-        "remove the cause, or run `{engine} network rm {target}`";
+        RETRIED,
+        run("{engine} network rm {target}").when("if no container needs it");
     engine_network_not_removed(network: Id, engine: Word, error: Text) in "definition" after 1:
         "network {network} cannot be removed from {engine}: {error}", RETRIED;
     network_not_removed(network: Text, error: Text) in "definition" after 1:
@@ -233,29 +269,38 @@ crate::codes! {
         "container {container} at {address} does not work in network {network}: {reason}", RESTART;
     container_without_gateway(container: Text, engine: Word, network: Text, target: Word) in "endpoint" after 1:
         "container {container} does not reach the outside and publishes no ports: {engine} uses the gateway of the internal network {network}",
-        "run `{engine} network connect bridge {target}`, or upgrade to Docker 25";
+        run("{engine} network connect bridge {target}"),
+        tell("upgrade to Docker 25").when("so that it does not happen again");
     gateway_without_ipv6(network: Text, gateway: Word, engine: Word) in "note":
         "containers of {engine} in network {network} do not reach the outside over IPv6, because {gateway} has only IPv4",
-        "if this host has its route from router advertisements, set accept_ra to 2; then stop the containers in {gateway}, and run `{engine} network rm {gateway}`";
+        tell("set accept_ra to 2").when("if this host has its route from router advertisements"),
+        tell("stop the containers in {gateway}").run("{engine} network rm {gateway}");
     container_not_started(container: Text, error: Text, engine: Word, target: Word) in "endpoint" after 1:
         "container {container} has a restart policy, but does not start: {error}",
-        "remove the cause, or run `{engine} rm {target}`";
+        RETRIED,
+        run("{engine} rm {target}").when("if it is no longer needed");
     container_lost_network(container: Text, network: Text, error: Text) in "endpoint" after 1:
-        "container {container} has lost network {network}: {error}", "create the container again";
+        "container {container} has lost network {network}: {error}",
+        tell("create the container again"),
+        WITH_COMPOSE;
     address_not_freed(container: Text, error: Text) in "endpoint" after 1:
         "the address of the ended container {container} is not free: {error}", RETRIED;
 
     // Swarm.
     swarm_role_unknown(engine: Word, error: Text) in "endpoint" after 1:
-        "{engine} does not say whether it is in a swarm: {error}", "check `{engine} info`";
+        "{engine} does not say whether it is in a swarm: {error}",
+        RETRIED,
+        run("{engine} info").when("to see its answer");
     swarm_manager_without_plugin(manager: Text) in "endpoint" after 1:
         "the manager {manager} of swarm lacks our plugin: while it leads, no task starts on networks of the cluster",
-        "add that host to the cluster, or run `networkdb status` there";
+        tell("add that host to the cluster"),
+        run("networkdb status").when("if it is a member already").on("{manager}");
     swarm_plugin_missing(engine: Word, error: Text) in "endpoint" after 1:
         "tasks of swarm cannot use the networks of the cluster, because {engine} lacks our plugin: {error}", RETRIED;
     swarm_plugin_silent(engine: Word, error: Text) in "endpoint" after 1:
         "tasks of swarm cannot start on the networks of the cluster, because our plugin does not answer: {error}",
-        "the agent tries to replace it; if this lasts, run: {engine} plugin disable --force networkdb-swarm";
+        tell("wait, because the agent tries to replace it"),
+        run("{engine} plugin disable --force networkdb-swarm").when("if this lasts");
     swarm_plugin_not_removed(engine: Word, error: Text) in "endpoint" after 1:
         "our plugin for swarm cannot be removed from {engine}: {error}", RETRIED;
     swarm_network_missing(network: Text, error: Text) in "definition" after 1:
@@ -263,12 +308,12 @@ crate::codes! {
     swarm_network_not_created(network: Text, error: Text) in "definition" after 1:
         "network {network} for swarm is missing on this host: {error}", RETRIED;
     swarm_name_taken(network: Text, engine: Word, other: Word) in "definition" after 1:
-        "network {network} for swarm is missing on this host: {engine} has another network with that name",
-        "run `{engine} network rm {other}` on this host";
+        "network {network} for swarm is missing on this host: {engine} has another network with that name", REMOVE_OTHER;
     swarm_name_in_use(network: Text, local: Text) in "definition" after 1:
         "network {network} for swarm is missing on this host: containers use an earlier, local network with that name",
-        "create these containers again, in network {local}";
+        tell("create these containers again, in network {local}");
     swarm_without_manager(network: Text) in "definition" after 1:
         "network {network} for swarm is missing on this host: no manager has created it",
-        "add the managers to the cluster, or run `networkdb status` there";
+        tell("add the managers to the cluster"),
+        run("networkdb status").when("if they are members already").on("a manager");
 }

@@ -5,6 +5,7 @@ mod coded;
 pub mod codes;
 mod quote;
 mod registry;
+pub mod remedy;
 
 pub use self::coded::{Code, Coded, Role};
 pub use self::quote::{foreign, mask_quoted, phrase, shown};

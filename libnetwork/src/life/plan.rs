@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use networkdb::NodeId;
 use networkdb::internal::engine::MemberState;
-use networkdb::internal::{LamportTime, NodeTag};
+use networkdb::internal::{Epoch, LamportTime, NodeTag};
 
 use super::{End, Facts, Life, Lives, Profile};
 
@@ -16,6 +16,9 @@ const SPREAD: Duration = Duration::from_secs(2);
 
 /// Time after which a host is known to be up, and not only thought to be. One without a record then has an old version.
 const CERTAIN: Duration = Duration::from_secs(10);
+
+/// Time for which a host must be down before that is stored. A restart of its agent takes less.
+const OUTAGE: Duration = Duration::from_secs(5);
 
 /// Time after which a key without a host is deleted.
 const STRAY: Duration = Duration::from_secs(60);
@@ -38,6 +41,10 @@ pub(crate) enum Step {
     End(NodeId, End, Option<LamportTime>),
     /// Deletes its end, because it is up.
     Restore(NodeId),
+    /// Stores that it has been down for some time, with its last epoch.
+    BeginOutage(NodeId, Epoch, Duration),
+    /// Deletes that, because it is up.
+    EndOutage(NodeId),
     /// Has the database of this host give it up.
     Forget(NodeId),
     /// Deletes its leases, record, key and profile.
@@ -52,6 +59,7 @@ impl Step {
             Self::Describe(id, ..) => format!("describe/{}", id.tag()),
             Self::End(id, ..) => format!("end/{}", id.tag()),
             Self::Restore(id) => format!("restore/{}", id.tag()),
+            Self::BeginOutage(id, ..) | Self::EndOutage(id) => format!("outage/{}", id.tag()),
             Self::Forget(id) => format!("forget/{}", id.tag()),
             Self::Sweep(id) => format!("sweep/{}", id.tag()),
             Self::DeleteKey(tag) => format!("key/{tag}"),
@@ -125,7 +133,8 @@ fn steps(
         if facts.state() == Some(MemberState::Down) {
             steps.push((Step::Forget(id.clone()), Duration::ZERO));
         }
-        let has_entries = facts.profile.is_some() || facts.record.is_some();
+        let has_entries =
+            facts.profile.is_some() || facts.record.is_some() || facts.outage.is_some();
         let step = match (facts.end, life) {
             _ if facts.is_up() || !(has_entries || facts.has_leases || facts.has_key) => None,
             (Some(_), _) => Some(Step::Sweep(id.clone())),
@@ -146,6 +155,7 @@ fn steps(
         };
         steps.push((Step::Describe(id.clone(), profile, time), others_wait(wait)));
     }
+    steps.extend(outage_step((id, life, facts), others_wait(OUTAGE)));
     let expiry = facts.expires_after().map(Duration::from_secs);
     if let Some((expiry, profile)) = expiry.zip(facts.profile()).filter(|_| life == Life::Down) {
         let address = facts.address();
@@ -162,4 +172,24 @@ fn steps(
         });
     }
     steps
+}
+
+/// Returns the step for the outage of a host. Only a member that has seen it fail knows when that was.
+fn outage_step(
+    (id, life, facts): (&NodeId, Life, &Facts),
+    wait: Duration,
+) -> Option<(Step, Duration)> {
+    if life == Life::Member {
+        return facts.outage.map(|_| (Step::EndOutage(id.clone()), wait));
+    }
+    let failed = facts
+        .member
+        .as_ref()
+        .filter(|it| it.state == MemberState::Down)?;
+    let epoch = facts
+        .record
+        .as_ref()
+        .map_or(failed.epoch, |it| it.epoch.max(failed.epoch));
+    let step = Step::BeginOutage(id.clone(), epoch, wait);
+    facts.down_since().is_none().then_some((step, wait))
 }

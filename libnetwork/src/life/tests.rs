@@ -82,6 +82,31 @@ fn host_that_has_returned_to_others_is_down_until_it_answers_through_its_tunnel(
 }
 
 #[test]
+fn outage_is_stored_by_a_witness_and_counts_only_for_its_epoch() {
+    let with = |state, epoch: Option<u64>| {
+        let mut other = facts(2, state, 2);
+        other.outage = epoch.map(|it| Outage {
+            epoch: Epoch(it),
+            since: 7,
+        });
+        let lives = lives(1, other);
+        let since = lives.outages().next().map(|it| it.1);
+        (since, first_steps(&lives, &[]).map(|it| it.1))
+    };
+    let (down, up) = (Some(MemberState::Down), Some(MemberState::Alive));
+    let begin = Step::BeginOutage(host(2), Epoch(1), Duration::from_secs(5));
+    assert_eq!(with(down, None), (None, Some(vec![begin.clone()])));
+    assert_eq!(with(down, Some(0)), (None, Some(vec![begin])));
+    assert_eq!(with(down, Some(1)), (Some(7), None));
+    assert_eq!(with(None, Some(1)), (Some(7), None));
+    assert_eq!(with(None, None), (None, None));
+    assert_eq!(
+        with(up, Some(1)),
+        (None, Some(vec![Step::EndOutage(host(2))]))
+    );
+}
+
+#[test]
 fn version_of_a_host_without_records_is_unknown() {
     let hosts = lives(1, Facts::default()).hosts();
     assert_eq!(hosts.iter().last().unwrap().version, "unknown");

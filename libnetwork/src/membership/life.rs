@@ -17,12 +17,14 @@ use super::decoded::DecodedHosts;
 use super::keys::{KEYS, Revocations};
 use super::records;
 use crate::hosts::HostRecord;
-use crate::life::{End, Facts, Life, Lives, Profile, Step};
+use crate::inventory;
+use crate::life::{End, Facts, Life, Lives, Outage, Profile, Step};
 use crate::tables::{cluster, delete_hidden, each_record, lease_table, table, table_name, tag_in};
 
-/// Tables of the profiles and of the ends. Their keys are the tags of the nodes.
+/// Tables of the profiles, the ends and the outages. Their keys are the tags of the nodes.
 pub(super) const PROFILES: &str = "members";
 pub(super) const ENDS: &str = "former-members";
+pub(super) const OUTAGES: &str = "outages";
 
 /// Longest wait until the live hosts know of a removal.
 const SEEN_MAX: Duration = Duration::from_secs(2);
@@ -102,6 +104,7 @@ pub(super) async fn read(
         }
         (facts.is_revoked, facts.has_key) = (revoked.contains(id), keys.remove(&id.tag()));
     }
+    keys.extend(add_outages(db, &mut all));
     let mut hosts = all.iter_mut().peekable();
     for member in members {
         if member.state != MemberState::Left {
@@ -122,6 +125,18 @@ pub(super) async fn read(
     let former = ends.iter().filter_map(|it| tag_in(it.key.as_str()));
     let lives = Lives::new(db.id().clone(), all, keys).with_former(former.collect());
     Ok(lives.with_expired(expired.collect()))
+}
+
+/// Gives the hosts their outages. Returns the tags of those that have no host.
+fn add_outages(db: &NetworkDb, all: &mut BTreeMap<NodeId, Facts>) -> Vec<NodeTag> {
+    let mut outages = BTreeMap::new();
+    each_record(db.store(), &table_name(OUTAGES), "", |record, value| {
+        outages.extend(tag_in(record.key()).zip(serde_json::from_slice(value).ok()));
+    });
+    for (id, facts) in all {
+        facts.outage = outages.remove(&id.tag());
+    }
+    outages.into_keys().collect()
 }
 
 /// Deletes the profiles of the hosts with an id that are not up.
@@ -146,6 +161,7 @@ pub(crate) async fn end_leases_of(
     is_selected: impl Fn(&NodeId) -> bool,
 ) -> Result<usize, WriteError> {
     delete_hidden(db, &records::table(), &is_selected).await?;
+    delete_hidden(db, &inventory::table_name(), &is_selected).await?;
     delete_hidden(db, &lease_table(), &is_selected).await
 }
 
@@ -234,6 +250,13 @@ impl Membership {
                 info!(node = %id, "a removed host has returned");
                 self.delete_entry(ENDS, id.tag()).await
             }
+            Step::BeginOutage(id, epoch, waited) => {
+                let since = self.0.node.unix_time().saturating_sub(waited).as_secs();
+                let value = serde_json::to_vec(&Outage { epoch, since }).expect("numbers are JSON");
+                let outages = table(&self.0.node, OUTAGES).unsynced();
+                outages.put(&id.tag().to_string(), &value).await.map(drop)
+            }
+            Step::EndOutage(id) => self.delete_entry(OUTAGES, id.tag()).await,
             Step::Forget(id) => {
                 // The database removes all failed nodes with the id. An error means that the node has just returned.
                 if lives.down().all(|(other, _)| other.name() != id.name()) {
@@ -242,7 +265,10 @@ impl Membership {
                 Ok(())
             }
             Step::Sweep(id) => self.sweep(&id).await,
-            Step::DeleteKey(tag) => self.delete_entry(KEYS, tag).await,
+            Step::DeleteKey(tag) => {
+                self.delete_entry(OUTAGES, tag).await?;
+                self.delete_entry(KEYS, tag).await
+            }
         }
     }
 
@@ -265,6 +291,7 @@ impl Membership {
     async fn sweep(&self, id: &NodeId) -> Result<(), WriteError> {
         end_leases_of(&self.0.node, |owner| owner == id).await?;
         self.delete_entry(KEYS, id.tag()).await?;
+        self.delete_entry(OUTAGES, id.tag()).await?;
         self.delete_entry(PROFILES, id.tag()).await
     }
 

@@ -12,7 +12,7 @@ use networkdb::internal::{Epoch, NetworkDb, NodeTag};
 use networkdb::{Closed, Keyring, NodeId};
 
 use super::keys::{Attestations, KEYS, Revocations};
-use super::life::{self, ENDS, PROFILES};
+use super::life::{self, ENDS, OUTAGES, PROFILES};
 use super::map::{HostEntry, HostMap, Peers};
 use super::{Membership, PERIOD, records};
 use crate::life::{Life, Lives};
@@ -55,7 +55,7 @@ struct Stored {
 /// All that the lives and the peers depend on, in a form that is cheap to compare.
 #[derive(Debug, PartialEq)]
 struct Sources {
-    tables: [Option<Digest>; 5],
+    tables: [Option<Digest>; 6],
     nodes: Vec<Node>,
     attached: usize,
     introduced: Vec<(NodeTag, Vec<u8>)>,
@@ -125,7 +125,8 @@ impl Membership {
 
     fn sources(&self, members: &[MemberStatus], uptime: Duration) -> Sources {
         let (db, cluster) = (&self.0.node, cluster());
-        let [keys, security, profiles, ends] = [KEYS, SECURITY, PROFILES, ENDS].map(table_name);
+        let [keys, security, profiles, ends, outages] =
+            [KEYS, SECURITY, PROFILES, ENDS, OUTAGES].map(table_name);
         let nodes = members.iter().map(|it| Node {
             tag: it.id.tag(),
             // A suspicion changes neither.
@@ -138,7 +139,7 @@ impl Membership {
             address: it.addr.map(|it| it.ip()),
         });
         Sources {
-            tables: [keys, security, profiles, ends, records::table()]
+            tables: [keys, security, profiles, ends, outages, records::table()]
                 .map(|it| db.table_digest(&cluster, &it)),
             nodes: nodes.collect(),
             attached: db.peer_count(&cluster),

@@ -23,7 +23,7 @@ use super::address::AddressHandle;
 use super::bootstrap;
 use super::join::NoAnswer;
 use super::keys::{KEYS, OwnKey};
-use super::life::{ENDS, PROFILES};
+use super::life::{ENDS, OUTAGES, PROFILES};
 use super::map::HostMap;
 use super::owner::Precision;
 use super::plan::{
@@ -220,7 +220,7 @@ impl Task {
     async fn signals(&mut self) -> Result<Signals, Closed> {
         let db = &self.membership.0.node;
         let mut tables = Vec::new();
-        for name in [KEYS, SECURITY, PROFILES, ENDS]
+        for name in [KEYS, SECURITY, PROFILES, ENDS, OUTAGES]
             .map(table_name)
             .into_iter()
             .chain([records::table()])

@@ -79,6 +79,7 @@ impl Controller {
                 let old = NEEDED.map(|it| Some(up.require(it).err()?.host_list()));
                 shared.memory.lock().old_hosts = Some((shared.now(), old));
             }
+            Action::Publish(inventory, _) => inventory.publish(&host.db).await?,
             Action::Report(..) => {}
         }
         Ok(())
@@ -227,6 +228,11 @@ impl Host {
                 codes::ports_not_followed(self.network_name(id), error)
                     .of(Subject::Service(id.to_string()))
             }
+            Action::Publish(..) => codes::upkeep_failed(
+                "publish the list of its containers",
+                has_failed.then_some(error)?,
+            )
+            .of(Subject::Program("inventory".to_owned())),
             // These fail only when the node has stopped.
             Action::FindOldHosts | Action::Observe => return None,
             Action::Report(fault, _) => fault.clone(),

@@ -32,6 +32,7 @@ use super::{Controller, ENDPOINTS, Host, NAMES};
 use crate::cluster::leases::disk;
 use crate::cluster::{Definitions, services_of};
 use crate::drivers::{Change, Driver};
+use crate::inventory::Inventory;
 use crate::schedule::Schedule;
 
 /// Interval between two looks at what nothing reports: ended containers, and the records of other hosts.
@@ -242,6 +243,9 @@ impl Reconciler {
         let facts = Facts {
             has_left: host.has_left(),
             endpoints: &endpoints,
+            inventory: definitions
+                .as_ref()
+                .and_then(|_| Inventory::outdated(&host.db, &endpoints, &networks)),
             mtus: definitions
                 .map(|it| host.wanted_mtus(&it, &endpoints))
                 .unwrap_or_default(),

@@ -16,6 +16,7 @@ use crate::definitions::Networks;
 use crate::endpoint::Endpoint;
 use crate::fault::{Fault, Subject, codes};
 use crate::hosts::Capability;
+use crate::inventory::Inventory;
 use crate::schedule::Step;
 use crate::services::ServiceDefinition;
 
@@ -54,6 +55,8 @@ pub(super) struct Facts<'a> {
     pub(super) mtus: Vec<Wanted>,
     pub(super) senders: BTreeMap<NamespaceId, Sender>,
     pub(super) networks: &'a Networks,
+    /// The list of the containers if it has changed, and the wait before it is published.
+    pub(super) inventory: Option<(Inventory, Duration)>,
     /// `None` while they are not known. Nothing is decided about services then.
     pub(super) services: Option<Services<'a>>,
     pub(super) now: Duration,
@@ -145,6 +148,8 @@ pub(super) enum Action {
     Unhold(NetworkId),
     /// Find the hosts whose version opens no ports.
     FindOldHosts,
+    /// Tell the other hosts which containers this one has, after the given time.
+    Publish(Inventory, Duration),
     /// Only the operator can repair this. It counts after the given time.
     Report(Fault, Duration),
 }
@@ -169,7 +174,7 @@ impl Action {
 
 impl Step for Action {
     fn after(&self) -> Duration {
-        if let Self::Report(_, after) = self {
+        if let Self::Report(_, after) | Self::Publish(_, after) = self {
             return *after;
         }
         if matches!(self, Self::Change(_, services::Step::HandOver(_), _)) {
@@ -216,6 +221,9 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
     }
     plan_containers(facts, memory, &mut steps);
     plan_groups(facts, memory, &mut steps);
+    if let Some((inventory, after)) = facts.inventory.clone() {
+        steps.insert("inventory".to_owned(), Action::Publish(inventory, after));
+    }
     if let Some(services) = &facts.services {
         let members = facts
             .endpoints

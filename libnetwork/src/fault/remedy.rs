@@ -1,0 +1,117 @@
+//! A remedy is a list of steps. Each has its situation, its host and at most one command, and the likely one comes first.
+
+/// Host of a step that every member of the cluster can make.
+pub const ANY: &str = "any host";
+
+/// Host of a step that follows one on another host.
+pub const HERE: &str = "this host";
+
+/// Situation of a step that continues the one before it.
+pub const THEN: &str = "then";
+
+/// A step of a remedy. Any part can be empty. In a [`Code`](super::Code), `{parameter}` stands for an argument.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Step<T> {
+    /// The case or the purpose for which it is made, such as `if it was rebuilt`.
+    pub situation: T,
+    /// Where it is made, if not on the host that has the fault.
+    pub host: T,
+    /// What to do before the command, or in place of one.
+    pub action: T,
+    /// A line for the shell of root.
+    pub command: T,
+    /// A parameter, and whether its argument must be set or unset. One that is empty or false is unset.
+    pub condition: Option<(&'static str, bool)>,
+}
+
+/// A step of a code.
+pub type Advice = Step<&'static str>;
+
+/// Returns a step that has only words.
+#[must_use]
+pub const fn tell(action: &'static str) -> Advice {
+    Step {
+        situation: "",
+        host: "",
+        command: "",
+        condition: None,
+        action,
+    }
+}
+
+/// Returns a step that has only a command.
+#[must_use]
+pub const fn run(command: &'static str) -> Advice {
+    tell("").run(command)
+}
+
+impl Advice {
+    /// Sets the command.
+    #[must_use]
+    pub const fn run(self, command: &'static str) -> Self {
+        Self { command, ..self }
+    }
+
+    /// Sets the situation.
+    #[must_use]
+    pub const fn when(self, situation: &'static str) -> Self {
+        Self { situation, ..self }
+    }
+
+    /// Sets the host.
+    #[must_use]
+    pub const fn on(self, host: &'static str) -> Self {
+        Self { host, ..self }
+    }
+
+    /// Leaves the step out unless an argument is set.
+    #[must_use]
+    pub const fn only(self, parameter: &'static str) -> Self {
+        let condition = Some((parameter, true));
+        Self { condition, ..self }
+    }
+
+    /// Leaves the step out if an argument is set.
+    #[must_use]
+    pub const fn unless(self, parameter: &'static str) -> Self {
+        let condition = Some((parameter, false));
+        Self { condition, ..self }
+    }
+}
+
+impl<T: AsRef<str>> Step<T> {
+    /// Returns all that precedes the command, such as `if it was rebuilt, on "host2" run`.
+    pub fn words(&self) -> String {
+        let [situation, host, action, command] =
+            [&self.situation, &self.host, &self.action, &self.command].map(AsRef::as_ref);
+        let mut words = match situation {
+            "" => String::new(),
+            THEN => format!("{THEN} "),
+            _ => format!("{situation}, "),
+        };
+        if !["", ANY].contains(&host) {
+            let comma = if action.is_empty() { "" } else { "," };
+            words += &format!("on {host}{comma} ");
+        }
+        words += action;
+        words += match (action.is_empty(), command.is_empty()) {
+            (_, true) => "",
+            (true, false) => "run",
+            (false, false) => ", then run",
+        };
+        words
+    }
+}
+
+/// Writes steps in one line. The command of the last one follows `run: `, and the others stand in backquotes.
+pub(super) fn in_one_line(steps: &[Step<String>]) -> String {
+    let parts = (1..).zip(steps).map(|(number, step)| {
+        let (words, command) = (step.words(), &step.command);
+        match command.is_empty() {
+            true => words,
+            false if number == steps.len() => format!("{words}: {command}"),
+            false => format!("{words} `{command}`"),
+        }
+    });
+    Vec::from_iter(parts).join("; ")
+}

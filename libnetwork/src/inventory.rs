@@ -1,0 +1,96 @@
+//! The list of its containers that each host publishes, so that the others can say what it ran when it is down.
+//!
+//! Only the hosts of a network have its endpoints, and a host can be alone in one.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use networkdb::internal::NetworkDb;
+use networkdb::{NetworkId, NodeId, Raw, Table, TableName, TableOptions};
+use overlay_sync::pace::is_large;
+use serde::{Deserialize, Serialize};
+
+use crate::definitions::Networks;
+use crate::endpoint::Endpoint;
+use crate::tables::{cluster, each_record};
+
+/// Largest number of elements in a list. Every host stores the lists of all.
+const LISTED_MAX: usize = 100;
+
+/// The containers of a host in the networks of the cluster.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Inventory {
+    /// One element for each container and network.
+    pub containers: Vec<Item>,
+    /// Number of further elements.
+    pub omitted: usize,
+}
+
+/// A container in one network.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Item {
+    /// Its name.
+    pub name: String,
+    /// The network.
+    pub network: NetworkId,
+    /// Its addresses there.
+    pub addresses: Vec<IpAddr>,
+    /// Name of its service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+}
+
+impl Inventory {
+    /// Returns the last list of a host, also if that is down. One that never had containers, or runs release 0.1.4, has none.
+    #[must_use]
+    pub fn of(db: &NetworkDb, host: &NodeId) -> Option<Self> {
+        let (key, mut found) = (host.tag().to_string(), None);
+        each_record(db.store(), &table_name(), &key, |record, value| {
+            if record.owner().node == *host {
+                found = serde_json::from_slice(value).ok();
+            }
+        });
+        found
+    }
+
+    /// Returns the list of this host if the table lacks it, and the time in which further changes are collected.
+    pub(crate) fn outdated(
+        db: &NetworkDb,
+        endpoints: &[Endpoint],
+        networks: &Networks,
+    ) -> Option<(Self, Duration)> {
+        let mut all = endpoints
+            .iter()
+            .filter(|it| !it.is_starting && !it.is_exposed && networks.get(&it.network).is_some());
+        let listed = all.by_ref().take(LISTED_MAX).map(|it| Item {
+            name: it.name.to_string(),
+            network: it.network.clone(),
+            addresses: it.addresses.iter().map(|net| net.addr()).collect(),
+            service: it.service().map(ToString::to_string),
+        });
+        let (containers, omitted) = (listed.collect(), all.count());
+        let own = Self {
+            containers,
+            omitted,
+        };
+        let seconds = if is_large(db.member_count()) { 30 } else { 2 };
+        let is_new = db.is_attached(&cluster()) && own != Self::of(db, db.id()).unwrap_or_default();
+        is_new.then_some((own, Duration::from_secs(seconds)))
+    }
+
+    pub(crate) async fn publish(&self, db: &NetworkDb) -> Result<(), networkdb::WriteError> {
+        let table: Table<Raw> = db.typed_table(&cluster(), &table_name()).unsynced();
+        let value = serde_json::to_vec(self).expect("texts and addresses are JSON");
+        table
+            .put(&db.id().tag().to_string(), &value)
+            .await
+            .map(drop)
+    }
+}
+
+/// Returns the name of the table. Its keys are the tags of the hosts.
+pub(crate) fn table_name() -> TableName {
+    let options = TableOptions::default().stored();
+    TableName::with_options("containers", options).expect("a short name")
+}
