@@ -61,9 +61,26 @@ native_format() {
 }
 
 install_deb() {
+    present=$(dpkg-query --show --showformat '${db:Status-Status} ${Version}' networkdb 2>/dev/null | sed -n 's/^installed //p')
+    if [ -n "$present" ] && dpkg --compare-versions "$present" gt "$(dpkg-deb --field "$1" Version)"; then
+        trap - EXIT
+        fail "this host has the newer version $present. To downgrade, read the manual's page on upgrading, then run: sudo apt-get install -y --allow-downgrades $1"
+    fi
     # A new host has no lists of packages yet.
-    apt-get install --simulate "$1" >/dev/null 2>&1 || as_root apt-get update
-    as_root apt-get install -y --reinstall "$1"
+    apt-get install --simulate "$1" >/dev/null 2>&1 || update_lists
+    # At the first boot of a cloud machine, another program has the lock.
+    as_root apt-get -o DPkg::Lock::Timeout=600 install -y --reinstall "$1"
+}
+
+# apt does not wait for the lock of its lists.
+update_lists() {
+    for _ in $(seq 120); do
+        as_root env LC_ALL=C apt-get update 2>"$work/error" && return
+        grep -q 'Could not get lock' "$work/error" || break
+        echo 'Waiting for another program that uses apt.'
+        sleep 5
+    done
+    fail "apt-get update fails: $(cat "$work/error")"
 }
 
 install_rpm() {
@@ -113,6 +130,10 @@ main() {
     [ "$(sha256sum <"$work/$name")" = "${line%% *}  -" ] || fail "$name has a wrong checksum; nothing is installed"
     "install_$format" "$work/$name"
     echo "Installed $name."
+    [ -e /var/lib/networkdb ] || cat <<'END'
+To join a cluster, run `sudo networkdb invite` on one of its hosts, and paste the printed command here.
+To create a new one, run: networkdb init
+END
 }
 
 # A download that breaks off runs nothing.

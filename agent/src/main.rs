@@ -43,6 +43,9 @@ fn main() -> ExitCode {
 
 /// Runs the selected command.
 fn dispatch(args: Args) -> Result<ExitCode> {
+    if args.command.as_ref().is_some_and(Command::is_change) {
+        commands::root::prepare_change()?;
+    }
     match args.command {
         None => demo::run(&args.demo)?,
         Some(Command::Demo(args)) => demo::run(&args)?,
@@ -65,7 +68,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Engine(args)) => return block_on(engine::run(&args.action)),
         Some(Command::Network(args)) => return block_on(network::run(&args.action)),
         Some(Command::Service(args)) => return block_on(service::run(&args.action)),
-        Some(Command::Export(server)) => return block_on(commands::definitions::export(&server)),
+        Some(Command::Export(args)) => return block_on(commands::definitions::export(&args)),
         Some(Command::Apply(args)) => return block_on(commands::definitions::apply(&args)),
         Some(Command::Table(args)) => return block_on(commands::table::run(&args)),
         Some(Command::Attach(args)) => return block_on(attach::attach(&args)),

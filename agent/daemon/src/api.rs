@@ -13,6 +13,7 @@ pub mod invitations;
 pub mod networks;
 #[doc(hidden)]
 pub mod plugins;
+mod remedy;
 pub mod services;
 
 use std::fmt;
@@ -27,6 +28,8 @@ use overlay_sync::reconcile::rows::RowsReport;
 use overlay_sync::reconcile::services::{Balanced, ServicesReport};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+pub use self::remedy::RemedyStep;
 
 /// Largest number of operations in a response.
 const LISTED_MAX: usize = 1_000;
@@ -54,7 +57,7 @@ pub struct Finding {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub value: Option<String>,
-    /// The command that mends it.
+    /// What mends it, in one line.
     pub remedy: String,
 }
 
@@ -81,8 +84,20 @@ pub struct CodedStatus {
 pub struct Note {
     /// Its sort, such as `service-without-containers`. Unlike the text, it is the same in every release.
     pub code: String,
-    /// Its description.
+    /// Its description and its remedy.
     pub text: String,
+    /// Its description alone. Agents before 0.1.5 send none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(required = false)]
+    pub summary: String,
+    /// The steps of its remedy, the likely one first. Agents before 0.1.5 send none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub steps: Vec<RemedyStep>,
+    /// In `/v1/cluster`, the ids of the nodes that have it; absent if it follows from a comparison of the hosts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub nodes: Vec<String>,
 }
 
 /// A finding with the code of its cause.
@@ -96,6 +111,10 @@ pub struct CodedFinding {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub code: Option<String>,
+    /// The steps of its remedy, the likely one first. Agents before 0.1.5 send none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub steps: Vec<RemedyStep>,
 }
 
 /// Kind of finding. The order is that of importance: earlier kinds can be the cause of later ones.
@@ -229,9 +248,11 @@ impl CodedStatus {
         members: usize,
         findings: impl IntoIterator<Item = (Finding, Option<String>)>,
     ) -> Self {
-        let findings = findings
-            .into_iter()
-            .map(|(finding, code)| CodedFinding { finding, code });
+        let findings = findings.into_iter().map(|(finding, code)| CodedFinding {
+            finding,
+            code,
+            steps: Vec::new(),
+        });
         Self {
             node,
             members,

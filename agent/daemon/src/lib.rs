@@ -69,6 +69,11 @@ use tokio::time::sleep;
 #[doc(hidden)]
 pub const SHARED_SOCKET: &str = "/var/run/docker/netns/networkdb.sock";
 
+/// The advice on a host that has no settings.
+#[doc(hidden)]
+pub const NO_CLUSTER: &str = "this host is in no cluster. To join one, run `networkdb invite` on one of its hosts, and paste the printed command \
+    here. To create a new one, run `networkdb init`";
+
 /// Longest time for which a command repeats a request, and the pause between two.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -105,7 +110,9 @@ pub fn describe(client: &Client, error: &anyhow::Error) -> String {
     let is_new = matches!(std::fs::exists("/var/lib/networkdb/agent.json"), Ok(false));
     match advice {
         Some(advice) if is_new && advice.contains("`networkdb up`") => {
-            format!("{text}; on a new host use `networkdb init` or `networkdb join`, else {advice}")
+            format!(
+                "{NO_CLUSTER}. If an agent should run already, name its address with --agent ({text})"
+            )
         }
         Some(advice) => format!("{text}; {advice}"),
         None => text,

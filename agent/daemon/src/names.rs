@@ -9,6 +9,21 @@ use sha2::{Digest, Sha256};
 /// Longest file name; the end of a longer one is replaced by a hash.
 const FILE_BYTES_MAX: usize = 100;
 
+/// Returns a number of seconds as a person would say it.
+pub fn span(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds / 60),
+        7_200..172_800 => format!("{} h", seconds / 3_600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// Returns the end of a sentence about a host that is down. It is empty if the duration is not known.
+pub fn down_for(seconds: Option<u64>) -> String {
+    seconds.map_or(String::new(), |it| format!(" (down for {})", span(it)))
+}
+
 /// Converts any name to a file name.
 pub fn file(name: &str) -> String {
     let escaped = encode(name);

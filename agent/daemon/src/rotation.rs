@@ -57,7 +57,7 @@ fn problem(error: RotationError) -> Problem {
     match error {
         RotationError::Unfit(hosts) => Problem::upgrade_needed(format!(
             "nothing has changed, because these hosts cannot get a new key: {}. Start or upgrade them first, or remove dead ones \
-             with `networkdb node rm HOST`. With --force they are cut off until they join again with a new token",
+             with `networkdb node rm HOST`. With --force they are cut off until they join again with a new invitation",
             list(&hosts)
         )),
         RotationError::Unfinished(hosts) => Problem::no_consent(format!(
@@ -71,7 +71,7 @@ fn problem(error: RotationError) -> Problem {
                 .map(|it| (it, "it has joined in the meantime".to_owned()));
             Problem::no_consent(format!(
                 "the key is replaced, but these hosts are cut off and still accept earlier tokens: {}. On each, run the command \
-                 that `networkdb token` prints here",
+                 that `networkdb invite` prints here",
                 list(&hosts.collect())
             ))
         }

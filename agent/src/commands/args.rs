@@ -27,8 +27,8 @@ pub(crate) use self::host::{
     JoinArgs, KeyAction, KeyArgs, UpArgs,
 };
 pub(crate) use self::networks::{
-    ApplyArgs, CreateNetworkArgs, ExposeArgs, NetworkAction, NetworkArgs, OutputFormat,
-    UnexposeArgs, UpdateNetworkArgs,
+    ApplyArgs, CreateNetworkArgs, ExportArgs, ExportFormat, ExposeArgs, NetworkAction, NetworkArgs,
+    OutputFormat, UnexposeArgs, UpdateNetworkArgs,
 };
 pub(crate) use self::services::{
     CreateServiceArgs, Mode, Scope, ServiceAction, ServiceArgs, UpdateServiceArgs,
@@ -134,7 +134,7 @@ pub(crate) enum Command {
     ///
     /// Leaves out the networks of single hosts, and the services that labels define. Exit codes: 0 printed; 2 wrong usage; 3 agent
     /// not reachable.
-    Export(ServerArgs),
+    Export(ExportArgs),
     /// Create and update the networks and services of a file
     ///
     /// Removes no network and no service, and can be repeated. Changes nothing if the file has an error. Exit codes: 0 done; 1
@@ -234,6 +234,28 @@ pub(crate) enum Command {
     /// Run the plugin for swarm; Docker starts it
     #[command(hide = true)]
     SwarmPlugin,
+}
+
+impl Command {
+    /// Returns true if only root may ask the agent for it. `run`, `attach` and `table` are left out: sudo would give root's rights to a
+    /// program, or log a value.
+    pub(crate) fn is_change(&self) -> bool {
+        use {NetworkAction as N, ServiceAction as S};
+        matches!(
+            self,
+            Self::Network(NetworkArgs {
+                action: N::Create(_) | N::Update(_) | N::Rm(_)
+            }) | Self::Service(ServiceArgs {
+                action: S::Create(_) | S::Update(_) | S::Rm(_)
+            }) | Self::Node(NodeArgs {
+                action: NodeAction::Rm(_) | NodeAction::Prune(_)
+            }) | Self::Apply(_)
+                | Self::Check(_)
+                | Self::Key(_)
+                | Self::Expose(_)
+                | Self::Unexpose(_)
+        )
+    }
 }
 
 #[derive(Clone, Debug, clap::Args)]

@@ -11,6 +11,7 @@ use diagnostic::ClientError;
 
 use super::args::{CheckArgs, OutputFormat};
 use super::cluster::too_old;
+use super::remedy;
 use super::report::print_json;
 
 const EXIT_USAGE: u8 = 2;
@@ -61,8 +62,13 @@ fn print_step(step: &CheckStep) {
         print_line(&format!("{result:9}{label:15}{}", line(text)))
     };
     print(&step.result.to_string(), &step.step.to_string(), &step.text);
-    let remedy = step.remedy.as_deref().map(for_reader);
-    for (label, text) in [("host:", &step.host), ("remedy:", &remedy)] {
-        text.iter().for_each(|text| print("", label, text));
+    step.host.iter().for_each(|host| print("", "host:", host));
+    match step.remedy.as_deref().map(for_reader).as_deref() {
+        Some(text) if remedy::is_read() => {
+            let (words, command) = remedy::split(text);
+            print("", "remedy:", words);
+            command.iter().for_each(|it| print("", "", it));
+        }
+        text => text.iter().for_each(|text| print("", "remedy:", text)),
     }
 }

@@ -6,12 +6,13 @@ use std::process::ExitCode;
 use agent::api::cluster::{Cluster, ClusterContainer, ClusterHost};
 use anyhow::{Result, anyhow};
 use daemon::directory;
-use daemon::names::{line, phrase, shown};
+use daemon::names::{down_for, foreign, line, phrase, shown, span};
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use serde::Serialize;
 
 use super::args::{ListArgs, OutputFormat, PsArgs};
+use super::remedy::is_read;
 use super::report::{Refused, exit_code, print_json, print_table};
 
 /// A container with the names of its host and network.
@@ -37,7 +38,10 @@ pub(crate) async fn nodes(args: &ListArgs) -> Result<ExitCode> {
             [
                 format!("{}{mark}", host.name),
                 or_dash(host.address),
-                host.state.to_string(),
+                match host.down_seconds.filter(|_| is_read()) {
+                    Some(seconds) => format!("{} for {}", host.state, span(seconds)),
+                    None => host.state.to_string(),
+                },
                 libnetwork::hosts::numbered(&host.version),
                 or_dash(host.round_trip_ms.map(|it| format!("{it:.1} ms"))),
                 match &host.relay {
@@ -126,21 +130,38 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
     }
     let is_asked = |node: &String| nodes.is_empty() || nodes.contains(node);
     warn_of_silent(cluster.hosts.iter().filter(|it| is_asked(&it.node)));
-    let mut all = listed(&cluster);
-    all.retain(|Listed { container, .. }| {
+    let is_wanted = |Listed { container, .. }: &Listed<'_>| {
         is_asked(&container.node) && (networks.is_empty() || networks.contains(&container.network))
-    });
+    };
+    let mut all = listed(&cluster);
+    all.retain(is_wanted);
     if args.list.output == OutputFormat::Json {
         return print_json(&all);
     }
-    let rows = all.iter().map(|it| {
+    // A script takes each row for a container that runs.
+    let last = cluster
+        .hosts
+        .iter()
+        .filter(|_| is_read())
+        .flat_map(|it| it.last_containers.iter().flatten());
+    let mut last = with_names(&cluster, last);
+    last.retain(is_wanted);
+    print_containers(&all, &last);
+    Ok(())
+}
+
+/// Prints the containers that run, and those that hosts which do not answer have `last` had.
+fn print_containers(running: &[Listed<'_>], last: &[Listed<'_>]) {
+    let running = running.iter().map(|it| (it, or_dash(it.container.health)));
+    let last = last.iter().map(|it| (it, "last known".to_owned()));
+    let rows = running.chain(last).map(|(it, health)| {
         [
             it.container.name.clone(),
             it.host.to_owned(),
             it.network_name.to_owned(),
             it.addresses(),
             or_dash(it.container.service.as_ref()),
-            or_dash(it.container.health),
+            health,
             or_dash(it.container.engine.as_ref()),
         ]
     });
@@ -156,7 +177,6 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
         ],
         rows,
     );
-    Ok(())
 }
 
 /// Requests the cluster from the agent.
@@ -192,10 +212,17 @@ pub(super) async fn node_id(client: &Client, text: &str) -> Result<String, Refus
 
 /// Returns the containers with the names of their hosts and networks.
 pub(super) fn listed(cluster: &Cluster) -> Vec<Listed<'_>> {
+    with_names(cluster, cluster.containers.iter())
+}
+
+fn with_names<'a>(
+    cluster: &'a Cluster,
+    containers: impl Iterator<Item = &'a ClusterContainer>,
+) -> Vec<Listed<'a>> {
     let hosts = cluster.hosts.iter().map(|it| (&it.node, &it.name));
     let networks = cluster.networks.iter().map(|it| (&it.id, &it.name));
     let (hosts, networks): (BTreeMap<_, _>, BTreeMap<_, _>) = (hosts.collect(), networks.collect());
-    let all = cluster.containers.iter().map(|container| Listed {
+    let all = containers.map(|container| Listed {
         host: hosts
             .get(&container.node)
             .copied()
@@ -214,10 +241,25 @@ pub(super) fn warn_of_silent<'a>(hosts: impl Iterator<Item = &'a ClusterHost>) {
     for host in hosts {
         if let Some(reason) = &host.reason {
             let (name, state, reason) = (shown(&host.name), host.state, line(reason));
+            let (since, last) = (down_for(host.down_seconds), last_ran(host));
             print_error(&format!(
-                "warning: host {name} is {state}, so its containers are not known: {reason}"
+                "warning: host {name} is {state}, so its containers are not known: {reason}{since}{last}"
             ));
         }
+    }
+}
+
+/// Returns the sentence about the containers that a host has last published, if it has.
+fn last_ran(host: &ClusterHost) -> String {
+    let Some(last) = &host.last_containers else {
+        return String::new();
+    };
+    let mut names = Vec::from_iter(last.iter().map(|it| foreign(&it.name)));
+    names.dedup();
+    names.extend(host.last_containers_omitted.map(|_| "and more".to_owned()));
+    match names.is_empty() {
+        true => ". It last ran none".to_owned(),
+        false => format!(". It last ran {}", names.join(", ")),
     }
 }
 

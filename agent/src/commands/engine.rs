@@ -13,7 +13,7 @@ use daemon::engines::{cni, links};
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError, ServerAddr};
 
-use super::host::check_root;
+use super::root;
 use crate::commands::args::{CniArgs, EngineAction, RemoveEngineArgs};
 
 /// Exit code if the agent did not answer.
@@ -46,7 +46,7 @@ pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
 }
 
 async fn clear() -> Result<ExitCode> {
-    check_root()?;
+    root::require()?;
     leftovers::clear().await?;
     print_line("Docker has no networks of the cluster.");
     Ok(ExitCode::SUCCESS)
@@ -124,7 +124,7 @@ async fn configure_cni(client: &Client, args: &CniArgs) -> Result<()> {
         print_line(cni::text(network).trim_end());
         return Ok(());
     }
-    check_root()?;
+    root::require()?;
     if args.remove {
         // A runtime cannot remove a container without the configuration of its network.
         let endpoints = agent::call(client, &PluginEngine::Cni.endpoints())

@@ -50,7 +50,7 @@ fn print(rotation: &Rotation) {
     ));
     if !rotation.left_out.is_empty() {
         print_line(
-            "On each host that was left out, upgrade networkdb if it is old, and run the command that `networkdb token` prints here.",
+            "On each host that was left out, upgrade networkdb if it is old, and run the command that `networkdb invite` prints here.",
         );
     }
 }

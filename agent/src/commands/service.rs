@@ -165,6 +165,7 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
         service = agent::call(client, &change.put(&args.network, args.name.as_str())).await?;
         let open = closing::warnings(client, &before, &service.all_ports()).await;
         service.warnings.extend(open);
+        service.warnings.push(end_of_labels(&service));
     }
     let held = &service.definition;
     if BTreeSet::from_iter(service.all_ports().iter()) != BTreeSet::from_iter(ports.iter())
@@ -179,6 +180,15 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
         return Err(Refused(reason).into());
     }
     print_written(&service, args.output)
+}
+
+/// Returns the warning for a service of labels that a command has changed.
+fn end_of_labels(service: &ServiceDetails) -> String {
+    let ServiceDefinition { name, network, .. } = &service.definition;
+    format!(
+        "service {name} no longer follows the labels of its containers, and stays when they are gone. To have them define it again, run: \
+         networkdb service rm --network {network} {name}"
+    )
 }
 
 /// Returns the ports of a service after the flags of an update.
@@ -233,6 +243,9 @@ async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
     let mut changed = agent::call(client, &changed).await?;
     let open = closing::warnings(client, &service.all_ports(), &changed.all_ports()).await;
     changed.warnings.extend(open);
+    changed
+        .warnings
+        .extend(service.from_labels.then(|| end_of_labels(service)));
     print_written(&changed, args.scope.output)
 }
 

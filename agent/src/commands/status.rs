@@ -4,18 +4,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use agent::api::cluster::{Cluster, HostState};
-use agent::api::{CodedStatus, Finding, Note};
+use agent::api::{CodedStatus, Finding, Note, RemedyStep};
 use anyhow::{Result, anyhow};
 use daemon::directory;
-use daemon::findings::codes;
 use daemon::names::{foreign, line, phrase};
 use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::cluster;
 use super::report::print_json;
+use super::{cluster, remedy};
 use crate::commands::args::{OutputFormat, StatusArgs};
 
 /// Time after which an agent counts as one that does not answer.
@@ -32,19 +31,26 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
     let asked = async {
         let mut status = client.call(&CodedStatus::get()).await?;
+        directory::load(&client).await;
         let (is_well, mut lines, mut json) = match args.all {
             true => {
-                let mut cluster = cluster::read(&client, true).await?;
-                status.notes.append(&mut cluster.notes);
+                let cluster = cluster::read(&client, true).await?;
+                // An agent before 0.1.5 leaves its own notes out.
+                status
+                    .notes
+                    .retain(|own| cluster.notes.iter().all(|it| it.code != own.code));
+                status.notes.extend(cluster.notes.iter().cloned());
                 of_cluster(&cluster)
             }
-            false => {
-                directory::load(&client).await;
-                (status.findings.is_empty(), lines(&status), json!(status))
-            }
+            false => (status.findings.is_empty(), lines(&status), json!(status)),
         };
         if !status.notes.is_empty() {
-            lines.extend(status.notes.iter().map(note));
+            lines.extend(
+                status
+                    .notes
+                    .iter()
+                    .flat_map(|it| note(it, status.node.as_str())),
+            );
             json["notes"] = json!(status.notes);
         }
         Ok((is_well, lines, json))
@@ -84,50 +90,69 @@ fn lines(status: &CodedStatus) -> Vec<String> {
     }
     let findings = status.findings.iter();
     findings
-        .map(|it| format!("bad: {}", finding(&it.finding)))
+        .flat_map(|it| finding("bad: ", &it.finding, &it.steps))
         .collect()
 }
 
 /// Formats a finding. Only its remedy gets `sudo`. An agent before 0.1.5 puts no quotes around the foreign parts of its text.
-fn finding(found: &Finding) -> Finding {
-    Finding {
-        text: phrase(&found.text),
-        remedy: for_reader(&found.remedy),
-        ..found.clone()
+fn finding(start: &str, found: &Finding, steps: &[RemedyStep]) -> Vec<String> {
+    let Finding {
+        kind,
+        text,
+        value,
+        remedy,
+    } = found;
+    let value = value.as_ref().map_or(String::new(), |it| format!(" {it}"));
+    with_remedy(
+        format!("{start}{kind}: {}{value}", phrase(text)),
+        remedy,
+        steps,
+    )
+}
+
+/// Formats a note in the same way, and names its hosts unless this one is among them.
+fn note(note: &Note, me: &str) -> Vec<String> {
+    let directory = directory::current();
+    let start = match note.nodes.is_empty() || note.nodes.iter().any(|it| it == me) {
+        true => "note: ".to_owned(),
+        false => format!(
+            "note: {}: ",
+            named(&note.nodes, |it| directory.host(it).to_owned())
+        ),
+    };
+    let rest = note
+        .text
+        .strip_prefix(&note.summary)
+        .filter(|_| !note.summary.is_empty());
+    match rest.and_then(|it| it.strip_prefix("; ")) {
+        Some(remedy) => with_remedy(start + &phrase(&note.summary), remedy, &note.steps),
+        // An agent before 0.1.5 does not say where its remedy begins.
+        None => vec![start + &phrase(&note.text)],
     }
 }
 
-/// Formats a note in the same way. Its text ends with the remedy of its code.
-fn note(note: &Note) -> String {
-    let mut all = codes::ALL.iter().chain(libnetwork::fault::codes::ALL);
-    let code = all.find(|it| it.name() == note.code);
-    let start = code.and_then(|it| it.remedy.split('{').next());
-    match start.and_then(|it| note.text.rfind(&format!("; {it}"))) {
-        Some(at) => {
-            let (text, remedy) = note.text.split_at(at);
-            format!("note: {}{}", phrase(text), for_reader(remedy))
-        }
-        None => format!("note: {}", note.text),
+fn with_remedy(head: String, remedy: &str, steps: &[RemedyStep]) -> Vec<String> {
+    match remedy::is_read() && !steps.is_empty() {
+        true => [vec![head], remedy::lines(steps)].concat(),
+        false => vec![format!("{head}; {}", for_reader(remedy))],
+    }
+}
+
+/// Lists some hosts.
+fn named(nodes: &[String], name_of: impl Fn(&str) -> String) -> String {
+    let named = nodes.iter().take(NAMED_MAX).map(|it| foreign(&name_of(it)));
+    let named = Vec::from_iter(named).join(", ");
+    match nodes.len().saturating_sub(NAMED_MAX) {
+        0 => named,
+        more => format!("{named} and {more} more"),
     }
 }
 
 /// Returns the verdict about all hosts, its lines, and its JSON.
 fn of_cluster(cluster: &Cluster) -> (bool, Vec<String>, Value) {
-    let lines = cluster.findings.iter().map(|found| {
-        let named = found
-            .nodes
-            .iter()
-            .take(NAMED_MAX)
-            .map(|it| foreign(cluster.host_name(it)));
-        let more = match found.nodes.len().saturating_sub(NAMED_MAX) {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        format!(
-            "bad: {}{more}: {}",
-            named.collect::<Vec<_>>().join(", "),
-            finding(&found.finding)
-        )
+    let lines = cluster.findings.iter().flat_map(|found| {
+        let hosts = named(&found.nodes, |it| cluster.host_name(it).to_owned());
+        finding(&format!("bad: {hosts}: "), &found.finding, &found.steps)
     });
     let good = cluster
         .findings
@@ -155,6 +180,6 @@ mod tests {
         let remedy =
             "to keep images from doing that, run on each host: networkdb up --image-labels=false";
         (old.code, old.text) = ("image-labels-applied".into(), format!("{label}; {remedy}"));
-        assert_eq!(note(&old), format!("note: \"{label}\"; {remedy}"));
+        assert_eq!(note(&old, "n1"), [format!("note: \"{label}; {remedy}\"")]);
     }
 }

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Finding, Note};
+use super::{Finding, Note, RemedyStep};
 
 /// The whole cluster, as its hosts have just described it.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
@@ -26,7 +26,7 @@ pub struct Cluster {
     pub containers: Vec<ClusterContainer>,
     /// The findings of all hosts, the most important first. A common cause appears once. Empty if all is well.
     pub findings: Vec<ClusterFinding>,
-    /// Notes that follow from a comparison of the hosts; absent if there are none.
+    /// The notes of all hosts, and those that follow from a comparison of them; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub notes: Vec<Note>,
@@ -50,6 +50,22 @@ pub struct ClusterHost {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub reason: Option<String>,
+    /// The Unix time since which it has been down; absent if it is not, or if no member has seen it fail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub down_since: Option<u64>,
+    /// The seconds since then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub down_seconds: Option<u64>,
+    /// If it did not answer, the containers that it last had in networks of the cluster; absent if it has published none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub last_containers: Option<Vec<ClusterContainer>>,
+    /// Number of elements that this list lacks because it is full; absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub last_containers_omitted: Option<usize>,
     /// Version of its agent.
     pub version: String,
     /// Round-trip time from the host that has asked, in milliseconds.
@@ -223,6 +239,10 @@ pub struct ClusterFinding {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub code: Option<String>,
+    /// The steps of its remedy, the likely one first. Each that needs a certain host names it. Agents before 0.1.5 send none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub steps: Vec<RemedyStep>,
     /// The ids of the nodes that report it.
     pub nodes: Vec<String>,
 }
@@ -256,6 +276,7 @@ impl ClusterFinding {
         Self {
             finding,
             code: None,
+            steps: Vec::new(),
             nodes,
         }
     }

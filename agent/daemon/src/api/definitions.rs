@@ -181,6 +181,28 @@ pub struct ServiceSettings {
     pub ports: Vec<PortConfig>,
 }
 
+/// The result of a dry run.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Preview {
+    /// The warnings that the change would get.
+    pub warnings: Vec<String>,
+}
+
+impl Preview {
+    /// Requests the warnings that a network with these settings would get.
+    #[must_use]
+    pub fn network(network: &super::networks::NetworkRequest) -> Call<Self> {
+        Call::new(Method::POST, &["definitions", "preview-network"]).with_body(network)
+    }
+
+    /// Requests the same for a service.
+    #[must_use]
+    pub fn service(service: &super::services::ServiceRequest) -> Call<Self> {
+        Call::new(Method::POST, &["definitions", "preview-service"]).with_body(service)
+    }
+}
+
 impl NetworkDefinitions {
     /// Requests all networks.
     #[must_use]

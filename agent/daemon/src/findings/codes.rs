@@ -2,142 +2,247 @@
 //!
 //! `docs/reference/findings.md` is generated from both lists.
 
-use libnetwork::fault::codes::RETRIED;
+use libnetwork::fault::codes::{RESTART_AGENT, RETRIED, UPGRADE};
+use libnetwork::fault::remedy::{ANY, Advice, HERE, THEN, run, tell};
 
-const RESTART: &str = "run: networkdb down && networkdb up";
-const UPGRADE: &str = "upgrade networkdb on these hosts";
-const CORRECT_LAYOUT: &str = "correct its layout in the config file, then run: kill -HUP {pid}";
-const DELETE: &str = "run: {request}";
-const DELETE_ONE: &str = "delete the wrong one, for example run: {request}";
-const RAISE: &str = "as root on the machine, outside of any container, run: sysctl -w {setting} && echo {setting} >>/etc/sysctl.d/90-networkdb.conf";
+/// A step that the judge writes.
+const GIVEN: Advice = tell("{action}").run("{command}");
+
+/// `up` alone would create a second cluster on a host that was rebuilt.
+const START: Advice = run("networkdb config check && networkdb up").on("{host}");
+const INVITE: Advice = run("networkdb invite").when("if it was rebuilt");
+const PASTE: Advice = tell("paste the printed command").when(THEN).on("{host}");
+const LEAVE_OWN: Advice =
+    run("networkdb leave").when("if it has created a cluster of its own by mistake");
+
+/// The ways to find hosts that run, but at addresses that their members do not know. A host behind a NAT has no address of its `own`.
+const ADVERTISE: Advice = run("networkdb up --advertise-addr NEW")
+    .when("if the public address of this host has changed")
+    .only("is_translated");
+const CALL_THIS: Advice = run("networkdb up --peer {own}")
+    .when("if an address has changed")
+    .on("{host}")
+    .only("own");
+const CALL_SERVER: Advice = run("networkdb up --peer SERVER")
+    .when("if the server has a new address")
+    .on("each host behind a NAT")
+    .unless("own");
+const PRUNE: Advice = run("networkdb node prune")
+    .when("only if they will not return")
+    .on(ANY);
+
+/// The steps for a port of which this host knows no rule that closes it.
+const OPEN: Advice = tell("no rule of this host was found that closes it, so open it in the firewalls between the hosts, such as a security group").unless("command");
+const ASK_OTHER: Advice = run("networkdb status")
+    .when("for its own firewall")
+    .on("{host}")
+    .unless("command");
+
+const AWAIT_SHIM: Advice = tell("wait, because the agent starts another one").unless("stuck");
+const READ_SHIM_LOG: Advice = run("{log}").when("if this lasts").unless("stuck");
+const KILL_SHIM: Advice = run("{kill}")
+    .when("because the agent cannot end it ({stuck})")
+    .only("stuck");
+
+const CHOOSE_ENCRYPTION: Advice =
+    run("networkdb up --encrypted").when("to go on without them, with encrypted networks");
+const CORRECT_LAYOUT: Advice = tell("correct its layout in the config file").run("kill -HUP {pid}");
+const DELETE: Advice = run("{request}").on(ANY);
+const DELETE_UNUSED: Advice = DELETE.when("when it is no longer used");
+const RAISE: Advice =
+    run("sysctl -w {setting} && echo {setting} >>/etc/sysctl.d/90-networkdb.conf")
+        .when("outside of any container");
+const SHOW_LOAD: Advice = run("top -b -n 1 | head -n 15; nstat -asz 'Udp*Errors'")
+    .when("to see the load and the lost packets");
 
 libnetwork::codes! {
     pub
     // Members.
-    node_left(node: Id, request: Command) in "left": "this host, {node}, has left the cluster", "run: {request}";
+    node_left(node: Id, request: Command) in "left": "this host, {node}, has left the cluster", run("{request}");
     host_removed() in "left": "this host was removed from the cluster for good",
-        "to join as a new host with a new token, first run: networkdb leave --force";
-    messages_refused(host: Phrase, reason: Phrase) in "refused": "messages of {host} are refused: {reason}",
-        "if one of the two has an ended token, join it again with a new one; else use the same --key-file, --cluster and version on both, then run: networkdb down && networkdb up";
+        run("networkdb leave --force").when("to join as a new host"),
+        INVITE.when(THEN).on("a host of the cluster"),
+        PASTE.on(HERE);
+    messages_refused(host: Phrase, reason: Phrase, has_members: Flag) in "refused": "messages of {host} are refused: {reason}",
+        LEAVE_OWN.when("if that host has created a cluster of its own by mistake").on("{host}").only("has_members"),
+        INVITE.when("if that host should be in this cluster").on(HERE).only("has_members"),
+        PASTE.only("has_members"),
+        LEAVE_OWN.when("if this host has created a cluster of its own by mistake").unless("has_members"),
+        INVITE.when("if this host should be in the cluster of that one").on("{host}").unless("has_members"),
+        PASTE.on(HERE).unless("has_members"),
+        tell("give both the same key file, cluster name and version").when("if a file or a setting was changed by hand").on("the one that differs").run("networkdb down && networkdb up");
     own_key_outdated(host: Phrase) in "refused":
         "this host is cut off, because its cluster has rotated the gossip key without it: {host} has the new one",
-        "on that host run `networkdb token`, and on this one the command that it prints. If the key was not rotated, restore the key file of that host, and there run `networkdb down && networkdb up`";
+        INVITE.when("").on("{host}"),
+        PASTE.on(HERE),
+        tell("restore the key file of that host").when("if the key was not rotated").on("{host}").run("networkdb down && networkdb up");
     member_key_outdated(host: Phrase) in "refused":
         "messages of {host} are refused: it has missed a rotation of the gossip key, and still accepts earlier tokens",
-        "if that host is lost or stolen, do nothing; else here run `networkdb token`, and on that host the command that it prints";
+        INVITE.when("unless that host is lost or stolen"),
+        PASTE;
     not_joined(members: Phrase, request: Command) in "alone" after 10:
         "this host is alone: no host answers at {members}",
-        "if an agent runs there, open that port for TCP and UDP in its firewall and its security group; `networkdb status` there prints the commands. For the reason, run: {request}";
+        tell("open that port for TCP and UDP in its firewall and its security group").when("if an agent runs there"),
+        run("networkdb status").when("to get the commands for its firewall").on("that host"),
+        run("{request}").when("for the reason");
     members_behind_nat(own: Text) in "alone" after 10:
         "this host is alone: it reaches no other one, and those behind a NAT have not called it",
-        "if they can reach this host, on one of them run: networkdb up --peer {own}";
+        run("networkdb up --peer {own}").when("if they can reach this host").on("one of them");
     only_new_members() in "alone" after 30:
         "this host may lack the networks and settings of its cluster, because it reaches only hosts that have not joined it either",
-        "start the other peers, or give one of these hosts a token of the cluster; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";
+        tell("start the other peers"),
+        INVITE.when("if the cluster runs elsewhere").on("one of its hosts"),
+        PASTE.on(HERE),
+        CHOOSE_ENCRYPTION;
     join_refused(reason: Phrase) in "alone": "this host cannot join: {reason}",
-        "on one of those hosts that is not needed, run: networkdb leave";
-    no_member_reached(count: Number, advice: Advice) in "alone" after 10:
-        "this host reaches none of the {count} other hosts",
-        "start them. {advice}. Only if they will not return, `networkdb node prune` removes them. To check the network of this host, run: ip -br addr; ip route";
+        run("networkdb leave").on("one of those hosts that is not needed");
+    no_member_reached(count: Number, since: Words, own: Word, is_translated: Flag) in "alone" after 10:
+        "this host reaches none of the {count} other hosts{since}",
+        tell("start them"),
+        ADVERTISE,
+        CALL_THIS.on("one of them"),
+        CALL_SERVER,
+        PRUNE.on(""),
+        run("ip -br addr; ip route").when("to check the network of this host");
     member_silent(host: Id) in "silent":
         "{host} is up but does not answer requests, so no network and no service can be created, and hosts get no more addresses",
-        "on {host} run: networkdb down && networkdb up";
+        RESTART_AGENT.on("{host}");
     report_unanswered(host: Id, reason: Phrase) in "silent":
-        "{host} does not answer, so its containers and findings are not known: {reason}", "on {host} run: networkdb status";
+        "{host} does not answer, so its containers and findings are not known: {reason}", run("networkdb status").on("{host}");
     report_of_old_host(host: Id, reason: Phrase) in "silent":
         "{host} is old or has just joined, so its containers and findings are not known: {reason}",
-        "if this lasts, upgrade networkdb on {host}";
-    report_of_down_host(host: Id, reason: Phrase) in "down":
-        "{host} is down, so its containers and findings are not known: {reason}", "on {host} run: networkdb up";
+        tell("if this lasts, upgrade networkdb on {host}");
+    report_of_down_host(host: Id, reason: Phrase, since: Words) in "down":
+        "{host} is down, so its containers and findings are not known: {reason}{since}",
+        START,
+        INVITE,
+        PASTE;
     node_id_shared(id: Id, addresses: Phrase) in "node-id" after 8: "{id} is the id of several hosts, at {addresses}",
-        "on one of them, stop the containers, change \"node-id\" if agent.json has it, and run: networkdb down && rm /var/lib/networkdb/key /var/lib/networkdb/node.json && networkdb up";
+        tell("stop the containers, and change \"node-id\" if agent.json has it").on("one of them").run("networkdb down && rm /var/lib/networkdb/key /var/lib/networkdb/node.json && networkdb up");
     own_clock(seconds: Number, direction: Phrase) in "clock":
-        "the clock of this host is {seconds} s {direction} those of the other hosts", "run: timedatectl set-ntp true";
+        "the clock of this host is {seconds} s {direction} those of the other hosts", run("timedatectl set-ntp true");
     member_clock(host: Id, seconds: Number, direction: Phrase) in "clock":
-        "the clock of {host} is {seconds} s {direction} that of this host", "on both hosts run: timedatectl set-ntp true";
-    gossip_port_blocked(host: Id, address: Ip, open: Text, closed: Text, port: Number, advice: Advice) in "port" after 5 unless starved:
+        "the clock of {host} is {seconds} s {direction} that of this host", run("timedatectl set-ntp true").on("both hosts");
+    gossip_port_blocked(host: Id, address: Ip, open: Text, closed: Text, port: Number, action: Words, command: Command) in "port" after 5 unless starved:
         "{host} at {address} answers over {open} but not over {closed}: {closed} port {port} is blocked between it and this host",
-        "{advice}";
+        GIVEN.only("command"),
+        OPEN,
+        ASK_OTHER;
     member_unreachable(host: Id, address: Ip, port: Number) in "port" after 5 unless starved:
         "{host} at {address} is up, but this host gets no answer from it over UDP or TCP port {port}",
-        "check the routes and firewalls between the two hosts, run: ping -c 3 {address}";
-    agent_stopped(host: Id, address: Ip) in "down" after 10:
-        "{host} at {address} is down: its host answers, but no agent runs there", "on {host} run: networkdb up";
-    agent_hangs(host: Id, address: Ip) in "down" after 10:
-        "{host} at {address} is down: its agent hangs", "on {host} run: networkdb down && networkdb up";
-    host_down(host: Id, address: Ip, advice: Advice) in "down" after 10: "{host} at {address} is down: its host does not answer",
-        "start it. {advice}. Only if it will not return, `networkdb node rm {address}` removes it. To check the network, run: ping -c 3 {address}";
-    host_displaced(host: Id, address: Ip, advice: Advice) in "down" after 10: "{host} is down: another host answers at its address, {address}",
-        "if the host was rebuilt, run `networkdb leave --force` there, `networkdb token` here, and the printed command there. {advice}. Only if it will not return, `networkdb node rm {host}` removes it";
+        tell("correct the routes and firewalls between the two hosts"),
+        run("ping -c 3 {address}").when("to test them");
+    agent_stopped(host: Id, address: Ip, since: Words) in "down" after 10:
+        "{host} at {address} is down: its host answers, but no agent runs there{since}",
+        START,
+        INVITE,
+        PASTE;
+    agent_hangs(host: Id, address: Ip, since: Words) in "down" after 10:
+        "{host} at {address} is down: its agent hangs{since}", RESTART_AGENT.on("{host}");
+    host_down(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} at {address} is down: its host does not answer{since}",
+        tell("start it"),
+        INVITE,
+        PASTE,
+        ADVERTISE,
+        CALL_THIS,
+        CALL_SERVER,
+        run("networkdb node rm {address}").when("only if it will not return").on(ANY),
+        run("ping -c 3 {address}").when("to check the network");
+    host_displaced(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} is down: another host answers at its address, {address}{since}",
+        LEAVE_OWN.on("{host}"),
+        INVITE,
+        PASTE,
+        ADVERTISE,
+        CALL_THIS,
+        CALL_SERVER,
+        run("networkdb node rm {host}").when("only if it will not return").on(ANY);
     host_outside_tunnel(host: Id, address: Ip) in "down" after 10 unless starved: "{host} at {address} answers over TCP, but not through WireGuard",
-        "if this lasts, let UDP pass between the two, and on {host} run: networkdb status";
+        tell("let UDP pass between the two").when("if this lasts"),
+        run("networkdb status").when("for its own findings").on("{host}");
     host_returning(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers through WireGuard, but is not in the cluster yet",
-        "if this lasts, on {host} run: networkdb status";
-    host_missing(host: Id, id: Word) in "down" after 10: "{host} is down, and its address is not known",
-        "start it, or if it will not return, run: networkdb node rm {id}";
-    hosts_down(count: Number, hosts: Phrase, advice: Advice) in "down" after 10: "{count} hosts are down and do not answer: {hosts}",
-        "start them. {advice}. Only if they will not return, run: networkdb node prune";
+        run("networkdb status").when("if this lasts").on("{host}");
+    host_missing(host: Id, id: Word, since: Words) in "down" after 10: "{host} is down, and its address is not known{since}",
+        tell("start it"),
+        INVITE,
+        PASTE,
+        run("networkdb node rm {id}").when("only if it will not return").on(ANY);
+    hosts_down(count: Number, hosts: Phrase, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{count} hosts are down and do not answer: {hosts}{since}",
+        tell("start them"),
+        ADVERTISE,
+        CALL_THIS.on("one of them"),
+        CALL_SERVER,
+        PRUNE;
     containers_without_agent(host: Id) in "down" after 15:
-        "{host} is down: its containers run, but no agent", "on its host, run: networkdb up";
+        "{host} is down: its containers run, but no agent", START;
     own_flapping(host: Id, count: Number) in "flapping":
         "this host, {host}, was declared down {count} times within five minutes and came back: it stalls, or the network to it loses packets",
-        "here run: top -b -n 1 | head -n 15; nstat -asz 'Udp*Errors'";
+        SHOW_LOAD;
     member_flapping(host: Id, count: Number) in "flapping":
         "{host} was declared down {count} times within five minutes and came back: it stalls, or the network to it loses packets",
-        "on {host} run: top -b -n 1 | head -n 15; nstat -asz 'Udp*Errors'";
+        SHOW_LOAD.on("{host}");
 
     // The address of this host.
     address_lost(address: Ip, interface: Id) in "alone" after 4:
-        "this host no longer has its address {address} on {interface}", "restore it; the agent then continues";
+        "this host no longer has its address {address} on {interface}", tell("restore it; the agent then continues");
     address_lost_with_other(address: Ip, interface: Id, other: Phrase, other_address: Ip) in "alone" after 4:
         "this host no longer has its address {address} on {interface}",
-        "restore it, or if the other hosts may reach this one at {other}, run: networkdb up --advertise-addr {other_address}";
+        tell("restore it"),
+        run("networkdb up --advertise-addr {other_address}").when("if the other hosts may reach this one at {other} instead");
     address_changed(address: Ip, new: Phrase) in "alone":
         "the address of this host has changed from {address} to {new}, and an agent without --state-dir does not follow",
-        "start the agent again";
+        tell("start the agent again");
     address_replaced(wanted: Text, address: Ip) in "address":
         "this host no longer has {wanted}, the address of its settings, and uses {address}",
-        "run: networkdb up --advertise-addr {address}";
+        run("networkdb up --advertise-addr {address}");
     address_not_reached(seen: Ip, address: Ip) in "alone" after 4:
         "the others see this host at {seen}, and do not reach it at its advertised address {address}",
-        "run: networkdb up --advertise-addr {seen}";
+        run("networkdb up --advertise-addr {seen}");
     behind_nat(seen: Ip, address: Ip, ports: Phrase) in "alone" after 4:
         "this host is behind a NAT: the others see it at {seen}, and do not reach it at {address}. It joins without forwarded ports only if it has no fixed address, and all hosts run this release",
-        "forward {ports} of {seen} to this host, unless the NAT is 1:1, then run: networkdb up --advertise-addr {seen}";
+        tell("forward {ports} of {seen} to this host, unless the NAT is 1:1").run("networkdb up --advertise-addr {seen}");
     nat_closed(address: Ip, ports: Phrase) in "alone" after 4:
         "this host is behind a NAT that forwards no ports: the others do not reach it at {address}",
-        "forward {ports} of {address} to this host";
+        tell("forward {ports} of {address} to this host");
     nat_closed_for_tunnels(seen: Ip, ports: Phrase) in "port" after 4 unless starved:
         "this host is behind a NAT at {seen}, and none of its tunnels works, as with a NAT that forwards no ports",
-        "forward {ports} of {seen} to this host";
+        tell("forward {ports} of {seen} to this host");
 
     // The database.
     node_late(score: Number) in "late" after 15:
         "this host runs late (score {score} of 8): its timers are delayed, as when it gets too little CPU time",
-        "check the load and the limits of its cgroup, run: top -b -n 1 | head -n 15";
-    state_not_stored(error: Text) in "disk": "the state of this host is not stored: {error}", "make room, run: df -h";
+        tell("give the agent more CPU time: lower the load, or raise the limit of its cgroup"),
+        run("top -b -n 1 | head -n 15").when("to see the load");
+    state_not_stored(error: Text) in "disk": "the state of this host is not stored: {error}",
+        tell("make room"),
+        run("df -h").when("to see which disk is full");
     settings_invalid(error: Text, file: Word) in "disk" after 2:
         "the agent of this host would not start again, because its settings are invalid: {error}",
-        "correct the file, then run: networkdb config check --config {file}";
+        tell("correct the file").run("networkdb config check --config {file}");
     secret_in_settings(key: Word, file: Word) in "disk" after 2:
         "the setting {key} contains a token or an invitation, which releases up to 0.1.4 have shown to every account of this host",
-        "remove it from {file}; to end all tokens and invitations, run: networkdb key rotate";
+        tell("remove it from {file}"),
+        run("networkdb key rotate").when("to end all tokens and invitations").on(ANY);
     tables_lost(dir: Text) in "disk" after 5:
         "this host has lost its stored networks, services and settings, because files in {dir} were missing or empty, and no other host has sent them",
-        "start another host or restore a backup; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";
+        tell("start another host or restore a backup"),
+        CHOOSE_ENCRYPTION;
     node_key_lost(file: Text) in "disk":
         "{file} was missing, so this host has a new identity: it has kept the networks and services, but lost its own entries and the containers of run, attach and CNI",
-        "connect those containers again; to end this finding, run: networkdb down && networkdb up";
+        tell("connect those containers again"),
+        RESTART_AGENT.when("to end this finding");
     memory_nearly_full(used: Number, limit: Number) in "memory":
         "the tables use {used} MiB of {limit} MiB (--memory-max); at the limit writes are refused",
-        "delete entries, or on all hosts raise \"memory-max\" in /var/lib/networkdb/agent.json and run: networkdb down && networkdb up";
+        tell("delete entries"),
+        tell("raise \"memory-max\" in /var/lib/networkdb/agent.json").when("if all are needed").on("each host").run("networkdb down && networkdb up");
     writes_refused(limit: Phrase, request: Command) in "limit":
-        "writes are refused, because a limit is reached: {limit}", "find the network that grows, run: {request}";
+        "writes are refused, because a limit is reached: {limit}",
+        tell("delete entries of the network that grows"),
+        run("{request}").when("to find it");
     first_sync_slow(network: Id, seconds: Number, records: Number) in "sync":
         "network {network}: the first sync is not done after {seconds}s and {records} records",
-        "if the number does not grow, mend the other findings of all hosts, run: networkdb status --all";
+        run("networkdb status --all").when("if the number does not grow, to find the cause");
     peer_differs(network: Id, seconds: Number, request: Command) in "differs":
-        "network {network}: another host has held different data for {seconds}s", "run: {request}";
+        "network {network}: another host has held different data for {seconds}s", run("{request}").when("to see the entries that differ");
     record_invalid(network: Id, table: Text, key: Id, request: Command) in "record":
         "network {network}: {table}: the value of key {key} is no record of this table", DELETE;
     owner_absent(network: Id, count: Number, owner: Id, reason: Phrase, example: Phrase, request: Command) in "owner" after 15:
@@ -145,21 +250,20 @@ libnetwork::codes! {
 
     // Definitions and addresses.
     network_name_shared(name: Text, first: Text, id: Word, request: Command) in "definition":
-        "two networks are named {name}: the name means {first}, and the other one is found by its id {id}",
-        "when it is no longer used, run: {request}";
+        "two networks are named {name}: the name means {first}, and the other one is found by its id {id}", DELETE_UNUSED;
     network_vni_shared(network: Text, vni: Text, other: Text, request: Command) in "definition":
-        "network {network} has the VNI {vni} of network {other}: create no more containers in it",
-        "when it is no longer used, run: {request}";
+        "network {network} has the VNI {vni} of network {other}: create no more containers in it", DELETE_UNUSED;
     network_conflict(network: Text, conflict: Phrase, request: Command) in "definition":
-        "network {network}: {conflict}", "when it is no longer used, run: {request}";
+        "network {network}: {conflict}", DELETE_UNUSED;
     network_hides_routes(network: Word, subnet: Net, routes: Phrase, target: Word) in "definition":
         "network {network} has the subnet {subnet}, so its containers do not reach those addresses by the route {routes}",
-        "remove the route, or remove the containers of the network and run: networkdb network rm {target} && networkdb network create {network}";
+        tell("remove the route"),
+        tell("remove the containers of the network").when("to give the network another subnet instead").on(ANY).run("networkdb network rm {target} && networkdb network create {network}");
     service_without_network(service: Text, network: Text, request: Command) in "definition" after 5:
         "service {service} is defined in network {network}, which was removed", DELETE;
     service_names_equal(one: Text, other: Word, network: Word) in "definition" after 5:
         "the services {one} and {other} of network {network} have one name in DNS, which ignores case",
-        "move the containers of one to the other, then run: networkdb service rm --network {network} {other}";
+        tell("move the containers of one to the other").on(ANY).run("networkdb service rm --network {network} {other}");
     options_on_old_hosts(network: Text, hosts: Phrase) in "definition" after 5 unless starved:
         "network {network} has an address range, a gateway or auxiliary addresses, which the old agents on {hosts} ignore", UPGRADE;
     swarm_on_old_hosts(network: Text, hosts: Phrase) in "definition" after 5 unless starved:
@@ -168,47 +272,55 @@ libnetwork::codes! {
         "hosts with an older version do not see the encrypted networks, and no encrypted network can be created: {hosts}", UPGRADE;
     secret_in_name(network: Word) in "definition":
         "the name of the network with the id {network} contains a token, which every account of every host can read",
-        "end all tokens with `networkdb key rotate`, then run: networkdb network rm {network}";
+        run("networkdb key rotate").when("to end all tokens").on(ANY),
+        run("networkdb network rm {network}").when(THEN).on(ANY);
     rotation_unfinished() in "definition" after 15:
-        "a rotation of the gossip key is not finished, so earlier tokens are still valid", "run: networkdb key rotate";
+        "a rotation of the gossip key is not finished, so earlier tokens are still valid", run("networkdb key rotate").on(ANY);
     addresses_on_old_hosts(network: Text, hosts: Phrase, count: Number) in "address" after 5 unless starved:
         "network {network}: the old agents on {hosts} can give out {count} of its addresses a second time, among them", UPGRADE;
     addresses_held(network: Text, count: Number, hosts: Number) in "address" after 10:
         "network {network}: {hosts} hosts that are down hold {count} addresses, which is half of them or more",
-        "start them, or if they will not return, run: networkdb node prune";
+        tell("start them"),
+        PRUNE;
     address_taken_over(endpoint: Id, network: Text, host: Id, addresses: Phrase, request: Command) in "address":
         "endpoint {endpoint} in network {network} was disconnected: {host} has given out its address {addresses}, too, during a partition",
-        "follow the finding about its container; if a program has reserved the address through the API, run: {request}";
+        tell("follow the finding about its container"),
+        run("{request}").when("if a program has reserved the address through the API");
     address_reserved(endpoint: Id, network: Text, claim: Phrase) in "address" after 10:
         "endpoint {endpoint} in network {network} has {claim}",
-        "upgrade networkdb on its host if that is old, and create its container again";
+        tell("upgrade networkdb on its host if that is old, and create its container again");
     address_shared(network: Id, winner: Phrase, losers: Phrase, request: Command) in "address" after 5:
-        "network {network}: several endpoints have one address: {winner} gets its packets, {losers} does not", DELETE_ONE;
+        "network {network}: several endpoints have one address: {winner} gets its packets, {losers} does not",
+        tell("remove one of the containers, or create it again with another address"),
+        DELETE.when("if the second one has no container");
     records_overlap(network: Id, table: Text, overlap: Phrase, request: Command) in "address" after 5:
-        "network {network}: {table}: {overlap}", DELETE_ONE;
+        "network {network}: {table}: {overlap}",
+        tell("remove one of the containers, or create it again with another address"),
+        DELETE.when("if a record has no container, to delete it");
 
     // The data path.
-    data_path_stopped() in "kernel": "the data path of this host has stopped", RESTART;
+    data_path_stopped() in "kernel": "the data path of this host has stopped", RESTART_AGENT;
     data_path_hangs(pid: Number) in "kernel" after 4:
         "the data path of this host does not answer, so it follows no changes of containers and services",
-        "the agent ends a program that hangs; to see which one it waits for, run: ps -o pid,stat,wchan,args --ppid {pid}";
+        tell("wait, because the agent ends a program that hangs"),
+        run("ps -o pid,stat,wchan,args --ppid {pid}").when("to see which one it waits for");
     layout_refused(network: Id, reason: Phrase, pid: Number) in "layout":
         "network {network}: its layout is refused on this host: {reason}", CORRECT_LAYOUT;
     layout_overridden(network: Id, pid: Number) in "layout":
         "network {network}: the config file of this host has another layout than the cluster, whose layout takes precedence",
-        "remove its layout from the config file, then run: kill -HUP {pid}";
+        tell("remove its layout from the config file").run("kill -HUP {pid}");
     change_refused(network: Id, error: Text) in "kernel" after 3: "network {network}: the kernel refuses a change: {error}",
-        "remove the cause, then run: networkdb datapath repair";
+        tell("remove the cause").run("networkdb datapath repair");
     changed_externally(network: Id) in "kernel": "network {network}: another program keeps changing the kernel state",
-        "find it, run: ps -ef | grep -e networkdb -e NetworkManager -e networkd";
-    not_repairable(network: Id, cause: Phrase, command: Command) in "kernel": "network {network}: {cause}", "run: {command}";
+        tell("stop that program, or have it ignore our interfaces"),
+        run("ps -ef | grep -e networkdb -e NetworkManager -e networkd").when("to find it");
+    not_repairable(network: Id, cause: Phrase, command: Command) in "kernel": "network {network}: {cause}", run("{command}");
     rows_differ(network: Id, count: Number, first: Phrase) in "kernel":
-        "network {network}: the rows in the kernel are {count} changes away from the tables: {first}",
-        "run: networkdb datapath repair";
+        "network {network}: the rows in the kernel are {count} changes away from the tables: {first}", run("networkdb datapath repair");
     services_differ(network: Id, count: Number, first: Text) in "kernel":
-        "network {network}: the services in the kernel are {count} changes away from the tables: {first}", "run: ssd --repair";
+        "network {network}: the services in the kernel are {count} changes away from the tables: {first}", run("ssd --repair");
     namespace_left_over(network: Id, options: Command) in "leftover" after 10:
-        "network {network} has a namespace on this host and no data path", "run: networkdb datapath cleanup {options}";
+        "network {network} has a namespace on this host and no data path", run("networkdb datapath cleanup {options}");
     endpoint_rejected(network: Id, endpoint: Id, host: Id, reason: Phrase, request: Command) in "endpoint" after 5:
         "network {network}: endpoint {endpoint} of {host} is not reachable: {reason}", DELETE;
     neighbours_unreadable(error: Phrase) in "kernel" after 5: "this host cannot {error}", RETRIED;
@@ -219,104 +331,127 @@ libnetwork::codes! {
         "the kernel's table of tracked connections is full for {namespace}, at {limit} entries, so new connections time out", RAISE;
 
     // Tunnels.
-    tunnel_blocked(network: Id, host: Phrase, port: Number, advice: Advice) in "tunnel" after 4 unless starved:
+    tunnel_blocked(network: Id, host: Phrase, port: Number, action: Words, command: Command) in "tunnel" after 4 unless starved:
         "network {network}: the containers of {host} cannot be reached: UDP port {port} is blocked between it and this host, or its probes are off",
-        "{advice}";
+        GIVEN.only("command"),
+        OPEN,
+        ASK_OTHER;
     tunnel_port_differs(host: Phrase, port: Number, usual: Number) in "tunnel":
         "host {host} has the VXLAN port {port} and the cluster {usual}, so their containers do not reach each other",
-        "on that host, run: networkdb up --data-path-port {usual}";
+        run("networkdb up --data-path-port {usual}").on("that host");
     tunnel_source_unknown(host: Phrase, packets: Number, sources: Phrase, first: Ip) in "tunnel":
         "the tunnel to {host} is broken, and this host has dropped {packets} VXLAN packets because no host of the cluster has their source: {sources}",
-        "if a NAT gives that source to the packets of {host}, exempt them, or there run: networkdb up --advertise-addr {first}";
+        tell("exempt the packets of {host} from the NAT").when("if a NAT gives them that source"),
+        run("networkdb up --advertise-addr {first}").when("to use that source instead").on("{host}");
     checksums_wrong(address: Ip) in "tunnel":
         "this host keeps receiving UDP packets with wrong checksums; if ping between containers works and TCP does not, the network card of a sender breaks them",
-        "on the other hosts, now and at each boot, run: ethtool -K $(ip route get {address} | grep -oP 'dev \\K\\S+') tx off";
-    cannot_encrypt(error: Text, advice: Command) in "tunnel" after 2:
+        run("ethtool -K $(ip route get {address} | grep -oP 'dev \\K\\S+') tx off").when("now and at each boot").on("the other hosts");
+    cannot_encrypt(error: Text, action: Words, command: Command, has_failed: Flag) in "tunnel" after 2:
         "this host cannot encrypt, so it refuses the containers of encrypted networks and sends none of their packets: {error}",
-        "{advice}";
+        GIVEN.unless("has_failed"),
+        RETRIED.only("has_failed"),
+        run("ls -l /dev/net/tun; journalctl -n 20 -u networkdb-wireguard").when("to see why wireguard-go fails").only("has_failed");
     containers_unreachable(network: Id, host: Phrase) in "tunnel" after 10 unless starved:
         "network {network}: the containers of {host} answer no probe",
-        "mend the findings about its path; if there are none, on {host} run: networkdb status";
+        tell("mend the findings about its path"),
+        run("networkdb status").when("if there are none").on("{host}");
     wireguard_key_missing(network: Id, host: Phrase) in "tunnel" after 5:
         "network {network}: the containers of {host} cannot be reached: this host has no valid WireGuard key of it",
-        "on {host} run: networkdb status";
-    wireguard_blocked(network: Id, host: Phrase, observed: Phrase, ports: Phrase, advice: Advice) in "tunnel" after 5 unless starved:
-        "network {network}: the containers of {host} cannot be reached: {observed}: {ports}, or it cannot encrypt", "{advice}";
-    mtu_differs(network: Id, mtu: Number, other: Number, host: Phrase, advice: Command) in "mtu" after 2:
-        "network {network}: the MTU is {mtu} on this host and {other} on {host}", "{advice}";
-    large_packets_lost(network: Id, mtu: Number, host: Phrase, passes: Number, advice: Command) in "mtu" after 2 unless starved:
-        "network {network}: packets of {mtu} bytes, its MTU, do not reach the containers of {host}; {passes} bytes do", "{advice}";
-    mtu_too_large(network: Text, mtu: Number, host: Phrase, allowed: Number, advice: Command) in "mtu":
-        "network {network} has the MTU {mtu}, but host {host} allows only {allowed}", "{advice}";
-    mtu_too_small_on_host(network: Text, allowed: Number, host: Phrase, advice: Command) in "mtu":
-        "network {network} has a larger MTU than the {allowed} that host {host} allows", "{advice}";
+        run("networkdb status").on("{host}");
+    wireguard_blocked(network: Id, host: Phrase, observed: Phrase, ports: Phrase, action: Words, command: Command) in "tunnel" after 5 unless starved:
+        "network {network}: the containers of {host} cannot be reached: {observed}: {ports}, or it cannot encrypt",
+        GIVEN.only("command"),
+        OPEN,
+        ASK_OTHER;
+    mtu_differs(network: Id, mtu: Number, other: Number, host: Phrase, action: Words, command: Command) in "mtu" after 2:
+        "network {network}: the MTU is {mtu} on this host and {other} on {host}", GIVEN;
+    large_packets_lost(network: Id, mtu: Number, host: Phrase, passes: Number, action: Words, command: Command) in "mtu" after 2 unless starved:
+        "network {network}: packets of {mtu} bytes, its MTU, do not reach the containers of {host}; {passes} bytes do", GIVEN;
+    mtu_too_large(network: Text, mtu: Number, host: Phrase, allowed: Number, action: Words, command: Command) in "mtu":
+        "network {network} has the MTU {mtu}, but host {host} allows only {allowed}", GIVEN.on(ANY);
+    mtu_too_small_on_host(network: Text, allowed: Number, host: Phrase, action: Words, command: Command) in "mtu":
+        "network {network} has a larger MTU than the {allowed} that host {host} allows", GIVEN.on(ANY);
 
     // The firewall.
-    firewall_closes_port(firewall: Phrase, ports: Phrase, advice: Command) in "port":
-        "the firewall of this host ({firewall}) closes {ports}, which the hosts of the cluster need", "{advice}";
-    firewall_does_not_forward(firewall: Phrase, links: Phrase, advice: Command) in "kernel":
-        "the firewall of this host ({firewall}) does not forward the packets of {links} between containers and the outside",
-        "{advice}";
-    firewall_closes_services(firewall: Phrase, clients: Phrase, range: Net, advice: Command) in "service":
+    firewall_closes_port(firewall: Phrase, ports: Phrase, action: Words, command: Command) in "port":
+        "the firewall of this host ({firewall}) closes {ports}, which the hosts of the cluster need", GIVEN;
+    firewall_does_not_forward(firewall: Phrase, links: Phrase, action: Words, command: Command) in "kernel":
+        "the firewall of this host ({firewall}) does not forward the packets of {links} between containers and the outside", GIVEN;
+    firewall_closes_services(firewall: Phrase, clients: Phrase, range: Net, action: Words, command: Command) in "service":
         "the firewall of this host ({firewall}) closes the ports of services to {clients}: it drops {range}, to which this host translates them",
-        "{advice}";
+        GIVEN;
     address_refuses(address: Ip, reason: Phrase) in "note":
         "this host also looks for the others at {address}, where an agent refuses it: {reason}",
-        "nothing is needed if that is an old address, because no host is missing; else give that agent a token of this cluster";
+        tell("nothing is needed if that is an old address, because no host is missing"),
+        INVITE.when("if that host should be in this cluster"),
+        PASTE.on("that host");
     host_hidden() in "note":
         "another host cannot connect to this one at its address, or this one to another, so its gossip takes WireGuard. Plain networks may not work here",
-        "nothing is needed for encrypted networks; this ends when the firewall or the VPN between them does";
+        tell("nothing is needed for encrypted networks; this ends when the firewall or the VPN between them does");
     headers_not_rewritten() in "note":
         "this host runs in a user namespace, where the kernel refuses rules that rewrite headers. So it neither is a relay nor uses one, drops all that containers and ordinary users send to the port of VXLAN, and programs that set their own TTL do not reach exposed networks",
-        "if you need one of these, use a privileged container or a virtual machine";
+        tell("if you need one of these, use a privileged container or a virtual machine");
     docker_rules_missing() in "note":
         "no rule of this host translates the addresses of Docker's containers, so they may not reach the outside",
-        "if the firewall was reloaded, run: systemctl restart docker";
+        run("systemctl restart docker").when("if the firewall was reloaded");
     rules_not_written(error: Phrase) in "kernel" after 2: "this host cannot {error}", RETRIED;
     nft_missing(error: Phrase, installer: Word) in "kernel" after 2:
-        "this host cannot {error}", "run: {installer} install -y nftables";
+        "this host cannot {error}", run("{installer} install -y nftables");
 
     // Load balancing.
     balancer_unavailable(reason: Phrase, installer: Word) in "balancer": "services are not balanced on this host: {reason}",
-        "run: {installer} install -y nftables && networkdb down && networkdb up";
+        run("{installer} install -y nftables && networkdb down && networkdb up");
     balancer_without_address(network: Id, reason: Phrase) in "balancer" after 5:
-        "network {network}: services are not balanced: {reason}", "free an address of the network";
+        "network {network}: services are not balanced: {reason}",
+        tell("remove a container or a service of the network, which frees an address");
     balancer_layout_refused(network: Id, reason: Phrase, pid: Number) in "balancer" after 5:
         "network {network}: services are not balanced: {reason}", CORRECT_LAYOUT;
     service_refused(network: Id, error: Text) in "service" after 3:
-        "network {network}: the kernel refuses a service: {error}", "remove the cause, then run: ssd --repair";
+        "network {network}: the kernel refuses a service: {error}", tell("remove the cause").run("ssd --repair");
     service_incomplete(network: Id, service: Id, reason: Text, target: Word) in "service" after 5:
-        "network {network}: service {service} is not complete: {reason}", "correct its records, run: ssd {target}";
+        "network {network}: service {service} is not complete: {reason}",
+        tell("correct or delete its records"),
+        run("ssd {target}").when("to see them");
     host_port_taken(service: Id, network: Word, reason: Phrase, port: Word, target: Word) in "service" after 1:
         "service {service} of network {network} lacks a port on this host: {reason}",
-        "free the port, or close it on all hosts, run: networkdb service update --network {network} --publish-rm {port} {target}";
+        tell("free the port"),
+        run("networkdb service update --network {network} --publish-rm {port} {target}").when("to close it on all hosts instead").on(ANY);
     service_record_rejected(network: Id, record: Id, host: Id, reason: Text, request: Command) in "endpoint" after 5:
         "network {network}: record {record} of {host} is in no service: {reason}", DELETE;
     volume_on_several_hosts(service: Id, hosts: Phrase) in "note":
         "the Compose service {service} runs on {hosts}, and each of them has its own volume",
-        "if it is a database, stop all but one, and start the services that depend on it with --no-deps";
+        tell("if it is a database, stop all but one, and start the services that depend on it with --no-deps");
     address_untested(address: Ip) in "note":
-        "no other host has reached this one at {address} yet, so it may take another address",
-        "wait some seconds, then run: networkdb status";
+        "no other host has reached this one at {address} yet, so it may take another address", tell("wait some seconds");
     tunnels_unchecked(count: Number) in "note":
         "{count} tunnels to other hosts have not been tested yet",
-        "if this lasts, give the agent CAP_NET_RAW; to test a path now, run: networkdb check FROM TO";
+        tell("give the agent CAP_NET_RAW").when("if this lasts"),
+        run("networkdb check FROM TO").when("to test a path now").on(ANY);
     tunnels_take_turns(seconds: Number) in "note":
         "in a cluster of this size, tunnels without traffic take turns, and some were last tested {seconds} s ago",
-        "to test a path now, run: networkdb check FROM TO";
+        run("networkdb check FROM TO").when("to test a path now").on(ANY);
 
     // The shim.
-    shim_absent(reason: Phrase, advice: Command) in "kernel":
-        "the shim does not run, so containers of this host resolve no names, and Docker cannot start any: {reason}", "{advice}";
-    shim_hangs(reason: Phrase, advice: Command) in "kernel":
-        "the shim does not answer, so containers of this host resolve no names, and Docker cannot start any: {reason}", "{advice}";
-    shim_slow(advice: Command) in "kernel": "the shim is slow, so containers of this host wait for names", "{advice}";
+    shim_absent(reason: Phrase, stuck: Phrase, log: Command, kill: Command) in "kernel":
+        "the shim does not run, so containers of this host resolve no names, and Docker cannot start any: {reason}",
+        AWAIT_SHIM,
+        READ_SHIM_LOG,
+        KILL_SHIM;
+    shim_hangs(reason: Phrase, stuck: Phrase, log: Command, kill: Command) in "kernel":
+        "the shim does not answer, so containers of this host resolve no names, and Docker cannot start any: {reason}",
+        AWAIT_SHIM,
+        READ_SHIM_LOG,
+        KILL_SHIM;
+    shim_slow(stuck: Phrase, log: Command, kill: Command) in "kernel": "the shim is slow, so containers of this host wait for names",
+        AWAIT_SHIM,
+        READ_SHIM_LOG,
+        KILL_SHIM;
     shim_unreachable(reason: Phrase) in "kernel" after 5:
-        "Docker does not reach the shim: {reason}", "run: networkdb down; networkdb up";
+        "Docker does not reach the shim: {reason}", run("networkdb down; networkdb up");
     shim_shares_user() in "kernel":
         "the shim runs as the user of the agent and can read the keys: its unit is that of an earlier version, or was changed",
-        "run: networkdb down; networkdb up";
+        run("networkdb down; networkdb up");
     shim_full(count: Number, key: Id, reason: Phrase) in "limit":
         "the shim refuses {count} entries, such as {key}, so some containers resolve no names: {reason}",
-        "run fewer containers on this host";
+        tell("run fewer containers on this host");
 }

@@ -40,6 +40,8 @@ pub struct Facts {
     pub(super) unix_time: Duration,
     /// All known nodes, this one included, sorted by id.
     pub(super) members: Vec<MemberStatus>,
+    /// The Unix time from which each host has been down, if that is known.
+    pub(super) down_since: BTreeMap<NodeId, u64>,
     /// Hosts of the cluster that have no gossip key in common with this one.
     pub(super) mismatches: BTreeMap<IpAddr, Mismatch>,
     /// Number of times that each node was declared down and came back within the last minutes.

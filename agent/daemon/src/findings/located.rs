@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::codes::{ALL, Name};
 use super::compat;
-use crate::api::{Finding, Kind};
+use crate::api::{Finding, Kind, Note, RemedyStep};
+use crate::process::sudo::command_with_sudo;
 
 /// The other host, the network and the ports that a finding is about. Findings of several hosts with one place have one cause.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -31,6 +32,9 @@ pub struct Located {
     /// Agents before 0.1.3 send none.
     #[serde(default)]
     pub(crate) code: Option<String>,
+    /// Agents before 0.1.5 send none.
+    #[serde(default)]
+    pub(crate) steps: Vec<RemedyStep>,
     pub(crate) place: Place,
     /// The code with its arguments, if it is a finding of this host.
     #[serde(skip)]
@@ -42,6 +46,28 @@ pub(super) fn kind_of(code: &Code) -> Kind {
     Kind::from_str(code.kind, false).expect("a test checks the kind of each code")
 }
 
+/// Writes the sentences for a cause that is no fault.
+pub(crate) fn note(cause: &Coded) -> Note {
+    Note {
+        code: cause.code.name(),
+        text: format!("{}; {}", cause.text(), cause.remedy()),
+        summary: cause.text(),
+        steps: steps(cause, &str::to_owned),
+        nodes: Vec::new(),
+    }
+}
+
+fn steps(cause: &Coded, named: &dyn Fn(&str) -> String) -> Vec<RemedyStep> {
+    let steps = cause.steps(named).into_iter().map(|step| RemedyStep {
+        sudo_command: command_with_sudo(&step.command),
+        situation: step.situation,
+        host: step.host,
+        action: step.action,
+        command: step.command,
+    });
+    steps.collect()
+}
+
 impl Located {
     /// Writes the sentences for a cause. `named` replaces the ids in its arguments by names.
     pub(crate) fn new(cause: &Coded, named: &dyn Fn(&str) -> String) -> Self {
@@ -49,11 +75,12 @@ impl Located {
             kind: kind_of(cause.code),
             text: cause.write(cause.code.text, named),
             value: None,
-            remedy: cause.write(cause.code.remedy, named),
+            remedy: cause.remedy_with(named),
         };
         Self {
             finding,
             code: Some(cause.code.name()),
+            steps: steps(cause, named),
             place: Place::default(),
             cause: Some(cause.clone()),
         }

@@ -5,6 +5,8 @@ use std::fs;
 use std::process::Command;
 
 use clap::ValueEnum as _;
+use libnetwork::fault::codes::RETRIED;
+use libnetwork::fault::remedy::{Advice, run};
 use libnetwork::fault::{Code, Coded, Role, mask_quoted};
 
 use super::located::kind_of;
@@ -30,6 +32,10 @@ fn placeholders(sentence: &str) -> impl Iterator<Item = &str> {
     parts.map(|part| part.split_once('}').unwrap().0)
 }
 
+fn parts(step: &Advice) -> [&'static str; 4] {
+    [step.situation, step.host, step.action, step.command]
+}
+
 #[test]
 fn codes_are_unique_and_use_exactly_their_parameters() {
     let mut names = BTreeSet::new();
@@ -40,7 +46,8 @@ fn codes_are_unique_and_use_exactly_their_parameters() {
             code.function
         );
         let used: BTreeSet<_> = placeholders(code.text)
-            .chain(placeholders(code.remedy))
+            .chain(code.remedy.iter().flat_map(parts).flat_map(placeholders))
+            .chain(code.remedy.iter().filter_map(|it| Some(it.condition?.0)))
             .collect();
         let declared: BTreeSet<_> = code.parameters.iter().copied().collect();
         assert_eq!(used, declared, "{}", code.function);
@@ -52,7 +59,7 @@ fn codes_are_unique_and_use_exactly_their_parameters() {
 fn filled(code: &'static Code, text: &str) -> Coded {
     let argument = |role: &Role| match role {
         Role::Id | Role::Text | Role::Word | Role::Phrase => (*role, text.to_owned()),
-        Role::Advice | Role::Command | Role::Number | Role::Ip | Role::Net => {
+        Role::Words | Role::Command | Role::Number | Role::Ip | Role::Net | Role::Flag => {
             (*role, "1".to_owned())
         }
     };
@@ -68,18 +75,30 @@ const FORGED: [&str; 4] = [
 ];
 
 #[test]
-fn foreign_text_stands_in_quotes_and_gets_no_sudo() {
+fn only_commands_have_commands() {
     for code in all() {
-        assert!(!code.text.contains("run: ") && !code.text.contains('`'));
-        for (text, sentence) in FORGED
+        let steps = code
+            .remedy
             .iter()
-            .flat_map(|it| [(it, code.text), (it, code.remedy)])
-        {
-            let write = |sentence: &str| filled(code, text).write(sentence, &str::to_owned);
-            let written = write(sentence);
+            .flat_map(|it| [it.situation, it.host, it.action]);
+        for words in steps.chain([code.text]) {
+            assert!(!words.contains("run: ") && !words.contains('`'), "{words}");
+        }
+    }
+}
+
+#[test]
+fn foreign_text_stands_in_quotes_and_gets_no_sudo() {
+    for (code, text) in all().flat_map(|code| FORGED.map(|it| (code, it))) {
+        let (forged, plain) = (filled(code, text), filled(code, "FORGED"));
+        for (written, plain) in [
+            (forged.text(), plain.text()),
+            (forged.remedy(), plain.remedy()),
+        ] {
             let own = mask_quoted(&format!("{written}."));
             assert!(!own.contains("FORGED") && own.ends_with('.'), "{written}");
-            assert_eq!(with_sudo(&written), write(&with_sudo(sentence)));
+            let count = |it: &str| with_sudo(it).matches("sudo ").count();
+            assert_eq!(count(&written), count(&plain), "{written}");
         }
     }
 }
@@ -88,15 +107,10 @@ fn foreign_text_stands_in_quotes_and_gets_no_sudo() {
 fn argument_in_a_command_is_one_word_of_the_shell() {
     let (mut script, mut expected) = (String::new(), String::new());
     for (code, text) in all().flat_map(|code| FORGED.map(|it| (code, it))) {
-        let (prose, last) = code.remedy.split_once("run: ").unwrap_or((code.remedy, ""));
-        let commands = prose.split('`').skip(1).step_by(2).chain([last]);
-        let cause = filled(code, text);
-        for name in commands.flat_map(placeholders) {
-            let word = format!("{{{name}}}");
-            let before = &code.remedy[..code.remedy.rfind(&word).unwrap()];
-            let [before, with] =
-                [before, &format!("{before}{word}")].map(|it| cause.write(it, &str::to_owned));
-            script += &format!("printf '%s|' {}\n", &with[before.len()..]);
+        for name in code.remedy.iter().flat_map(|it| placeholders(it.command)) {
+            let remedy = Box::leak(Box::new([run(format!("{{{name}}}").leak())]));
+            let cause = filled(Box::leak(Box::new(Code { remedy, ..*code })), text);
+            script += &format!("printf '%s|' {}\n", cause.steps(&str::to_owned)[0].command);
             expected += &format!("{}|", cause.argument(name).unwrap().1);
         }
     }
@@ -108,10 +122,10 @@ fn argument_in_a_command_is_one_word_of_the_shell() {
 #[test]
 fn manual_lists_all_codes() {
     let plain = |sentence: &str| {
-        let written = placeholders(sentence).fold(sentence.to_owned(), |text, name| {
+        let sentence = sentence.replace("{since}", "");
+        placeholders(&sentence).fold(sentence.clone(), |text, name| {
             text.replace(&format!("{{{name}}}"), &name.to_uppercase())
-        });
-        written.replace('`', "")
+        })
     };
     let stored = fs::read_to_string(PAGE).unwrap();
     let mut page = stored.split_once(MARK).unwrap().0.to_owned() + MARK;
@@ -119,12 +133,15 @@ fn manual_lists_all_codes() {
     for kind in kinds.chain(["note".to_owned()]) {
         page += &format!("\n## {kind}\n");
         for code in all().filter(|it| it.kind == kind) {
-            page += &format!(
-                "\n**{}**: `{}; {}`\n",
-                code.name(),
-                plain(code.text),
-                plain(code.remedy)
-            );
+            page += &format!("\n**{}**: `{}`", code.name(), plain(code.text));
+            for step in code.remedy.iter().filter(|it| it.action != RETRIED.action) {
+                let words = plain(&step.words()).replace("ACTION, then ", "");
+                page += &match step.command {
+                    "" => format!("<br>\n{words}"),
+                    command => format!("<br>\n{words}: `{}`", plain(command)),
+                };
+            }
+            page += "\n";
         }
     }
     match std::env::var_os("UPDATE_DOCS") {

@@ -35,12 +35,13 @@ use tracing::{info, warn};
 use self::facts::is_silent;
 pub use self::facts::{DataPathFacts, Facts, MachineFacts};
 use self::judge::{Verdict, judge};
+pub(crate) use self::located::note;
 pub use self::located::{Located, Place};
 use self::read::Reader;
 pub(crate) use self::read::{ConfigFile, Losses, System};
 pub use self::read::{Machine, Sources};
 use self::tracker::{Change, Tracker};
-use crate::api::{CodedStatus, Kind, Note};
+use crate::api::{CodedFinding, CodedStatus, Kind, Note};
 
 /// Shortest and longest interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -53,7 +54,7 @@ const REQUESTS_MAX: usize = 16;
 #[derive(Clone, Debug)]
 pub struct Monitor {
     requests: mpsc::Sender<Request>,
-    latest: watch::Receiver<Vec<Located>>,
+    latest: watch::Receiver<(Vec<Located>, Vec<Note>)>,
     task: AbortHandle,
 }
 
@@ -103,23 +104,21 @@ impl Watcher {
             .into_iter()
             .for_each(log);
         let up = facts.members.iter().filter(|member| !is_silent(member));
-        let findings = self
-            .tracker
-            .findings()
-            .into_iter()
-            .map(|it| (it.finding, it.code));
-        let mut status = CodedStatus::new(facts.me.name().clone(), up.count(), findings);
-        status.notes.extend(notes.iter().map(|it| Note {
-            code: it.code.name(),
-            text: format!("{}; {}", it.text(), it.remedy()),
-        }));
+        let mut status = CodedStatus::new(facts.me.name().clone(), up.count(), []);
+        let findings = self.tracker.findings().into_iter().map(|it| CodedFinding {
+            finding: it.finding,
+            code: it.code,
+            steps: it.steps,
+        });
+        status.findings.extend(findings);
+        status.notes.extend(notes.iter().map(note));
         Ok(status)
     }
 
     async fn run(
         mut self,
         mut requests: mpsc::Receiver<Request>,
-        latest: watch::Sender<Vec<Located>>,
+        latest: watch::Sender<(Vec<Located>, Vec<Note>)>,
     ) {
         let mut tick = interval(PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -151,7 +150,7 @@ impl Watcher {
                     self.pause - PERIOD + until_beat(self.reader.db.unix_time(), PERIOD),
                 );
             }
-            latest.send_replace(self.tracker.findings());
+            latest.send_replace((self.tracker.findings(), status.notes.clone()));
             if let Some(request) = request {
                 // The client may have given up.
                 drop(request.to.send(status));
@@ -165,7 +164,7 @@ impl Monitor {
     #[must_use]
     pub fn start(sources: Sources) -> Self {
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
-        let (sender, latest) = watch::channel(Vec::new());
+        let (sender, latest) = watch::channel(Default::default());
         let task =
             tasks::spawn("findings", Watcher::new(sources).run(received, sender)).abort_handle();
         Self {
@@ -190,12 +189,17 @@ impl Monitor {
 
     /// Returns the findings of the last reading.
     pub fn latest(&self) -> Vec<Located> {
-        self.latest.borrow().clone()
+        self.latest.borrow().0.clone()
+    }
+
+    /// Returns its notes.
+    pub(crate) fn notes(&self) -> Vec<Note> {
+        self.latest.borrow().1.clone()
     }
 
     /// Returns the number of findings of each kind, and of each code that has some.
     pub(crate) fn families(&self) -> Families {
-        let (mut families, findings) = (Families::default(), self.latest.borrow());
+        let (mut families, findings) = (Families::default(), self.latest());
         let kinds = Kind::value_variants().iter().map(|kind| {
             let of_kind = findings.iter().filter(|it| it.finding.kind == *kind);
             (kind.to_string(), of_kind.count() as f64)

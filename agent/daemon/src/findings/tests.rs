@@ -64,6 +64,7 @@ pub(super) fn facts() -> Facts {
             refusal: None,
         },
         members,
+        down_since: BTreeMap::new(),
         mismatches: BTreeMap::new(),
         returns: BTreeMap::new(),
         is_cut_off: false,

@@ -163,7 +163,7 @@ mod tests {
     fn cause(text: &str) -> Cause {
         Cause::new(
             "n1",
-            crate::findings::codes::host_down(text, [192, 0, 2, 1].into(), ""),
+            crate::findings::codes::agent_stopped(text, [192, 0, 2, 1].into(), ""),
         )
     }
 

@@ -14,7 +14,15 @@ const PROGRAMS: &str = "apt-get bridge chmod chown curl dnf docker ethtool firew
 
 /// Returns a message as the user of this command needs it.
 pub fn for_reader(text: &str) -> String {
-    let needs_sudo = match geteuid().is_root() {
+    match needs_sudo() {
+        true => with_sudo(text),
+        false => text.to_owned(),
+    }
+}
+
+/// Returns true if the user of this command gets root's rights from sudo.
+pub fn needs_sudo() -> bool {
+    match geteuid().is_root() {
         // After `sudo -i`, the variable names a shell.
         true => env::var("SUDO_COMMAND").is_ok_and(|it| {
             it.split(' ')
@@ -23,12 +31,12 @@ pub fn for_reader(text: &str) -> String {
         }),
         // Other agents belong to the user.
         false => Path::new("/var/lib/networkdb").exists(),
-    };
-    if needs_sudo {
-        with_sudo(text)
-    } else {
-        text.to_owned()
     }
+}
+
+/// Returns a command line with `sudo` before each program that needs it.
+pub(crate) fn command_with_sudo(command: &str) -> String {
+    with_sudo(&format!("run: {command}")).split_off("run: ".len())
 }
 
 /// A command is in backquotes, or follows `run: ` up to the end.

@@ -302,7 +302,7 @@ async fn create_on_host(
 }
 
 /// Describes a network that was just written. `unstored` is the error of the disk, if there was one.
-async fn with_warnings(
+pub(super) async fn with_warnings(
     cluster: &Definitions,
     network: &NetworkDefinition,
     unstored: Option<String>,

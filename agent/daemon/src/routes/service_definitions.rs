@@ -12,7 +12,7 @@ use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_que
 use futures_util::future::join_all;
 use libnetwork::cluster::{self, Definitions, ServiceRecord, VipRequest};
 use libnetwork::hosts::{Capability, Host};
-use libnetwork::services::{PortRule, Selection, ServiceOptions, checked_ports};
+use libnetwork::services::{PortRule, Ports, Selection, ServiceOptions, checked_ports};
 use libnetwork::{Name, ServiceDefinition};
 use overlay_sync::record::Protocol;
 use overlay_sync::service::Scheduler;
@@ -312,25 +312,34 @@ async fn mark_used(rpc: &Rpc, services: &mut [ServiceDetails]) {
     }
 }
 
-/// Names the hosts that do not open the ports of a service, because of their version or another program.
 async fn with_warnings(
     rpc: &Rpc,
     mut service: ServiceDetails,
 ) -> Result<Json<ServiceDetails>, Problem> {
-    let (ports, hosts) = (service.all_ports(), rpc.parts.definitions.hosts().await?);
+    let warnings = warnings_of(rpc, &service.all_ports(), service.selection()).await?;
+    service.warnings.extend(warnings);
+    Ok(Json(service))
+}
+
+/// Names the hosts that do not open the ports of a service, because of their version or another program.
+pub(super) async fn warnings_of(
+    rpc: &Rpc,
+    ports: &Ports,
+    selection: Option<Selection>,
+) -> Result<Vec<String>, Problem> {
+    let (mut warnings, hosts) = (Vec::new(), rpc.parts.definitions.hosts().await?);
     if let (false, Err(old)) = (ports.is_empty(), hosts.require(Capability::Services)) {
-        service.warnings.push(format!(
+        warnings.push(format!(
             "its ports are closed on hosts with an older version: {}",
             old.host_list()
         ));
     }
-    let needed = if service.near {
-        Capability::Near
-    } else {
-        Capability::ServiceOptions
+    let needed = match selection == Some(Selection::Near) {
+        true => Capability::Near,
+        false => Capability::ServiceOptions,
     };
-    if let (Some(_), Err(old)) = (service.selection(), hosts.require(needed)) {
-        service.warnings.push(format!(
+    if let (Some(_), Err(old)) = (selection, hosts.require(needed)) {
+        warnings.push(format!(
             "its scheduler has no effect on hosts with an older version: {}",
             old.host_list()
         ));
@@ -367,10 +376,8 @@ async fn with_warnings(
                 )),
             }
         });
-    service
-        .warnings
-        .extend(join_all(asked).await.into_iter().flatten());
-    Ok(Json(service))
+    warnings.extend(join_all(asked).await.into_iter().flatten());
+    Ok(warnings)
 }
 
 /// Returns the numbers of containers of the services whose networks this host is in.

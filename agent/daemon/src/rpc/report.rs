@@ -10,6 +10,7 @@ use libnetwork::{cluster, engine};
 use serde::{Deserialize, Serialize};
 
 use super::{Rpc, now};
+use crate::api::Note;
 use crate::api::cluster::{ClusterContainer, ClusterNetwork, Health};
 use crate::findings::Located;
 use crate::parts::Parts;
@@ -27,6 +28,7 @@ pub(crate) struct Report {
     /// Addresses that it holds for balancers, stopped containers and other programs, by network.
     pub(crate) reserved: BTreeMap<String, Vec<IpAddr>>,
     pub(crate) findings: Vec<Located>,
+    pub(crate) notes: Vec<Note>,
     /// Its services of Compose that have a volume, each with the id of a network.
     pub(crate) with_volumes: BTreeSet<(String, String)>,
     /// The implementation of its WireGuard device.
@@ -91,6 +93,7 @@ impl Rpc {
                 .map(|it| it.services_with_volumes())
                 .unwrap_or_default(),
             findings: monitor.latest().into_iter().take(FINDINGS_MAX).collect(),
+            notes: monitor.notes().into_iter().take(FINDINGS_MAX).collect(),
             took: now() - start,
             containers,
         })

@@ -344,6 +344,16 @@ impl AgentArgs {
             .or_else(diagnostic::default_socket)
     }
 
+    /// Returns the address of the web page, or `None` if the diagnostic server has no fixed port.
+    pub fn page(&self) -> Option<String> {
+        let mut at = self.diagnostic_addr().filter(|it| it.port() > 0)?;
+        if at.ip().is_unspecified() {
+            at.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+        let tls = self.diagnostic_tls_cert.as_ref().map_or("", |_| "s");
+        Some(format!("http{tls}://{at}/ui"))
+    }
+
     /// Returns the address of the diagnostic server, or `None` if it is off.
     pub(crate) fn diagnostic_addr(&self) -> Option<std::net::SocketAddr> {
         let ip = self.diagnostic_addr.unwrap_or(Ipv4Addr::LOCALHOST.into());

@@ -4,10 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::cluster::{ClusterFinding, ClusterHost};
-use crate::api::{Finding, Kind};
+use libnetwork::fault::remedy::{ANY, HERE};
+
+use crate::api::cluster::{Cluster, ClusterFinding};
+use crate::api::{Finding, Kind, RemedyStep};
 use crate::findings::Located;
-use crate::names::line;
+use crate::names::{line, shown};
+
+/// Largest number of hosts that a step names.
+const NAMED_MAX: usize = 5;
 
 /// A finding with the positions of the host that reports it, and of the one that it is about.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +31,7 @@ enum Key<'a> {
 }
 
 /// Returns one finding for each cause, the most important first.
-pub(super) fn causes(all: Vec<Reported<'_>>, hosts: &[ClusterHost]) -> Vec<ClusterFinding> {
+pub(super) fn causes(all: Vec<Reported<'_>>, cluster: &Cluster) -> Vec<ClusterFinding> {
     let mut accusers: BTreeMap<(Kind, usize), BTreeSet<usize>> = BTreeMap::new();
     let mut closed = BTreeSet::new();
     for Reported { found, by, about } in &all {
@@ -87,13 +92,13 @@ pub(super) fn causes(all: Vec<Reported<'_>>, hosts: &[ClusterHost]) -> Vec<Clust
         };
         groups.entry(key).or_default().push(reported);
     }
-    let merged = groups.into_values().map(|group| merged(group, hosts));
+    let merged = groups.into_values().map(|group| merged(group, cluster));
     let mut merged: Vec<ClusterFinding> = merged.collect();
     merged.sort_by_key(|it| it.finding.kind);
     merged
 }
 
-fn merged(mut group: Vec<Reported<'_>>, hosts: &[ClusterHost]) -> ClusterFinding {
+fn merged(mut group: Vec<Reported<'_>>, cluster: &Cluster) -> ClusterFinding {
     // A host knows more about itself than the others do.
     group.sort_by_key(|it| (it.about != Some(it.by), it.by));
     let Finding {
@@ -110,7 +115,9 @@ fn merged(mut group: Vec<Reported<'_>>, hosts: &[ClusterHost]) -> ClusterFinding
     };
     let is_own = |it: &Reported<'_>| it.about == Some(it.by);
     let reporters = group.iter().filter(|it| is_own(it) == is_own(&group[0]));
-    let mut nodes: Vec<String> = reporters.map(|it| hosts[it.by].node.clone()).collect();
+    let mut nodes: Vec<String> = reporters
+        .map(|it| cluster.hosts[it.by].node.clone())
+        .collect();
     nodes.dedup();
     let finding = Finding {
         kind: *kind,
@@ -120,12 +127,38 @@ fn merged(mut group: Vec<Reported<'_>>, hosts: &[ClusterHost]) -> ClusterFinding
     };
     let mut merged = ClusterFinding::new(finding, nodes);
     merged.code.clone_from(&group[0].found.code);
+    merged.steps.clone_from(&group[0].found.steps);
+    // Hosts with the same words have the same fault. Those that report another host have one together.
+    let count = if group[0].about.is_some() {
+        1
+    } else {
+        merged.nodes.len()
+    };
+    locate_steps(&mut merged.steps, &merged.nodes[..count], cluster);
     merged
+}
+
+/// Names the hosts that have a finding or a note in its steps, because the reader may be at another one.
+pub(super) fn locate_steps(steps: &mut [RemedyStep], nodes: &[String], cluster: &Cluster) {
+    let names = Vec::from_iter(nodes.iter().map(|it| shown(cluster.host_name(it))));
+    for step in steps {
+        step.host = match (step.host.as_str(), &names[..]) {
+            // It may need the network that the finding is about.
+            (ANY, [first, ..]) if !nodes.contains(&cluster.node) => first.clone(),
+            // Words alone can be about any host, as in "start it".
+            ("", _) if step.command.is_empty() => continue,
+            ("" | HERE, [only]) => only.clone(),
+            ("" | HERE, all) if all.len() <= NAMED_MAX => format!("each of {}", all.join(", ")),
+            ("" | HERE, _) => "each host that reports it".to_owned(),
+            (_, _) => continue,
+        };
+    }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::api::cluster::ClusterHost;
     use crate::findings::Place;
 
     pub(in crate::survey) fn found(
@@ -151,6 +184,7 @@ pub(super) mod tests {
             finding,
             place,
             code: None,
+            steps: Vec::new(),
             cause: None,
         }
     }
@@ -174,7 +208,11 @@ pub(super) mod tests {
                 by: usize::from(*by),
                 about: about.map(usize::from),
             });
-        let merged = causes(reported.collect(), &hosts.collect::<Vec<_>>()).into_iter();
+        let cluster = Cluster {
+            hosts: hosts.collect(),
+            ..Cluster::default()
+        };
+        let merged = causes(reported.collect(), &cluster).into_iter();
         merged
             .map(|it| {
                 format!(
@@ -213,6 +251,30 @@ pub(super) mod tests {
         let of = |(by, to)| (by, Kind::Tunnel, Some(to), "a");
         let all = [(0, 1), (2, 1), (1, 3), (1, 4)].map(of);
         assert_eq!(lines(&all), ["h0,h2: tunnel Some(1) a"]);
+    }
+
+    #[test]
+    fn steps_name_the_hosts_on_which_they_are_made() {
+        let cluster = Cluster {
+            node: "h0".to_owned(),
+            ..Cluster::default()
+        };
+        let hosts = |nodes: &[&str]| {
+            let mut steps = ["", HERE, ANY, "a manager"].map(|host| RemedyStep {
+                host: host.to_owned(),
+                command: "a".to_owned(),
+                ..RemedyStep::default()
+            });
+            locate_steps(
+                &mut steps,
+                &Vec::from_iter(nodes.iter().map(ToString::to_string)),
+                &cluster,
+            );
+            steps.map(|it| it.host.replace('"', ""))
+        };
+        assert_eq!(hosts(&["h1"]), ["h1", "h1", "h1", "a manager"]);
+        let both = "each of h0, h1";
+        assert_eq!(hosts(&["h0", "h1"]), [both, both, ANY, "a manager"]);
     }
 
     #[test]

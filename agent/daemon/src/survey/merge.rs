@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libnetwork::hosts::Host;
+use libnetwork::inventory::Inventory;
 use libnetwork::services::ports_text;
 use libnetwork::{Networks, ServiceDefinition};
 use networkdb::NetworkId;
@@ -13,13 +14,13 @@ use overlay_sync::relay::is_inner;
 use overlay_sync::relay::paths::{Path, Route};
 
 use super::common::{self, Reported};
+use crate::api::Kind;
 use crate::api::cluster::{
     BrokenTunnel, Cluster, ClusterContainer, ClusterHost, ClusterNetwork, ClusterService, HostState,
 };
-use crate::api::{Kind, Note};
 use crate::directory::Directory;
 use crate::findings::{Located, codes};
-use crate::names::{foreign, line};
+use crate::names::{down_for, line};
 use crate::rpc::Report;
 
 /// Returns the offsets of the addresses that hosts which are down hold in a network.
@@ -33,6 +34,10 @@ pub(super) struct Answer {
     /// The path that this host has chosen to it.
     pub(super) path: Option<Path>,
     pub(super) report: Result<Arc<Report>, String>,
+    /// The Unix time since which it has been down, and the seconds since then.
+    pub(super) outage: Option<(u64, u64)>,
+    /// The containers that it has last published, if it has sent no report.
+    pub(super) last: Option<Inventory>,
 }
 
 /// A host as the database knows it.
@@ -116,35 +121,9 @@ pub(super) fn cluster(
         found,
         by,
     });
-    cluster.findings = common::causes(all.collect(), &cluster.hosts);
-    cluster.notes = split_volumes(&answers, directory);
+    cluster.findings = common::causes(all.collect(), &cluster);
+    cluster.notes = super::notes::all(&answers, &cluster);
     cluster
-}
-
-/// Finds the services of Compose that have one name in a network, and a volume on each of several hosts.
-fn split_volumes(answers: &[Answer], directory: &Directory) -> Vec<Note> {
-    let mut hosts: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    for answer in answers {
-        for service in answer.report.iter().flat_map(|it| &it.with_volumes) {
-            hosts
-                .entry(service)
-                .or_default()
-                .push(foreign(directory.host(&answer.host.node)));
-        }
-    }
-    hosts.retain(|_, hosts| hosts.len() > 1);
-    let causes = hosts
-        .iter()
-        .map(|((service, _), hosts)| codes::volume_on_several_hosts(service, hosts.join(", ")));
-    let notes = BTreeSet::from_iter(causes).into_iter().map(|cause| {
-        let mut note = Note::default();
-        (note.code, note.text) = (
-            cause.code.name(),
-            format!("{}; {}", cause.text(), cause.remedy()),
-        );
-        note
-    });
-    notes.collect()
 }
 
 fn host(
@@ -201,6 +180,16 @@ fn host(
         }
         Err(reason) => {
             host.state = asked.state;
+            (host.down_since, host.down_seconds) = answer.outage.unzip();
+            host.last_containers = answer
+                .last
+                .as_ref()
+                .map(|it| last_containers(it, &asked.node));
+            host.last_containers_omitted = answer
+                .last
+                .as_ref()
+                .map(|it| it.omitted)
+                .filter(|it| *it > 0);
             host.reason = Some(match asked.state {
                 HostState::Old => "it has not stated its version".to_owned(),
                 HostState::Up | HostState::Silent | HostState::Down => line(reason),
@@ -208,6 +197,24 @@ fn host(
         }
     }
     host
+}
+
+fn last_containers(inventory: &Inventory, node: &str) -> Vec<ClusterContainer> {
+    let all = inventory
+        .containers
+        .iter()
+        .cloned()
+        .map(|it| ClusterContainer {
+            name: it.name,
+            node: node.to_owned(),
+            network: it.network.to_string(),
+            addresses: it.addresses,
+            service: it.service,
+            ..ClusterContainer::default()
+        });
+    let mut all = Vec::from_iter(all);
+    all.sort_by_cached_key(|it| natural(&it.name));
+    all
 }
 
 fn service(defined: &ServiceDefinition) -> ClusterService {
@@ -291,7 +298,9 @@ fn unanswered(
         let (name, reason) = (&host.name, host.reason.as_ref()?);
         let cause = match host.state {
             HostState::Old => codes::report_of_old_host(name, reason),
-            HostState::Down => codes::report_of_down_host(name, reason),
+            HostState::Down => {
+                codes::report_of_down_host(name, reason, down_for(host.down_seconds))
+            }
             HostState::Up | HostState::Silent => codes::report_unanswered(name, reason),
         };
         Some(Located::new(&cause, &str::to_owned))
@@ -324,6 +333,8 @@ mod tests {
         };
         let report = report.map(Arc::new).ok_or("timeout\n".to_owned());
         Answer {
+            outage: None,
+            last: None,
             host,
             round_trip: None,
             path: None,

@@ -5,8 +5,10 @@
 
 mod common;
 mod merge;
+mod notes;
 mod peers;
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use std::time::Duration;
 use futures_util::future::{OptionFuture, join_all};
 use libnetwork::cluster;
 use libnetwork::hosts::Host;
+use libnetwork::inventory::Inventory;
 use networkdb::internal::node::{Closed, MemberStatus};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -67,6 +70,10 @@ impl Survey {
             definitions.hosts().await?,
             definitions.membership.refresh().await?,
         );
+        let (outages, now) = (
+            BTreeMap::from_iter(map.lives().outages()),
+            db.unix_time().as_secs(),
+        );
         let turns = Semaphore::new(CHECKS_MAX);
         let answers = join_all(hosts.iter().map(async |host| {
             let entry = map.get(&host.id);
@@ -84,6 +91,13 @@ impl Survey {
                 host: host.into(),
                 round_trip: measured.and(member.and_then(|it| it.round_trip).or(measured)),
                 path: entry.and_then(|it| it.path),
+                outage: outages
+                    .get(&host.id)
+                    .map(|it| (*it, now.saturating_sub(*it))),
+                last: answered
+                    .as_ref()
+                    .err()
+                    .and_then(|_| Inventory::of(db, &host.id)),
                 report: answered.map(|it| it.0),
             }
         }));

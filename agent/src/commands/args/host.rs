@@ -60,7 +60,8 @@ pub(crate) struct InitArgs {
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct JoinArgs {
     /// Invitation from `networkdb init` or `networkdb invite`, or a token; - reads standard input
-    pub(crate) invitation: String,
+    #[arg(value_name = "INVITATION", required = true)]
+    pub(crate) invitation: Vec<String>,
     #[command(flatten)]
     pub(crate) flags: HostFlags,
 }
@@ -164,10 +165,13 @@ pub(crate) struct ConfigArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ConfigAction {
-    /// Print a setting of the file, or all as JSON
+    /// Print the value of a setting that is in effect, or all as JSON
     Get {
         /// A flag of `networkdb agent`, without its dashes
         key: Option<String>,
+        /// Print only what the file has, without the defaults
+        #[arg(long)]
+        stored: bool,
     },
     /// Change settings, and apply them to a running agent
     ///

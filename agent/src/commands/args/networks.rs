@@ -169,6 +169,22 @@ pub(crate) struct NamedNetworksArgs {
 }
 
 #[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ExportArgs {
+    /// Format of the file
+    #[arg(long, short, value_name = "FORMAT", default_value = "json")]
+    pub(crate) output: ExportFormat,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+/// Format of a file with definitions.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
+pub(crate) enum ExportFormat {
+    Json,
+    Yaml,
+}
+
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ApplyArgs {
     /// File in the format of `networkdb export`, as JSON or YAML; - for standard input
     pub(crate) file: PathBuf,

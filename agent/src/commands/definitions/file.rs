@@ -28,6 +28,20 @@ const LISTED_MAX: usize = 100_000;
 /// Limit on the length of an error that quotes the file.
 const ERROR_MAX: usize = 400;
 
+/// The forms of the keys that have a list or a map. An error about one of them shows it.
+const FORMS: [(&str, &str); 10] = [
+    ("networks", "[{name: app}]"),
+    ("services", "[{name: web, network: app}]"),
+    ("subnets", "[10.9.0.0/24]"),
+    ("ip_ranges", "[10.9.0.128/25]"),
+    ("gateways", "[10.9.0.1]"),
+    ("aux_addresses", "{router: 10.9.0.2}"),
+    ("labels", "{team: shop}"),
+    ("discovery_prefixes", "[traefik.]"),
+    ("aliases", "[www]"),
+    ("ports", "[\"8080:80\"]"),
+];
+
 /// Networks and services.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
@@ -188,12 +202,35 @@ impl File {
             // Many services may share one anchor. The other limits bound the result.
             budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false },
         };
-        let file: Option<Self> = serde_saphyr::from_str_with_options(text, options)
-            .map_err(|error| error.render_with_formatter(&serde_saphyr::UserMessageFormatter))?;
+        let mut track = serde_path_to_error::Track::new();
+        let file = serde_saphyr::with_deserializer_from_str_with_options(text, options, |yaml| {
+            Option::<Self>::deserialize(serde_path_to_error::Deserializer::new(yaml, &mut track))
+        });
+        let file = file.map_err(|error| {
+            let reason = error.render_with_formatter(&serde_saphyr::UserMessageFormatter);
+            with_key(&track.path().to_string(), &reason)
+        })?;
         file.ok_or_else(|| {
             "it is empty; expected `networks` or `services`, as `networkdb export` prints them"
                 .to_owned()
         })
+    }
+
+    pub(super) fn to_yaml(&self) -> anyhow::Result<String> {
+        Ok(serde_saphyr::to_string(self)?)
+    }
+}
+
+/// Adds the key and its form to an error in YAML.
+fn with_key(path: &str, reason: &str) -> String {
+    let reason = reason
+        .replace("sequence start", "a list")
+        .replace("mapping start", "a map");
+    let key = path.rsplit('.').next().and_then(|it| it.split('[').next());
+    match FORMS.iter().find(|(name, _)| Some(*name) == key) {
+        Some((name, form)) => format!("{path}: {reason}; the form is {name}: {form}"),
+        None if [".", "?"].contains(&path) => reason,
+        None => format!("{path}: {reason}"),
     }
 }
 
@@ -335,6 +372,41 @@ mod tests {
             format!("{expected:#}").replace(",\n", ", # why\n"),
         ] {
             assert_eq!(json!(File::parse(&text).unwrap()), expected);
+        }
+    }
+
+    #[test]
+    fn exported_yaml_is_read_as_it_was() {
+        let texts = json!({"a": "1.10", "b": "no", "c": "", "d": "~", "e": "x: y # z\n\n// w\n", "on": "22:22"});
+        let services = json!([{"name": "007", "network": "no", "ports": ["22:22", "53:53/udp"]}]);
+        let expected = json!({"networks": [{"name": "no", "subnets": ["10.9.0.0/24"], "labels": texts}], "services": services});
+        let yaml = File::parse(&expected.to_string())
+            .unwrap()
+            .to_yaml()
+            .unwrap();
+        assert!(yaml.starts_with("networks:\n"), "{yaml}");
+        assert_eq!(json!(File::parse(&yaml).unwrap()), expected);
+    }
+
+    #[test]
+    fn error_in_yaml_names_the_key_and_its_form() {
+        for (text, key, form) in [
+            (
+                "networks:\n- name: a\n  subnets: 10.9.0.0/24",
+                "networks[0].subnets: ",
+                "subnets: [10.9.0.0/24]",
+            ),
+            (
+                "networks:\n  app:\n    internal: true",
+                "networks: ",
+                "networks: [{name: app}]",
+            ),
+        ] {
+            let error = File::parse(text).unwrap_err();
+            assert!(
+                error.starts_with(key) && error.ends_with(form) && error.contains("a list"),
+                "{error}"
+            );
         }
     }
 

@@ -7,21 +7,20 @@ mod refusals;
 
 use std::process::ExitCode;
 
-use agent::api::definitions::overlay;
+use agent::api::definitions::{Preview, overlay};
 use agent::api::encryption::Encryption;
 use agent::api::hosts::Hosts;
 use agent::api::networks::{NetworkDetails, NetworkList};
-use agent::api::services::{ServiceDetails, ServiceList};
+use agent::api::services::{ServiceDetails, ServiceList, ServiceRequest};
 use anyhow::Result;
 use daemon::names::line;
 use daemon::process::{print_error, print_line};
-use diagnostic::flags::ServerArgs;
 use diagnostic::{Client, ClientError};
 
 use self::file::{File, Network, Service};
 use self::plan::{Present, Step};
 use self::refusals::Forecast;
-use super::args::ApplyArgs;
+use super::args::{ApplyArgs, ExportArgs, ExportFormat};
 use super::report::{Refused, exit_code, print_json};
 use super::{closing, cluster};
 
@@ -29,9 +28,16 @@ use super::{closing, cluster};
 const ERRORS_MAX: usize = 20;
 
 /// Runs `export`.
-pub(crate) async fn export(server: &ServerArgs) -> Result<ExitCode> {
-    let client = server.client()?;
-    let printed = async { print_json(&file_of(&read(&client).await?)) };
+pub(crate) async fn export(args: &ExportArgs) -> Result<ExitCode> {
+    let client = args.server.client()?;
+    let printed = async {
+        let file = file_of(&read(&client).await?);
+        match args.output {
+            ExportFormat::Json => print_json(&file)?,
+            ExportFormat::Yaml => print_line(file.to_yaml()?.trim_end()),
+        }
+        Ok(())
+    };
     Ok(exit_code(&client, printed.await))
 }
 
@@ -131,24 +137,36 @@ async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
             "warning: network {name} {state} encrypted, because the cluster encrypts all new networks"
         ));
     }
+    run_steps(client, &steps, (&file, &present), args.dry_run).await
+}
+
+/// Performs the steps, or says what they would do. Prints the same warnings in both cases.
+async fn run_steps(
+    client: &Client,
+    steps: &[Step],
+    (file, present): (&File, &Present),
+    is_dry_run: bool,
+) -> Result<()> {
     if steps.is_empty() {
         print_line("nothing to change");
     }
-    for step in &steps {
+    for step in steps {
         let (subject, done) = describe(step);
-        if args.dry_run {
+        let warnings = if is_dry_run {
             print_line(&format!("{subject} would be {done}"));
-            changes::lines(step, &present)
+            changes::lines(step, present)
                 .iter()
                 .for_each(|it| print_line(&line(it)));
-            continue;
-        }
-        let warnings = perform(client, step).await.inspect_err(|_| {
-            print_error(&format!(
-                "{subject} was not {done}; to continue, remove the cause and run the command again"
-            ));
-        })?;
-        print_line(&format!("{subject} {done}"));
+            preview(client, step, file).await?
+        } else {
+            let warnings = perform(client, step).await.inspect_err(|_| {
+                print_error(&format!(
+                    "{subject} was not {done}; to continue, remove the cause and run the command again"
+                ));
+            })?;
+            print_line(&format!("{subject} {done}"));
+            warnings
+        };
         for warning in warnings {
             print_error(&format!("warning: {subject}: {}", line(&warning)));
         }
@@ -223,6 +241,36 @@ fn describe(step: &Step) -> (String, &'static str) {
         Step::UpdateService(network, name, _) => {
             (format!("service {name} of network {network}"), "updated")
         }
+    }
+}
+
+/// Returns the warnings that a step would get from the agent.
+async fn preview(client: &Client, step: &Step, file: &File) -> Result<Vec<String>> {
+    let call = match step {
+        Step::CreateNetwork(new) | Step::AddToSwarm(new) => Preview::network(new),
+        Step::Encrypt(name) | Step::UpdateNetwork(name, _) | Step::SetFeatures(name, _) => {
+            let found = file.networks.iter().find(|it| it.name == *name);
+            Preview::network(&found.expect("the plan follows the file").request())
+        }
+        Step::CreateService(new) => Preview::service(new),
+        Step::ReleasePorts(network, name, change) | Step::UpdateService(network, name, change) => {
+            let mut new = ServiceRequest::new(network.to_string(), name.clone());
+            (new.ports, new.port_rules) = (
+                change.ports.clone(),
+                change.port_rules.clone().unwrap_or_default(),
+            );
+            (new.scheduler, new.near) = (change.scheduler, change.near);
+            Preview::service(&new)
+        }
+    };
+    match agent::call(client, &call).await {
+        Err(ClientError::Refused(problem)) if [403, 404].contains(&problem.status().as_u16()) => {
+            Ok(vec![
+                "its warnings are not known, because they need sudo and an agent of this version"
+                    .to_owned(),
+            ])
+        }
+        preview => Ok(preview?.warnings),
     }
 }
 

@@ -1,10 +1,13 @@
 //! `networkdb add`: copies this program to other hosts over SSH, and joins them.
 
-use std::fs::File;
+use std::ffi::OsStr;
+use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{IpAddr, ToSocketAddrs as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::process::parent_id;
 use std::process::{Child, Command, ExitCode, Stdio};
-use std::thread;
+use std::{env, thread};
 
 use agent::api::invitations::Invitation;
 use anyhow::{Context as _, Result, bail, ensure};
@@ -12,8 +15,9 @@ use daemon::address::read_host;
 use daemon::process::{print_error, print_line};
 use libnetwork::membership::address::{Named, Stored, Wanted, is_domain};
 
-use super::{Home, address, check_membership, check_root, current_token, encryption, invite, up};
+use super::{Home, address, check_membership, current_token, encryption, invite, root, up};
 use crate::commands::args::{AddArgs, HostFlags, UpArgs};
+use crate::commands::user::Account;
 
 /// Start of the line in which a host describes itself. Its login scripts may print others.
 const GREETING: &str = "networkdb-host ";
@@ -42,9 +46,17 @@ const SCRIPT: &str = concat!(
 /// Exit code of the script if the host cannot run the program.
 const CANNOT_RUN: i32 = 126;
 
+/// Exit code of ssh itself.
+const NO_LOGIN: i32 = 255;
+
+/// ssh has not logged in. The text is its reason.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct NoLogin(String);
+
 /// Runs the command. This host becomes a member first.
 pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
-    check_root()?;
+    root::require()?;
     let name = Named::in_setting(
         args.advertise_addr.as_ref(),
         &read_host([])?,
@@ -159,10 +171,33 @@ fn resolve(host: &str) -> Option<IpAddr> {
     addrs.map(|addr| addr.ip()).min_by_key(IpAddr::is_ipv6)
 }
 
-/// Joins a host. Returns the sentences about it.
+/// Joins a host with the keys of the user who has called sudo, or else with those of root. Returns the sentences about it.
 fn join(host: &str, lines: &str, token: &str) -> Result<String> {
-    let (user, name, port) = split(host);
+    let as_root = || join_with(Command::new("ssh"), host, lines, token);
+    let Some(caller) = env::var("SUDO_UID").ok().filter(|it| it != "0") else {
+        return as_root();
+    };
     let mut ssh = Command::new("ssh");
+    Account::find(&caller)?.apply(&mut ssh, false);
+    // sudo removes this variable, but still has it itself.
+    let variables = fs::read(format!("/proc/{}/environ", parent_id())).unwrap_or_default();
+    let mut variables = variables.split(|it| *it == 0);
+    if let Some(socket) = variables.find_map(|it| it.strip_prefix(b"SSH_AUTH_SOCK=")) {
+        ssh.env("SSH_AUTH_SOCK", OsStr::from_bytes(socket));
+    }
+    match join_with(ssh, host, lines, token) {
+        Err(first) if first.is::<NoLogin>() => {
+            as_root().map_err(|error| match error.is::<NoLogin>() {
+                true => first.context("ssh logs in neither as you nor as root"),
+                false => error,
+            })
+        }
+        joined => joined,
+    }
+}
+
+fn join_with(mut ssh: Command, host: &str, lines: &str, token: &str) -> Result<String> {
+    let (user, name, port) = split(host);
     ssh.args(port.map(|port| format!("-p{port}")));
     // The host is no option, even if it begins with a dash.
     ssh.args(["--", &format!("{user}{name}"), &format!("sh -c '{SCRIPT}'")]);
@@ -197,7 +232,14 @@ fn join(host: &str, lines: &str, token: &str) -> Result<String> {
         Ok(_) | Err(_) if status.code() == Some(CANNOT_RUN) => bail!(
             "it cannot run this program: {errors}. Install the package there, or use a static build: cargo xtask dist --target \
              {}-unknown-linux-musl",
-            std::env::consts::ARCH
+            env::consts::ARCH
+        ),
+        Err(_) if status.code() == Some(NO_LOGIN) => {
+            Err(NoLogin(format!("{errors} (ssh: {status})")).into())
+        }
+        Ok(_) | Err(_) if errors.starts_with("sudo") => bail!(
+            "{errors}. This command cannot type a password for sudo there, so add the host as root@{name}, or run the command that \
+             `networkdb invite` prints on it"
         ),
         Ok(_) | Err(_) => bail!("{errors} (ssh: {status})"),
     }

@@ -20,7 +20,7 @@ use tempfile::NamedTempFile;
 
 use super::home::{Config, Home};
 use super::start::{go_back, resume, start_agent};
-use super::{check_root, service};
+use super::{effective, root, service};
 use crate::commands::args::{ConfigAction, ConfigArgs};
 
 /// Runs the command.
@@ -30,9 +30,12 @@ pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
         .clone()
         .unwrap_or_else(|| Home::default().config());
     if args.config.is_none() && !path.exists() {
-        check_root()?;
-        bail!(
-            "this host has no settings yet: run `networkdb init` or `networkdb join`, or name a file with --config"
+        root::require()?;
+        Home::default().restore_config()?;
+        ensure!(
+            path.exists(),
+            "{}. To use another file, name it with --config",
+            daemon::NO_CLUSTER
         );
     }
     let is_change = matches!(
@@ -43,7 +46,10 @@ pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
         resume(&Home::default()).await?;
     }
     let (before, after) = match &args.action {
-        ConfigAction::Get { key } => return get(&path, key.as_deref()),
+        ConfigAction::Get { key, stored } => {
+            let home = args.config.is_none().then(Home::default);
+            return get((&path, home.as_ref()), key.as_deref(), *stored).await;
+        }
         ConfigAction::Check => {
             secrets::refuse(&path)?;
             check_settings(&read_config(&path)?)
@@ -78,20 +84,28 @@ pub(super) fn canonical_all(mut config: Config) -> Result<Config> {
     Ok(config)
 }
 
-fn get(path: &Path, key: Option<&str>) -> Result<()> {
+/// Prints settings. `home` is given if they are those of the agent of this host.
+async fn get(
+    (path, home): (&Path, Option<&Home>),
+    key: Option<&str>,
+    is_stored: bool,
+) -> Result<()> {
     read_config(path)?;
     let mut config = read(path)?;
     config.retain(|_, value| !value.is_null());
-    let config = canonical_all(config)?;
+    let mut config = canonical_all(config)?;
+    if !is_stored {
+        config = effective::all(config, home).await?;
+    }
     let Some(key) = key else {
         print_line(&hide_secrets(&serde_json::to_string_pretty(&config)?));
         return Ok(());
     };
     check_key(key)?;
-    ensure!(
-        config.contains_key(key),
-        "{key} is not set, so it has the default of `networkdb agent --help`"
-    );
+    if config.get(key).is_none_or(Value::is_null) {
+        ensure!(!is_stored, "{key} is not set in the file");
+        return effective::refuse_unset(key);
+    }
     print_line(&describe(config.get(key)));
     Ok(())
 }
@@ -249,7 +263,7 @@ fn refusal(key: &str, before: &Config, after: &Config) -> Option<String> {
 
 /// Gives new settings to the agent of this host, and returns a line about that.
 async fn apply(before: &Config, after: &Config, changed: &[&str]) -> Result<&'static str> {
-    check_root()?;
+    root::require()?;
     if let Some(reason) = changed.iter().find_map(|key| refusal(key, before, after)) {
         bail!("nothing has changed: {reason}");
     }

@@ -37,7 +37,8 @@ pub(crate) async fn init(args: InitArgs) -> Result<ExitCode> {
 pub(crate) async fn join(args: JoinArgs) -> Result<ExitCode> {
     up(&UpArgs {
         form: Form::Join,
-        join: Some(args.invitation),
+        // A line that was wrapped has several words.
+        join: Some(args.invitation.join(" ")),
         flags: args.flags,
         ..UpArgs::default()
     })
@@ -81,6 +82,9 @@ pub(super) async fn print_next_step(home: &Home, form: Form) -> Result<()> {
     match form {
         Form::Init => {
             let (invitation, _) = invite::create(home, invite::LIFE, 1).await?;
+            if let Some(page) = home.settings().page() {
+                print_line(&format!("Its web page is {page}"));
+            }
             print_line(
                 "\nTo add a host, run this there within an hour. It works once, and calls sudo itself:",
             );

@@ -182,7 +182,7 @@ impl Home {
             None => {
                 let missing = format!("the gossip key {} is missing", path.display());
                 let remedy = format!(
-                    "run the command that `networkdb token` prints on another host. If there is none, run `(umask 077; networkdb keygen >{})`",
+                    "run the command that `networkdb invite` prints on another host. If there is none, run `(umask 077; networkdb keygen >{})`",
                     shell_word(&path.to_string_lossy())
                 );
                 ensure!(!self.config().exists(), "{missing}: {remedy}");

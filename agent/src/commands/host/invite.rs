@@ -154,12 +154,8 @@ async fn revoke_all(texts: &[String]) -> Result<ExitCode> {
         return Ok(code);
     }
     let ids = numbers.iter().map(|it| show(*it));
-    super::check_root_for(
-        ["invite", "revoke"]
-            .map(str::to_owned)
-            .into_iter()
-            .chain(ids),
-    )?;
+    let words = ["invite", "revoke"].map(str::to_owned).into_iter();
+    super::root::require_for(&Vec::from_iter(words.chain(ids)))?;
     let (home, logged) = (
         super::own_home()?,
         env::var("SUDO_COMMAND").unwrap_or_default(),

@@ -6,6 +6,7 @@ mod add;
 mod address;
 mod claims;
 mod config;
+mod effective;
 mod encryption;
 mod forms;
 mod home;
@@ -22,7 +23,6 @@ mod token;
 mod token_input;
 mod up;
 
-use std::env;
 use std::process::ExitCode;
 
 use agent::api::CodedStatus;
@@ -32,8 +32,6 @@ use daemon::findings::codes::{ALL, Name};
 use daemon::process::print_line;
 use diagnostic::api::{Member, Members, Node, StateName};
 use diagnostic::{Call, ClientError};
-use networkdb::internal::input::shell_word;
-use rustix::process::geteuid;
 
 pub(crate) use self::add::add;
 pub(crate) use self::config::config;
@@ -44,6 +42,7 @@ pub(crate) use self::leave::{LEFT, can_leave, is_started_by_up, leave};
 pub(crate) use self::service::allow_resolved;
 use self::token::JoinToken;
 pub(crate) use self::up::up;
+use super::root;
 
 /// Members in a token. One that is up suffices.
 const MEMBERS_MAX: usize = 4;
@@ -53,7 +52,7 @@ const REMOVED: &str = "this host was removed from the cluster for good, so it ca
 
 /// Stops the agent. Containers keep their network.
 pub(crate) fn down() -> Result<ExitCode> {
-    check_root()?;
+    root::require()?;
     print_line(match service::stop(&Home::default())? {
         true => {
             "The agent has stopped. Containers keep their networks. `networkdb up` starts it again."
@@ -75,12 +74,9 @@ pub(crate) async fn token(is_forced: bool) -> Result<ExitCode> {
 
 /// Returns the directory of a member, for a command that reads its keys.
 fn own_home() -> Result<Home> {
-    check_root()?;
+    root::require()?;
     let home = Home::default();
-    ensure!(
-        home.config().exists(),
-        "this host is in no cluster that `networkdb up` has started; `networkdb init` founds one"
-    );
+    ensure!(home.config().exists(), daemon::NO_CLUSTER);
     Ok(home)
 }
 
@@ -94,28 +90,6 @@ fn remove() -> Result<()> {
     service::remove()?;
     super::engine::remove_plugins()?;
     home.remove()
-}
-
-pub(super) fn check_root() -> Result<()> {
-    check_root_for(
-        env::args_os()
-            .skip(1)
-            .map(|it| it.to_string_lossy().into_owned()),
-    )
-}
-
-/// Advises `sudo` with some arguments, which it will log.
-fn check_root_for(args: impl Iterator<Item = String>) -> Result<()> {
-    if geteuid().is_root() {
-        return Ok(());
-    }
-    // The path of sudo may lack the directory of this program.
-    let program = env::current_exe().unwrap_or_else(|_| "networkdb".into());
-    let words = [program.to_string_lossy().into_owned()]
-        .into_iter()
-        .chain(args);
-    let words: Vec<String> = words.map(|it| shell_word(&it)).collect();
-    anyhow::bail!("this needs root: run `sudo {}`", words.join(" "))
 }
 
 /// Returns the address of the agent, and the other members.
@@ -178,7 +152,7 @@ async fn check_membership(home: &Home) -> Result<()> {
     check_key(home).await?;
     ensure!(
         !contacts(home).await?.never_joined,
-        "this host has not joined its cluster yet, so it has no token; run the command on a host that has. If none is left, run: networkdb token --force"
+        "this host has not joined its cluster yet, so it cannot add a host; run the command on a host that has joined. If none is left, run: networkdb token --force"
     );
     Ok(())
 }
@@ -195,7 +169,7 @@ async fn has_finding(home: &Home, name: Name) -> Result<bool> {
 async fn check_key(home: &Home) -> Result<()> {
     ensure!(
         !has_finding(home, Name::own_key_outdated).await?,
-        "the gossip key of this host is outdated, so it is cut off and has no token; `networkdb status` names a host that has one. \
+        "the gossip key of this host is outdated, so it is cut off and cannot add a host; `networkdb status` names a host that can. \
          If each host names another one, run on any of them: networkdb token --force"
     );
     Ok(())

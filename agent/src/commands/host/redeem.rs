@@ -87,6 +87,15 @@ async fn of_member(home: &Home, invitation: &Invitation) -> Result<Option<JoinTo
         "this host has issued the invitation; run the command on the new host"
     );
     print_error("this host has the key of the cluster already, so it does not use the invitation");
+    if !invitation
+        .keys
+        .iter()
+        .any(|it| home.read_keys().is_ok_and(|own| own.ids().contains(it)))
+    {
+        print_error(
+            "the invitation has an earlier key. If it is from a moment ago, its host has missed a rotation: run `networkdb invite` here, and paste the printed command there",
+        );
+    }
     if is_member {
         return Ok(None);
     }

@@ -12,6 +12,7 @@ use rustix::process::geteuid;
 
 use super::token::{Pass, TokenError};
 use crate::commands::args::{Form, UpArgs};
+use crate::commands::root::sudo;
 
 /// Limit on the text in which a token is read.
 const INPUT_MAX: u64 = 16 * 1_024;
@@ -69,13 +70,6 @@ fn run_again(token: &Pass, args: &UpArgs) -> Result<Infallible> {
     };
     again.args(args.flags.words());
     Err(again.stdin(input).exec()).context(failure)
-}
-
-/// Returns the command that runs this program as root. It reads a password from the terminal, not from its input.
-fn sudo() -> io::Result<Command> {
-    let mut sudo = Command::new("sudo");
-    sudo.arg("--").arg(env::current_exe()?);
-    Ok(sudo)
 }
 
 /// Reads a token from standard input. At a terminal, it does not wait for the end of the input.

@@ -37,7 +37,7 @@ impl Docker {
         for pool in request.ipv4_data.iter().chain(&request.ipv6_data) {
             ensure!(
                 pool.address_space == DRIVER,
-                "only {DRIVER} knows which addresses are free on all hosts: type `docker network create -d {DRIVER} --ipam-driver {DRIVER} NAME`"
+                "only {DRIVER} knows which addresses are free on all hosts: add `--ipam-driver {DRIVER}` to `docker network create`, or in a Compose file add `ipam: {{driver: {DRIVER}}}` to the network"
             );
             let subnet: IpNet = pool.pool.parse().context("the subnet")?;
             let (asked, gateway) = (self.ipam.take_new(subnet), describe::address(&pool.gateway));

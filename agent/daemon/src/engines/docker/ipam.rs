@@ -218,7 +218,7 @@ impl Docker {
             // Docker does not release the IPv4 address after this refusal.
             self.reconciler.release(first.trunc(), first.addr()).await?;
             bail!(
-                "both addresses of a container end with the same number: leave out --ip6, or add the --ip that belongs to it"
+                "both addresses of a container end with the same number: leave out --ip6, or add the --ip that belongs to it; in a Compose file these are ipv6_address and ipv4_address"
             );
         }
         Ok(Address { address })

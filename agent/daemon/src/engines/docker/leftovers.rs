@@ -2,7 +2,6 @@
 //!
 //! Docker retries each call to a missing driver for 15 s, also while it starts. So no network may outlast the driver.
 
-use std::collections::HashMap;
 use std::fs;
 use std::os::unix::net::{self, UnixStream};
 use std::path::Path;
@@ -17,6 +16,7 @@ use http_body_util::Full;
 use hyper::Response;
 use libnetwork::engine::Network;
 use overlay_sync::kernel::lock;
+use overlay_sync::program;
 use serde_json::Value;
 use tokio::net::UnixListener;
 
@@ -31,9 +31,6 @@ const ANSWER_SECONDS: u64 = 30;
 
 /// Longest wait for an agent that is stopping.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
-
-/// File in which Docker stores its networks.
-const STORE: &str = "/var/lib/docker/network/files/local-kv.db";
 
 /// The networks of Docker that have our driver, except those of swarm.
 #[derive(Debug)]
@@ -138,9 +135,8 @@ impl Leftovers {
 
     /// Keeps the id of a network that has stopped containers. It tells a later agent that the network was ours.
     async fn keep_id(&self, id: &str) -> Result<(), Error> {
-        let filters = HashMap::from([("network", vec![id])]);
         let options = ListContainersOptionsBuilder::new().all(true);
-        let options = Some(options.filters(&filters).build());
+        let options = Some(options.filters(&[("network", vec![id])].into()).build());
         match self.api.list_containers(options).await?.is_empty() {
             true => Ok(()),
             false => self.keep(&placeholders::for_id(id)).await,
@@ -183,8 +179,11 @@ impl Leftovers {
 /// Disconnects the containers, and removes our networks and our plugin from Docker. Refuses while an agent runs.
 pub async fn clear() -> Result<()> {
     let Some(found) = Leftovers::find().await? else {
+        // Its settings can put its networks anywhere.
+        let is_installed =
+            program::find("dockerd").is_some() || Path::new("/var/snap/docker").exists();
         ensure!(
-            !Path::new(STORE).exists(),
+            !is_installed,
             "Docker does not run, so it may still have networks of the cluster"
         );
         return Ok(());

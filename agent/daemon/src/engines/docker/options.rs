@@ -79,10 +79,13 @@ fn refusal(name: &str, value: &str) -> Option<&'static str> {
             TRUE,
             "containers of one network reach each other; use separate networks",
         ),
-        "enable_ip_masquerade" => (TRUE, "use --internal for a network without a way out"),
+        "enable_ip_masquerade" => (
+            TRUE,
+            "for a network without a way out, use --internal, or in a Compose file `internal: true`",
+        ),
         "gateway_mode_ipv4" | "gateway_mode_ipv6" => (
             &["", "nat", "nat-unprotected"],
-            "use --internal for a network without a way out",
+            "for a network without a way out, use --internal, or in a Compose file `internal: true`",
         ),
         "com.docker.network.host_ipv4" | "com.docker.network.host_ipv6" => (
             &[""],

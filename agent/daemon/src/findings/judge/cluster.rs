@@ -10,11 +10,10 @@ use overlay_sync::relay::is_inner;
 
 use super::firewall;
 use crate::findings::codes;
-use crate::findings::facts::TcpAnswer;
-use crate::findings::facts::{Facts, is_silent};
+use crate::findings::facts::{AddressFacts, Facts, TcpAnswer, is_silent};
 use crate::findings::requests::{get, request};
 use crate::findings::tracker::Cause;
-use crate::names::{foreign, shown};
+use crate::names::{down_for, foreign, shown};
 
 /// Difference between two clocks that is a finding. The protocol allows a minute.
 const CLOCK_MILLIS: i64 = 30_000;
@@ -91,10 +90,11 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
                 .map(|(it, _)| foreign(it.id.as_str()))
                 .collect();
             let named = format!("{} and {} more", named.join(", "), dead.len() - DOWN_MAX);
-            let advice = search_advice(&Vec::from_iter(dead.iter().map(|it| it.0)), facts);
+            let since = since(&Vec::from_iter(dead.iter().map(|it| it.0)), facts);
+            let (own, is_translated) = way_here(facts);
             causes.push(Cause::new(
                 "hosts",
-                codes::hosts_down(dead.len(), named, advice),
+                codes::hosts_down(dead.len(), named, since, own, is_translated),
             ));
         } else {
             causes.extend(dead.into_iter().map(|(_, cause)| cause));
@@ -107,9 +107,10 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
 }
 
 pub(super) fn no_member_reached(others: &[&MemberStatus], facts: &Facts) -> Cause {
+    let (own, is_translated) = way_here(facts);
     Cause::new(
         "",
-        codes::no_member_reached(others.len(), search_advice(others, facts)),
+        codes::no_member_reached(others.len(), since(others, facts), own, is_translated),
     )
 }
 
@@ -130,31 +131,27 @@ fn is_refused(member: &MemberStatus, facts: &Facts) -> bool {
     })
 }
 
-/// Returns the way to find hosts again that may run, but at addresses that their members do not know.
-fn search_advice(missing: &[&MemberStatus], facts: &Facts) -> String {
-    let is_behind_nat = |it: &&MemberStatus| it.addr.is_some_and(|it| is_inner(it.ip()));
-    let is_translated = facts
-        .address
-        .state
-        .host
-        .find(facts.address.advertised.ip())
-        .is_none();
-    let advice = match (
-        facts.address.state.is_inner,
-        missing.iter().all(is_behind_nat),
-    ) {
-        (false, true) if is_translated => {
-            "If the public address of this host has changed, run `networkdb up --advertise-addr NEW` and `networkdb token` here, and the printed command there"
-        }
-        (false, true) => {
-            "If the address of this host has changed, run `networkdb token` here, and the printed command there"
-        }
-        (true, true) => "If the server has changed, run `networkdb up --peer SERVER` there",
-        (_, false) => {
-            "If an address has changed, run `networkdb token` there, behind a NAT after `networkdb up --advertise-addr NEW`, and the printed command here"
-        }
-    };
-    advice.to_owned()
+/// Returns the address at which missing hosts can call this one, unless it is behind a NAT, and true if a NAT translates that.
+fn way_here(facts: &Facts) -> (String, bool) {
+    let AddressFacts {
+        advertised, state, ..
+    } = &facts.address;
+    match state.is_inner {
+        true => (String::new(), false),
+        false => (
+            advertised.to_string(),
+            state.host.find(advertised.ip()).is_none(),
+        ),
+    }
+}
+
+/// Returns the end of a sentence that says for how long all of some hosts have been down. It is empty unless that is known.
+fn since(missing: &[&MemberStatus], facts: &Facts) -> String {
+    let times = missing.iter().map(|it| facts.down_since.get(&it.id));
+    let latest = times
+        .collect::<Option<Vec<_>>>()
+        .and_then(|it| it.into_iter().max());
+    down_for(latest.map(|it| facts.unix_time.as_secs().saturating_sub(*it)))
 }
 
 /// Returns the command that joins the cluster of a member.
@@ -204,7 +201,10 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
                 ));
                 continue;
             }
-            false => codes::messages_refused(facts.host(node.addr), &node.reason),
+            false => {
+                let has_members = facts.others().next().is_some();
+                codes::messages_refused(facts.host(node.addr), &node.reason, has_members)
+            }
         };
         causes.push(Cause::new(node.addr, cause));
         count += 1;
@@ -214,25 +214,26 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
 
 /// Returns why a member does not answer, if so.
 fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
-    let id = member.id.as_str();
+    let (id, since) = (member.id.as_str(), since(&[member], facts));
     let Some(addr) = member.addr else {
         return Some(Cause::new(
             format!("{:?}", member.id),
-            codes::host_missing(id, id),
+            codes::host_missing(id, id, since),
         ));
     };
     let (ip, port) = (addr.ip(), addr.port());
     let blocked = |closed: Protocol, open: Protocol| {
-        let advice = firewall::open_port(facts, &shown(id), closed, port);
+        let (action, command) = firewall::open_port(facts, closed, port);
         let [closed, open] = [closed, open].map(|it| it.name().to_uppercase());
-        let cause = codes::gossip_port_blocked(id, ip, open, closed, port, advice);
+        let cause = codes::gossip_port_blocked(id, ip, open, closed, port, action, command);
         (cause, vec![port])
     };
     // Inside the tunnels no port is closed. Their paths have findings of their own.
     let is_tunnelled = facts.tunnelled.contains(&member.id);
+    let (own, is_translated) = way_here(facts);
     let (cause, ports) = match (facts.tcp.get(&addr), is_silent(member)) {
         (Some(TcpAnswer::Displaced), true) => (
-            codes::host_displaced(id, ip, search_advice(&[member], facts)),
+            codes::host_displaced(id, ip, since, own, is_translated),
             Vec::new(),
         ),
         (Some(TcpAnswer::AnswersOutside), true) => (codes::host_outside_tunnel(id, ip), Vec::new()),
@@ -257,10 +258,10 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
         ) => {
             return None;
         }
-        (Some(TcpAnswer::Refuses), true) => (codes::agent_stopped(id, ip), Vec::new()),
-        (Some(TcpAnswer::Hangs), true) => (codes::agent_hangs(id, ip), Vec::new()),
+        (Some(TcpAnswer::Refuses), true) => (codes::agent_stopped(id, ip, since), Vec::new()),
+        (Some(TcpAnswer::Hangs), true) => (codes::agent_hangs(id, ip, since), Vec::new()),
         (Some(TcpAnswer::Silent) | None, true) => (
-            codes::host_down(id, ip, search_advice(&[member], facts)),
+            codes::host_down(id, ip, since, own, is_translated),
             Vec::new(),
         ),
     };

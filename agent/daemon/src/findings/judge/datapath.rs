@@ -15,7 +15,7 @@ use crate::findings::facts::{DataPathFacts, Facts, is_silent};
 use crate::findings::requests::delete_entry;
 use crate::findings::tables::underlay::Defined;
 use crate::findings::tracker::Cause;
-use crate::names::{argument, line, shown};
+use crate::names::{argument, shown};
 use crate::shim::Trouble;
 
 /// Largest number of findings about the records of one network.
@@ -35,7 +35,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         path.is_busy
             .then(|| Cause::new("", codes::data_path_hangs(path.pid))),
     );
-    causes.extend(encryption::device(path));
+    causes.extend(encryption::device(path, firewall::installer(facts)));
     for report in &path.networks {
         network(report, path, causes);
         tunnels(report, path, facts, causes);
@@ -119,14 +119,11 @@ fn shim(path: &DataPathFacts, causes: &mut Vec<Cause>) {
         ),
     };
     if let Some(trouble) = &health.trouble {
-        let remedy = match &health.stuck {
-            Some(reason) => format!("the agent cannot end it ({}); run: {kill}", line(reason)),
-            None => format!("the agent starts another one; if this lasts, run: {log}"),
-        };
+        let stuck = health.stuck.as_deref().unwrap_or_default();
         let cause = match trouble {
-            Trouble::Absent(reason) => codes::shim_absent(reason, remedy),
-            Trouble::Hangs(reason) => codes::shim_hangs(reason, remedy),
-            Trouble::Slow => codes::shim_slow(remedy),
+            Trouble::Absent(reason) => codes::shim_absent(reason, stuck, log, kill),
+            Trouble::Hangs(reason) => codes::shim_hangs(reason, stuck, log, kill),
+            Trouble::Slow => codes::shim_slow(stuck, log, kill),
         };
         causes.push(Cause::new("shim", cause));
     }
@@ -194,8 +191,11 @@ fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: 
             causes.extend(encryption::tunnel(&report.network, ip, path, facts));
         } else if is_broken {
             let port = path.port;
-            let advice = firewall::open_port(facts, &host, Protocol::Udp, port);
-            let cause = Cause::new(subject, codes::tunnel_blocked(id, host, port, advice));
+            let (action, command) = firewall::open_port(facts, Protocol::Udp, port);
+            let cause = Cause::new(
+                subject,
+                codes::tunnel_blocked(id, host, port, action, command),
+            );
             causes.push(cause.about(Some(ip), &[port]).in_network(id));
         } else if tunnel.state == TunnelState::MtuMismatch {
             let cause = mtu_mismatch(id, tunnel, &host, underlay.networks.get(id), path.pid);
@@ -218,18 +218,22 @@ fn mtu_mismatch(
     let (mtu, passes) = (tunnel.mtu, tunnel.mtu_passes.unwrap_or_default());
     let other = tunnel.mtu_of_host.filter(|other| *other != mtu);
     let fits = other.map_or(passes, |other| mtu.min(other));
-    let advice = match defined {
-        _ if is_searching(tunnel) => {
-            "wait some seconds, until the largest size is known".to_owned()
-        }
+    let (action, command) = match defined {
+        _ if is_searching(tunnel) => (
+            "wait some seconds, until the largest size is known".to_owned(),
+            String::new(),
+        ),
         Some(network) => network.lower_mtu(fits),
-        None => format!(
-            "on all hosts, set \"mtu\": {fits} in its layout and send SIGHUP to the agent; here run: kill -HUP {pid}"
+        None => (
+            format!(
+                "on all hosts, set \"mtu\": {fits} in its layout, and on the others send SIGHUP to the agent"
+            ),
+            format!("kill -HUP {pid}"),
         ),
     };
     match other {
-        Some(other) => codes::mtu_differs(id, mtu, other, host, advice),
-        None => codes::large_packets_lost(id, mtu, host, passes, advice),
+        Some(other) => codes::mtu_differs(id, mtu, other, host, action, command),
+        None => codes::large_packets_lost(id, mtu, host, passes, action, command),
     }
 }
 

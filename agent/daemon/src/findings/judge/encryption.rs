@@ -15,20 +15,29 @@ use crate::findings::tracker::Cause;
 const SESSION_TIME: Duration = Duration::from_secs(180);
 
 /// Returns why this host has no WireGuard device, if it needs one.
-pub(super) fn device(path: &DataPathFacts) -> Option<Cause> {
+pub(super) fn device(path: &DataPathFacts, installer: &str) -> Option<Cause> {
     let error = path.wireguard.device.clone()?.err()?;
-    let remedy = match &error {
-        WireGuardError::Missing => "install wireguard-go, or use a kernel with WireGuard (5.6 or later); on Debian, run: apt-get install -y wireguard-go && networkdb down && networkdb up".to_owned(),
+    let restart = "networkdb down && networkdb up";
+    let (action, command) = match &error {
+        WireGuardError::Missing if installer != "apt-get" => (
+            "install wireguard-go, or use a kernel with WireGuard (5.6 or later)",
+            restart.to_owned(),
+        ),
+        WireGuardError::Missing => ("", format!("apt-get install -y wireguard-go && {restart}")),
         WireGuardError::PortInUse(port) => {
-            let other = (1..*port).rev().find(|it| *it != path.port).unwrap_or(u16::MAX);
-            format!("select a free one; for example, run: networkdb up --wireguard-port {other}")
+            let other = (1..*port)
+                .rev()
+                .find(|it| *it != path.port)
+                .unwrap_or(u16::MAX);
+            ("", format!("networkdb up --wireguard-port {other}"))
         }
-        WireGuardError::NoGossipKey => "give all agents a --key-file, then run: networkdb down && networkdb up".to_owned(),
-        WireGuardError::Failed(_) | _ => "remove the cause; the agent tries again. For wireguard-go, run: ls -l /dev/net/tun; journalctl -n 20 -u networkdb-wireguard".to_owned(),
+        WireGuardError::NoGossipKey => ("give all agents a --key-file", restart.to_owned()),
+        WireGuardError::Failed(_) | _ => ("", String::new()),
     };
+    let has_failed = command.is_empty();
     Some(Cause::new(
         "wireguard",
-        codes::cannot_encrypt(error, remedy),
+        codes::cannot_encrypt(error, action, command, has_failed),
     ))
 }
 
@@ -68,8 +77,8 @@ pub(super) fn tunnel(
                 ),
                 Some(_) => "no packet has passed WireGuard since its last handshake".to_owned(),
             };
-            let remedy = firewall::open_port(facts, &host, Protocol::Udp, peer.port);
-            codes::wireguard_blocked(network, host, observed, ports, remedy)
+            let (action, command) = firewall::open_port(facts, Protocol::Udp, peer.port);
+            codes::wireguard_blocked(network, host, observed, ports, action, command)
         }
     };
     let ports: Vec<u16> = peer.iter().map(|it| it.port).collect();

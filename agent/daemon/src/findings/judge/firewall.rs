@@ -50,10 +50,10 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     }
     for ((is_link, owner), obstacles) in groups {
         let (name, traffic) = (describe(&obstacles), list_traffic(&obstacles));
-        let advice = remedy::open(&obstacles, &firewall.files);
+        let (action, command) = remedy::open(&obstacles, &firewall.files);
         let cause = match is_link {
-            false => codes::firewall_closes_port(name, traffic, advice),
-            true => codes::firewall_does_not_forward(name, traffic, advice),
+            false => codes::firewall_closes_port(name, traffic, action, command),
+            true => codes::firewall_does_not_forward(name, traffic, action, command),
         };
         let is_repaired = is_link && matches!(owner, Owner::Iptables(_));
         let ports = obstacles.iter().filter_map(|it| match it.traffic {
@@ -102,28 +102,19 @@ fn closed_range(range: IpNet, obstacle: &Obstacle, files: &Files) -> Cause {
         .map(|it| format!(", rule {it}"))
         .unwrap_or_default();
     let subject = format!("firewall/{name}/{:?}/{range}", obstacle.hook);
-    let advice = remedy::open(&[obstacle], files);
+    let (action, command) = remedy::open(&[obstacle], files);
     Cause::new(
         subject,
-        codes::firewall_closes_services(name + &rule, clients, range, advice),
+        codes::firewall_closes_services(name + &rule, clients, range, action, command),
     )
 }
 
-/// Returns the remedy for a port that is blocked between this host and another one, which is given by its description.
-pub(super) fn open_port(facts: &Facts, other: &str, protocol: Protocol, port: u16) -> String {
+/// Returns the action and the command that open a port. Both are empty unless a rule of this host closes it.
+pub(super) fn open_port(facts: &Facts, protocol: Protocol, port: u16) -> (String, String) {
     let firewall = &facts.machine.firewall;
     let own = firewall.obstacles.iter();
-    let own: Vec<&Obstacle> = own
-        .filter(|it| it.traffic == Traffic::Port(protocol, port))
-        .collect();
-    match own.is_empty() {
-        false => remedy::open(&own, &firewall.files),
-        true => format!(
-            "no rule of this host was found that closes it. Open {port}/{} in the firewalls between the hosts, such as a security group. \
-             For its own firewall, on {other} run: networkdb status",
-            protocol.name()
-        ),
-    }
+    let own = own.filter(|it| it.traffic == Traffic::Port(protocol, port));
+    remedy::open(&Vec::from_iter(own), &firewall.files)
 }
 
 /// Names the senders that the filter drops while a tunnel is broken. One of them may be the other end.

@@ -7,6 +7,9 @@ use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
 use crate::findings::read::{Files, Place};
 use crate::names::{argument, line};
 
+const TRANSIENT: &str = "no file was found that loads these rules at boot, so also add the new ones where yours come from";
+const NO_ZONE: &str = "the zone is not known, so add --zone to the commands unless the interface is in the default zone";
+
 /// Commands for a firewall.
 #[derive(Debug, Default)]
 struct Commands {
@@ -16,8 +19,8 @@ struct Commands {
     zones: BTreeMap<String, BTreeSet<String>>,
     /// New lines of the files of iptables.
     saved: BTreeMap<Place, BTreeSet<String>>,
-    /// No file is known that would keep a rule.
-    is_transient: bool,
+    /// What the commands leave to the operator.
+    actions: BTreeSet<&'static str>,
 }
 
 impl Files {
@@ -29,8 +32,8 @@ impl Files {
     }
 }
 
-/// Returns a remedy that ends with one command line.
-pub(super) fn open(obstacles: &[&Obstacle], files: &Files) -> String {
+/// Returns what the operator has to do by hand, if anything, and one command line.
+pub(super) fn open(obstacles: &[&Obstacle], files: &Files) -> (String, String) {
     let mut commands = Commands::default();
     // Positions of rules stay valid if the last one is used first.
     let mut obstacles = obstacles.to_vec();
@@ -38,7 +41,7 @@ pub(super) fn open(obstacles: &[&Obstacle], files: &Files) -> String {
     for obstacle in obstacles {
         match &obstacle.owner {
             Owner::Ufw => commands.ufw(obstacle),
-            Owner::Firewalld => commands.firewalld(obstacle),
+            Owner::Firewalld => commands.firewalld(obstacle, files),
             Owner::Iptables(program) => commands.iptables(program, obstacle, files),
             Owner::Nftables(family, table) => commands.nftables((family, table), obstacle, files),
             _ => {}
@@ -50,17 +53,12 @@ pub(super) fn open(obstacles: &[&Obstacle], files: &Files) -> String {
         commands.add(format!("firewall-cmd --permanent {zone}{changes}"));
         commands.add(format!("firewall-cmd {zone}{changes}"));
     }
-    let note = match commands.is_transient {
-        true => {
-            "no file was found that loads these rules at boot, so also add the new ones where yours come from; "
-        }
-        false => "",
-    };
     let saved = commands.saved.iter();
     commands
         .all
         .extend(saved.map(|(place, rules)| place.insertion(rules)));
-    format!("{note}as root run: {}", line(&commands.all.join(" && ")))
+    let actions = Vec::from_iter(commands.actions).join(", and ");
+    (actions, line(&commands.all.join(" && ")))
 }
 
 /// Returns the words for source and destination, as far as packets of a hook have the translated address there.
@@ -115,17 +113,21 @@ impl Commands {
         }
     }
 
-    fn firewalld(&mut self, obstacle: &Obstacle) {
-        let chain = obstacle.chain.trim_start_matches("filter_");
-        let early = ["_deny", "_pre"]
+    fn firewalld(&mut self, obstacle: &Obstacle, files: &Files) {
+        let chain = format!("{}_", obstacle.chain);
+        let is_early = chain.ends_with("_deny_") || chain.ends_with("_pre_");
+        // Each version names its chains in another way, but all have the name of the zone in them.
+        let zones = files
+            .zones
             .iter()
-            .find_map(|end| chain.strip_suffix(end));
-        let zone = early.unwrap_or(chain).strip_prefix("IN_");
-        let zone = zone.map(|zone| zone.trim_end_matches("_post"));
-        let zone = zone.filter(|zone| !zone.starts_with("policy_"));
+            .filter(|it| chain.contains(&format!("_{it}_")));
+        let zone = zones.max_by_key(|it| it.len());
+        if zone.is_none() && matches!(obstacle.traffic, Traffic::Port(..)) {
+            self.actions.insert(NO_ZONE);
+        }
         let zone = zone.map_or(String::new(), |zone| format!("--zone={} ", argument(zone)));
         let (zone, change) = match &obstacle.traffic {
-            Traffic::Port(protocol, port) if early.is_some() => {
+            Traffic::Port(protocol, port) if is_early => {
                 let rule = format!("port port={port} protocol={} accept", protocol.name());
                 (
                     zone,
@@ -172,7 +174,7 @@ impl Commands {
                     let rules = self.saved.entry(place.clone()).or_default();
                     rules.insert(format!("-A {} {selector} -j ACCEPT", obstacle.chain));
                 }
-                None => self.is_transient = true,
+                None => drop(self.actions.insert(TRANSIENT)),
             }
         }
     }
@@ -206,7 +208,7 @@ impl Commands {
             return self.add("nft list ruleset".to_owned());
         }
         let path = files.source_of(table, chain);
-        self.is_transient |= path.is_none();
+        self.actions.extend(path.is_none().then_some(TRANSIENT));
         for selector in selectors {
             let rule = format!("{verb} rule {family} {table} {chain} {selector} accept");
             self.add(format!("nft '{rule}'"));

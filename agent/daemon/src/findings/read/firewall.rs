@@ -9,7 +9,9 @@ use std::time::Duration;
 use networkdb::internal::tasks;
 use networkdb::internal::tasks::now;
 use overlay_sync::kernel::KernelError;
-use overlay_sync::kernel::firewall::{Obstacle, OtherRules, can_rewrite_headers, generation};
+use overlay_sync::kernel::firewall::{
+    Obstacle, OtherRules, Owner, can_rewrite_headers, generation,
+};
 use overlay_sync::pace::Turn;
 use overlay_sync::probe::report::TunnelState;
 use overlay_sync::program;
@@ -45,6 +47,8 @@ pub(crate) struct Files {
     /// Path, and the words in it without comments.
     pub(crate) nftables: Option<(&'static str, Vec<String>)>,
     pub(crate) iptables: BTreeMap<Obstacle, Place>,
+    /// The zones of firewalld, if it drops our packets and has answered.
+    pub(crate) zones: Vec<String>,
     /// The package manager.
     pub(crate) installer: &'static str,
 }
@@ -91,12 +95,24 @@ impl Files {
             ))
         });
         let place = |it: &Obstacle| Some((it.clone(), Place::find(it, rules.iptables_rule(it))?));
+        let has_firewalld = obstacles.iter().any(|it| it.owner == Owner::Firewalld);
         Self {
+            zones: has_firewalld.then(zones).flatten().unwrap_or_default(),
             nftables,
             iptables: obstacles.iter().filter_map(place).collect(),
             installer: installer.unwrap_or("apt-get"),
         }
     }
+}
+
+/// Asks firewalld for the names of its zones.
+fn zones() -> Option<Vec<String>> {
+    let mut command = program::command(&program::find("firewall-cmd")?);
+    let output = program::output(command.arg("--get-zones"), "").ok()?;
+    let names = String::from_utf8(output.stdout)
+        .ok()
+        .filter(|_| output.status.success())?;
+    Some(names.split_whitespace().map(str::to_owned).collect())
 }
 
 impl Inspector {

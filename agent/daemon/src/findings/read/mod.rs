@@ -188,6 +188,7 @@ impl Reader {
             misses_lost_tables: self.membership.misses_lost_tables(),
             is_rotation_unfinished: self.keys.is_unfinished(),
             returns: self.returns.update(&me, &members, now()),
+            down_since: map.lives().outages().collect(),
             last_member: self.last_member,
             address: self.read_address(&map),
             tunnelled: map.tunnelled().cloned().collect(),

@@ -21,11 +21,12 @@ impl Newcomers {
     pub(crate) fn update(&mut self, hosts: &Hosts, now: Instant) -> BTreeSet<NodeId> {
         let are_many = is_large(hosts.iter().count());
         let unknown = hosts.iter().filter(|it| it.name.is_none());
-        self.follow(
-            unknown.map(|it| &it.id),
-            if are_many { PATIENCE } else { SHORT_PATIENCE },
-            now,
-        )
+        let (up, down): (Vec<_>, Vec<_>) = unknown.partition(|it| it.is_up);
+        let patience = if are_many { PATIENCE } else { SHORT_PATIENCE };
+        let mut new = self.follow(up.iter().map(|it| &it.id), patience, now);
+        // It may have failed before its record arrived.
+        new.extend(down.iter().map(|it| it.id.clone()));
+        new
     }
 
     fn follow<'a>(

@@ -41,7 +41,9 @@ pub(crate) struct Defined {
 
 impl Defined {
     fn new(network: &NetworkDefinition, networks: &Networks) -> Self {
-        let has_name = networks.find(network.name.as_str()) == Some(network);
+        let has_name = networks
+            .find(network.name.as_str())
+            .is_none_or(|it| it.id() == network.id());
         Self {
             argument: match has_name {
                 true => network.name.to_string(),
@@ -51,16 +53,19 @@ impl Defined {
         }
     }
 
-    /// Returns the remedy for a network whose packets must not be larger than `mtu`.
-    pub(crate) fn lower_mtu(&self, mtu: u32) -> String {
-        match self.mtu_min.checked_sub(mtu).filter(|lacks| *lacks > 0) {
-            Some(lacks) => format!(
-                "raise the MTU between the hosts by {lacks} bytes, because the network needs {}",
-                self.mtu_min
+    /// Returns the action or the command for a network whose packets must not be larger than `mtu`.
+    pub(crate) fn lower_mtu(&self, mtu: u32) -> (String, String) {
+        let Self { argument, mtu_min } = self;
+        match mtu_min.saturating_sub(mtu) {
+            0 => (
+                String::new(),
+                format!("networkdb network update {argument} --mtu {mtu}"),
             ),
-            None => format!(
-                "run: networkdb network update {} --mtu {mtu}",
-                self.argument
+            lacks => (
+                format!(
+                    "raise the MTU between the hosts by {lacks} bytes, because the network needs {mtu_min}"
+                ),
+                String::new(),
             ),
         }
     }
@@ -107,13 +112,13 @@ pub(crate) fn mtu_problem(
     let is_below_min = |(_, mtu): &(&Host, u32)| *mtu < network.mtu_min();
     let too_small = hosts.too_small_for(network);
     let (host, mtu) = too_small.or(hosts.smallest_mtu(network).filter(is_below_min))?;
-    let (name, advice) = (
+    let (name, (action, command)) = (
         &network.name,
         Defined::new(network, networks).lower_mtu(mtu),
     );
     Some(match network.mtu.or(network.default_mtu()) {
-        Some(own) => codes::mtu_too_large(name, own, host, mtu, advice),
-        None => codes::mtu_too_small_on_host(name, mtu, host, advice),
+        Some(own) => codes::mtu_too_large(name, own, host, mtu, action, command),
+        None => codes::mtu_too_small_on_host(name, mtu, host, action, command),
     })
 }
 

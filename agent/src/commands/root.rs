@@ -1,0 +1,73 @@
+//! Gives a command root's rights through sudo, so that users need not know which ones need them.
+
+use std::io::{ErrorKind, IsTerminal as _, stderr, stdin};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, Stdio};
+use std::{env, io};
+
+use anyhow::{Context as _, Result, bail};
+use daemon::names::argument;
+use diagnostic::default_socket;
+use rustix::process::geteuid;
+
+/// The socket of an agent that runs as a service.
+const SOCKET: &str = "/run/networkdb/networkdb.sock";
+
+/// Returns the command that runs this program as root. It reads a password from the terminal, not from its input.
+pub(super) fn sudo() -> io::Result<Command> {
+    let mut sudo = Command::new("sudo");
+    sudo.arg("--").arg(env::current_exe()?);
+    Ok(sudo)
+}
+
+/// Returns if this is root. Otherwise runs the command again as root, or says how to do that.
+pub(super) fn require() -> Result<()> {
+    require_for(&own_arguments())
+}
+
+/// Does the same with other arguments, which sudo will log.
+pub(super) fn require_for(args: &[String]) -> Result<()> {
+    if geteuid().is_root() {
+        return Ok(());
+    }
+    run_again(args)?;
+    // The path of sudo may lack the directory of this program.
+    let program = env::current_exe().unwrap_or_else(|_| "networkdb".into());
+    let program = argument(&program.to_string_lossy());
+    let words = Vec::from_iter(args.iter().map(|it| argument(it))).join(" ");
+    bail!("this needs root: run `sudo {program} {words}`")
+}
+
+/// Runs a change again as root if the agent of this host would refuse its user. If that is not possible, the agent says so.
+pub(crate) fn prepare_change() -> Result<()> {
+    let args = own_arguments();
+    let is_named = |it: &String| it.starts_with("--agent") || it.starts_with("--token-file");
+    let has_own = default_socket().is_some_and(|it| UnixStream::connect(it).is_ok());
+    let is_denied =
+        UnixStream::connect(SOCKET).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied);
+    match is_denied && !has_own && !geteuid().is_root() && !args.iter().any(is_named) {
+        true => run_again(&args),
+        false => Ok(()),
+    }
+}
+
+/// Replaces this process, unless sudo is missing or could not ask for the password that it needs.
+fn run_again(args: &[String]) -> Result<()> {
+    let can_ask = stdin().is_terminal() && stderr().is_terminal();
+    let mut test = Command::new("sudo");
+    test.args(["-n", "true"])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
+    match test.stderr(Stdio::null()).status() {
+        Ok(status) if status.success() || can_ask => {
+            Err(sudo()?.args(args).exec()).context("cannot run sudo")
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+fn own_arguments() -> Vec<String> {
+    let args = env::args_os().skip(1);
+    args.map(|it| it.to_string_lossy().into_owned()).collect()
+}
