@@ -26,7 +26,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
     img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Path, media type and text of every file.
-const FILES: [(&str, &str, &str); 26] = [
+const FILES: [(&str, &str, &str); 27] = [
     ("/ui", HTML, INDEX),
     ("/ui/", HTML, INDEX),
     ("/ui/style.css", CSS, include_str!("../ui/style.css")),
@@ -65,6 +65,7 @@ const FILES: [(&str, &str, &str); 26] = [
         JAVASCRIPT,
         include_str!("../ui/verdict.js"),
     ),
+    ("/ui/remedy.js", JAVASCRIPT, include_str!("../ui/remedy.js")),
     ("/ui/map.js", JAVASCRIPT, include_str!("../ui/map.js")),
     ("/ui/wires.js", JAVASCRIPT, include_str!("../ui/wires.js")),
     ("/ui/lists.js", JAVASCRIPT, include_str!("../ui/lists.js")),

@@ -3,7 +3,7 @@
 
 import { number } from "./dom.js";
 import { endpointsOf } from "./model.js";
-import { emptyNote, enumerate, limitedList, link, memberRow, networkTag, readiness, statePill, tunnelLabel } from "./parts.js";
+import { emptyNote, enumerate, lastRan, limitedList, link, memberRow, networkTag, readiness, stateOf, statePill, tunnelLabel } from "./parts.js";
 import { view } from "./patch.js";
 import { toHash } from "./route.js";
 import { findingRow } from "./verdict.js";
@@ -49,11 +49,12 @@ function body(scene, item) {
  * @param {Host} host
  */
 function hostBody(scene, host) {
-  const { state, reason, address, version, path, relay, round_trip_ms: roundTrip, wireguard, node } = host.json;
+  const { reason, address, version, path, relay, round_trip_ms: roundTrip, wireguard, node } = host.json;
   return [
     facts({
-      State: statePill(state),
+      State: stateOf(host),
       Reason: reason,
+      "Last ran": lastRan(host, Infinity),
       Address: address,
       Path: relay === undefined ? path : `via ${relay}`,
       "Round trip": roundTrip !== undefined && `${roundTrip.toFixed(roundTrip < 10 ? 1 : 0)} ms`,

@@ -2,7 +2,7 @@
 // The map: a card for each host with its containers. In a large cluster, the cards only count the containers of each network.
 
 import { number } from "./dom.js";
-import { count, emptyNote, exampleNetwork, excerpt, heading, healthOf, limitedList, linkTo, statePill, toneOf } from "./parts.js";
+import { count, emptyNote, exampleNetwork, excerpt, heading, healthOf, lastRan, limitedList, linkTo, stateOf, statePill, toneOf } from "./parts.js";
 import { view } from "./patch.js";
 import { wires } from "./wires.js";
 
@@ -74,16 +74,18 @@ function hostCard(scene, host, isDense) {
     findings > 0 && `reports ${count(findings, "finding")}`,
     unwell > 0 && count(unwell, "unwell container"),
   ].filter((it) => it !== false);
+  const last = lastRan(host, isDense ? NETWORKS_SHOWN : CONTAINERS_SHOWN);
+  const absent = last === undefined ? "Containers unknown" : `Last ran: ${last}`;
   const tone = state === "up" && host.tunnels.length > 0 ? "bad" : toneOf(state);
   return view("li", { key: host.href }, view("div", { class: "host", "data-tone": tone, "data-related": scene.related.has(host) },
     view("a", { ...linkTo(scene, host), class: "head", title: host.name },
       view("strong", {}, host.name),
-      (!isDense || state !== "up") && statePill(state),
+      (!isDense || state !== "up") && stateOf(host),
       !isDense && view("span", { class: "address" }, [address, host.isLocal && "this host"].filter(Boolean).join(" · "))),
     alerts.map((text) => view("p", { class: "alert" }, text)),
     !isDense && reason !== undefined && view("p", { class: "note" }, reason),
     isDense ? networkCounts(containers) : containerCards(scene, host, containers),
-    containers.length === 0 && view("p", { class: "note" }, host.json.containers === undefined ? "Containers unknown" : "No containers")));
+    containers.length === 0 && view("p", { class: "note" }, host.json.containers === undefined ? absent : "No containers")));
 }
 
 /**

@@ -1,17 +1,21 @@
 // @ts-check
 // Turns a response of `/v1/cluster` into hosts, networks, services and containers that refer to each other.
 
+/** @import { StepJson } from "./remedy.js" */
+
 /**
  * @typedef {{ to: string, network: string, state: string }} TunnelJson
  * @typedef {{ node: string, name: string, address?: string, version?: string, state: string, reason?: string,
- *   path?: string, relay?: string, round_trip_ms?: number, containers?: number, wireguard?: string, broken_tunnels: TunnelJson[] }} HostJson
+ *   path?: string, relay?: string, round_trip_ms?: number, containers?: number, wireguard?: string, broken_tunnels: TunnelJson[],
+ *   down_seconds?: number, last_containers?: ContainerJson[], last_containers_omitted?: number }} HostJson
  * @typedef {{ id: string, name: string, subnets: string[], encrypted?: boolean, node?: string }} NetworkJson
  * @typedef {{ name: string, network: string, vip?: string, ports: string[] }} ServiceJson
  * @typedef {{ name: string, node: string, network: string, addresses: string[], aliases: string[], ports: string[],
  *   service?: string, health?: string }} ContainerJson
- * @typedef {{ kind: string, text: string, value?: string, remedy: string, nodes: string[] }} FindingJson
+ * @typedef {{ kind: string, text: string, value?: string, remedy: string, steps?: StepJson[], nodes: string[] }} FindingJson
+ * @typedef {{ text: string, summary?: string, steps?: StepJson[], nodes?: string[] }} NoteJson
  * @typedef {{ node: string, hosts: HostJson[], networks: NetworkJson[], services: ServiceJson[], containers: ContainerJson[],
- *   findings: FindingJson[] }} ClusterJson
+ *   findings: FindingJson[], notes?: NoteJson[] }} ClusterJson
  */
 
 /**
@@ -20,14 +24,16 @@
  *   tunnels: Tunnel[], findings: Finding[] }} Host
  * @typedef {{ kind: "network", href: string, name: string, json: NetworkJson, colour: number, host?: Host,
  *   endpoints: Endpoint[], services: Service[] }} Network
- * @typedef {{ kind: "service", href: string, name: string, json: ServiceJson, network: Network, endpoints: Endpoint[] }} Service
+ * @typedef {{ kind: "service", href: string, name: string, json: ServiceJson, network: Network, endpoints: Endpoint[],
+ *   lost: number }} Service `lost` counts the containers that it last had on hosts which do not answer.
  * @typedef {{ kind: "container", href: string, name: string, host: Host, endpoints: Endpoint[] }} Container
  * @typedef {Host | Network | Service | Container} Item
  * @typedef {{ json: ContainerJson, container: Container, network: Network, service?: Service }} Endpoint A container in one network.
  * @typedef {{ key: string, from: Host, to: Host, isMutual: boolean, state: string, networks: Network[] }} Tunnel
  * @typedef {{ json: FindingJson, hosts: Host[] }} Finding
+ * @typedef {{ json: NoteJson, hosts: Host[] }} Note
  * @typedef {{ hosts: Host[], networks: Network[], services: Service[], containers: Container[], tunnels: Tunnel[],
- *   findings: Finding[], items: Map<string, Item> }} Cluster
+ *   findings: Finding[], notes: Note[], items: Map<string, Item> }} Cluster
  */
 
 /** Number of network colours in `overview.css`. */
@@ -65,8 +71,13 @@ export function buildCluster(json) {
   for (const it of json.containers.toSorted(byName)) index.addEndpoint(it);
   for (const host of hosts) for (const it of host.json.broken_tunnels) index.addTunnel(host, it);
   const findings = json.findings.map((it) => index.addFinding(it));
+  const notes = (json.notes ?? []).map((it) => ({ json: it, hosts: hosts.filter((host) => it.nodes?.includes(host.json.node)) }));
+  for (const { network, service } of hosts.flatMap((it) => it.json.last_containers ?? [])) {
+    const found = service === undefined ? undefined : index.items.get(toHref("service", network, service));
+    if (found?.kind === "service") found.lost += 1;
+  }
   const containers = [...index.items.values()].filter((it) => it.kind === "container");
-  return { hosts, networks, services, containers, tunnels: [...index.tunnels.values()], findings, items: index.items };
+  return { hosts, networks, services, containers, tunnels: [...index.tunnels.values()], findings, notes, items: index.items };
 }
 
 /**
@@ -136,7 +147,7 @@ class Index {
   addService(json) {
     const [href, network] = [toHref("service", json.network, json.name), this.#network(json.network, this.#localNode)];
     /** @type {Service} */
-    const service = { kind: "service", href, name: json.name, json, network, endpoints: [] };
+    const service = { kind: "service", href, name: json.name, json, network, endpoints: [], lost: 0 };
     network.services.push(service);
     this.items.set(href, service);
     return service;

@@ -1,10 +1,10 @@
 // @ts-check
 // Small views that the sections of the cluster tab share.
 
-import { number } from "./dom.js";
+import { number, span } from "./dom.js";
 import { view } from "./patch.js";
 
-/** @import { Container, Endpoint, Item, Network, Service, Tunnel } from "./model.js" */
+/** @import { Container, Endpoint, Host, Item, Network, Service, Tunnel } from "./model.js" */
 /** @import { Child, View } from "./patch.js" */
 /** @import { Found } from "./search.js" */
 
@@ -138,10 +138,35 @@ export const memberRow = (scene, { container, network, json }, place) =>
  * Describes the number of containers that get the requests of a service.
  * @param {Service} service
  */
-export function readiness({ endpoints }) {
-  const ready = endpoints.filter((it) => it.json.health === "ready").length;
-  const text = endpoints.length === 0 ? "no containers" : `${number(ready)} of ${number(endpoints.length)} ready`;
-  return view("span", { class: "pill", "data-state": ready > 0 && ready === endpoints.length ? "good" : "warn" }, text);
+export function readiness({ endpoints, network, lost }) {
+  const ready = endpoints.filter((it) => it.json.health === "ready");
+  const cut = ready.filter((it) => it.container.host.tunnels.some((tunnel) => tunnel.networks.includes(network))).length;
+  const text = [
+    endpoints.length === 0 ? "no containers" : `${number(ready.length)} of ${number(endpoints.length)} ready`,
+    cut > 0 && `${number(cut)} behind a broken tunnel`,
+    lost > 0 && `${number(lost)} on a host that does not answer`,
+  ].filter(Boolean).join(", ");
+  const isWell = ready.length > 0 && ready.length === endpoints.length && cut + lost === 0;
+  return view("span", { class: "pill", "data-state": isWell ? "good" : "warn" }, text);
+}
+
+/**
+ * Returns the state of a host, with the time for which it has been down.
+ * @param {Host} host
+ */
+export const stateOf = ({ json }) =>
+  view("span", { class: "pill", "data-state": toneOf(json.state) }, json.state, json.down_seconds !== undefined && ` for ${span(json.down_seconds)}`);
+
+/**
+ * Lists the containers that a host which does not answer has last had, if that is known.
+ * @param {Host} host
+ * @param {number} limit
+ */
+export function lastRan({ json }, limit) {
+  if (json.last_containers === undefined) return undefined;
+  const names = [...new Set(json.last_containers.map((it) => it.name))];
+  const more = names.length > limit || json.last_containers_omitted !== undefined ? " and more" : "";
+  return `${names.slice(0, limit).join(", ") || "no containers"}${more}`;
 }
 
 /**

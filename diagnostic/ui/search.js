@@ -49,6 +49,7 @@ export function search(cluster, query) {
       || (shown.has(it.from) && shown.has(it.to)) || it.networks.some((network) => direct.has(network))),
     findings: cluster.findings.filter((it) => match([it.json.kind, it.json.text, it.json.value], text) !== NONE
       || it.hosts.some((host) => direct.has(host))),
+    notes: cluster.notes.filter((it) => match([it.json.text], text) !== NONE || it.hosts.some((host) => direct.has(host))),
     items: cluster.items,
   };
   return { cluster: filtered, endpoints: new Set(endpoints), exact, best };

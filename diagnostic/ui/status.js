@@ -2,6 +2,8 @@
 
 import { get, Refused } from "./api.js";
 import { announce, byId, h, number, plain, setText } from "./dom.js";
+import { patch } from "./patch.js";
+import { remedy } from "./remedy.js";
 
 /** Largest number of findings in the list. */
 const FINDINGS_MAX = 50;
@@ -28,13 +30,16 @@ export async function readStatus() {
   const count = findings.length === 1 ? "1 finding" : `${number(findings.length)} findings`;
   setText(byId("status-count"), isWell ? "This node, its host and all members that it sees are well." : count);
   byId("status").hidden = false;
-  const now = JSON.stringify(findings);
+  // The time for which a host is down changes with each reading, and is no news.
+  const now = JSON.stringify(findings).replace(/ \(down for \d+ s\)/g, "");
   if (now === before) return;
   if (before !== "" || !isWell) announce(isWell ? "All is well" : `${count}, the first: ${plain(findings[0].text)}`);
   before = now;
   const items = findings.slice(0, FINDINGS_MAX).map((finding) => {
     const value = finding.value ? ` ${plain(finding.value)}` : "";
-    return h("li", {}, h("strong", {}, plain(finding.kind)), ` ${plain(finding.text)}${value}`, h("code", {}, plain(finding.remedy)));
+    const steps = h("div");
+    patch(steps, remedy(finding));
+    return h("li", {}, h("strong", {}, plain(finding.kind)), ` ${plain(finding.text)}${value}`, steps);
   });
   if (findings.length > FINDINGS_MAX) items.push(h("li", {}, `and ${number(findings.length - FINDINGS_MAX)} more`));
   byId("findings").replaceChildren(...items);

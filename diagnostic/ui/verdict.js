@@ -3,8 +3,9 @@
 
 import { count, enumerate, limitedList, link } from "./parts.js";
 import { view } from "./patch.js";
+import { remedy } from "./remedy.js";
 
-/** @import { Cluster, Finding } from "./model.js" */
+/** @import { Cluster, Finding, Host, Note } from "./model.js" */
 /** @import { Scene } from "./parts.js" */
 /** @import { Child } from "./patch.js" */
 
@@ -44,7 +45,7 @@ export const headline = (tone, title, note) =>
     view("p", { class: "note" }, note));
 
 /**
- * Describes the findings that match the search.
+ * Describes the findings and the notes that match the search.
  * @param {Scene} scene
  * @param {Cluster} cluster
  */
@@ -54,6 +55,7 @@ export function findings(scene, cluster) {
   return [
     ...limitedList(scene, { name: "findings", class: "problems", limit: FINDINGS_SHOWN }, shown, (it) => findingRow(scene, it)),
     hidden > 0 && view("p", { class: "empty" }, `The search hides ${count(hidden, "finding")}.`),
+    ...limitedList(scene, { name: "notes", class: "problems notes", limit: FINDINGS_SHOWN }, scene.found.cluster.notes, (it) => noteRow(scene, it)),
   ];
 }
 
@@ -62,9 +64,24 @@ export function findings(scene, cluster) {
  * @param {Finding} finding
  */
 export const findingRow = (scene, { json, hosts }) =>
-  // The value changes while a finding lasts, so it is no part of the key.
-  view("li", { key: `${json.kind} ${json.text}` },
-    view("p", {},
-      view("strong", {}, json.kind), " ", view("bdi", {}, json.value === undefined ? json.text : `${json.text} ${json.value}`), " ",
-      hosts.length > 0 && view("span", { class: "note" }, "Reported by ", enumerate(hosts, REPORTERS_SHOWN, (it) => link(scene, it)))),
-    view("code", { class: "command" }, json.remedy));
+  // The value and the time at the end of the text change while a finding lasts, so they are no part of the key.
+  view("li", { key: `${json.kind} ${json.text.split(" (down for ")[0]}` },
+    summary(scene, json.kind, json.value === undefined ? json.text : `${json.text} ${json.value}`, hosts), remedy(json));
+
+/**
+ * @param {Scene} scene
+ * @param {Note} note
+ */
+const noteRow = (scene, { json, hosts }) =>
+  view("li", { key: json.text }, summary(scene, "note", json.summary ?? json.text, hosts), json.steps !== undefined && remedy(json));
+
+/**
+ * @param {Scene} scene
+ * @param {string} kind
+ * @param {string} text
+ * @param {Host[]} hosts
+ */
+const summary = (scene, kind, text, hosts) =>
+  view("p", {},
+    view("strong", {}, kind), " ", view("bdi", {}, text), " ",
+    hosts.length > 0 && view("span", { class: "note" }, "Reported by ", enumerate(hosts, REPORTERS_SHOWN, (it) => link(scene, it))));

@@ -59,12 +59,34 @@ test("only the findings decide the verdict", async (t) => {
   await untilShown(page, ".host .pill", "hibernating");
   await untilTexts(page, "#verdict h2", ["All is well"]);
   cluster.findings.push({ kind: "clock", text: "the clock is late", value: "by 9 s", remedy: "run: chronyc makestep", nodes: [idOf("host2")] });
-  await untilTexts(page, ".problems li > *", ["clock the clock is late by 9 s Reported by host2", "run: chronyc makestep"]);
+  await untilTexts(page, ".problems > li > *", ["clock the clock is late by 9 s Reported by host2", "Run: chronyc makestep."]);
   await untilTexts(page, "#verdict h2, #said", ["1 finding", "1 finding"]);
   mock.errors.set("/v1/cluster", 503);
   await untilTexts(page, "#verdict h2", ["No verdict"]);
   mock.errors.clear();
   await untilTexts(page, "#verdict h2", ["1 finding"]);
+});
+
+test("an outage shows its time, the last containers and the notes, and a command can be copied", async (t) => {
+  const cluster = broken(small());
+  cluster.notes = [{ text: "db runs twice; stop one", summary: "db runs twice", steps: [{ action: "stop one" }], nodes: [idOf("host2")] }];
+  const { page } = await open(t, cluster, { permissions: ["clipboard-read", "clipboard-write"] });
+  await untilShown(page, ".host .pill", "down for 5 min");
+  await untilShown(page, ".host .note", `Last ran: ${cluster.hosts[2].last_containers[0].name}`);
+  await untilTexts(page, ".notes > li > *", ["note db runs twice Reported by host2", "Stop one."]);
+  await untilShown(page, ".steps li", "If it was rebuilt, run:sudo networkdb invite");
+  await page.locator(".steps li", { hasText: "rebuilt" }).locator("button").click();
+  await until(() => page.evaluate(() => navigator.clipboard.readText()), "sudo networkdb invite");
+});
+
+test("a service is not green while a tunnel to one of its containers is broken", async (t) => {
+  const cluster = small();
+  const { page } = await open(t, cluster);
+  const pill = page.locator("#cluster-services .head", { hasText: "web" }).locator(".pill");
+  await until(() => pill.getAttribute("data-state"), "good");
+  cluster.hosts[0].broken_tunnels.push({ to: idOf("host2"), network: idOf("app"), state: "unreachable" });
+  await until(() => pill.getAttribute("data-state"), "warn");
+  assert.match(await pill.textContent(), /behind a broken tunnel/);
 });
 
 test("broken hosts of a large cluster come first, and all others can be shown", async (t) => {
@@ -169,9 +191,9 @@ test("markup and control characters stay text", async (t) => {
   cluster.networks[0].name = name("network");
   cluster.services = [{ ...cluster.services[0], name: name("service") }];
   Object.assign(cluster.containers[0], { name: name("container"), service: name("service"), aliases: [name("alias")] });
-  Object.assign(cluster.findings[0], { kind: name("kind"), text: name("text"), value: name("value"), remedy: name("remedy") });
+  Object.assign(cluster.findings[0], { kind: name("kind"), text: name("text"), value: name("value"), steps: [{ situation: "if", action: name("remedy"), command: name("command") }] });
   const { page } = await open(t, cluster, { width: 390 });
-  for (const kind of ["reason", "kind", "text", "value", "remedy"]) await untilShown(page, "main", shown(kind));
+  for (const kind of ["reason", "kind", "text", "value", "remedy", "command"]) await untilShown(page, "main", shown(kind));
   for (const kind of ["host", "network", "service", "container"]) {
     await page.locator(`#cluster-sections a[href^="#/${kind}/"]:visible`, { hasText: shown(kind) }).first().press("Enter");
     await untilTexts(page, "#details h2", [`${kind} ${shown(kind)}`]);

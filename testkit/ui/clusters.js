@@ -56,9 +56,13 @@ export function broken(cluster) {
   const [first, peer, last] = [1, Math.max(2, count - 2), count].map((it) => cluster.hosts.find(({ name }) => name === `host${it}`));
   const stop = (stopped, state, reason) => {
     Object.assign(stopped, { state, reason, containers: undefined, round_trip_ms: undefined });
+    stopped.last_containers = cluster.containers.filter((it) => it.node === stopped.node);
+    stopped.down_seconds = state === "down" ? 300 : undefined;
     cluster.containers = cluster.containers.filter((it) => it.node !== stopped.node);
+    const steps = [{ host: stopped.name, command: "networkdb up", sudo_command: "networkdb up" },
+      { situation: "if it was rebuilt", command: "networkdb invite", sudo_command: "sudo networkdb invite" }];
     const nodes = cluster.hosts.filter((it) => it.state === "up").map((it) => it.node);
-    cluster.findings.push({ kind: state, text: `host ${stopped.name} is ${state}`, value: "for 2 min", remedy: `run on ${stopped.name}: sudo networkdb up`, nodes });
+    cluster.findings.push({ kind: state, text: `host ${stopped.name} is ${state}`, value: "for 2 min", remedy: "", steps, nodes });
   };
   stop(last, "down");
   if (count > 3) stop(cluster.hosts.find((it) => it.name === "host77"), "silent", "no answer within 500 ms");

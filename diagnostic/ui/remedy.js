@@ -1,0 +1,41 @@
+// @ts-check
+// The steps of a remedy: the words of each in a line, and its command in a box with a button that copies it.
+
+import { announce } from "./dom.js";
+import { view } from "./patch.js";
+
+/** @typedef {{ situation?: string, host?: string, action?: string, command?: string, sudo_command?: string }} StepJson */
+
+/**
+ * Describes a remedy. An agent before 0.1.5 sends only one line.
+ * @param {{ steps?: StepJson[], remedy?: string }} json
+ */
+export const remedy = ({ steps, remedy: line }) =>
+  view("ol", { class: "steps" }, (steps ?? [{ action: line }]).map((step) => view("li", {},
+    view("span", {}, words(step)),
+    step.command !== undefined && view("span", { class: "paste" },
+      view("code", { class: "command" }, step.sudo_command ?? step.command),
+      view("button", { type: "button", "data-copy": true, "aria-label": "Copy the command" }, "Copy")))));
+
+/**
+ * Returns all that precedes the command of a step, as `networkdb status` writes it.
+ * @param {StepJson} step
+ */
+function words({ situation, host, action, command }) {
+  const text = [
+    situation !== undefined && `${situation}${situation === "then" ? " " : ", "}`,
+    host !== undefined && host !== "any host" && `on ${host}${action === undefined ? " " : ", "}`,
+    action,
+    command === undefined ? "." : `${action === undefined ? "" : ", then "}run:`,
+  ].filter(Boolean).join("");
+  return text.charAt(0).toUpperCase() + text.slice(1);
+}
+
+document.addEventListener("click", async ({ target }) => {
+  const code = target instanceof HTMLElement && target.dataset.copy !== undefined ? target.previousElementSibling : null;
+  if (code === null) return;
+  // The selection shows what was copied. Only a page from localhost or with TLS has the clipboard.
+  getSelection()?.selectAllChildren(code);
+  const written = navigator.clipboard?.writeText(code.textContent ?? "").then(() => true, () => false);
+  announce((await written) || document.execCommand("copy") ? "Copied" : "The command is selected. Copy it with the keyboard.");
+});
