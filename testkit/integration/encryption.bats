@@ -117,7 +117,7 @@ gets_clear_frame() {
     gets_no_reply c3 10.50.0.12
 
     run join 3
-    await_remedy 'removed from the cluster for good' on 3
+    await_remedy 'host-removed' on 3
     gets_no_reply c3 10.50.0.11
     on 3 sh -ec "$REMEDY"
     prints_no wireguard on 3 ls /run/networkdb/netns

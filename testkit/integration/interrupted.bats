@@ -201,7 +201,7 @@ have_replaced() {
         if ((number == 1)); then
             patiently on 1 sh -c 'networkdb status --all | grep "good: all 3 hosts"'
         else
-            await_remedy 'a rotation of the gossip key is not finished' on 1
+            await_remedy 'rotation-unfinished' on 1
         fi
         patiently on 1 networkdb key rotate --remove stolen$number
         patiently have_replaced "$old"

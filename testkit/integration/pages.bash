@@ -71,8 +71,9 @@ comparable() {
         s/\b[0-9a-f]{12,64}\b/ID/g
         s/\b[0-9.]+ ms\b|\b[0-9-]{10}T[0-9:]{8}Z/TIME/g
         s/\b(10\.[0-9]+\.[0-9]+|240\.[0-9]+\.[0-9]+|203\.0\.113)\.[0-9]+\b/ADDRESS/g
+        s/down for [0-9]+ (s|min)/down for TIME/
         s/(VNI:|free:) +[0-9]+/\1 NUMBER/
-        s/[ \t]+/ /g
+        s/[ \t\r]+/ /g
         s/ $//
         /wireguard-go encrypts/d
         /^$/d' "$1" | awk '/^ container: / { print | "sort"; next } { close("sort"); print; fflush() }'
@@ -80,8 +81,10 @@ comparable() {
 
 # Succeeds if a command prints what the page shows. It must succeed, unless the page shows a fault: works_as_shown STEP HOST COMMAND
 works_as_shown() {
-    local status=0 wanted=0 pattern
-    as_reader "$2" "$3" >"$1.printed" 2>&1 || status=$?
+    local status=0 wanted=0 pattern typed=$3
+    # These print their remedies in another way at a terminal.
+    [[ ! $3 =~ ^sudo\ networkdb\ (status|check) ]] || typed="script --quiet --return --command '$3' /dev/null"
+    as_reader "$2" "$typed" >"$1.printed" 2>&1 || status=$?
     ! grep -qE '^(bad:|failed) ' "$1.shown" || wanted=1
     pattern=$(comparable "$1.shown" | sed 's/[][*?\\(]/\\&/g; s/$/;/; s/^\.\.\.;$/*/' | tr -d '\n')
     # shellcheck disable=SC2053 # It is a pattern.

@@ -227,7 +227,7 @@ answers() {
     prints odd fetch next odd
     # Podman 5.8 undoes a refused connect itself.
     if ! podman inspect odd >/dev/null; then
-        await_remedy 'podman cannot inspect container' in_system 2
+        await_remedy 'podman-cannot-inspect' in_system 2
         # Podman reports an error, because the container has no interface there.
         in_system 2 sh -ec "${REMEDY/NETWORK/spare}" || true
     fi

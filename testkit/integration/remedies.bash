@@ -29,22 +29,32 @@ find_host() {
     done
 }
 
-# Waits for a finding. Sets REMEDY to its command: what follows `run: `, else the one in backquotes with a number, by default the
-# first: await_remedy TEXT RUNNER HOST [NUMBER]
-await_remedy() {
-    patiently read_finding "$1" "$2" "$3" || return
-    echo "$FINDING"
-    if [[ $FINDING == *'run: '* ]]; then
-        REMEDY=${FINDING##*run: }
-    else
-        REMEDY=$(cut -s -d '`' -f $((2 * ${4:-1})) <<<"${FINDING#*; }")
-    fi
-    [ -n "$REMEDY" ]
+# Succeeds if a host has a finding or a note with a code and a text. Sets FINDING to its words. Sets REMEDY to the first of its commands that
+# has some part, and PLACE to the host of that step: read_step 'CODE [PART]' RUNNER HOST [TEXT]
+read_step() {
+    local printed
+    printed=$("$2" "$3" networkdb status ${ALL:+--all} -o json) || true
+    printed=$(python3 -c 'import json, sys
+(code, _, part), text, status = sys.argv[1].partition(" "), sys.argv[2], json.load(sys.stdin)
+for found in status["findings"] + status.get("notes", []):
+    words = found["text"] + "; " + found.get("remedy", "")
+    steps = [it for it in found.get("steps", []) if "command" in it and part in it["command"]]
+    if found["code"] in (code, sys.argv[3]) and text in words and steps:
+        sys.exit(print(words, steps[0]["command"], steps[0].get("host", "this host"), sep="\n"))
+sys.exit(f"no such step in {status}")' "$1" "${4:-}" "${OR_CODE:-}" <<<"$printed") || return
+    { read -r FINDING && read -r REMEDY && read -r PLACE; } <<<"$printed"
 }
 
-# Waits for a finding, and runs its command on the same host: follow TEXT RUNNER HOST [NUMBER]
+# Waits for that. With ALL, it reads `status --all`. `cargo xtask tidy` counts the step as followed.
+await_remedy() {
+    patiently read_step "$@" || return
+    echo "$FINDING"
+}
+
+# Does the same, and runs the command on that host, unless the step names another one.
 follow() {
     await_remedy "$@" || return
+    [[ $PLACE =~ ^(this|any|each)\ host$ ]] || { echo "the step is for $PLACE"; return 1; }
     "$2" "$3" sh -ec "$REMEDY" 3>&-
 }
 

@@ -147,8 +147,9 @@ shown() {
     shown 1 | grep -qF -- "${token:20:12}"
     on 1 sh -c 'networkdb down && networkdb up' 3>&-
     prints_no "${token:20:12}" on 1 curl -s localhost:2000/metrics
-    follow "the network with the id $network contains a token" on 1
-    await_remedy 'contains a token or an invitation' on 1
+    follow 'secret-in-name' on 1
+    follow 'secret-in-name network rm' on 1 "the network with the id $network contains a token"
+    follow 'secret-in-settings' on 1
     prints_no "${token:20:12}" shown 1
     on 1 networkdb config get join | grep host1
     configure 1 '{"join": null, "cluster": null, "hostname": null, "diagnostic-host": null}'

@@ -4,7 +4,8 @@
 //! `networkdb/src/engine` does not name the I/O layer below it, only one folder names `foca`, and only files in
 //! `overlay-sync/src/kernel` and one of the diagnostic server name netlink. The tasks of the agent have an owner. The modules
 //! in some directories import each other without a cycle, see [`cycles`]. CI runs each bats file, see [`bats`]. All tests have
-//! the same features, see [`features`]. The pages of the manual keep their budgets, see [`manual`].
+//! the same features, see [`features`]. The pages of the manual keep their budgets, see [`manual`]. Tests follow the
+//! commands of remedies, see [`remedies`].
 //! Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
 //!
 //! `cargo xtask api`: see [`api`]. `cargo xtask dist`: see [`dist`]. `cargo xtask released`: see [`released`].
@@ -25,6 +26,7 @@ mod manual;
     reason = "the enums of rustdoc have dozens of variants"
 )]
 mod released;
+mod remedies;
 
 /// Maximum number of lines of a file before its tests.
 const LINES_MAX: usize = 600;
@@ -129,6 +131,7 @@ fn print_findings() -> ExitCode {
         findings.extend(bats::check(&root)?);
         findings.extend(features::check(&root)?);
         findings.extend(manual::check(&root)?);
+        findings.extend(remedies::check(&root)?);
         Ok(findings)
     });
     match findings {

@@ -115,6 +115,9 @@ event_forced-rejoin() {
     host "$1" 'networkdb leave --force --disconnect'
     join_host "$1"
     configure_host "$1"
+    # Podman's container has kept running. If its address was given away in the meantime, `status` advises a restart.
+    patiently host "$1" "podman exec pod$1 ping -c 1 -W 1 10.60.0.1$(other_server "$1") || {
+        networkdb status | grep -o 'podman restart pod$1' | sh; false; }"
 }
 
 # Its user first creates a cluster by mistake. That must not make the others doubt their key.
@@ -152,7 +155,7 @@ event_reinstall() {
     host "$1" 'dpkg --remove networkdb; dpkg --install /srv/1.deb; networkdb up'
 }
 
-# A host whose agent is stopped misses it, and needs a token.
+# A host whose agent is stopped misses it, and needs an invitation.
 event_rotation() {
     local other
     other=$(other_server "$1")
@@ -160,8 +163,8 @@ event_rotation() {
     await_finding "$other" 'is down'
     host "$other" 'networkdb key rotate --force'
     host "$1" 'networkdb up' || true
-    await_finding "$1" 'has rotated the gossip key'
-    host "$1" "$(host "$other" 'networkdb token')"
+    await_remedy 'own-key-outdated' in_system "$1"
+    host "$1" "$(host "$other" "$REMEDY")"
 }
 
 event_setting() {
@@ -172,7 +175,9 @@ event_setting() {
 
 # Docker and Podman restore their own rules only when they are told to.
 event_firewall() {
-    host "$1" 'nft flush ruleset; systemctl reset-failed; systemctl restart docker'
+    host "$1" 'nft flush ruleset; systemctl reset-failed'
+    agent_runs "$1" || { host "$1" 'systemctl restart docker'; return; }
+    follow 'docker-rules-missing' in_system "$1"
 }
 
 event_clock() {

@@ -2,6 +2,7 @@
 # WireGuard, so the cases of such addresses have plain ones.
 
 load ../helpers
+load ../remedies
 load ../profiles
 load ../cluster
 
@@ -44,8 +45,8 @@ load ../cluster
     for host in 1 2; do
         eventually reports "no longer has its address 10.8.0.$host" on "$host"
     done
-    run_remedies on 1
-    run_remedies on 2
+    follow 'address-lost-with-other' on 1
+    follow 'address-lost-with-other' on 2
     # Neither knows the new address of the other.
     join_with_token 2
     works 1 2
@@ -58,7 +59,7 @@ load ../cluster
     lease 2 10.77.0.22
     eventually reports 'no longer has 10.77.0.3, the address of its settings' on 2
     eventually reaches c1 10.50.0.12
-    run_remedies on 2
+    follow 'address-replaced' on 2
     works 1 2
 }
 
@@ -67,7 +68,7 @@ load ../cluster
     plain init_cluster on 1
     fails_with 'this host is behind a NAT: the others see it at 10.99.0.2' join 2 --advertise-addr 10.82.0.2
     on_switch 'nft add rule ip router in ip daddr 10.99.0.2 dnat to 10.82.0.2'
-    run_remedies on 2
+    follow 'behind-nat' on 2
     containers 1 2
 }
 
@@ -99,7 +100,7 @@ load ../cluster
 @test "a mistyped address is named, and the printed command mends it" {
     plain init_cluster on 1
     fails_with 'the others see this host at 10.77.0.3' join 2 --advertise-addr 10.77.0.33
-    run_remedies on 2
+    follow 'address-not-reached' on 2
     containers 1 2
     fails_with 'no interface "eth7" with an address; it has 10.77.0.3 (eth0)' on 2 networkdb up --advertise-addr eth7
     works 1 2

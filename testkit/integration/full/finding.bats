@@ -1,6 +1,7 @@
 # Hosts find each other again after their addresses have changed, or their server.
 
 load ../helpers
+load ../remedies
 load ../profiles
 load ../cluster
 load ../encryption
@@ -181,8 +182,8 @@ load ../mesh
     lease 1 10.77.0.50
     eventually sees 1 down 2
     fails_with 'networkdb up --peer 10.77.0.50:7947' join_with 2 1
-    reports "networkdb up --peer '10.77.0.50:7947'" on 1
-    named_up 2 --peer 10.77.0.50:7947
+    await_remedy 'members-behind-nat' on 1
+    as_named 2 sh -ec "$REMEDY"
     eventually on 2 networkdb node rm 10.77.0.2
     add_container 1
     works 1 2 3
@@ -283,7 +284,7 @@ load ../mesh
     mend_cuts
     eventually reports 'which overlaps' on 1
     eventually has_only network-conflict 2
-    run_remedies on 1
+    follow 'network-conflict' on 1
     eventually are_members 1 2
 }
 

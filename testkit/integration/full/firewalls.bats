@@ -3,6 +3,7 @@
 
 load ../helpers
 load ../firewall
+load ../remedies
 
 setup() {
     export HOSTS
@@ -32,14 +33,13 @@ reports() {
     fails_with "$1" first networkdb status
 }
 
-# Waits for a finding of host 1, and runs its remedy: mend TEXT
+on_first() {
+    first "${@:2}"
+}
+
+# Waits for a finding of host 1, and runs its command: mend CODE TEXT
 mend() {
-    local command
-    eventually reports "$1"
-    command=$(first curl -s localhost:2000/v1/status | python3 -c 'import json, sys
-print(next(it["remedy"] for it in json.load(sys.stdin)["findings"] if sys.argv[1] in it["text"]).split("run: ", 1)[1])' "$1")
-    echo "remedy: $command"
-    first sh -c "$command"
+    follow "$1" on_first 1 "$2"
 }
 
 # Succeeds if the overlay, the published port and the way out work, and both hosts say so.
@@ -77,11 +77,11 @@ while True:
 # Opens a firewall that drops by default, and loads its stored rules again: journey NAME RELOAD_COMMAND
 journey() {
     start
-    mend "($1) closes 4788/udp, 7947/tcp, 7947/udp"
+    mend 'firewall-closes-port' "($1) closes 4788/udp, 7947/tcp, 7947/udp"
     eventually first networkdb status
     join_and_publish
     run -1 first networkdb run --network app --name out -- sh -c "timeout 2 bash -c ': </dev/tcp/10.77.0.4/80' || exit 1"
-    mend 'does not forward the packets of br-'
+    mend 'firewall-does-not-forward' 'does not forward the packets of br-'
     all_works
     first sh -ec "$2"
     all_works
@@ -91,9 +91,9 @@ journey() {
     first ufw --force enable
     journey ufw 'ufw reload; nft flush ruleset; ufw --force enable'
     first sh -ec 'ufw delete allow 4788/udp; ufw deny from 10.77.0.3 to any port 4000:5000 proto udp; ufw deny 4788/udp'
-    mend '(ufw) closes 4788/udp'
+    mend 'firewall-closes-port' '(ufw) closes 4788/udp'
     first ufw default deny outgoing
-    mend '(ufw) closes 4788/udp, 7947/tcp, 7947/udp'
+    mend 'firewall-closes-port' '(ufw) closes 4788/udp, 7947/tcp, 7947/udp'
     all_works
 }
 
@@ -105,7 +105,7 @@ journey() {
     first sh -ec 'firewall-cmd --permanent --zone=work --add-interface=eth0; firewall-cmd --reload'
     journey firewalld 'firewall-cmd --reload'
     first firewall-cmd --zone=work --add-rich-rule='rule port port=4788 protocol=udp drop'
-    mend '(firewalld) closes 4788/udp'
+    mend 'firewall-closes-port' '(firewalld) closes 4788/udp'
     all_works
 }
 
@@ -190,9 +190,10 @@ with_iptables() {
     all_works
     first nft 'add table ip own; add chain ip own received { type filter hook input priority 5; }
         add rule ip own received ip saddr 10.77.0.3 udp dport 4789 drop'
-    eventually fails_with 'at 10.77.0.2 run: networkdb status' on 2 networkdb status
-    reports 'also add the new ones where yours come from'
-    mend 'closes 4789/udp'
+    await_remedy 'tunnel-blocked networkdb status' on 2
+    [[ $PLACE == *' at 10.77.0.2' ]]
+    fails_with 'also add the new ones where yours come from' first sh -c "$REMEDY"
+    mend 'firewall-closes-port' 'closes 4789/udp'
     all_works
 }
 
@@ -204,9 +205,8 @@ with_iptables() {
     on 2 ip address add 10.77.0.99/32 dev eth0
     on 2 nft 'add table ip own; add chain ip own sent { type filter hook postrouting priority 100; }
         add rule ip own sent udp dport 4789 ip saddr set 10.77.0.99'
-    eventually reports 'no host of the cluster has their source: 10.77.0.99'
-    command=$(first networkdb status | grep -o 'networkdb [a-z; ]*--advertise-addr 10.77.0.99' | head -n 1)
-    on 2 sh -c "$command"
+    await_remedy 'tunnel-source-unknown' on_first 1 'has their source: 10.77.0.99'
+    on 2 sh -c "$REMEDY"
     all_works
 }
 

@@ -91,7 +91,7 @@ paste_remedy() {
     typed 'echo "networks: [{name: b, encrypted: false}]" | networkdb apply --dry-run - 2>&1' | grep 'b will be encrypted'
     typed 'echo "networks: [{name: app, encrypted: false}]" | networkdb apply --dry-run - 2>&1' | grep 'app is encrypted, because'
     typed networkdb | grep 'Common commands'
-    fails_with 'run the command with sudo' typed 'networkdb network rm app'
+    typed 'networkdb invite; networkdb config get; networkdb network create more; networkdb network rm more'
     in_system 1 install -m 600 /dev/stdin /etc/read.token <<<0123456789abcdef
     typed 'cd /etc; sudo networkdb config set diagnostic-read-token-file read.token'
     fails_with 'with sudo' typed 'networkdb status'

@@ -22,9 +22,10 @@ replies() {
     done | wc -l
 }
 
-# Succeeds if there is a finding with a text, and runs the `sysctl` of its remedy: mend TEXT
+# Succeeds if there is a finding with a text, and runs the `sysctl` of its remedy: mend CODE TEXT
 mend() {
-    finding=$(/networkdb status | grep "$1") || return
+    /networkdb status -o json | grep -q "\"$1\"" || return
+    finding=$(/networkdb status | grep "$2") || return
     echo "$finding"
     remedy=${finding##*run: }
     ${remedy%% &&*}
@@ -57,7 +58,7 @@ overflows() {
     for to in $(seq 20 40); do
         ip netns exec c1 ping -c 1 -W 1 "10.50.0.$to" || true
     done
-    mend 'IPv4 neighbours overflows at 16 entries'
+    mend 'neighbours-full' 'IPv4 neighbours overflows at 16 entries'
 }
 eventually overflows
 eventually /networkdb status
@@ -72,7 +73,7 @@ is_full() {
     for _ in $(seq 10); do
         ip netns exec c1 timeout 2 wget -qO- "http://$vip/hosts" || true
     done
-    mend 'table of tracked connections is full'
+    mend 'connections-full' 'table of tracked connections is full'
 }
 eventually is_full
 ip netns exec c1 wget -qO- "http://$vip/hosts"

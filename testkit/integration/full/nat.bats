@@ -1,6 +1,7 @@
 # Hosts behind a NAT, and relays: faults, settings, and clusters that began elsewhere.
 
 load ../helpers
+load ../remedies
 load ../profiles
 load ../cluster
 load ../encryption
@@ -185,10 +186,10 @@ works_without() {
         eventually gets_no_reply c2 10.50.0.13
         eventually gets_no_reply c3 10.50.0.12
         eventually reports '--relay=false' on 2
-        eventually reports '--relay=false' on 3
+        await_remedy 'path-needs-relay' on 3
         eventually reaches c3 10.50.0.11
         prints_no . in_tunnel $host 'nft list ruleset'
-        named_up $host --relay
+        as_named $host sh -ec "$REMEDY"
         works 1 2 3
     done
 }
@@ -280,11 +281,11 @@ time.sleep(600)" 3>&- &
         add rule ip far in tcp dport 7947 tcp sport != @seen add @seen { tcp sport } drop'
     before=$(node_id 1)
     named_up 1 --peer 203.0.113.3:7947
-    eventually reports 'networkdb network update local --encrypted' on 2
+    await_remedy 'inner-address-needs-encryption' on 2
     on 3 nft delete table ip far
     [ "$(node_id 1)" = "$before" ]
     eventually reaches c1 10.50.0.12
-    eventually on 2 networkdb network update local --encrypted
+    eventually on 2 sh -ec "$REMEDY"
     eventually eventually are_members 1 2 3
     ip netns add "$HOSTS-c3"
     on 3 networkdb attach --network app --name c3 --ip 10.50.0.13 --netns "/run/netns/$HOSTS-c3"
@@ -347,7 +348,7 @@ time.sleep(600)" 3>&- &
     named_join 2
     # With a fixed address, it stays in the state that a slow host passes through.
     fails_with 'networkdb up --advertise-addr eth0' named_join 3 --advertise-addr fd77::4
-    named_up 3 --advertise-addr eth0
+    follow 'ip-version-differs' as_named 3
     eventually are_members 1 2 3
     [ "$(advertised 1) $(advertised 2)" = '10.77.0.2 10.77.0.3' ]
 }

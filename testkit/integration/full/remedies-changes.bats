@@ -29,8 +29,8 @@ has_ports() {
     restart 1
     testkit hosts fault clear "$HOSTS"
     eventually has_ports web '8201:80/tcp 8202:80/tcp'
-    follow 'two commands have set the port 8081/tcp' on 1
-    follow 'was removed on host' on 2
+    follow 'service-changes-conflict' on 1 'two commands have set the port 8081/tcp'
+    follow 'service-removed-and-changed' on 2
     works 1 2
     has_ports web '8201:80/tcp 8202:80/tcp'
     fails_with 'not defined' service 2 inspect old
@@ -49,9 +49,9 @@ has_ports() {
     # The later write of a record wins.
     for round in 1 2 3; do on 2 networkdb network update --label two=$round kept; done
     testkit hosts fault clear "$HOSTS"
-    follow 'two commands have set the MTU of network app' on 1
-    follow 'network kept was removed on host' on 2
-    follow 'network gone was removed on host' on 2
+    follow 'network-changes-conflict' on 1 'two commands have set the MTU of network app'
+    follow 'network-removed-and-kept' on 2
+    follow 'network-removed-and-changed' on 2
     works 1 2
     for host in 1 2; do
         [ "$(on $host networkdb network inspect -o json app both | grep -c -e '"one": "1"' -e '"two": "2"' -e '"internal": true')" = 4 ]

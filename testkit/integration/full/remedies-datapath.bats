@@ -45,7 +45,7 @@ pair_with_layout() {
 @test "a layout is refused" {
     pair_with_layout '"mtu": 9000'
     for host in 1 2; do
-        await_remedy 'its layout is refused' on "$host"
+        await_remedy 'layout-refused' on "$host"
         layout "$host"
         on "$host" sh -ec "$REMEDY"
         plug "$host"
@@ -57,7 +57,7 @@ pair_with_layout() {
     pair
     configure 2 "{\"overlay-networks\": {\"$(network_id app)\": {\"segments\": [{\"vni\": 5000, \"subnets\": [\"10.60.0.0/24\"]}]}}}"
     kill -HUP "$(agent_on 2)"
-    await_remedy 'has another layout than the cluster' on 2
+    await_remedy 'layout-overridden' on 2
     configure 2 '{"overlay-networks": null}'
     on 2 sh -ec "$REMEDY"
     works 1 2
@@ -70,7 +70,7 @@ pair_with_layout() {
     works 1 2
     on_switch 'ip link set p2 mtu 1400'
     for host in 1 2; do
-        await_remedy 'set "mtu": ' on "$host"
+        await_remedy 'large-packets-lost' on "$host" 'set "mtu": '
         [[ $FINDING =~ \"mtu\":\ [0-9]+ ]]
         layout "$host" "${BASH_REMATCH[0]}"
         on "$host" sh -ec "$REMEDY"
@@ -87,13 +87,13 @@ pair_with_layout() {
     plug 2
     works 1 2
     in_overlay 2 ov 'ip link set port down'
-    follow 'of endpoint c2 is down' beside 2
+    follow 'not-repairable' beside 2 'of endpoint c2 is down'
     works 1 2
     in_overlay 2 ov 'ip link add other type bridge; ip link set port master other'
-    follow 'is not a port of' beside 2
+    follow 'not-repairable' beside 2 'is not a port of'
     works 1 2
     in_overlay 2 ov 'ip link delete port'
-    await_remedy 'leads to its MAC address' on 2
+    await_remedy 'not-repairable' on 2 'leads to its MAC address'
     shows 'vxlan5000.* master br5000' beside 2
     ip netns delete "$HOSTS-c2"
     plug 2
@@ -109,9 +109,9 @@ pair_with_layout() {
         layout "$host"
         restart "$host"
     done
-    await_remedy 'the kernel refuses a change' on 2
+    await_remedy 'change-refused' on 2
     run -1 on 2 sh -ec "$REMEDY"
-    await_remedy 'the rows in the kernel are' on 2
+    await_remedy 'rows-differ' on 2
     run -1 on 2 sh -ec "$REMEDY"
     on 2 ip link delete rival
     on 2 sh -ec "$REMEDY"
@@ -125,7 +125,7 @@ pair_with_layout() {
     pair
     stand_in NetworkManager <<<'while sleep 0.3; do ip neighbour flush nud permanent; done'
     in_overlay 2 "$(network_id app)" "echo \$\$ >$BATS_TEST_TMPDIR/pid; exec $BATS_TEST_TMPDIR/bin/NetworkManager" >/dev/null 2>&1 3>&- &
-    await_remedy 'keeps changing the kernel state' on 2
+    await_remedy 'changed-externally' on 2
     shows " $(cat "$BATS_TEST_TMPDIR/pid") .*bin/NetworkManager" on 2
     kill "$(cat "$BATS_TEST_TMPDIR/pid")"
     patiently on 2 networkdb status
@@ -144,7 +144,7 @@ pair_with_layout() {
         # The next agent does not know the network.
         configure 2 '{"network": null, "overlay-networks": null}'
         mounted 2 sh -c 'networkdb down && rm /var/lib/networkdb/state.redb && networkdb up' 3>&-
-        follow 'has a namespace on this host and no data path' mounted 2
+        follow 'namespace-left-over' mounted 2
         prints_no '^ov-' mounted 2 ls "$dir"
         patiently on 2 networkdb status
     done
@@ -155,7 +155,7 @@ pair_with_layout() {
     pair
     shim=$(on 2 grep -o 'shim started pid=[0-9]*' /run/networkdb/netns/shim.log | cut -d = -f 2)
     kill -STOP "$shim"
-    await_remedy 'the agent starts another one' on 2
+    await_remedy 'shim-hangs log' on 2
     shows "shim started pid=$shim" on 2
     works 1 2
     eventually on 2 networkdb run --network app --name client -- ping -c 1 -W 1 c1
@@ -165,10 +165,10 @@ pair_with_layout() {
     pair
     network=$(network_id app)
     record 2 "$network" overlay_peer_table stray 10.9.9.9/24 02:42:0a:09:09:09 10.77.0.3
-    follow 'is in no subnet' on 1
+    follow 'endpoint-rejected' on 1
     works 1 2
     record 2 "$network" overlay_peer_table twin 10.50.0.11/24 02:42:0a:09:09:09 10.77.0.3
-    follow 'several endpoints have one address' on 1
+    follow 'address-shared' on 1
     works 1 2
 }
 
@@ -177,7 +177,7 @@ pair_with_layout() {
     network=$(network_id app)
     # The key sorts before that of the container, whose record must stay.
     record 2 "$network" endpoint_table 0 twin '' '' '' 10.50.0.11
-    follow 'have one endpoint_ip' on 1
+    follow 'records-overlap' on 1
     works 1 2
     eventually on 2 networkdb run --network app --name client -- ping -c 1 -W 1 c1
     prints_no '"key":"0"' api 2 GET "networks/$network/tables/endpoint_table/entries"
@@ -189,7 +189,7 @@ pair_with_layout() {
     on 1 networkdb network create shop --subnet 10.61.0.0/24
     on 2 networkdb network create shop --subnet 10.62.0.0/24
     testkit hosts fault clear "$HOSTS"
-    follow 'two networks are named shop' on 1
+    follow 'network-name-shared' on 1
     works 1 2
     ip netns add "$HOSTS-shop"
     on 1 networkdb attach --network shop --name shop --netns "/run/netns/$HOSTS-shop"
@@ -203,7 +203,7 @@ pair_with_layout() {
         on "$host" networkdb network create "shop$host" --subnet "10.6$host.0.0/24" --vni 7000
     done
     testkit hosts fault clear "$HOSTS"
-    follow 'has the VNI 7000 of network' on 1
+    follow 'network-vni-shared' on 1
     works 1 2
     [[ $FINDING =~ of\ network\ (shop[12]) ]]
     container 1 "${BASH_REMATCH[1]}" shop
@@ -226,7 +226,7 @@ pair_with_range() {
     done
     testkit hosts fault clear "$HOSTS"
     patiently find_host 'is not connected to network app' on
-    follow 'is not connected to network app' on "$FOUND"
+    follow 'attached-not-connected' on "$FOUND"
     container "$FOUND" app "twin$FOUND"
     eventually reaches "twin$FOUND" 10.50.0.7
     works 1 2
@@ -240,7 +240,7 @@ pair_with_range() {
     done
     testkit hosts fault clear "$HOSTS"
     patiently find_host 'was disconnected' on
-    follow 'was disconnected' on "$FOUND"
+    follow 'address-taken-over' on "$FOUND"
     works 1 2
 }
 
@@ -249,7 +249,7 @@ pair_with_range() {
     on 2 networkdb down
     eventually sees 1 down 1
     restart 3
-    await_remedy 'no agent runs there' on 3
+    await_remedy 'agent-stopped' on 3
     on 2 sh -ec "$REMEDY" 3>&-
     works 1 2 3
 }

@@ -21,12 +21,12 @@ teardown() {
 @test "Docker has another network with the name" {
     at 2 docker network create taken
     at 1 networkdb network create taken
-    follow 'has another network with that name' at 2
+    follow 'engine-network-taken' at 2
     carries taken
     # The second command removes the network of the cluster instead.
     at 2 docker network create kept
     at 1 networkdb network create kept
-    follow 'has another network with that name' at 2 2
+    follow 'engine-network-taken networkdb network rm' at 2
     eventually lacks_network kept at 1
     all_is_good
     at 2 docker network inspect kept
@@ -38,7 +38,7 @@ teardown() {
     launch 1 web front --publish 8080:80
     at 1 docker network connect back web
     if (($(at 1 docker version -f '{{.Server.Version}}' | cut -d . -f 1) < 25)); then
-        follow 'container web does not reach the outside' at 1
+        follow 'container-without-gateway' at 1
     fi
     eventually receives web 10.77.0.2/8080 at 2
     carries front
@@ -46,7 +46,7 @@ teardown() {
 
 @test "a network has no IPv4 subnet" {
     at 1 networkdb network create six --subnet fd00:6::/64
-    follow 'it has no IPv4 subnet' at 2
+    follow 'engine-needs-ipv4' at 2
     eventually at 2 networkdb status
     at 2 networkdb up
     eventually has_finding 2 'create it with an IPv4 subnet'
@@ -57,7 +57,7 @@ teardown() {
 
 @test "the cluster cannot have a network of Docker" {
     net 2 'my app'
-    follow 'the cluster cannot have network' at 2
+    follow 'engine-network-invalid' at 2
     lacks_network 'my app' at 2
     net 2 app
     carries app
@@ -65,7 +65,7 @@ teardown() {
 
 @test "the cluster refuses a network of Docker" {
     net 2 networkdb-gateway
-    follow 'is missing in the cluster' at 2
+    follow 'engine-network-undefined' at 2
     all_is_good
     net 2 app
     carries app
@@ -74,7 +74,7 @@ teardown() {
 @test "a subnet overlaps docker_gwbridge" {
     at 2 docker network create --subnet 10.70.0.0/24 docker_gwbridge
     at 1 networkdb network create app --subnet 10.70.0.0/24 --label networkdb.hides-routes=yes
-    follow 'containers cannot start in network app' at 2
+    follow 'engine-gateway-overlaps' at 2
     carries app
 }
 
@@ -114,7 +114,7 @@ teardown() {
     eventually at 1 docker run --rm --network app --ip 10.73.0.9 box sleep 0
     launch 1 rival app --ip 10.73.0.9
     start_docker 2
-    follow 'has a restart policy, but does not start' at 2
+    follow 'container-not-started' at 2
     carries app
     answers 2 db-app rival
 }
@@ -129,7 +129,7 @@ teardown() {
     eventually at 1 docker run --rm --network app --ip "$(address_of 2 db)" box sleep 0
     launch 1 rival app --ip "$(address_of 2 db)"
     at 2 networkdb up
-    follow 'docker restart' at 2
+    follow 'container-not-reclaimed' at 2
     eventually answers 1 rival db
     eventually answers 2 db rival
     all_is_good
@@ -157,7 +157,7 @@ teardown() {
     everywhere app
     docker=$(at 2 cat /run/docker.pid)
     kill -STOP "$docker"
-    await_remedy 'does not list its networks' at 2 || { kill -CONT "$docker"; false; }
+    await_remedy 'engine-silent' at 2 || { kill -CONT "$docker"; false; }
     kill -CONT "$docker"
     shows 'CONTAINER ID' at 2
     carries app
@@ -167,6 +167,6 @@ teardown() {
     at 1 networkdb network create app
     everywhere app
     at 2 rm /run/docker/plugins/networkdb.sock
-    follow 'Docker does not reach the shim' at 2
+    follow 'shim-unreachable' at 2
     carries app
 }

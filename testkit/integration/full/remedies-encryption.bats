@@ -27,7 +27,7 @@ interrupt_rotation() {
     pair
     earlier=$(on 1 networkdb token)
     patiently interrupt_rotation
-    follow 'a rotation of the gossip key is not finished' on 1
+    follow 'rotation-unfinished' on 1
     works 1 2
     run ! has_two_keys
     fails_with 'uses a gossip key that this one does not have' on 3 sh -c "$earlier"
@@ -41,7 +41,7 @@ interrupt_rotation() {
     init_cluster on 1
     mounted 2 sh -c "$(on 1 networkdb invite)" 3>&-
     on 1 networkdb network create first
-    follow 'wireguard-go is not installed' mounted 2
+    follow 'cannot-encrypt' mounted 2 'wireguard-go is not installed'
     eventually on 2 networkdb status
     containers 1 2
 }
@@ -54,6 +54,6 @@ interrupt_rotation() {
     configure 2 '{"wireguard-port": 4790}'
     restart 2
     on 1 networkdb network create first
-    follow 'another program has its UDP port 4790' on 2
+    follow 'cannot-encrypt' on 2 'another program has its UDP port 4790'
     containers 1 2
 }

@@ -31,9 +31,9 @@ END
     touch "$BATS_TEST_TMPDIR/ahead"
     cluster
     restart 2 "LD_PRELOAD=$BATS_TEST_TMPDIR/clock.so"
-    await_remedy 'ahead of that of this host' on 1
+    await_remedy 'member-clock' on 1
     of_other=$REMEDY
-    follow 'ahead of those of the other hosts' with_stand_ins 2
+    follow 'own-clock' with_stand_ins 2
     with_stand_ins 1 sh -ec "$of_other"
     for host in 1 2 3; do
         # An agent reads the clock once a minute.
@@ -54,10 +54,10 @@ END
     restart 2
     api 1 PUT networks/large
     fails_with 507 fill 1 500
-    await_remedy 'a limit is reached' on 1
+    await_remedy 'writes-refused' on 1
     shows 'table_memory_bytes.network="large". [0-9]{8}' on 1
     shows table_memory_limit_bytes on 2
-    await_remedy 'of 16 MiB' on 1
+    await_remedy 'memory-nearly-full' on 1
     [[ $FINDING == *"\"memory-max\" in $S/agent.json"* ]]
     for host in 1 2; do
         configure "$host" '{"memory-max": "64M"}'
@@ -74,9 +74,9 @@ END
     api 1 PUT networks/large
     api 2 PUT networks/large
     fill 1 500
-    PATIENCE=180 await_remedy 'has held different data' on 2
+    PATIENCE=180 await_remedy 'peer-differs' on 2
     on 2 sh -ec "$REMEDY" | grep -E '"key": *"[0-9]+"'
-    await_remedy 'of 16 MiB' on 2
+    await_remedy 'memory-nearly-full' on 2
     configure 2 '{"memory-max": "64M"}'
     on 2 sh -ec "$REMEDY" 3>&-
     are_equal() { [ "$(api 1 GET networks/large/digest)" = "$(api 2 GET networks/large/digest)" ]; }
@@ -96,7 +96,7 @@ END
     on 3 networkdb up 3>&-
     on_switch 'ip link set p3 master br0'
     api 1 POST join --json '{"members": ["10.77.0.4"]}'
-    await_remedy 'is the id of several hosts' on 1
+    await_remedy 'node-id-shared' on 1
     on 3 sh -ec "$REMEDY" 3>&-
     containers 1 2 3
 }
@@ -105,9 +105,9 @@ END
     cluster
     # WireGuard would take IPv6 instead.
     in_network 3 'ip -6 address flush dev eth0 scope global; ip route add blackhole 10.77.0.2/31'
-    await_remedy 'reaches none of the 2 other hosts' on 3
+    await_remedy 'no-member-reached ip route' on 3
     shows 'blackhole 10.77.0.2/31' on 3
-    await_remedy 'its host does not answer' on 1
+    await_remedy 'host-down ping' on 1
     fails_with '3 packets transmitted, 0 received' on 1 sh -ec "$REMEDY"
     in_network 3 'ip route delete blackhole 10.77.0.2/31'
     shows ' 3 received' on 1
@@ -119,8 +119,12 @@ END
     command=$(on 1 networkdb token)
     on 1 networkdb down
     fails_with 'keeps trying' on 2 sh -c "$command 3>&-"
-    await_remedy 'no host answers at' on 2
+    await_remedy 'not-joined curl' on 2
     on 2 sh -ec "$REMEDY" | grep -i '10.77.0.2:7947.*refused'
+    request=$REMEDY
+    await_remedy 'not-joined networkdb status' on 2
+    fails_with 'networkdb up' on 1 sh -ec "$REMEDY"
+    REMEDY=$request
     on 1 networkdb up 3>&-
     on 2 sh -ec "$REMEDY"
     containers 1 2
@@ -135,13 +139,15 @@ END
         kill -CONT "$agent"
         eventually sees 2 alive 1
     done
-    await_remedy 'was declared down' on 1
+    await_remedy 'member-flapping' on 1
     shows '%CPU' on 2
+    shows UdpRcvbufErrors on 2
+    await_remedy 'own-flapping' on 2
     shows UdpRcvbufErrors on 2
     # It runs for a moment in each second.
     while kill -STOP "$agent" && sleep 0.9 && kill -CONT "$agent" && sleep 0.1; do :; done 2>/dev/null 3>&- &
     staller=$!
-    await_remedy 'runs late' on 2
+    await_remedy 'node-late' on 2
     kill "$staller"
     wait "$staller" || true
     kill -CONT "$agent"
@@ -159,7 +165,7 @@ END
     fails_with 'No space left' mounted 2 sh -c "cat /dev/zero >$S/filler"
     api 2 PUT networks/large
     fill 2 50
-    await_remedy 'is not stored' on 2
+    await_remedy 'state-not-stored' on 2
     shows "100% $S" mounted 2
     mounted 2 rm $S/filler
     works 1 2
@@ -167,7 +173,7 @@ END
 
 @test "nft is not installed" {
     pair_without_nft
-    follow 'nft is not installed' mounted 2
+    follow 'nft-missing' mounted 2
     containers 1 2
     on 2 nft list table inet networkdb-tunnels
 }
@@ -186,9 +192,28 @@ END
     in_network 2 "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }
         add rule inet own in udp dport 7947 udp length > 300 drop'"
     fails_with 'no reply from' on 1 networkdb network create shop --label "padding=$(printf %0300d 0)"
-    await_remedy 'is up but does not answer requests' on 1
+    await_remedy 'member-silent' on 1
     in_network 2 'nft delete table inet own'
     on 2 sh -ec "$REMEDY" 3>&-
     works 1 2
     on 1 networkdb network create shop
+}
+
+# Lets the firewall of host 2 drop a port: close PROTOCOL PORT
+close() {
+    in_network 2 "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }; add rule inet own in $1 dport $2 drop'"
+}
+
+@test "the finding about a closed port leads to the host that has the rule" {
+    pair
+    close udp 4788
+    await_remedy 'wireguard-blocked networkdb status' on 1
+    fails_with 'closes 4788/udp' on 2 sh -ec "$REMEDY"
+    in_network 2 'nft delete table inet own'
+    works 1 2
+    close udp 7947
+    await_remedy 'gossip-port-blocked networkdb status' on 1
+    fails_with 'closes 7947/udp' on 2 sh -ec "$REMEDY"
+    in_network 2 'nft delete table inet own'
+    works 1 2
 }

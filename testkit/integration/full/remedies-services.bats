@@ -29,7 +29,7 @@ start_web() {
     patiently find_host 'lacks a port: port 8080/tcp belongs to' on
     [[ $FINDING =~ belongs\ to\ service\ (web[12]) ]]
     keeper=${BASH_REMATCH[1]}
-    follow 'lacks a port: port 8080/tcp belongs to' on "$FOUND"
+    follow 'service-port-taken' on "$FOUND"
     replica 1 app "$keeper" a
     publishes 8080
 }
@@ -43,7 +43,7 @@ start_web() {
     # With a published port, host 2 would use the network, and so define it again.
     on 2 networkdb service create --network shop orphan
     testkit hosts fault clear "$HOSTS"
-    follow 'which was removed' on 1
+    follow 'service-without-network' on 1
     works 1 2
     prints_no orphan on 2 networkdb service ls
 }
@@ -53,7 +53,7 @@ start_web() {
     start_web
     network=$(network_id app)
     record 2 "$network" endpoint_table stray stray other other 10.50.0.200 10.9.9.9
-    follow 'is in no service' on 1
+    follow 'service-record-rejected' on 1
     publishes 8080
 }
 
@@ -62,7 +62,7 @@ start_web() {
     start_web
     network=$(network_id app)
     record 2 "$network" endpoint_table stray stray other other 10.9.9.9 10.50.0.200
-    await_remedy 'is not complete' on 1
+    await_remedy 'service-incomplete' on 1
     run -1 on 1 sh -ec "$REMEDY"
     [[ $output == *'service other: 10.9.9.9 is in no subnet'* ]]
     record 2 "$network" endpoint_table stray stray other other 10.50.0.201 10.50.0.200
@@ -74,7 +74,7 @@ start_web() {
 @test "a host has no load balancer" {
     pair_without_nft
     on 1 networkdb service create --network first --publish 8081:80 early
-    follow 'services are not balanced on this host' mounted 2
+    follow 'balancer-unavailable' mounted 2
     containers 1 2
     start_web
     publishes 8080
@@ -98,7 +98,7 @@ in_app() {
     owner=$!
     eventually in_app 'nft list table inet networkdb-ipvs | grep owner'
     start_web
-    await_remedy 'the kernel refuses a service' on 2
+    await_remedy 'service-refused' on 2
     run -1 on 2 sh -ec "$REMEDY"
     touch "$BATS_TEST_TMPDIR/stop"
     wait "$owner"
@@ -113,9 +113,16 @@ in_app() {
     in_app "timeout 150 sh -c 'while [ ! -e $BATS_TEST_TMPDIR/stop ]; do nft flush ruleset; done'" >/dev/null 2>&1 3>&- &
     meddler=$!
     # The rules can also vanish while the agent adds to them. Both findings have this remedy.
-    await_remedy 'run: ssd --repair' on 2
+    OR_CODE=service-refused await_remedy 'services-differ' on 2
     touch "$BATS_TEST_TMPDIR/stop"
     wait "$meddler"
     on 2 sh -ec "$REMEDY"
     publishes 8080
+}
+
+@test "a network has a label that belongs to containers" {
+    pair
+    on 1 networkdb network update --label networkdb.service=web app
+    follow 'label-on-network' on 1
+    works 1 2
 }

@@ -31,7 +31,7 @@ hang() {
 @test "the shim hangs" {
     start
     hang
-    await_remedy 'the agent starts another one' in_system 1
+    await_remedy 'shim-hangs journalctl' in_system 1
     shows 'shim started' in_system 1
     eventually in_system 1 networkdb status
     eventually finds_web
@@ -44,7 +44,7 @@ hang() {
         systemctl restart networkdb'
     eventually finds_web
     hang
-    follow 'the agent cannot end it' in_system 1
+    follow 'shim-hangs kill' in_system 1
     eventually in_system 1 networkdb status
     eventually finds_web
 }
@@ -53,7 +53,7 @@ hang() {
     needs_wireguard_go
     plain start
     in_system 1 sh -ec 'chmod 600 /dev/net/tun; networkdb network create --encrypted secret'
-    await_remedy 'its WireGuard device cannot be set up' in_system 1
+    await_remedy 'cannot-encrypt journalctl' in_system 1
     shows '^crw------- .* /dev/net/tun' in_system 1
     shows 'TUN device: permission denied' in_system 1
     in_system 1 chmod 666 /dev/net/tun

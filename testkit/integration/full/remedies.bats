@@ -3,36 +3,34 @@
 load ../helpers
 load ../profiles
 load ../cluster
+load ../remedies
 
-# Waits for a finding on a host, and runs its command on another one or the same: mend TEXT HOST [PLACE]
+# Waits for a step of a finding on a host, and runs its command on another one or the same: mend STEP HOST [PLACE]
 mend() {
-    local remedy
-    eventually reports "$1" on "$2"
-    remedy=$(on "$2" networkdb status | grep -F -- "$1" | sed -n '1s/^bad: .*run: //p')
-    echo "remedy: ${remedy:?}"
-    on "${3:-$2}" sh -c "$remedy"
+    await_remedy "$1" on "$2"
+    on "${3:-$2}" sh -c "$REMEDY" 3>&-
     works 1 2 3
 }
 
 @test "an agent is down" {
     cluster
     kill -KILL "$(agent_on 2)"
-    mend 'no agent runs there' 1 2
+    mend 'agent-stopped' 1 2
 }
 
 @test "an agent hangs" {
     cluster
     kill -STOP "$(agent_on 2)"
-    mend 'its agent hangs' 1 2
+    mend 'agent-hangs' 1 2
 }
 
 @test "a host has another key" {
     cluster
     on 2 sh -c 'cd /var/lib/networkdb; cp -p gossip.key right; networkdb keygen >gossip.key; networkdb down && networkdb up'
-    eventually reports 'restore the key file of that host' on 1
+    await_remedy 'messages-refused networkdb down' on 1
     eventually reports 'are refused' on 2
     on 2 mv /var/lib/networkdb/right /var/lib/networkdb/gossip.key
-    on 2 sh -c "$(on 1 networkdb status | cut -s -d '`' -f 4)" 3>&-
+    on 2 sh -c "$REMEDY" 3>&-
     works 1 2 3
 }
 
@@ -42,7 +40,8 @@ mend() {
     on 2 curl -s --unix-socket "$AGENT_SOCKET" 'localhost:2000/leave?members=10.77.0.3'
     eventually reports 'has left the cluster' on 2
     eventually reports 'cannot attach containers' on 2
-    run_remedies on 2
+    follow 'node-left' on 2
+    follow 'controller-left' on 2
     containers 1 2
 }
 
@@ -50,5 +49,5 @@ mend() {
     cluster
     network=$(on 1 networkdb network create app --subnet 10.50.0.0/24)
     on 1 curl -s --unix-socket "$AGENT_SOCKET" "localhost:2000/createentry?nid=$network&tname=overlay_peer_table&key=it%27s%20bad&value=eA=="
-    mend "it's bad" 1
+    mend 'record-invalid' 1
 }

@@ -1,6 +1,7 @@
 # Networks on hosts whose routes, MTUs and ports differ. Each remedy of `networkdb status` is run.
 
 load ../helpers
+load ../remedies
 load ../engine
 
 setup() {
@@ -43,12 +44,6 @@ has_mtu() {
 # Succeeds if `status` has a line with a pattern of `grep -E`: reports PATTERN on|at HOST
 reports() {
     { "${@:2}" networkdb status || true; } | grep -E -- "$1"
-}
-
-# Waits for a finding, and prints the command of its remedy: remedy PATTERN on|at HOST
-remedy() {
-    eventually reports "$@" >&2
-    reports "$@" | sed -n '1s/.*run: //p' | grep .
 }
 
 # Succeeds if a container reaches an address with packets that are larger than any MTU: passes NAME ADDRESS
@@ -96,16 +91,16 @@ subnet() {
 
     on 1 networkdb network create app
     on 2 ip address add 10.237.200.5/24 dev eth0
-    command=$(remedy 'network app .* route to 10.237.200.0/24 of host' on 1)
-    on 1 sh -c "$command"
+    await_remedy 'network-hides-routes' on 1 'route to 10.237.200.0/24 of host'
+    on 1 sh -c "$REMEDY"
     attach 2 app two
     reaches two 10.237.200.5
     eventually on 1 networkdb status
 
     on 2 ip address add 172.16.3.1/24 dev eth0
-    command=$(remedy 'network networkdb-gateway .* route to 172.16.3.0/24' on 2)
+    await_remedy 'bridge-hides-route' on 2 'route to 172.16.3.0/24'
     on 2 networkdb detach --network app two
-    on 2 sh -c "$command"
+    on 2 sh -c "$REMEDY"
     attach 2 app again
     reaches again 172.16.3.1
     eventually on 2 networkdb status
@@ -127,9 +122,9 @@ subnet() {
     three=$(attach 3 app three)
     has_mtu three eth1 1400
     eventually reaches one "$three"
-    command=$(remedy 'network app has the MTU 1390, but host .* allows only 1290' on 1)
-    [ "$command" = 'networkdb network update app --mtu 1290' ]
-    on 1 sh -c "$command"
+    await_remedy 'mtu-too-large' on 1 'allows only 1290'
+    [ "$REMEDY" = 'networkdb network update app --mtu 1290' ]
+    on 1 sh -c "$REMEDY"
     eventually has_mtu one eth0 1290
     eventually has_mtu two eth1 1290
     eventually passes one "$three"
@@ -156,9 +151,8 @@ subnet() {
     attach 2 app two
     has_mtu one eth0 1370
     ip -n "tk-$HOSTS-sw" link set p2 mtu 1400
-    eventually reports 'do not reach the containers' on 1
-    command=$(remedy 'do not reach the containers.* run: ' on 1)
-    on 1 sh -c "$command"
+    await_remedy 'large-packets-lost' on 1
+    on 1 sh -c "$REMEDY"
     eventually passes two "$one"
     eventually on 1 networkdb status
 }
@@ -187,8 +181,8 @@ subnet() {
     cluster at 2
     eventually at 2 docker network inspect app
     [ "$(at 2 docker run --rm --network app box cat /sys/class/net/eth{0,1}/mtu | xargs)" = '1290 1400' ]
-    command=$(remedy 'allows only 1290' at 1)
-    at 1 sh -c "$command"
+    await_remedy 'mtu-too-large' at 1 'allows only 1290'
+    at 1 sh -c "$REMEDY"
     mtus_are() {
         [ "$(at 1 docker exec one cat /sys/class/net/eth{0,1}/mtu | xargs)" = "$1" ]
     }
@@ -207,9 +201,9 @@ subnet() {
     on 3 networkdb up --data-path-port 8472
     one=$(attach 1 app one)
     attach 3 app three
-    command=$(remedy 'has the VXLAN port 8472 and the cluster 4789' on 1)
+    await_remedy 'tunnel-port-differs' on 1 'has the VXLAN port 8472 and the cluster 4789'
     gets_no_reply three "$one"
-    on 3 sh -c "$command"
+    on 3 sh -c "$REMEDY"
     eventually reaches three "$one"
     eventually on 1 networkdb status
 }
@@ -225,8 +219,8 @@ subnet() {
     testkit hosts fault add "$HOSTS" delay=1ms hosts=1
     on 1 ethtool -K eth0 tx on
     inside one bash -c "for _ in \$(seq 100); do echo >/dev/udp/$two/9; sleep 0.3; done" >/dev/null 2>&1 3>&- &
-    command=$(remedy 'UDP packets with wrong checksums' on 2)
-    on 1 sh -c "$command"
+    await_remedy 'checksums-wrong' on 2
+    on 1 sh -c "$REMEDY"
     eventually receives two "$two/80" inside one
     # The finding looks back for half a minute.
     eventually on 2 networkdb status || eventually on 2 networkdb status

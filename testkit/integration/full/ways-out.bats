@@ -268,7 +268,7 @@ docker_is_healthy() {
     root networkdb config set preset WAN
     root curl -s localhost:2000/config | grep '"preset": "wan"'
     fails_with 'the agent runs again' root networkdb config set bind-addr 192.0.2.99
-    fails_with 'not set' root networkdb config get bind-addr
+    fails_with 'not set' root networkdb config get --stored bind-addr
     fails_with 'would cut off the containers' root networkdb config set data-path-dir /run/other
     fails_with 'the unit networkdb.service sets' root networkdb config set diagnostic-socket /run/other.sock
     fails_with 'nothing has changed: node-id: the state directory belongs to' root networkdb config set node-id other

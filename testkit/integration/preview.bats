@@ -1,0 +1,36 @@
+# What a command will do shows first, and what is in effect can be read.
+
+load helpers
+load profiles
+load cluster
+
+@test "a dry run prints the warnings of the real one, and YAML survives an export" {
+    form_cluster on 1 2
+    on 2 python3 -m http.server 8022 >/dev/null 2>&1 3>&- &
+    eventually on 2 curl -s localhost:8022
+    file=$BATS_TEST_TMPDIR/file.yaml
+    echo 'networks: [{name: wide, subnets: [10.77.0.0/16]}, {name: large, mtu: 9000}, {name: app}]
+services: [{name: web, network: app, ports: ["8022:80"]}]' >"$file"
+    dry=$(on 1 networkdb apply --dry-run "$file" 2>&1 | grep warning)
+    prints_no wide on 1 networkdb network ls
+    diff <(on 1 networkdb apply "$file" 2>&1 | grep warning) - <<<"$dry"
+    for text in 'do not reach those addresses' 'has the MTU 9000' 'another program has'; do grep -F "$text" <<<"$dry"; done
+    on 1 networkdb export -o yaml | tee "$file" | grep -x 'networks:'
+    [ "$(on 1 networkdb apply "$file")" = 'nothing to change' ]
+}
+
+@test "config get has the values in effect" {
+    form_cluster on 1 2
+    for setting in wireguard-port=4788 encrypted=true image-labels=false advertise-addr=10.77.0.3 log-level=info; do
+        [ "$(on 2 networkdb config get "${setting%=*}")" = "${setting#*=}" ]
+        on 2 networkdb config get | grep -E "\"${setting%=*}\": \"?${setting#*=}"
+    done
+    prints_no wireguard-port on 2 networkdb config get --stored
+}
+
+@test "an invitation may be wrapped" {
+    init_cluster on 1 | grep -x 'Its web page is http://127.0.0.1:2000/ui'
+    read -ra words < <(on 1 networkdb invite | sed -E 's/(.{80})/\1 /; s/ -/- /')
+    on 2 "${words[@]}" 3>&-
+    containers 1 2
+}
