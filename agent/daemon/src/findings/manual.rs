@@ -134,7 +134,9 @@ fn manual_lists_all_codes() {
         page += &format!("\n## {kind}\n");
         for code in all().filter(|it| it.kind == kind) {
             page += &format!("\n**{}**: `{}`", code.name(), plain(code.text));
-            for step in code.remedy.iter().filter(|it| it.action != RETRIED.action) {
+            // The introduction of the page has these two.
+            let common = [RETRIED.action, "paste the printed command"];
+            for step in code.remedy.iter().filter(|it| !common.contains(&it.action)) {
                 let words = plain(&step.words()).replace("ACTION, then ", "");
                 page += &match step.command {
                     "" => format!("<br>\n{words}"),
