@@ -43,8 +43,10 @@ fn main() -> ExitCode {
 
 /// Runs the selected command.
 fn dispatch(args: Args) -> Result<ExitCode> {
-    if args.command.as_ref().is_some_and(Command::is_change) {
-        commands::root::prepare_change()?;
+    match &args.command {
+        Some(Command::Apply(apply)) => commands::root::prepare_change(Some(apply))?,
+        Some(command) if command.is_change() => commands::root::prepare_change(None)?,
+        _ => {}
     }
     match args.command {
         None => demo::run(&args.demo)?,

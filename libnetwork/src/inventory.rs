@@ -74,9 +74,22 @@ impl Inventory {
             containers,
             omitted,
         };
-        let seconds = if is_large(db.member_count()) { 30 } else { 2 };
-        let is_new = db.is_attached(&cluster()) && own != Self::of(db, db.id()).unwrap_or_default();
-        is_new.then_some((own, Duration::from_secs(seconds)))
+        let published = Self::of(db, db.id()).unwrap_or_default();
+        let wait = own.wait(&published, is_large(db.member_count()))?;
+        db.is_attached(&cluster()).then_some((own, wait))
+    }
+
+    /// Returns the time after which this list replaces another one, unless they are equal.
+    fn wait(&self, published: &Self, is_large: bool) -> Option<Duration> {
+        let has_new = self.omitted > published.omitted
+            || (self.containers.iter()).any(|it| !published.containers.contains(it));
+        let seconds = match (has_new, is_large) {
+            (true, false) => 2,
+            (true, true) => 30,
+            // A shutdown ends the containers before the agent, and systemd gives them up to 90 s.
+            (false, _) => 120,
+        };
+        (self != published).then_some(Duration::from_secs(seconds))
     }
 
     pub(crate) async fn publish(&self, db: &NetworkDb) -> Result<(), networkdb::WriteError> {
@@ -93,4 +106,25 @@ impl Inventory {
 pub(crate) fn table_name() -> TableName {
     let options = TableOptions::default().stored();
     TableName::with_options("containers", options).expect("a short name")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_outlasts_a_shutdown() {
+        let list = |names: &str| Inventory {
+            containers: Vec::from_iter(names.chars().map(|name| Item {
+                name: name.to_string(),
+                network: cluster(),
+                addresses: Vec::new(),
+                service: None,
+            })),
+            omitted: 0,
+        };
+        let waits = ["ab", "ac", "a", ""].map(|it| list(it).wait(&list("ab"), false));
+        let seconds = waits.map(|it| it.map(|it| it.as_secs()));
+        assert_eq!(seconds, [None, Some(2), Some(120), Some(120)]);
+    }
 }

@@ -17,6 +17,11 @@ services: [{name: web, network: app, ports: ["8022:80"]}]' >"$file"
     for text in 'do not reach those addresses' 'has the MTU 9000' 'another program has'; do grep -F "$text" <<<"$dry"; done
     on 1 networkdb export -o yaml | tee "$file" | grep -x 'networks:'
     [ "$(on 1 networkdb apply "$file")" = 'nothing to change' ]
+
+    on 2 networkdb down
+    eventually sees 1 down 1
+    sed -i s/8022/8023/ "$file"
+    for flag in --dry-run ''; do on 1 networkdb apply ${flag:+"$flag"} "$file" 2>&1 | grep '8022:80.* may still be open'; done
 }
 
 @test "config get has the values in effect" {

@@ -164,11 +164,19 @@ status_is() {
     eventually at 1 networkdb status --all
 }
 
-@test "up passes all its flags to sudo, and other commands print them" {
+@test "commands pass all their flags to sudo, and print them if it is missing" {
     at 1 sh -ec "mkdir /run/bin; cp $(command -v networkdb) /run/bin; printf '#!/bin/sh\necho sudo \"\$@\"' >/run/bin/sudo; chmod 755 /run/bin/*"
     as_account=(at 1 setpriv --reuid 65534 env PATH=/run/bin networkdb)
     gives 'sudo -- /run/bin/networkdb up --encrypted --diagnostic-changes socket' "${as_account[@]}" up --encrypted --diagnostic-changes socket
+    gives 'sudo -- /run/bin/networkdb network create app' "${as_account[@]}" network create app
+    gives 'sudo -- /run/bin/networkdb apply -' "${as_account[@]}" apply /dev/fd/0 </dev/null
+    at 1 rm /run/bin/sudo
     fails_with 'sudo /run/bin/networkdb add --encrypted host2' "${as_account[@]}" add --encrypted host2
+}
+
+@test "add runs ssh as the user who has called sudo" {
+    at 1 sh -ec "mkdir -p /run/bin; printf '#!/bin/sh\necho refused \$(id -u) >&2; exit 255' >/run/bin/ssh; chmod 755 /run/bin/ssh"
+    fails_with 'refused 65534' at 1 env SUDO_UID=65534 PATH="/run/bin:$PATH" networkdb add 10.77.0.3
 }
 
 @test "metrics have no control characters" {

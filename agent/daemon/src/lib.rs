@@ -72,7 +72,7 @@ pub const SHARED_SOCKET: &str = "/var/run/docker/netns/networkdb.sock";
 /// The advice on a host that has no settings.
 #[doc(hidden)]
 pub const NO_CLUSTER: &str = "this host is in no cluster. To join one, run `networkdb invite` on one of its hosts, and paste the printed command \
-    here. To create a new one, run `networkdb init`";
+    here. Only if you have no cluster yet, run `networkdb init`";
 
 /// Longest time for which a command repeats a request, and the pause between two.
 const RETRY_MAX: Duration = Duration::from_secs(10);

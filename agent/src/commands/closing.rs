@@ -11,11 +11,20 @@ use libnetwork::services::{Port, Ports};
 /// Returns the warnings for a service whose ports have changed.
 pub(super) async fn warnings(client: &Client, before: &Ports, after: &Ports) -> Vec<String> {
     let closed = closed(before, after);
+    unconfirmed(client, &closed, closed.clone()).await
+}
+
+/// Returns those that such a change would get, because hosts do not answer.
+pub(super) async fn preview(client: &Client, before: &Ports, after: &Ports) -> Vec<String> {
+    unconfirmed(client, &closed(before, after), Ports::default()).await
+}
+
+async fn unconfirmed(client: &Client, closed: &Ports, asked: Ports) -> Vec<String> {
     if closed.is_empty() {
         return Vec::new();
     }
     let ports = closed.texts().collect::<Vec<_>>().join(", ");
-    let unconfirmed = match client.call(&ClosedPorts::confirm(closed)).await {
+    let unconfirmed = match client.call(&ClosedPorts::confirm(asked)).await {
         Ok(confirmation) => confirmation.unconfirmed,
         Err(error) => {
             return vec![format!(

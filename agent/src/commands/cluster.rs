@@ -107,7 +107,7 @@ pub(crate) async fn containers(args: &PsArgs) -> Result<ExitCode> {
 }
 
 async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
-    let cluster = read(client, false).await?;
+    let mut cluster = read(client, false).await?;
     let (mut nodes, mut networks) = (BTreeSet::new(), BTreeSet::new());
     for text in &args.nodes {
         nodes.insert(node_id(client, text).await?);
@@ -118,7 +118,7 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
             .networks
             .iter()
             .filter(|it| it.id == *text || is_named(&it.name));
-        let found: Vec<&String> = found.map(|it| &it.id).collect();
+        let found: Vec<String> = found.map(|it| it.id.clone()).collect();
         if found.is_empty() {
             let text = format!(
                 "there is no network {}; `networkdb network ls` lists them",
@@ -129,6 +129,13 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
         networks.extend(found);
     }
     let is_asked = |node: &String| nodes.is_empty() || nodes.contains(node);
+    for last in cluster
+        .hosts
+        .iter_mut()
+        .flat_map(|it| &mut it.last_containers)
+    {
+        last.retain(|it| networks.is_empty() || networks.contains(&it.network));
+    }
     warn_of_silent(cluster.hosts.iter().filter(|it| is_asked(&it.node)));
     let is_wanted = |Listed { container, .. }: &Listed<'_>| {
         is_asked(&container.node) && (networks.is_empty() || networks.contains(&container.network))

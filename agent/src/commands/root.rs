@@ -1,8 +1,10 @@
 //! Gives a command root's rights through sudo, so that users need not know which ones need them.
 
+use std::fs::File;
 use std::io::{ErrorKind, IsTerminal as _, stderr, stdin};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{env, io};
 
@@ -10,6 +12,8 @@ use anyhow::{Context as _, Result, bail};
 use daemon::names::argument;
 use diagnostic::default_socket;
 use rustix::process::geteuid;
+
+use super::args::ApplyArgs;
 
 /// The socket of an agent that runs as a service.
 const SOCKET: &str = "/run/networkdb/networkdb.sock";
@@ -31,7 +35,7 @@ pub(super) fn require_for(args: &[String]) -> Result<()> {
     if geteuid().is_root() {
         return Ok(());
     }
-    run_again(args)?;
+    run_again(args, true, Stdio::inherit())?;
     // The path of sudo may lack the directory of this program.
     let program = env::current_exe().unwrap_or_else(|_| "networkdb".into());
     let program = argument(&program.to_string_lossy());
@@ -40,28 +44,40 @@ pub(super) fn require_for(args: &[String]) -> Result<()> {
 }
 
 /// Runs a change again as root if the agent of this host would refuse its user. If that is not possible, the agent says so.
-pub(crate) fn prepare_change() -> Result<()> {
-    let args = own_arguments();
+pub(crate) fn prepare_change(apply: Option<&ApplyArgs>) -> Result<()> {
+    let mut args = own_arguments();
     let is_named = |it: &String| it.starts_with("--agent") || it.starts_with("--token-file");
     let has_own = default_socket().is_some_and(|it| UnixStream::connect(it).is_ok());
     let is_denied =
         UnixStream::connect(SOCKET).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied);
-    match is_denied && !has_own && !geteuid().is_root() && !args.iter().any(is_named) {
-        true => run_again(&args),
-        false => Ok(()),
+    if !is_denied || has_own || geteuid().is_root() || args.iter().any(is_named) {
+        return Ok(());
     }
+    // Any user may make a dry run.
+    let may_ask = apply.is_none_or(|it| !it.dry_run);
+    // sudo closes the descriptor of `<(…)`.
+    let is_descriptor = |it: &&Path| it.starts_with("/dev/fd") || it.starts_with("/proc/self");
+    let Some(file) = apply.map(|it| it.file.as_path()).filter(is_descriptor) else {
+        return run_again(&args, may_ask, Stdio::inherit());
+    };
+    let input = File::open(file).with_context(|| file.display().to_string())?;
+    let named = args.iter_mut().filter(|it| file == Path::new(it));
+    named.for_each(|it| "-".clone_into(it));
+    run_again(&args, may_ask, input.into())
 }
 
 /// Replaces this process, unless sudo is missing or could not ask for the password that it needs.
-fn run_again(args: &[String]) -> Result<()> {
-    let can_ask = stdin().is_terminal() && stderr().is_terminal();
+fn run_again(args: &[String], may_ask: bool, input: Stdio) -> Result<()> {
+    let can_ask = may_ask && stdin().is_terminal() && stderr().is_terminal();
     let mut test = Command::new("sudo");
-    test.args(["-n", "true"])
+    test.args(["-n", "--"])
+        .arg(env::current_exe()?)
+        .arg("--version")
         .stdin(Stdio::null())
         .stdout(Stdio::null());
     match test.stderr(Stdio::null()).status() {
         Ok(status) if status.success() || can_ask => {
-            Err(sudo()?.args(args).exec()).context("cannot run sudo")
+            Err(sudo()?.args(args).stdin(input).exec()).context("cannot run sudo")
         }
         Ok(_) | Err(_) => Ok(()),
     }

@@ -11,7 +11,7 @@ use agent::api::services::{
 };
 use anyhow::Result;
 use daemon::directory;
-use daemon::names::{line, shown};
+use daemon::names::{argument, line, shown};
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
 use libnetwork::services::Selection;
@@ -165,7 +165,7 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
         service = agent::call(client, &change.put(&args.network, args.name.as_str())).await?;
         let open = closing::warnings(client, &before, &service.all_ports()).await;
         service.warnings.extend(open);
-        service.warnings.push(end_of_labels(&service));
+        service.warnings.push(end_of_labels(client, &service).await);
     }
     let held = &service.definition;
     if BTreeSet::from_iter(service.all_ports().iter()) != BTreeSet::from_iter(ports.iter())
@@ -183,8 +183,9 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
 }
 
 /// Returns the warning for a service of labels that a command has changed.
-fn end_of_labels(service: &ServiceDetails) -> String {
+async fn end_of_labels(client: &Client, service: &ServiceDetails) -> String {
     let ServiceDefinition { name, network, .. } = &service.definition;
+    let network = argument(directory::load(client).await.network(network.as_str()));
     format!(
         "service {name} no longer follows the labels of its containers, and stays when they are gone. To have them define it again, run: \
          networkdb service rm --network {network} {name}"
@@ -243,9 +244,9 @@ async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
     let mut changed = agent::call(client, &changed).await?;
     let open = closing::warnings(client, &service.all_ports(), &changed.all_ports()).await;
     changed.warnings.extend(open);
-    changed
-        .warnings
-        .extend(service.from_labels.then(|| end_of_labels(service)));
+    if service.from_labels {
+        changed.warnings.push(end_of_labels(client, service).await);
+    }
     print_written(&changed, args.scope.output)
 }
 

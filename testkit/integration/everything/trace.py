@@ -54,6 +54,8 @@ KEPT = [
     r"^record _host-\S+ fixed ",
     # The plugins leave their notes in this directory.
     r"^file /run/networkdb/unplugged$",
+    # A host lists a container for two minutes after its end.
+    r"^record _cluster containers ",
     # Any host can have issued an invitation.
     r"^file /var/lib/networkdb/invitations.json",
 ]

@@ -42,12 +42,16 @@ cable() {
     container 3 alone db
     eventually on 1 sh -c 'networkdb table ls _cluster containers | grep -q db'
     rows=$(on 1 networkdb ps | wc -l)
+    # A shutdown ends the containers first.
+    on 3 networkdb detach --network alone db
+    sleep 4
     cable 3
-    ALL=1 await_remedy 'host-down ping' on 1 'its host does not answer (down for '
+    ALL=1 await_remedy 'host-down ping' on 1 'at the gossip port (down for '
     since=$(on 1 networkdb node ls -o json | grep down_since)
     for host in 1 2; do restart "$host"; done
     [ "$(on 2 networkdb node ls -o json | grep down_since)" = "$since" ]
     [ "$(on 1 networkdb ps 2>"$BATS_TEST_TMPDIR/errors" | wc -l)" = $((rows - 2)) ]
+    on 1 networkdb ps --network alone 2>&1 | grep "It last ran db$"
     grep -E '\(down for [0-9]+ s\)\. It last ran c3, db$' "$BATS_TEST_TMPDIR/errors"
     at_terminal 1 'networkdb ps' | grep -E '^db .* alone .* last known'
     at_terminal 1 'networkdb node ls' | grep -E ' down for [0-9]+ s '
@@ -82,6 +86,14 @@ cable() {
     in_network 2 'nft delete table inet own'
     invite 1 2
     returns 2 1 2
+}
+
+@test "a host that is called down runs, behind a new firewall" {
+    pair
+    in_network 2 "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; policy drop; }
+        add rule inet own in iif lo accept'"
+    await_remedy 'host-down status' on 1
+    patiently sh -c "testkit hosts exec $HOSTS 2 -- $REMEDY | grep 'the firewall of this host'"
 }
 
 @test "a host is rebuilt, and creates a cluster of its own" {
@@ -119,7 +131,9 @@ cable() {
     await_remedy 'own-key-outdated invite' on 2
     invite 1 2
     run on 3 networkdb up 3>&-
-    await_remedy 'member-key-outdated' on 1 10.77.0.4
+    ALL=1 await_remedy 'member-key-outdated' on 1 10.77.0.4
+    [[ $PLACE != each* ]]
+    prints_no 'is down' on 1 networkdb status --all
     invite 1 3
     works 1 2 3
 }
@@ -205,11 +219,12 @@ move_both() {
 @test "hosts that are down hold most addresses" {
     cluster
     on 1 networkdb network create small --subnet 10.51.0.0/29
-    for name in one two three; do container 3 small $name; done
-    cable 3
+    for name in one two; do container 2 small $name; done
+    container 3 small three
+    for host in 2 3; do cable $host; done
     follow 'addresses-held' on 1
     for name in four five six; do eventually container 1 small $name; done
-    works 1 2
+    works 1
 }
 
 @test "two new hosts meet while their cluster is off" {
@@ -222,6 +237,7 @@ move_both() {
     on 3 networkdb up --key-file "$key" --peer 10.77.0.2,10.77.0.3 3>&-
     follow 'only-new-members --encrypted' on 2
     on 1 networkdb up 3>&-
+    eventually sees 3 up 1
     containers 1 2 3
     on 3 networkdb network ls | grep ' app .* yes$'
 }

@@ -38,10 +38,10 @@ mend() {
     init_cluster on 1
     join 2
     on 2 curl -s --unix-socket "$AGENT_SOCKET" 'localhost:2000/leave?members=10.77.0.3'
-    eventually reports 'has left the cluster' on 2
-    eventually reports 'cannot attach containers' on 2
-    follow 'node-left' on 2
     follow 'controller-left' on 2
+    api 2 POST leave
+    follow 'node-left' on 2
+    eventually on 2 networkdb status
     containers 1 2
 }
 

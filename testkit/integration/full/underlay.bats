@@ -89,10 +89,13 @@ subnet() {
     on 1 networkdb network update lan --label networkdb.hides-routes=yes
     eventually on 2 networkdb status
 
-    on 1 networkdb network create app
+    on 1 networkdb network create app --label team=shop
     on 2 ip address add 10.237.200.5/24 dev eth0
+    await_remedy 'network-hides-routes apply' on 1
+    second=$REMEDY
     await_remedy 'network-hides-routes' on 1 'route to 10.237.200.0/24 of host'
-    on 1 sh -c "$REMEDY"
+    on 1 sh -ec "cd $BATS_TEST_TMPDIR; $REMEDY; sed -i 's#10.237.[0-9.]*/#10.238.0.0/#' networks.yaml; $second"
+    on 1 networkdb network inspect app | grep shop
     attach 2 app two
     reaches two 10.237.200.5
     eventually on 1 networkdb status

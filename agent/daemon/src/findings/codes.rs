@@ -139,8 +139,9 @@ libnetwork::codes! {
         PASTE;
     agent_hangs(host: Id, address: Ip, since: Words) in "down" after 10:
         "{host} at {address} is down: its agent hangs{since}", RESTART_AGENT.on("{host}");
-    host_down(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} at {address} is down: its host does not answer{since}",
+    host_down(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} at {address} is down: its host does not answer at the gossip port{since}",
         tell("start it"),
+        run("networkdb status").when("if it runs, to check its firewall").on("{host}"),
         INVITE,
         PASTE,
         ADVERTISE,
@@ -150,7 +151,7 @@ libnetwork::codes! {
         run("ping -c 3 {address}").when("to check the network");
     host_displaced(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} is down: another host answers at its address, {address}{since}",
         LEAVE_OWN.on("{host}"),
-        INVITE,
+        INVITE.when("after that, or if it was rebuilt"),
         PASTE,
         ADVERTISE,
         CALL_THIS,
@@ -258,7 +259,8 @@ libnetwork::codes! {
     network_hides_routes(network: Word, subnet: Net, routes: Phrase, target: Word) in "definition":
         "network {network} has the subnet {subnet}, so its containers do not reach those addresses by the route {routes}",
         tell("remove the route"),
-        tell("remove the containers of the network").when("to give the network another subnet instead").on(ANY).run("networkdb network rm {target} && networkdb network create {network}");
+        tell("remove the containers of the network").when("to give the network another subnet instead").on(ANY).run("networkdb export -o yaml >networks.yaml && networkdb network rm {target}"),
+        tell("delete or change that subnet and its addresses in the file").when(THEN).on(ANY).run("networkdb apply networks.yaml");
     service_without_network(service: Text, network: Text, request: Command) in "definition" after 5:
         "service {service} is defined in network {network}, which was removed", DELETE;
     service_names_equal(one: Text, other: Word, network: Word) in "definition" after 5:

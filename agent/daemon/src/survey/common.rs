@@ -22,6 +22,16 @@ pub(super) struct Reported<'a> {
     pub(super) about: Option<usize>,
 }
 
+impl Reported<'_> {
+    /// Returns true if the reporter blames another host for a port, but has a command for a rule of its own that may close it.
+    fn suspects_own_rule(&self) -> bool {
+        let is_own = |it: &RemedyStep| it.host.is_empty() && !it.command.is_empty();
+        self.about.is_some_and(|it| it != self.by)
+            && !self.found.place.ports.is_empty()
+            && self.found.steps.first().is_some_and(is_own)
+    }
+}
+
 /// Equal for the findings of one cause.
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Key<'a> {
@@ -50,6 +60,8 @@ pub(super) fn causes(all: Vec<Reported<'_>>, cluster: &Cluster) -> Vec<ClusterFi
             );
         }
     }
+    let suspects = all.iter().filter(|it| it.suspects_own_rule());
+    let suspects = BTreeSet::from_iter(suspects.map(|it| (it.found.finding.kind, it.by)));
     let mut groups: BTreeMap<Key<'_>, Vec<Reported<'_>>> = BTreeMap::new();
     for reported in all {
         let (Located { finding, place, .. }, by) = (reported.found, reported.by);
@@ -78,16 +90,20 @@ pub(super) fn causes(all: Vec<Reported<'_>>, cluster: &Cluster) -> Vec<ClusterFi
                 let is_late = |count: usize| place.network.is_some() && count > rank.0.max(1);
                 let of_reporter = accusers.get(&(kind, by));
                 let of_reporter = of_reporter.filter(|it| it.contains(&about) || is_late(it.len()));
-                if of_reporter.is_some_and(|it| (it.len(), by) > rank) {
+                let is_cause = of_reporter.is_some_and(|it| (it.len(), by) > rank);
+                // Only the host with the rule knows the command for it.
+                let is_suspect = reported.suspects_own_rule();
+                if !is_suspect && (is_cause || about != by && suspects.contains(&(kind, about))) {
                     continue;
                 }
-                let is_own_rule = about == by && !place.ports.is_empty();
+                let host = if is_suspect { by } else { about };
+                let is_own_rule = host == by && !place.ports.is_empty();
                 let remedy = if kind == Kind::Mtu || is_own_rule {
                     finding.remedy.as_str()
                 } else {
                     ""
                 };
-                Key::Host(kind, about, &place.ports, remedy)
+                Key::Host(kind, host, &place.ports, remedy)
             }
         };
         groups.entry(key).or_default().push(reported);
@@ -180,16 +196,20 @@ pub(super) mod tests {
             value: None,
             remedy,
         };
+        let step = RemedyStep {
+            command: "nft".to_owned(),
+            ..RemedyStep::default()
+        };
         Located {
             finding,
             place,
             code: None,
-            steps: Vec::new(),
+            steps: Vec::from_iter((network == "ruled").then_some(step)),
             cause: None,
         }
     }
 
-    /// Takes the reporting host, the kind, the other host and the network of each finding.
+    /// Takes the reporting host, the kind, the other host and the network of each finding. One in `ruled` has a command.
     fn lines(all: &[(u8, Kind, Option<u8>, &str)]) -> Vec<String> {
         let hosts = (0..5).map(|number| ClusterHost {
             node: format!("h{number}"),
@@ -244,6 +264,13 @@ pub(super) mod tests {
             ["h1: port Some(1) "],
             "its firewall explains them"
         );
+    }
+
+    #[test]
+    fn command_for_a_suspected_rule_is_not_hidden() {
+        let all = [(0, 1, "a"), (2, 1, "a"), (1, 0, "ruled"), (1, 2, "ruled")];
+        let all = all.map(|(by, to, network)| (by, Kind::Tunnel, Some(to), network));
+        assert_eq!(lines(&all), ["h1: tunnel Some(0) ruled"]);
     }
 
     #[test]

@@ -283,9 +283,12 @@ fn unanswered(
     located: &BTreeMap<IpAddr, usize>,
 ) -> Vec<Located> {
     let reports = answers.iter().flat_map(|it| &it.report);
-    let explaining = reports
-        .flat_map(|it| &it.findings)
-        .filter(|it| matches!(it.finding.kind, Kind::Down | Kind::Port | Kind::Silent));
+    let explaining = reports.flat_map(|it| &it.findings).filter(|it| {
+        matches!(
+            it.finding.kind,
+            Kind::Down | Kind::Port | Kind::Refused | Kind::Silent
+        )
+    });
     let explained: BTreeSet<&usize> = explaining
         .filter_map(|it| located.get(&it.place.host?))
         .collect();

@@ -97,6 +97,7 @@ impl Survey {
                 last: answered
                     .as_ref()
                     .err()
+                    .filter(|_| lists_containers(&host.version))
                     .and_then(|_| Inventory::of(db, &host.id)),
                 report: answered.map(|it| it.0),
             }
@@ -147,9 +148,24 @@ fn with_round_trips(limit: Duration, round_trip: Option<Duration>) -> Duration {
     (limit + Duration::from_secs(more.as_secs())).min(FULL_MAX)
 }
 
+/// Returns false for a release that publishes no containers. After a downgrade, it keeps the last list of a later one.
+fn lists_containers(version: &str) -> bool {
+    let number = version
+        .split(' ')
+        .next()
+        .and_then(|it| it.strip_prefix("0.1."));
+    !matches!(number, Some("0" | "1" | "2" | "3" | "4"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn list_of_a_downgraded_host_is_ignored() {
+        let versions = ["0.1.4 (bb8fc22c)", "0.1.5 (0a1b2c3d)", "0.1.40"];
+        assert_eq!(versions.map(lists_containers), [false, true, true]);
+    }
 
     #[test]
     fn only_a_far_host_gets_more_time() {

@@ -225,8 +225,12 @@ impl File {
 fn with_key(path: &str, reason: &str) -> String {
     let reason = reason
         .replace("sequence start", "a list")
-        .replace("mapping start", "a map");
-    let key = path.rsplit('.').next().and_then(|it| it.split('[').next());
+        .replace("mapping start", "a map")
+        .replace("u32", "a whole number");
+    let path = path.strip_suffix(".?").unwrap_or(path);
+    // What follows the second key is text of the user.
+    let key = path.split('.').take(2).last();
+    let key = key.and_then(|it| it.split('[').next());
     match FORMS.iter().find(|(name, _)| Some(*name) == key) {
         Some((name, form)) => format!("{path}: {reason}; the form is {name}: {form}"),
         None if [".", "?"].contains(&path) => reason,

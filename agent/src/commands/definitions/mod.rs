@@ -16,6 +16,7 @@ use anyhow::Result;
 use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
+use libnetwork::services::Ports;
 
 use self::file::{File, Network, Service};
 use self::plan::{Present, Step};
@@ -246,6 +247,7 @@ fn describe(step: &Step) -> (String, &'static str) {
 
 /// Returns the warnings that a step would get from the agent.
 async fn preview(client: &Client, step: &Step, file: &File) -> Result<Vec<String>> {
+    let mut open = Vec::new();
     let call = match step {
         Step::CreateNetwork(new) | Step::AddToSwarm(new) => Preview::network(new),
         Step::Encrypt(name) | Step::UpdateNetwork(name, _) | Step::SetFeatures(name, _) => {
@@ -260,6 +262,13 @@ async fn preview(client: &Client, step: &Step, file: &File) -> Result<Vec<String
                 change.port_rules.clone().unwrap_or_default(),
             );
             (new.scheduler, new.near) = (change.scheduler, change.near);
+            let before = ServiceDetails::get(network.as_str(), name.as_str());
+            let before = agent::call(client, &before).await?.all_ports();
+            let after = Ports {
+                plain: new.ports.clone(),
+                rules: new.port_rules.clone(),
+            };
+            open = closing::preview(client, &before, &after).await;
             Preview::service(&new)
         }
     };
@@ -270,7 +279,7 @@ async fn preview(client: &Client, step: &Step, file: &File) -> Result<Vec<String
                     .to_owned(),
             ])
         }
-        preview => Ok(preview?.warnings),
+        preview => Ok([preview?.warnings, open].concat()),
     }
 }
 

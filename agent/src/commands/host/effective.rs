@@ -50,6 +50,9 @@ pub(super) fn refuse_unset(key: &str) -> Result<()> {
         _ if key == "encrypted" => {
             bail!("encrypted is a setting of the cluster, and no agent answers")
         }
+        _ if key == "relay" => bail!(
+            "relay is not set, so this host uses relays, except between reachable hosts of a cluster from before 0.1.3"
+        ),
         Some(default) => bail!("{key} is not set, so it has the default: {default}"),
         None => bail!("{key} is not set"),
     }

@@ -152,7 +152,7 @@ impl Home {
         if self.config().exists() {
             return anyhow!(
                 "this host is in another cluster: run `networkdb leave` first. If it has only missed more than 16 rotations of \
-             the key, run `networkdb down`, delete {}, and use the token again",
+             the key, run `networkdb down`, delete {}, and run this command again",
                 path.display()
             );
         }

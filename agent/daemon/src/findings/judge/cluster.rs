@@ -188,7 +188,12 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
         let is_back =
             |it: &MemberStatus| !is_silent(it) && it.addr.is_some_and(|it| it.ip() == node.addr);
         let cause = match facts.mismatches.contains_key(&node.addr) {
-            true => codes::member_key_outdated(facts.host(node.addr)),
+            true => {
+                let cause = codes::member_key_outdated(facts.host(node.addr));
+                causes.push(Cause::new(node.addr, cause).about(Some(node.addr), &[]));
+                count += 1;
+                continue;
+            }
             // It has got a new token.
             false if node.is_key && !node.addr.is_loopback() && facts.others().any(is_back) => {
                 continue;
