@@ -124,9 +124,8 @@ END
     request=$REMEDY
     await_remedy 'not-joined networkdb status' on 2
     fails_with 'networkdb up' on 1 sh -ec "$REMEDY"
-    REMEDY=$request
     on 1 networkdb up 3>&-
-    on 2 sh -ec "$REMEDY"
+    on 2 sh -ec "$request"
     containers 1 2
 }
 

@@ -193,6 +193,16 @@ move_both() {
     returns 2 1 2
 }
 
+@test "a host does not start after a mistake in its settings" {
+    pair
+    on 2 networkdb down
+    configure 2 '{"memory-maks": 5}'
+    await_remedy 'agent-stopped' on 1
+    run ! on 2 sh -ec "$REMEDY"
+    on 2 sh -ec "${output##*run: }" 3>&-
+    works 1 2
+}
+
 @test "the only host has lost its tables" {
     init_cluster on 1
     on 1 sh -ec "networkdb network create old; networkdb down; rm $S/state.redb; networkdb up" 3>&-

@@ -100,7 +100,7 @@ libnetwork::codes! {
         "this host reaches none of the {count} other hosts{since}",
         tell("start them"),
         ADVERTISE,
-        CALL_THIS.on("one of them"),
+        CALL_THIS.on("each of them"),
         CALL_SERVER,
         PRUNE.on(""),
         run("ip -br addr; ip route").when("to check the network of this host");
@@ -170,7 +170,7 @@ libnetwork::codes! {
     hosts_down(count: Number, hosts: Phrase, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{count} hosts are down and do not answer: {hosts}{since}",
         tell("start them"),
         ADVERTISE,
-        CALL_THIS.on("one of them"),
+        CALL_THIS.on("each of them"),
         CALL_SERVER,
         PRUNE;
     containers_without_agent(host: Id) in "down" after 15:
@@ -395,7 +395,7 @@ libnetwork::codes! {
         tell("if you need one of these, use a privileged container or a virtual machine");
     docker_rules_missing() in "note":
         "no rule of this host translates the addresses of Docker's containers, so they may not reach the outside",
-        run("systemctl restart docker").when("if the firewall was reloaded");
+        run("systemctl restart docker").when("if the firewall was reloaded, and the containers may be stopped");
     rules_not_written(error: Phrase) in "kernel" after 2: "this host cannot {error}", RETRIED;
     nft_missing(error: Phrase, installer: Word) in "kernel" after 2:
         "this host cannot {error}", run("{installer} install -y nftables");

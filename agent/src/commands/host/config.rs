@@ -52,6 +52,10 @@ pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
         }
         ConfigAction::Check => {
             secrets::refuse(&path)?;
+            if args.config.is_none() {
+                // Its errors have a remedy.
+                Home::default().read_config()?;
+            }
             check_settings(&read_config(&path)?)
                 .with_context(|| format!("config file {}", path.display()))?;
             print_line(&format!("{} is valid", path.display()));

@@ -11,6 +11,7 @@ use daemon::datapath::WIREGUARD_PORT;
 use daemon::keys::{self, fresh_key};
 use daemon::private_file::{sync_parent, write_private};
 use daemon::process::print_error;
+use daemon::process::sudo::for_reader;
 use daemon::settings::args::AgentArgs;
 use daemon::settings::{self, request};
 use diagnostic::{Client, ServerAddr, default_socket};
@@ -210,10 +211,11 @@ impl Home {
             return Ok(None);
         }
         let remedy = match self.backup().exists() {
-            true => {
-                "correct it, or move the file away and run `networkdb up` to get the last settings that a command wrote"
-            }
-            false => "correct it, or move the file away to get the default settings",
+            true => for_reader(&format!(
+                "correct it, or move the file away to get the last settings that a command wrote. For that, run: mv {0} {0}.bad && networkdb up",
+                shell_word(&path.to_string_lossy())
+            )),
+            false => "correct it, or move the file away to get the default settings".to_owned(),
         };
         // For its errors, which name the key.
         settings::read_config(&path).map_err(|error| anyhow!("{error:#}; {remedy}"))?;
