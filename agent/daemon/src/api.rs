@@ -57,7 +57,7 @@ pub struct Finding {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub value: Option<String>,
-    /// What mends it, in one line.
+    /// The remedy, in one line.
     pub remedy: String,
 }
 

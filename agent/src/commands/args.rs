@@ -237,7 +237,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns true if only root may ask the agent for it. `run`, `attach` and `table` are left out: sudo would give root's rights to a
+    /// Returns true if only root may request it from the agent. `run`, `attach` and `table` are left out: sudo would give root's rights to a
     /// program, or log a value.
     pub(crate) fn is_change(&self) -> bool {
         use {NetworkAction as N, ServiceAction as S};

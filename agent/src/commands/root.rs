@@ -66,7 +66,7 @@ pub(crate) fn prepare_change(apply: Option<&ApplyArgs>) -> Result<()> {
     run_again(&args, may_ask, input.into())
 }
 
-/// Replaces this process, unless sudo is missing or could not ask for the password that it needs.
+/// Replaces this process, unless sudo is missing or could not prompt for the password that it needs.
 fn run_again(args: &[String], may_ask: bool, input: Stdio) -> Result<()> {
     let can_ask = may_ask && stdin().is_terminal() && stderr().is_terminal();
     let mut test = Command::new("sudo");

@@ -103,8 +103,9 @@ cable() {
     await_remedy 'messages-refused leave' on 2 'if this host has created'
     [ "$PLACE" = 'this host' ]
     await_remedy 'host-displaced leave' on 1
-    on 2 sh -ec "$REMEDY"
+    leave=$REMEDY
     await_remedy 'host-displaced invite' on 1
+    on 2 sh -ec "$leave"
     invite 1 2
     returns 2 1 2 3
 }

@@ -12,10 +12,10 @@ pub struct RemedyStep {
     /// The case or the purpose for which it is made, such as `if it was rebuilt`. With `then`, it continues the step before it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub situation: String,
-    /// Where it is made: a host, `any host`, or other words. Without it, that is the host which has the finding.
+    /// The place of the step: a host, `any host`, or other words. Without it, that is the host which has the finding.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub host: String,
-    /// What to do before the command, or in place of one.
+    /// The action before the command, or in place of one.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub action: String,
     /// A line for the shell of root.

@@ -31,7 +31,7 @@ const PRUNE: Advice = run("networkdb node prune")
     .when("only if they will not return")
     .on(ANY);
 
-/// The steps for a port of which this host knows no rule that closes it.
+/// The steps for a blocked port, if this host has found no rule of its own.
 const OPEN: Advice = tell("no rule of this host was found that closes it, so open it in the firewalls between the hosts, such as a security group").unless("command");
 const ASK_OTHER: Advice = run("networkdb status")
     .when("for its own firewall")

@@ -217,7 +217,9 @@ impl File {
     }
 
     pub(super) fn to_yaml(&self) -> anyhow::Result<String> {
-        Ok(serde_saphyr::to_string(self)?)
+        // In a block, a line of a text could look like a comment.
+        let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
+        Ok(serde_saphyr::to_string_with_options(self, options)?)
     }
 }
 
@@ -228,7 +230,7 @@ fn with_key(path: &str, reason: &str) -> String {
         .replace("mapping start", "a map")
         .replace("u32", "a whole number");
     let path = path.strip_suffix(".?").unwrap_or(path);
-    // What follows the second key is text of the user.
+    // A third key is text of the user.
     let key = path.split('.').take(2).last();
     let key = key.and_then(|it| it.split('[').next());
     match FORMS.iter().find(|(name, _)| Some(*name) == key) {

@@ -133,7 +133,7 @@ impl Leftovers {
             .await
     }
 
-    /// Keeps the id of a network that has stopped containers. It tells a later agent that the network was ours.
+    /// Keeps the id of a network that has stopped containers. It shows a later agent that the network was ours.
     async fn keep_id(&self, id: &str) -> Result<(), Error> {
         let options = ListContainersOptionsBuilder::new().all(true);
         let options = Some(options.filters(&[("network", vec![id])].into()).build());

@@ -76,9 +76,9 @@ fn of_cluster(facts: &Facts) -> Vec<Cause> {
     datapath::causes(facts, &mut causes);
     // All else that fails with such a host has this cause.
     causes.retain(|it| {
-        it.place
-            .host
-            .is_none_or(|ip| !facts.mismatches.contains_key(&ip))
+        let has_other_key = |ip| facts.mismatches.contains_key(&ip);
+        *it.coded.code == codes::ALL[codes::Name::member_key_outdated as usize]
+            || !it.place.host.is_some_and(has_other_key)
     });
     causes
 }

@@ -19,7 +19,7 @@ struct Commands {
     zones: BTreeMap<String, BTreeSet<String>>,
     /// New lines of the files of iptables.
     saved: BTreeMap<Place, BTreeSet<String>>,
-    /// What the commands leave to the operator.
+    /// The work that the commands leave to the operator.
     actions: BTreeSet<&'static str>,
 }
 
