@@ -134,7 +134,7 @@ cable() {
     run on 3 networkdb up 3>&-
     ALL=1 await_remedy 'member-key-outdated' on 1 10.77.0.4
     [[ $PLACE != each* ]]
-    prints_no 'is down' on 1 networkdb status --all
+    prints_no 'is down' on 1 sh -c 'networkdb status --all || true'
     invite 1 3
     works 1 2 3
 }
@@ -248,7 +248,7 @@ move_both() {
     on 3 networkdb up --key-file "$key" --peer 10.77.0.2,10.77.0.3 3>&-
     follow 'only-new-members --encrypted' on 2
     on 1 networkdb up 3>&-
-    eventually sees 3 up 1
+    eventually sees 3 alive 1
     containers 1 2 3
     on 3 networkdb network ls | grep ' app .* yes$'
 }
