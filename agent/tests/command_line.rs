@@ -181,7 +181,7 @@ fn config_writes_only_valid_settings() {
         ("set bind-addr 0.0.0.0", "no gossip keys"),
         ("set key-file /nonexistent", "No such file"),
         ("set join host:port", "no valid port"),
-        ("get preset", "not set"),
+        ("get --stored preset", "not set"),
     ] {
         config(words).failed_with(1, &[reason]);
     }
@@ -193,6 +193,7 @@ fn config_writes_only_valid_settings() {
     let values =
         ["log-level", "cluster", "bind-port", "join"].map(|it| config(&format!("get {it}")).stdout);
     assert_eq!(values.concat(), "warn\n007\n7947\n[\"[::1]:1\",\"b\"]\n");
+    assert_eq!(config("get preset").stdout, "default\n");
 }
 
 #[test]
