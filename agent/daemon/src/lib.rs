@@ -108,8 +108,10 @@ pub fn describe(client: &Client, error: &anyhow::Error) -> String {
     let advice = error.downcast_ref().and_then(ClientError::advice);
     // There, `up` would found a cluster without the safe settings.
     let is_new = matches!(std::fs::exists("/var/lib/networkdb/agent.json"), Ok(false));
+    // Another port belongs to an agent that was started by hand.
+    let is_named = matches!(client.addr(), diagnostic::ServerAddr::Tcp(_, port) if *port != 2_000);
     match advice {
-        Some(advice) if is_new && advice.contains("`networkdb up`") => {
+        Some(advice) if is_new && !is_named && advice.contains("`networkdb up`") => {
             format!(
                 "{NO_CLUSTER}. If an agent should run already, name its address with --agent ({text})"
             )

@@ -139,6 +139,15 @@ fn host_that_answers_is_a_member_unless_it_is_revoked() {
 fn ephemeral_host_expires_unless_its_containers_answer() {
     let mut other = facts(2, Some(MemberState::Down), 2);
     Arc::make_mut(&mut other.profile.as_mut().unwrap().0).expires_after = Some(600);
+    other.outage = Some(Outage {
+        epoch: other
+            .member
+            .as_ref()
+            .unwrap()
+            .epoch
+            .max(other.record.as_ref().unwrap().epoch),
+        since: 1,
+    });
     let (lives, time) = (lives(1, other), Some(LamportTime(1)));
     let expired = Step::End(host(2), End::Expired { address: at(2) }, time);
     assert_eq!(first_steps(&lives, &[]), Some((600, vec![expired])));
