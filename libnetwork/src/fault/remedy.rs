@@ -14,9 +14,9 @@ pub const THEN: &str = "then";
 pub struct Step<T> {
     /// The case or the purpose for which it is made, such as `if it was rebuilt`.
     pub situation: T,
-    /// Where it is made, if not on the host that has the fault.
+    /// The host on which it is made, unless that is the one with the fault.
     pub host: T,
-    /// What to do before the command, or in place of one.
+    /// The action before the command, or in place of one.
     pub action: T,
     /// A line for the shell of root.
     pub command: T,

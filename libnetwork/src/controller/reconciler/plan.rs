@@ -148,7 +148,7 @@ pub(super) enum Action {
     Unhold(NetworkId),
     /// Find the hosts whose version opens no ports.
     FindOldHosts,
-    /// Tell the other hosts which containers this one has, after the given time.
+    /// Publish the list of the containers of this host, after the given time.
     Publish(Inventory, Duration),
     /// Only the operator can repair this. It counts after the given time.
     Report(Fault, Duration),
