@@ -26,7 +26,7 @@ teardown() {
 }
 
 @test "a network is encrypted only in Docker" {
-    net 1 --subnet 10.71.0.0/24 app
+    at 1 networkdb network create app --subnet 10.71.0.0/24 --encrypted=false
     everywhere app
     launch 1 web app
     eventually at 2 sh -c 'docker network rm app

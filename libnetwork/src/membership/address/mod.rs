@@ -115,6 +115,8 @@ pub struct OwnAddress {
     state: watch::Sender<AddressState>,
     /// Carries the requests of the task for the hosts.
     moves: mpsc::Sender<Move>,
+    /// The error of the disk at the last of those requests.
+    refusal: Option<String>,
     /// Taken by [`Self::outdated`].
     requested: Option<mpsc::Receiver<Move>>,
 }
@@ -138,6 +140,8 @@ pub enum Trouble {
     Replaced(Address),
     /// The host needs this one, but a restart would lose the entries of an agent without a state directory.
     NeedsRestart(IpAddr),
+    /// The host needs another one, and its disk has not taken that. Has the error.
+    NotStored(String),
 }
 
 impl OwnAddress {
@@ -167,6 +171,7 @@ impl OwnAddress {
                 .unwrap_or(has_run || machine.file.is_none()),
             named,
             moves,
+            refusal: None,
             requested: Some(requested),
             settings,
             machine,
@@ -315,16 +320,17 @@ impl OwnAddress {
                     _ = timeout(period, self.machine.interfaces.changed()) => None,
                     () = self.await_translation(membership) => None,
                 };
-                match asked {
-                    Some(Move::To(inner)) if self.store_inner(inner.clone()) => {
-                        return Restart::Moved;
-                    }
-                    Some(Move::Translated(ip)) if self.store_translated(ip) => {
-                        return Restart::Moved;
-                    }
+                let stored = match asked {
+                    Some(Move::To(inner)) => Some(self.store_inner(inner)),
+                    Some(Move::Translated(ip)) => self.store_translated(ip),
                     Some(Move::Copy(addr)) => return Restart::Copy(addr),
-                    Some(Move::To(_) | Move::Translated(_)) | None => {}
-                }
+                    None => None,
+                };
+                self.refusal = match stored {
+                    Some(Ok(())) => return Restart::Moved,
+                    Some(Err(error)) => Some(error.to_string()),
+                    None => None,
+                };
             }
             sleep(SETTLE).await;
         }
@@ -375,7 +381,8 @@ impl OwnAddress {
             }
         };
         let is_lost = matches!(trouble, Some(Trouble::Lost(_)));
-        self.publish(trouble, host);
+        let refusal = self.refusal.clone().map(Trouble::NotStored);
+        self.publish(refusal.or(trouble), host);
         Ok(if is_lost {
             AddressCheck::Lost
         } else {
@@ -420,30 +427,30 @@ impl OwnAddress {
         }
     }
 
-    /// Stores the inner address for the next run. Returns false if the disk has not taken it.
-    fn store_inner(&mut self, mut inner: Inner) -> bool {
+    /// Stores the inner address for the next run.
+    fn store_inner(&mut self, mut inner: Inner) -> Result<(), BoxError> {
         inner.wanted.clone_from(&self.settings.wanted);
         inner
             .members
             .extend(self.inner.iter().flat_map(|it| &it.members));
         info!(address = %inner.ip(), "this host needs an address inside the tunnels; starting again");
-        let inner = Some(inner);
-        self.store(Stored {
-            inner: inner.clone(),
+        self.write(Stored {
+            inner: Some(inner),
             ..self.stored.clone()
-        });
-        self.stored.inner == inner
+        })
     }
 
-    /// Stores the new address of the router for the next run. Returns false if the disk has not taken it.
-    fn store_translated(&mut self, ip: IpAddr) -> bool {
-        info!(address = %ip, "the router of this host has another address; starting again");
-        let address = self.address.clone().map(|it| Address { ip, ..it });
-        self.store(Stored {
-            address: address.clone(),
-            ..self.stored.clone()
+    /// Stores the new address of the router for the next run. Returns `None` if the host has none to replace.
+    fn store_translated(&mut self, ip: IpAddr) -> Option<Result<(), BoxError>> {
+        let address = Some(Address {
+            ip,
+            ..self.address.clone()?
         });
-        address.is_some() && self.stored.address == address
+        info!(address = %ip, "the router of this host has another address; starting again");
+        Some(self.write(Stored {
+            address,
+            ..self.stored.clone()
+        }))
     }
 
     /// Returns true if the next run selects an address. That may fail on a full disk.
@@ -470,16 +477,20 @@ impl OwnAddress {
     }
 
     fn store(&mut self, stored: Stored) {
-        let Some(file) = self.machine.file.as_ref().filter(|_| stored != self.stored) else {
-            return;
-        };
-        match file.write(&stored) {
-            Ok(()) => self.stored = stored,
-            Err(error) => warn!(
-                %error,
-                "cannot store the address of this host"
-            ),
+        if self.machine.file.is_some()
+            && let Err(error) = self.write(stored)
+        {
+            warn!(%error, "cannot store the address of this host");
         }
+    }
+
+    fn write(&mut self, stored: Stored) -> Result<(), BoxError> {
+        if stored != self.stored {
+            let file = self.machine.file.as_ref();
+            file.ok_or("it has no state directory")?.write(&stored)?;
+            self.stored = stored;
+        }
+        Ok(())
     }
 }
 

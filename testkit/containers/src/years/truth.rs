@@ -147,6 +147,7 @@ impl World {
                         self.net.is_broken(own, self.host(other)) && lacks_tunnel(other)
                     })
             }
+            "state_not_stored" => self.machines[place].frozen.is_some(),
             "udp_blocked" | "caller_without_tunnel" => misleads(),
             "gossip_port_blocked" => misleads() || !named().any(|(other, _)| answers_there(other)),
             _ => self.has_made_in_cluster(cause),

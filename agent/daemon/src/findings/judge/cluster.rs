@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use libnetwork::cluster::rotation::Mismatch;
+use libnetwork::membership::address::Trouble;
 use networkdb::internal::node::{MemberState, MemberStatus};
 use overlay_sync::record::Protocol;
 use overlay_sync::relay::is_inner;
@@ -369,7 +370,8 @@ pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
     if node.health_score > 0 {
         add("", codes::node_late(node.health_score));
     }
-    if let Some(error) = &node.store_error {
+    let is_known = matches!(facts.address.state.trouble, Some(Trouble::NotStored(_)));
+    if let Some(error) = node.store_error.as_ref().filter(|_| !is_known) {
         add("", codes::state_not_stored(error));
     }
     let (used, limit) = (node.memory, node.memory_max);

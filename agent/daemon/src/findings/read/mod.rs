@@ -360,7 +360,7 @@ impl Reader {
         let reports = path.iter().flat_map(|it| &it.networks);
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
-        let new = self.newcomers.update(&hosts, now());
+        let new = self.newcomers.update(&hosts, &self.tcp.closed(), now());
         let encrypts =
             self.membership.is_encryption_due() || self.membership.encrypts_new_networks();
         let walk = move || {

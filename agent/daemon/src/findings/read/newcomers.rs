@@ -1,9 +1,10 @@
 //! Keeps a host that joins from counting as an old one. It publishes its record only after it has asked each member.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::hosts::Hosts;
+use libnetwork::hosts::{Host, Hosts};
 use networkdb::NodeId;
 use overlay_sync::pace::is_large;
 use tokio::time::Instant;
@@ -17,15 +18,24 @@ const SHORT_PATIENCE: Duration = Duration::from_secs(15);
 pub(crate) struct Newcomers(BTreeMap<NodeId, Instant>);
 
 impl Newcomers {
-    /// Returns the hosts whose release is not known yet.
-    pub(crate) fn update(&mut self, hosts: &Hosts, now: Instant) -> BTreeSet<NodeId> {
+    /// Returns the hosts whose release is not known yet. `closed` are the addresses that take no connection, and so send no tables.
+    pub(crate) fn update(
+        &mut self,
+        hosts: &Hosts,
+        closed: &BTreeSet<IpAddr>,
+        now: Instant,
+    ) -> BTreeSet<NodeId> {
         let are_many = is_large(hosts.iter().count());
         let unknown = hosts.iter().filter(|it| it.name.is_none());
         let (up, down): (Vec<_>, Vec<_>) = unknown.partition(|it| it.is_up);
+        let is_closed = |it: &&Host| it.address.is_some_and(|it| closed.contains(&it));
+        let (closed, up): (Vec<_>, Vec<_>) = up.into_iter().partition(is_closed);
         let patience = if are_many { PATIENCE } else { SHORT_PATIENCE };
         let mut new = self.follow(up.iter().map(|it| &it.id), patience, now);
+        // Its patience begins when it answers. Until then it is watched.
+        self.0.extend(closed.iter().map(|it| (it.id.clone(), now)));
         // It may have failed before its record arrived.
-        new.extend(down.iter().map(|it| it.id.clone()));
+        new.extend(down.iter().chain(&closed).map(|it| it.id.clone()));
         new
     }
 

@@ -26,6 +26,9 @@ const OUTAGE: Duration = Duration::from_secs(10);
 /// Time after its start in which a host behind a NAT finds its paths.
 const PATHS_TIME: Duration = Duration::from_secs(20);
 
+/// Most returns between two looks. A node that starts, or leaves and joins again, takes a much higher epoch from the clock.
+const RISE_MAX: u64 = 20;
+
 /// Recent returns of members.
 #[derive(Debug, Default)]
 pub(crate) struct Returns {
@@ -63,9 +66,8 @@ impl Returns {
         for (member, known) in members.iter().zip(self.members.values_mut()) {
             let (last, missed) = *known;
             let was_missed = missed.is_some_and(|at| now.saturating_duration_since(at) <= OUTAGE);
-            // A new process has a much higher epoch.
             let later = member.epoch.0.saturating_sub(last.0);
-            let count = match is_settled && later < Epoch::RESTART {
+            let count = match is_settled && later <= RISE_MAX {
                 // A node that stalls can return several times between two of its own looks.
                 true if member.id == *me => later,
                 true if was_missed => later.min(1),
@@ -171,6 +173,7 @@ mod tests {
         );
         assert_eq!(counts(&[], &[0], 1), [3, 0, 0], "this host stalls");
         assert_eq!(counts(&[], &[0], 2), [6, 0, 0], "it misses a return");
+        assert_eq!(counts(&[], &[0], 559), [0; 3], "it leaves and joins");
         assert_eq!(
             counts(&[2], &[2], 8_000),
             [0, 0, 0],

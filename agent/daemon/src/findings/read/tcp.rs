@@ -116,6 +116,12 @@ impl TcpProbes {
         }
         self.answers.clone()
     }
+
+    /// Returns the addresses at which the last call has reached no member.
+    pub(super) fn closed(&self) -> BTreeSet<IpAddr> {
+        let failed = self.answers.iter().filter(|it| *it.1 != TcpAnswer::Answers);
+        failed.map(|it| it.0.ip()).collect()
+    }
 }
 
 /// Connects to a member without a tunnel, which shows whether another node has its address.
