@@ -348,7 +348,7 @@ impl Definitions {
     }
 }
 
-/// Passes the networks with multicast and those with discovery to the data path, and the layouts unless they were `passed`.
+/// Passes the features of the networks to the data path, and then the layouts unless they were `passed`. So no isolated network starts open.
 async fn pass_layouts(
     path: &DataPath,
     local: &Local,
@@ -366,6 +366,11 @@ async fn pass_layouts(
         with(NetworkDefinition::has_multicast),
         with(|it| it.discovery().is_some()),
     );
+    let modes = networks
+        .iter()
+        .filter_map(|it| Some((it.chosen_isolation()?, it)));
+    path.set_isolation(modes.map(|(mode, it)| (it.id(), mode)).collect())
+        .await?;
     path.set_multicast(multicast).await?;
     path.set_discovery(discovery).await?;
     let layouts = networks.iter().filter_map(|it| local.layout(it)).collect();

@@ -232,7 +232,7 @@ impl Membership {
             address,
             source,
             is_reached,
-            unable: map.without_site(Some(tag)),
+            unable: map.without_site(|it| it != tag),
             attestations: own.into_iter().chain(records).take(SENT_MAX).collect(),
             is_reached_at_source: is_reached_at_source == Some(Some(true)),
             encrypts: self.encrypts(&self.known_networks()),

@@ -261,12 +261,12 @@ impl HostMap {
     }
 
     /// Lists the live members that cannot reach a host with an inner address, if there are any.
-    pub(super) fn without_site(&self, except: Option<NodeTag>) -> Option<String> {
+    pub(super) fn without_site(&self, counts: impl Fn(NodeTag) -> bool) -> Option<String> {
         const NAMED_MAX: usize = 16;
         let unable = self
             .entries
             .iter()
-            .filter(|(tag, it)| it.is_up() && it.site.is_none() && Some(**tag) != except);
+            .filter(|(tag, it)| it.is_up() && it.site.is_none() && counts(**tag));
         let named = unable.filter_map(|(_, it)| Some(it.address()?.ip().to_string()));
         let named: Vec<String> = named.take(NAMED_MAX).collect();
         (!named.is_empty()).then(|| named.join(", "))

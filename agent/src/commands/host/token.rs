@@ -81,6 +81,14 @@ impl JoinToken {
         self.addrs().any(|it| is_inner(it.ip()))
     }
 
+    /// Returns true if this host has the address of each member.
+    pub(super) fn names_only_this_host(&self) -> bool {
+        let is_own = |ip| read_host([]).is_ok_and(|host| host.find(ip).is_some());
+        let mut members = self.members.iter().chain(&self.further);
+        !self.members.is_empty()
+            && members.all(|it| it.parse::<SocketAddr>().is_ok_and(|it| is_own(it.ip())))
+    }
+
     /// Takes the members of the other IP version, if this host has a route only to these.
     pub(super) fn for_this_host(mut self) -> anyhow::Result<Self> {
         let has_route = |members: &[String]| {

@@ -17,6 +17,7 @@ use async_trait::async_trait;
 use networkdb::internal::node::{NetworkDb, NodeConfig};
 use networkdb::{BoxError, Raw, TableName, WriteError};
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::rules::Access;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -274,7 +275,8 @@ impl OwnAddress {
                             vtep: new,
                             ..record
                         };
-                        peers.put(entry.key.as_str(), &moved.encode()).await?;
+                        let value = moved.encode_with(Access::of_record(&entry.value).as_ref());
+                        peers.put(entry.key.as_str(), &value).await?;
                     }
                 }
             }

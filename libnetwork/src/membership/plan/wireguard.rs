@@ -54,7 +54,13 @@ pub(in crate::membership) fn plan_device(
         .iter()
         .filter(|_| is_needed)
         .map(|it| conflict_fault(it, map));
-    let unable = map.without_site(None).filter(|_| has_inner);
+    // Without its record, the tables of a host may not have arrived yet.
+    let has_record = |tag| {
+        map.hosts()
+            .iter()
+            .any(|it| it.id.tag() == tag && it.name.is_some())
+    };
+    let unable = map.without_site(|tag| has_inner && has_record(tag));
     Some(DevicePlan {
         faults: conflicts
             .chain(unable.map(codes::inner_address_unreachable))

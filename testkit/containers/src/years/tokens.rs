@@ -72,6 +72,11 @@ impl World {
                 Vec::new(),
             );
         }
+        let own = with_port(self.net.address(self.host(place)));
+        if seeds.iter().chain(&further).all(|it| *it == own) {
+            // `up` refuses the token, and the operator names the router of its issuer.
+            seeds = vec![with_port(self.net.outer_address(self.host(member)))];
+        }
         if self.rng.random_bool(0.3) {
             let neighbours = self
                 .machines

@@ -120,13 +120,11 @@ impl World {
             }
             "only_new_members" | "tables_lost" => {
                 let group = self.group(place, |one, other| self.works(one, other));
+                // A host with a new key has tables, but does not know that they are those of its cluster.
                 group.iter().all(|it| {
-                    self.machines[it]
-                        .agent
-                        .definitions
-                        .known_networks()
-                        .find(APP)
-                        .is_none()
+                    let own = &self.machines[it].agent.definitions;
+                    let is_unsure = own.membership.is_new() || own.membership.misses_lost_tables();
+                    is_unsure || own.known_networks().find(APP).is_none()
                 })
             }
             "own_key_outdated" | "messages_refused" => has_other_key(),

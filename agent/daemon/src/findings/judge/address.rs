@@ -102,6 +102,13 @@ fn not_reached(facts: &Facts) -> Option<Coded> {
     }
 }
 
+/// Returns the cause if a NAT has given this host another address than it advertises. No datagram returns to it then.
+pub(super) fn translated_anew(facts: &Facts) -> Option<Cause> {
+    let (address, ip) = (&facts.address, facts.address.advertised.ip());
+    let seen = translated(address).filter(|it| *it != ip && !address.state.is_inner)?;
+    Some(Cause::new("address", codes::behind_nat(seen, ip, ports(facts))).after(CHOICE_SECONDS))
+}
+
 /// Finds a NAT that passes gossip, which this host begins, but no tunnel.
 fn closed_nat(facts: &Facts) -> Option<Cause> {
     let (seen, path) = (translated(&facts.address)?, facts.data_path.as_ref()?);

@@ -247,7 +247,10 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
             (codes::host_returning(id, ip), Vec::new())
         }
         (_, false) if is_tunnelled => return None,
-        (Some(TcpAnswer::Answers), true) => blocked(Protocol::Udp, Protocol::Tcp),
+        (Some(TcpAnswer::Answers), true) => match super::address::translated_anew(facts) {
+            Some(cause) => return Some(cause),
+            None => blocked(Protocol::Udp, Protocol::Tcp),
+        },
         _ if is_unreachable(member, facts) => (codes::member_unreachable(id, ip, port), vec![port]),
         (Some(TcpAnswer::Refuses | TcpAnswer::Silent), false) => {
             blocked(Protocol::Tcp, Protocol::Udp)

@@ -19,7 +19,7 @@ use crate::names::{argument, shown};
 use crate::shim::Trouble;
 
 /// Largest number of findings about the records of one network.
-pub(super) const RECORDS_MAX: usize = 20;
+pub(in crate::findings) const RECORDS_MAX: usize = 20;
 
 /// Finds causes in the state of the data path.
 pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {

@@ -100,6 +100,10 @@ impl Net {
         Self(Mutex::new(state))
     }
 
+    pub(super) fn has_slow_starts(&self) -> bool {
+        self.0.lock().has_slow_starts
+    }
+
     pub(super) fn set_slow_starts(&self, are_slow: bool) {
         self.0.lock().has_slow_starts = are_slow;
     }
