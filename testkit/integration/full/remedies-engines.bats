@@ -103,3 +103,9 @@ teardown() {
     shows 'Swarm: inactive' at 2
     carries app
 }
+
+@test "a network has a label that belongs to containers" {
+    at 1 networkdb network create app --label networkdb.service=web
+    follow 'label-on-network' at 1
+    carries app
+}

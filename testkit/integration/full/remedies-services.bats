@@ -119,10 +119,3 @@ in_app() {
     on 2 sh -ec "$REMEDY"
     publishes 8080
 }
-
-@test "a network has a label that belongs to containers" {
-    pair
-    on 1 networkdb network update --label networkdb.service=web app
-    follow 'label-on-network' on 1
-    works 1 2
-}
