@@ -73,7 +73,7 @@ function hostBody(scene, host) {
  * @param {Network} network
  */
 function networkBody(scene, network) {
-  const { id, subnets, encrypted } = network.json;
+  const { id, subnets, encrypted, isolated } = network.json;
   // A host has the tables of a network only while it has containers in it.
   const hasTables = network.host === undefined && network.endpoints.some((it) => it.container.host.isLocal);
   return [
@@ -81,11 +81,30 @@ function networkBody(scene, network) {
       Subnets: subnets.join(", "),
       Hosts: network.host === undefined ? "all" : view("span", {}, "only ", link(scene, network.host)),
       Encrypted: network.host === undefined && (encrypted ? "yes, by WireGuard" : "no"),
+      Isolated: isolated !== undefined && (isolated === "watch" ? "it only watches, and drops nothing" : "yes"),
       Services: network.services.length > 0 && view("span", {}, enumerate(network.services, ROWS_SHOWN, (it) => link(scene, it))),
       Id: view("code", {}, id),
       Database: hasTables && view("a", { href: toHash(/** @type {any} */ ({ network: id })) }, "Show tables"),
     }),
+    ...(isolated === undefined ? [] : rules(scene, network)),
     ...members(scene, network.endpoints),
+  ];
+}
+
+/**
+ * Describes the refused connections of an isolated network, and who may reach whom.
+ * @param {Scene} scene
+ * @param {Network} network
+ */
+function rules(scene, network) {
+  const { isolated, refused = [], suggested_labels: labels = {} } = network.json;
+  const known = network.endpoints.map((it) => it.json).filter((it) => it.identity !== undefined);
+  const grants = new Set(known.map((it) => `${it.identity} admits ${it.admits?.join(", ") ?? "nobody"}`));
+  const row = (/** @type {string} */ text) => view("li", { key: text }, view("code", {}, text));
+  return [
+    ...section(scene, isolated === "watch" ? "Would be refused" : "Refused", "rules", refused.map((it) => `${it.client} → ${it.server}:${it.port}/${it.protocol}`), row),
+    ...section(scene, "Labels that would admit them", "rules", Object.entries(labels).map(([server, label]) => `${server}: networkdb.allow=${label}`), row),
+    ...section(scene, "Who may reach whom", "rules", [...grants].sort(), row),
   ];
 }
 
@@ -114,6 +133,8 @@ const containerBody = (scene, container) => [
     Addresses: json.addresses.join(", "),
     Aliases: json.aliases.join(", "),
     Ports: json.ports.join(", "),
+    Identity: json.identity,
+    Admits: json.identity !== undefined && (json.admits?.join(", ") ?? "nobody"),
     Service: service === undefined ? json.service : link(scene, service),
     Health: json.health !== undefined && statePill(json.health),
   })),

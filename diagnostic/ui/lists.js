@@ -25,6 +25,7 @@ export function networks(scene, cluster) {
       view("h3", {}, networkTag(scene, network)),
       view("span", { class: "address" }, network.json.subnets.join(" ")),
       network.json.encrypted === true && view("span", { class: "note" }, "encrypted"),
+      network.json.isolated !== undefined && view("span", { class: "note" }, isolation(network)),
       network.host !== undefined && view("span", { class: "note" }, "only on ", link(scene, network.host)),
       view("span", { class: "count" }, usage(network)),
     ])),
@@ -54,6 +55,12 @@ export function services(scene, cluster) {
       ? emptyNote("No services yet. A service is one name for many containers:", command)
       : shown.length === 0 && emptyNote("No service matches."),
   ];
+}
+
+/** @param {Network} network */
+function isolation({ json: { isolated, refused = [] } }) {
+  const [mode, effect] = isolated === "watch" ? ["watched", "would be refused"] : ["isolated", "refused"];
+  return refused.length === 0 ? mode : `${mode}, ${number(refused.length)} ${effect}`;
 }
 
 /** @param {Network} network */

@@ -8,9 +8,10 @@
  * @typedef {{ node: string, name: string, address?: string, version?: string, state: string, reason?: string,
  *   path?: string, relay?: string, round_trip_ms?: number, containers?: number, wireguard?: string, broken_tunnels: TunnelJson[],
  *   down_seconds?: number, last_containers?: ContainerJson[], last_containers_omitted?: number }} HostJson
- * @typedef {{ id: string, name: string, subnets: string[], encrypted?: boolean, node?: string }} NetworkJson
+ * @typedef {{ id: string, name: string, subnets: string[], encrypted?: boolean, node?: string, isolated?: true | "watch",
+ *   refused?: { client: string, server: string, protocol: string, port: number }[], suggested_labels?: Record<string, string> }} NetworkJson
  * @typedef {{ name: string, network: string, vip?: string, ports: string[] }} ServiceJson
- * @typedef {{ name: string, node: string, network: string, addresses: string[], aliases: string[], ports: string[],
+ * @typedef {{ name: string, node: string, network: string, addresses: string[], aliases: string[], ports: string[], identity?: string, admits?: string[],
  *   service?: string, health?: string }} ContainerJson
  * @typedef {{ kind: string, text: string, value?: string, remedy: string, steps?: StepJson[], nodes: string[] }} FindingJson
  * @typedef {{ text: string, summary?: string, steps?: StepJson[], nodes?: string[] }} NoteJson

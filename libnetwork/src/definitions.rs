@@ -9,6 +9,7 @@
 
 mod encryption;
 mod features;
+pub(crate) mod isolation;
 pub(crate) mod options;
 mod settings;
 mod swarm;
@@ -158,7 +159,7 @@ impl NetworkDefinition {
     /// Decodes the record of a network. Any host may write anything into the table, so all fields are checked.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, DefinitionError> {
         overlay_sync::work::count_decoded();
-        let definition = Self::from_json(value)?;
+        let definition = Self::from_json(isolation::unwrapped(value).unwrap_or(value))?;
         if let Some(options) = definition.unknown.get(OPTIONS) {
             NetworkOptions::deserialize(options)?.check(definition.subnets)?;
         }
@@ -172,7 +173,8 @@ impl NetworkDefinition {
     /// Encodes the value of the record. Its key is the id.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        self.to_json().expect("texts and numbers are JSON")
+        let json = self.to_json().expect("texts and numbers are JSON");
+        isolation::wrapped(json, self.is_isolated())
     }
 
     /// Returns the id, which is also that of the gossip network of the containers.
@@ -196,6 +198,7 @@ impl NetworkDefinition {
             encrypted: self.is_encrypted(),
             multicast: self.has_multicast(),
             discovery: self.discovery(),
+            isolated: self.isolation(),
             ..options.unwrap_or_default()
         }
     }

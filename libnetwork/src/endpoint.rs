@@ -11,18 +11,24 @@ use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::record::EndpointRecord;
+use overlay_sync::rules::{self, Access};
 use serde::{Deserialize, Serialize};
 
 use crate::definitions::Name;
+use crate::drivers::port_name;
 use crate::ports::PublishedPort;
 use crate::services::Labels;
 use crate::services::Member;
+use crate::services::access::Claimed;
 
 /// Network namespace of this host.
 pub(crate) const HOST: &str = "/proc/self/ns/net";
 
 /// The engine of an endpoint that names none.
 const DEFAULT_ENGINE: &str = "docker";
+
+/// The engine that reports no containers. Its plugin has their labels.
+const CNI: &str = "cni";
 
 /// An endpoint to create.
 #[derive(Clone, Debug)]
@@ -115,6 +121,10 @@ pub struct Endpoint {
     /// It belongs to the host itself, and lasts until it is removed. Its `namespace_id` is that of no namespace.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_exposed: bool,
+    /// Its identity and its clients in an isolated network. Without it, a container of an engine is not known yet, and any other
+    /// counts by its name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) claimed: Option<Claimed>,
 }
 
 /// The container for which the plugin of an engine has requested an endpoint.
@@ -190,6 +200,25 @@ impl Endpoint {
     pub fn open_namespace(&self) -> Option<Namespace> {
         let namespace = Namespace::open(&self.namespace).ok()?;
         self.runs_in(&namespace.id().ok()?).then_some(namespace)
+    }
+
+    /// Returns the further fields that its records have in an isolated network.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn access(&self) -> Access {
+        let access = match &self.claimed {
+            _ if self.is_exposed => Access::new(rules::HOST, None),
+            None if self.engine().is_some_and(|it| it != CNI) => Access::default(),
+            claimed => claimed
+                .clone()
+                .unwrap_or_default()
+                .access(self.name.as_str()),
+        };
+        Access {
+            is_backend: self.member.is_some(),
+            port: port_name(&self.id),
+            ..access
+        }
     }
 
     /// Returns its services, each with its labels.

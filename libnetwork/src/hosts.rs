@@ -50,6 +50,8 @@ pub enum Capability {
     Near,
     /// The host issues, lists and revokes invitations.
     Invitations,
+    /// The host keeps the containers of an isolated network apart.
+    Isolation,
 }
 
 /// Names of capabilities, so that those of later versions can be read. All hosts of this version share one set.
@@ -135,7 +137,7 @@ pub struct UpgradeNeeded {
 
 impl Capability {
     /// Capabilities of this version.
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Addresses,
         Self::Services,
         Self::Swarm,
@@ -144,6 +146,7 @@ impl Capability {
         Self::NetworkFeatures,
         Self::Near,
         Self::Invitations,
+        Self::Isolation,
     ];
 
     /// Returns the name that records have.
@@ -158,6 +161,7 @@ impl Capability {
             Self::NetworkFeatures => "network-features",
             Self::Near => "near",
             Self::Invitations => "invitations",
+            Self::Isolation => "isolation",
         }
     }
 
@@ -181,6 +185,7 @@ impl Capability {
             Self::NetworkFeatures => "older agents ignore multicast and discovery",
             Self::Near => "older agents send requests to far containers too",
             Self::Invitations => "older agents issue no invitations",
+            Self::Isolation => "older agents cannot isolate containers",
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Definitions of services: names with a virtual IP (VIP) in a network.
 
+#[doc(hidden)]
+pub mod access;
 mod check;
 #[doc(hidden)]
 pub mod image;

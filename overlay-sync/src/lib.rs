@@ -24,6 +24,8 @@ pub mod reconcile;
 pub mod record;
 #[doc(hidden)]
 pub mod relay;
+#[doc(hidden)]
+pub mod rules;
 mod scheduler;
 pub mod service;
 pub mod shim;
@@ -37,4 +39,5 @@ pub use mac::Mac;
 pub use network::NetworkConfig;
 pub use reconcile::{Settings, Timing};
 pub use record::PeerRecord;
+pub use rules::{Isolation, RefusedConnection};
 pub use vni::Vni;

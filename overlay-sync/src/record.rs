@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use prost::Message;
 
 use crate::mac::{Mac, MacError};
+use crate::rules::Access;
 
 mod endpoint;
 
@@ -134,6 +135,14 @@ impl PeerRecord {
             moves: self.moves,
         };
         message.encode_to_vec()
+    }
+
+    /// Does the same, with the further fields of an isolated network.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn encode_with(&self, access: Option<&Access>) -> Vec<u8> {
+        let further = access.map(Message::encode_to_vec);
+        [self.encode(), further.unwrap_or_default()].concat()
     }
 }
 

@@ -21,7 +21,7 @@ setup_file() {
     plain init_cluster in_system 1 --advertise-addr "$(address_of 1)"
     in_system 2 sh -c "$(in_system 1 networkdb invite) --advertise-addr $(address_of 2)"
     on 3 unshare --uts sh -c "hostname host3; $(in_system 1 networkdb invite) --advertise-addr $(address_of 3)" 3>&-
-    for network in 0:plain: 1:secret:--encrypted 2:inner:--internal 3:shown:; do
+    for network in 0:plain: 1:secret:--encrypted 2:inner:--internal 3:shown: 4:apart:--isolated; do
         IFS=: read -r number name flag <<<"$network"
         in_system 1 networkdb network create "$name" ${flag:+"$flag"} --vni "505$number" --subnet "10.5$number.0.0/24" --subnet "fd5$number::/64"
     done
@@ -67,12 +67,13 @@ prepare_host() {
     in_system "$1" sh -c 'echo nameserver 127.0.0.53 >/etc/resolv.conf'
 }
 
-# Starts a server in each network, and a second one in `plain`: start_containers HOST
+# Starts a server in each network, and a second one in `plain` and in `apart`: start_containers HOST
 start_containers() {
     local name labels
-    for name in {plain,secret,inner,shown}"$1" "plain$1b"; do
+    for name in {plain,secret,inner,shown}"$1" "plain$1b" "apart$1" "apart$1b"; do
         labels=()
         [[ $name != plain? ]] || labels=(--label networkdb.service=web)
+        [[ $name != apart? ]] || labels=(--label networkdb.identity=shop/web)
         eventually in_system "$1" "${ENGINES[$1]}" network inspect "${name%"$1"*}"
         in_system "$1" "${ENGINES[$1]}" run -d --name "$name" --network "${name%"$1"*}" --stop-signal KILL "${labels[@]}" box sh -c "$(server "$name")"
     done

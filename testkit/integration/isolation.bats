@@ -39,7 +39,7 @@ load isolation
 @test "the table holds after a reboot" {
     for host in 1 2; do
         reboot $host
-        eventually in_system $host sh -c "${ENGINES[host]} start plain$host plain${host}b secret$host inner$host shown$host"
+        eventually in_system $host sh -c "${ENGINES[host]} start plain$host plain${host}b secret$host inner$host shown$host apart$host apart${host}b"
     done
     all_is_well
 }

@@ -1,4 +1,4 @@
-//! Runs the WireGuard device of this host, and tells other hosts whether it encrypts.
+//! Runs the WireGuard device of this host, and tells other hosts whether it encrypts or isolates a network.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,9 +7,10 @@ use libnetwork::NetworkDefinition;
 use libnetwork::cluster::Definitions;
 use networkdb::NetworkId;
 use networkdb::internal::tasks;
+use overlay_sync::kernel::firewall::isolation_obstacle;
 use overlay_sync::kernel::wireguard;
+use overlay_sync::{DataPath, Isolation};
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -31,6 +32,9 @@ pub(crate) enum Question {
     CanEncrypt,
     /// The host has the encrypted definition of the network. If it is attached, it encrypts the packets.
     Encrypts(NetworkId),
+    CanIsolate,
+    /// The host has the definition of the network with this mode. If it is attached, its kernel has the rules.
+    Isolates(NetworkId, Isolation),
 }
 
 /// Refuses plain networks from the first moment, if a command has requested encryption.
@@ -74,33 +78,51 @@ pub(crate) async fn run(parts: Parts, new_networks: Option<bool>, config: Option
 
 impl Question {
     pub(crate) async fn answer(self, parts: &Parts) -> Result<(), String> {
-        let Self::Encrypts(network) = self else {
-            let found = spawn_blocking(wireguard::available).await;
-            let found = found.map_err(|it| it.to_string())?;
-            return found.map(drop).or_else(|it| unless_observer(parts, it));
-        };
-        for _ in 0..LOOKS {
-            let known = parts.definitions.known_networks();
-            if known
-                .find(network.as_str())
-                .is_some_and(NetworkDefinition::is_encrypted)
-            {
-                if !parts.db.is_attached(&network) || parts.data_path.is_none() {
-                    return Ok(());
+        let obstacle = match self {
+            Self::CanEncrypt => || wireguard::available().err().map(|it| it.to_string()),
+            Self::CanIsolate => isolation_obstacle,
+            Self::Encrypts(network) => {
+                if await_change(parts, &network, NetworkDefinition::is_encrypted)
+                    .await?
+                    .is_some()
+                {
+                    let encrypted = parts.definitions.await_encryption(&network).await;
+                    encrypted.map_err(|it| it.to_string())?;
                 }
-                let encrypted = parts.definitions.await_encryption(&network).await;
-                return encrypted.map(drop).map_err(|it| it.to_string());
+                return Ok(());
             }
-            sleep(PAUSE).await;
-        }
-        Err("it has not received the change".to_owned())
+            Self::Isolates(network, mode) => {
+                return match await_change(parts, &network, |it| it.isolation() == mode).await? {
+                    Some(path) => path.await_rules(&network, mode).await,
+                    None => Ok(()),
+                };
+            }
+        };
+        // A host without a data path sends no packets.
+        let found = tasks::blocking(obstacle).await;
+        found
+            .filter(|_| parts.data_path.is_some())
+            .map_or(Ok(()), Err)
     }
 }
 
-/// Returns an error unless this host has no data path, and so sends no packets.
-fn unless_observer(parts: &Parts, error: impl ToString) -> Result<(), String> {
-    match parts.data_path.is_some() {
-        true => Err(error.to_string()),
-        false => Ok(()),
+/// Waits until this host has a change of a network. Returns the data path if that carries the network.
+async fn await_change<'a>(
+    parts: &'a Parts,
+    network: &NetworkId,
+    is_changed: impl Fn(&NetworkDefinition) -> bool,
+) -> Result<Option<&'a DataPath>, String> {
+    for _ in 0..LOOKS {
+        if parts
+            .definitions
+            .known_networks()
+            .find(network.as_str())
+            .is_some_and(&is_changed)
+        {
+            let path = parts.data_path.as_ref().map(|it| &it.path);
+            return Ok(path.filter(|_| parts.db.is_attached(network)));
+        }
+        sleep(PAUSE).await;
     }
+    Err("it has not received the change".to_owned())
 }

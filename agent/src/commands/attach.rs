@@ -6,7 +6,9 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus};
 
-use agent::api::endpoints::{AttachedEndpoint, NewAttachedEndpoint, detach as detach_call};
+use agent::api::endpoints::{
+    AttachedEndpoint, EndpointAccess, NewAttachedEndpoint, detach as detach_call,
+};
 use agent::api::services::{ServiceDetails, join};
 use anyhow::{Context as _, Result, ensure};
 use clap::CommandFactory as _;
@@ -67,6 +69,12 @@ async fn connect(
         ports: args.publish.iter().flat_map(PortRange::ports).collect(),
     };
     let endpoint = agent::call(client, &new.attach(network, name)).await?;
+    if args.identity.is_some() || !args.allow.is_empty() {
+        let mut access = EndpointAccess::default();
+        access.identity.clone_from(&args.identity);
+        access.allow = Some(args.allow.join(",")).filter(|it| !it.is_empty());
+        agent::call(client, &access.put(network, name)).await?;
+    }
     if let Some(service) = args.service.clone() {
         agent::call(client, &join(network, name, service)).await?;
     }

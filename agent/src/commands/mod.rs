@@ -14,6 +14,7 @@ pub(crate) mod host;
 pub(crate) mod key;
 pub(crate) mod leave;
 pub(crate) mod network;
+mod refused;
 mod remedy;
 mod report;
 pub(crate) mod root;

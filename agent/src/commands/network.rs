@@ -38,6 +38,7 @@ pub(crate) async fn run(action: &NetworkAction) -> Result<ExitCode> {
         NetworkAction::Create(args) => &args.server,
         NetworkAction::Update(args) => &args.server,
         NetworkAction::Ls(args) => &args.server,
+        NetworkAction::Refused(args) => &args.server,
         NetworkAction::Inspect(args) | NetworkAction::Rm(args) => &args.server,
     };
     let client = server.client()?;
@@ -46,6 +47,7 @@ pub(crate) async fn run(action: &NetworkAction) -> Result<ExitCode> {
         NetworkAction::Update(args) => update(&client, args).await,
         NetworkAction::Ls(args) => list(&client, args.output).await,
         NetworkAction::Inspect(args) => inspect(&client, &args.networks, args.output).await,
+        NetworkAction::Refused(args) => super::refused::run(&client, args).await,
         NetworkAction::Rm(args) => remove(&client, &args.networks, args.output).await,
     };
     Ok(exit_code(&client, done))
@@ -78,6 +80,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
         features.discovery == Some(true),
     );
     new.discovery_prefixes.clone_from(&features.prefixes);
+    new.isolated = features.isolated.unwrap_or_default();
     for (name, ip) in &args.aux_addresses {
         if new.aux_addresses.insert(name.clone(), *ip).is_some() {
             exit_with_usage(format!("--aux-address: the name {name:?} is given twice"));
@@ -132,7 +135,13 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
     change
         .discovery_prefixes
         .clone_from(&args.features.prefixes);
+    change.isolated = args.features.isolated;
     let changed = agent::call(client, &NetworkDetails::patch(id.as_str(), &change)).await?;
+    if let Some(mode) = change.isolated {
+        print_error(&format!(
+            "every host in network {name} has confirmed isolated={mode}"
+        ));
+    }
     print_written(&changed, args.output)
 }
 
@@ -260,6 +269,9 @@ impl Inspected<'_> {
         }
         if let (Some(swarm), Some(local)) = (&details.swarm_name, &details.local_name) {
             print_line(&format!("  swarm:    {swarm}; without a manager: {local}"));
+        }
+        if !details.isolated.is_off() {
+            print_line(&format!("  isolated: {}", details.isolated));
         }
         if details.multicast {
             print_line("  multicast: true");

@@ -11,6 +11,7 @@ use tracing::info;
 use super::{Definitions, NETWORKS, SERVICES, network_in, service_in, table, table_name};
 use crate::changes::{Change, Changes, Dispute, Mergeable, Set};
 use crate::definitions::NetworkDefinition;
+use crate::definitions::isolation::{unwrapped, wrapped};
 use crate::fault::{Fault, Subject, codes, foreign};
 use crate::services::ServiceDefinition;
 
@@ -87,7 +88,8 @@ impl Definitions {
     pub(super) fn held<T: Stored>(&self, key: &str) -> Held<T> {
         let entries = table(&self.node, T::CHANGES).prefix(&format!("{key}/"));
         let changes = entries.filter_map(|entry| {
-            let change: Change<T> = serde_json::from_slice(&entry.value).ok()?;
+            let json = unwrapped(&entry.value).unwrap_or(&entry.value);
+            let change: Change<T> = serde_json::from_slice(json).ok()?;
             let is_valid = entry.key.as_str() == format!("{key}/{}", change.id)
                 && change.after.iter().all(|it| it.record_key() == key);
             is_valid.then(|| Change {
@@ -193,6 +195,8 @@ impl Definitions {
             table(&self.node, T::CHANGES),
         );
         let value = serde_json::to_vec(change).expect("texts and numbers are JSON");
+        let record = change.after.as_ref().map(T::record);
+        let value = wrapped(value, record.is_some_and(|it| unwrapped(&it).is_some()));
         match change.after {
             Some(_) => changes.put(&key, &value).await.map(drop),
             None => changes.put_for(&key, &value, REMOVAL_TIME).await.map(drop),

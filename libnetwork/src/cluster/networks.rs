@@ -243,6 +243,9 @@ impl Definitions {
                 if options.has_features() {
                     self.require(Capability::NetworkFeatures).await??;
                 }
+                if !options.isolated.is_off() {
+                    self.require(Capability::Isolation).await??;
+                }
                 self.encrypts(options.encrypted).await?
             }
         };
@@ -341,7 +344,7 @@ impl Definitions {
         self.command_network(id_or_name, change).await
     }
 
-    /// Changes multicast and discovery of a network, given by id or name. The other options cannot change.
+    /// Changes multicast, discovery and isolation of a network, given by id or name. The other options cannot change.
     #[doc(hidden)]
     pub async fn edit_features(
         &self,
@@ -354,10 +357,13 @@ impl Definitions {
             options
         };
         let before = self.network(id_or_name).await?;
-        if before.options().lacking_feature(&edited(&before)).is_some() {
-            self.require(Capability::NetworkFeatures)
-                .await?
-                .map_err(ChangeError::Upgrade)?;
+        let after = edited(&before);
+        if before.options().lacking_feature(&after).is_some() {
+            let needed = match after.isolated > before.isolation() {
+                true => Capability::Isolation,
+                false => Capability::NetworkFeatures,
+            };
+            self.require(needed).await?.map_err(ChangeError::Upgrade)?;
         }
         self.command_network(id_or_name, |it| Ok(it.clone().with_features(&edited(&it))))
             .await

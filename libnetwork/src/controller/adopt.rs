@@ -11,6 +11,7 @@ use super::{AttachError, Controller, Endpoint, Host, NewEndpoint, Stored, run_to
 use crate::definitions::Name;
 use crate::drivers::engine_port;
 use crate::services::Member;
+use crate::services::access::Claimed;
 
 /// Changes of an endpoint. What is `None` stays.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -23,6 +24,7 @@ pub(crate) struct Identity {
     pub(crate) member: Option<Option<Member>>,
     pub(crate) is_serving: Option<bool>,
     pub(crate) listed_ports: Option<BTreeSet<u16>>,
+    pub(crate) claimed: Option<Claimed>,
 }
 
 impl Controller {
@@ -37,6 +39,16 @@ impl Controller {
             names: Some((container.name, aliases)),
             mac: container.mac,
             namespace: (!container.is_for_engine).then_some(container.namespace),
+            ..Identity::default()
+        };
+        self.identify(&endpoint.id, identity).await
+    }
+
+    /// Sets the identity of an endpoint, and the clients that it admits. In an isolated network, the kernel follows before this returns.
+    #[doc(hidden)]
+    pub async fn claim(&self, endpoint: &Endpoint, claimed: Claimed) -> Result<(), AttachError> {
+        let identity = Identity {
+            claimed: Some(claimed),
             ..Identity::default()
         };
         self.identify(&endpoint.id, identity).await
@@ -123,6 +135,7 @@ impl Host {
         endpoint.member = identity.member.unwrap_or(endpoint.member);
         endpoint.is_serving = identity.is_serving.unwrap_or(endpoint.is_serving);
         endpoint.listed_ports = identity.listed_ports.unwrap_or(endpoint.listed_ports);
+        endpoint.claimed = identity.claimed.or(endpoint.claimed);
         if let Some(path) = identity.namespace {
             endpoint.namespace_id = self.namespaces.open(&path)?;
             let interface = self.namespaces.interface_with(&path, endpoint.mac());

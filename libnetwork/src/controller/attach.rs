@@ -132,6 +132,7 @@ impl Host {
             plug: None,
             listed_ports: std::collections::BTreeSet::new(),
             is_exposed: false,
+            claimed: None,
         };
         match owner {
             Owner::Caller => {}

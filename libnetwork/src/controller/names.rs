@@ -25,7 +25,7 @@ use tracing::warn;
 
 use super::{AttachError, Controller, Endpoint, GATEWAY, Host, NAMES};
 use crate::cluster::{self, Definitions, NearServices};
-use crate::dns::{self, EngineText, Scope, View, ZoneText};
+use crate::dns::{self, EngineText, Projects, Scope, View, ZoneText};
 use crate::drivers::{Driver, Network, blocking, open};
 use crate::fault::{Coded, Subject, codes};
 
@@ -306,7 +306,7 @@ impl Host {
                 shim.set_text(key, text);
             }
         };
-        if let Some(scope) = self.scope_of(&container.namespace_id).await {
+        if let Some((scope, projects)) = self.scope_of(&container.namespace_id).await {
             if container.is_exposed {
                 return;
             }
@@ -315,7 +315,7 @@ impl Host {
                 &dns::engine_key(number),
                 self.engine_text(container).to_string(),
             );
-            return set_text(&key, scope.to_string());
+            return set_text(&key, format!("{scope}{projects}"));
         }
         // The rules outlive the sockets, also if the shim and the agent have ended.
         let has_engine =
@@ -333,24 +333,30 @@ impl Host {
     }
 
     /// Returns what a container can resolve, `None` if it is in no network. The networks are sorted by name.
-    async fn scope_of(&self, container: &NamespaceId) -> Option<Scope> {
+    async fn scope_of(&self, container: &NamespaceId) -> Option<(Scope, Projects)> {
         let has_address = |endpoint: &Endpoint| !endpoint.addresses.is_empty();
         let endpoints = self
             .endpoints
             .filter(|it| it.is_in(container) && has_address(it));
-        let mut networks = Vec::new();
+        let (mut networks, mut projects) = (Vec::new(), Projects::default());
         for endpoint in endpoints {
-            if let Ok((network, _)) = self.network(endpoint.network.as_str()).await
+            if let Ok((network, driver)) = self.network(endpoint.network.as_str()).await
                 && network.name.as_str() != GATEWAY
             {
+                if driver.is_isolated(&network.id) {
+                    let access = Some(endpoint.access()).filter(|it| !it.identity.is_empty());
+                    let project = access.map(|it| it.project().to_owned());
+                    projects.0.insert(network.name.to_string(), project);
+                }
                 networks.push(network);
             }
         }
         networks.sort_by(|one, other| one.name.cmp(&other.name));
-        (!networks.is_empty()).then(|| Scope {
+        let scope = Scope {
             is_internal: networks.iter().all(|network| network.internal),
             networks: networks.into_iter().map(|network| network.id).collect(),
-        })
+        };
+        (!scope.networks.is_empty()).then_some((scope, projects))
     }
 
     /// Returns the addresses that an engine can take from a container.

@@ -20,6 +20,7 @@ use crate::definitions::Name;
 use crate::dns;
 use crate::drivers::{Network, blocking, open};
 use crate::fault::codes;
+use crate::services::access::Claimed;
 use crate::services::{Member, excerpt, read_labels};
 
 /// Longest name of an interface, in bytes.
@@ -45,6 +46,9 @@ pub struct PlugRequest {
     pub ports: Vec<PublishedPort>,
     /// Its labels. Those for services count.
     pub labels: BTreeMap<String, String>,
+    /// Its access to isolated networks, if the caller has taken that from the labels.
+    #[doc(hidden)]
+    pub claimed: Option<Claimed>,
 }
 
 /// The parts of a request that a [`NewEndpoint`] lacks.
@@ -54,12 +58,14 @@ pub(super) struct Plugged {
     interface: String,
     other_names: Vec<String>,
     member: Option<Member>,
+    claimed: Option<Claimed>,
 }
 
 impl Plugged {
     pub(super) fn complete(self, endpoint: &mut Endpoint) {
         (endpoint.plug, endpoint.interface) = (Some(self.plug), self.interface);
         (endpoint.other_names, endpoint.member) = (self.other_names, self.member);
+        endpoint.claimed = self.claimed;
     }
 }
 
@@ -114,9 +120,11 @@ impl Host {
     async fn plug(
         self: &Arc<Self>,
         network: &str,
-        request: PlugRequest,
+        mut request: PlugRequest,
     ) -> Result<Endpoint, AttachError> {
         let (network, _) = self.network(network).await?;
+        let own = Claimed::take(&mut request.labels, Ok(&BTreeMap::new()));
+        let claimed = Some(request.claimed.take().unwrap_or(own));
         let member = member_of(&request.labels)?;
         if self
             .namespaces
@@ -160,6 +168,7 @@ impl Host {
             interface: request.interface,
             other_names,
             member,
+            claimed: claimed.filter(|it| *it != Claimed::default()),
         };
         let endpoint = self.attach_plugged(&network, new, plugged).await?;
         if let Some(ip) = request.ips.iter().find(|ip| !endpoint.has_address(**ip)) {

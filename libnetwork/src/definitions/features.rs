@@ -1,12 +1,14 @@
-//! The options of a network that can be turned on and off: multicast and discovery.
+//! The options of a network that can be turned on and off: multicast, discovery and [isolation](super::isolation).
 //!
-//! Each is a field of its own in the record. Earlier releases keep these fields, and ignore them.
+//! Each is a field of its own in the record. Earlier releases keep the first two, and ignore them.
 
 use std::collections::BTreeSet;
 
+use overlay_sync::Isolation;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
+use super::isolation::ISOLATED;
 use super::{NetworkDefinition, NetworkOptions, OptionsError};
 
 /// Fields of the record. The second one has the prefixes of the labels.
@@ -24,7 +26,7 @@ impl NetworkDefinition {
     /// Returns true if multicast and broadcast reach the containers of all hosts.
     #[must_use]
     pub fn has_multicast(&self) -> bool {
-        self.unknown.get(MULTICAST) == Some(&Value::Bool(true))
+        self.unknown.get(MULTICAST) == Some(&Value::Bool(true)) && !self.is_isolated()
     }
 
     /// Returns the prefixes of the labels that all hosts list, `None` if discovery is off.
@@ -33,11 +35,17 @@ impl NetworkDefinition {
         BTreeSet::deserialize(self.unknown.get(DISCOVERY)?).ok()
     }
 
-    /// Returns this definition with the multicast and the discovery of some options.
+    /// Returns this definition with the features of some options.
     pub(crate) fn with_features(mut self, options: &NetworkOptions) -> Self {
         let multicast = options.multicast.then_some(Value::Bool(true));
         let discovery = options.discovery.as_ref().map(|it| json!(it));
-        for (field, value) in [(MULTICAST, multicast), (DISCOVERY, discovery)] {
+        let has_mode = !options.isolated.is_off() || self.chosen_isolation().is_some();
+        let mode = has_mode.then(|| options.isolated.into());
+        for (field, value) in [
+            (MULTICAST, multicast),
+            (DISCOVERY, discovery),
+            (ISOLATED, mode),
+        ] {
             self.unknown.remove(field);
             self.unknown.extend(value.map(|it| (field.to_owned(), it)));
         }
@@ -89,6 +97,11 @@ impl NetworkOptions {
                 self.multicast = is_on()?;
                 Ok(())
             }
+            ISOLATED => {
+                let mode = value.parse();
+                self.isolated = mode.map_err(|it| format!("the option {name}={value:?}: {it}"))?;
+                Ok(())
+            }
             DISCOVERY => self.set_discovery(is_on()?, &[]),
             "discovery-prefix" => {
                 let prefixes: Vec<String> = value.split(',').map(str::to_owned).collect();
@@ -96,7 +109,17 @@ impl NetworkOptions {
             }
             _ => return Ok(false),
         };
+        let set = set.and_then(|()| self.check_features());
         set.map(|()| true).map_err(|error| error.to_string())
+    }
+
+    /// Refuses features that exclude each other.
+    #[doc(hidden)]
+    pub fn check_features(&self) -> Result<(), OptionsError> {
+        match self.multicast && !self.isolated.is_off() {
+            true => Err(OptionsError::IsolatedMulticast),
+            false => Ok(()),
+        }
     }
 
     /// Returns the flag of `networkdb network update` for a feature that is `wanted`, and that these options lack.
@@ -104,6 +127,10 @@ impl NetworkOptions {
     #[must_use]
     pub fn lacking_feature(&self, wanted: &Self) -> Option<&'static str> {
         match (&self.discovery, &wanted.discovery) {
+            _ if wanted.isolated > self.isolated => match wanted.isolated == Isolation::Watch {
+                true => Some("--isolated=watch"),
+                false => Some("--isolated"),
+            },
             _ if wanted.multicast && !self.multicast => Some("--multicast"),
             (None, Some(_)) => Some("--discovery"),
             (Some(own), Some(wanted)) if own != wanted && !wanted.iter().eq(PREFIXES) => {

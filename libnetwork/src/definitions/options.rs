@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 use ipnet::IpNet;
+use overlay_sync::Isolation;
 use serde::{Deserialize, Serialize};
 
 use super::features::PREFIXES_MAX;
@@ -39,6 +40,9 @@ pub struct NetworkOptions {
     /// All hosts list the containers, with the labels that have these prefixes. It can change later.
     #[serde(skip)]
     pub discovery: Option<BTreeSet<String>>,
+    /// A container accepts only the connections that its label admits. It can change later.
+    #[serde(skip)]
+    pub isolated: Isolation,
 }
 
 /// Why a network cannot have its options.
@@ -89,11 +93,15 @@ pub enum OptionsError {
     /// There are prefixes, but discovery is off.
     #[error("prefixes of labels need discovery")]
     PrefixesWithoutDiscovery,
+    /// It would have both multicast and isolation.
+    #[error("an isolated network drops multicast and broadcast, so a network cannot have both")]
+    IsolatedMulticast,
 }
 
 impl NetworkOptions {
     /// Checks that a network with these subnets can have the options.
     pub fn check(&self, subnets: Subnets) -> Result<(), OptionsError> {
+        self.check_features()?;
         if self.reserved.len() > ENTRIES_MAX {
             return Err(OptionsError::TooMany("auxiliary addresses"));
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::features::{DISCOVERY, MULTICAST};
+use super::isolation::ISOLATED;
 use super::{DEFAULT_MTU, NetworkDefinition, OPTIONS};
 use crate::changes::Mergeable;
 
@@ -27,6 +28,7 @@ impl Mergeable for NetworkDefinition {
                 DISCOVERY,
                 self.unknown.get(DISCOVERY).map(ToString::to_string),
             ),
+            (ISOLATED, self.chosen_isolation().map(|it| it.to_string())),
             ("name in swarm", self.swarm().map(|it| it.name.to_string())),
             ("encryption", self.is_encrypted().then(|| "on".to_owned())),
         ];
@@ -52,7 +54,7 @@ impl Mergeable for NetworkDefinition {
             }
             "internal" => self.internal = from.internal,
             "options" => copy_field(OPTIONS),
-            MULTICAST | DISCOVERY => copy_field(name),
+            MULTICAST | DISCOVERY | ISOLATED => copy_field(name),
             "name in swarm" | "encryption" => self.inherit(from),
             _ => {
                 let label = name.strip_prefix("label ").unwrap_or_default();

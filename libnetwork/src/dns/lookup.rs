@@ -2,12 +2,16 @@
 //!
 //! Docker first takes the whole name, then each way to split it into `NAME.NETWORK`, beginning with the longest name. For each of
 //! these it searches the links of all networks, then their names. The first network that has the name answers for all types.
+//!
+//! In an isolated network, the names of other projects come after those of all networks.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use networkdb::NetworkId;
 
+use super::Projects;
 use super::view::{Origin, View};
 use super::zone::Zone;
 
@@ -28,6 +32,8 @@ pub(super) struct Networks<'a>(Vec<Network<'a>>);
 struct Network<'a> {
     links: &'a BTreeMap<String, String>,
     names: Names<'a>,
+    /// The project of the container, if the network is isolated.
+    project: Option<&'a Option<String>>,
 }
 
 #[derive(Debug)]
@@ -61,13 +67,28 @@ impl<'a> Networks<'a> {
                 },
             };
             let links = &source.links;
-            networks.push(Network { links, names });
+            networks.push(Network {
+                links,
+                names,
+                project: None,
+            });
         }
         networks.extend(zones.into_iter().map(|(_, zone)| Network {
             links: &NO_LINKS,
             names: Names::Zone(zone),
+            project: None,
         }));
         Self(networks)
+    }
+
+    /// Prefers the names of the container's own project.
+    pub(super) fn within(mut self, projects: &'a Projects) -> Self {
+        for network in &mut self.0 {
+            if let Names::Zone(zone) = network.names {
+                network.project = projects.0.get(&zone.name);
+            }
+        }
+        self
     }
 
     /// Returns the meaning of a lower-case name.
@@ -80,13 +101,14 @@ impl<'a> Networks<'a> {
                 dots.map(move |(at, _)| (&name[..at], Some(&name[at + 1..])))
             });
         let of_podman = name.strip_suffix(PODMAN_DOMAIN).map(|name| (name, None));
-        let mut forms = [(name, None)].into_iter().chain(splits).chain(of_podman);
-        forms.find_map(|(name, network)| {
+        let forms = [(name, None)].into_iter().chain(splits).chain(of_podman);
+        let mut forms = forms.flat_map(|it| [(it, true), (it, false)]);
+        forms.find_map(|((name, network), is_own)| {
             let networks = || self.0.iter().filter(move |it| it.is_called(network));
-            let linked = networks().find_map(|it| it.find(it.links.get(name)?));
+            let linked = networks().find_map(|it| it.find(it.links.get(name)?, is_own));
             // A link hides the container with the same name, also while its target does not run.
             let mut others = networks().filter(|it| !it.links.contains_key(name));
-            linked.or_else(|| others.find_map(|it| it.find(name)))
+            linked.or_else(|| others.find_map(|it| it.find(name, is_own)))
         })
     }
 
@@ -108,7 +130,13 @@ impl<'a> Network<'a> {
         })
     }
 
-    fn find(&self, name: &str) -> Option<Found<'a>> {
+    /// Searches the names of the container's own project, or the others. An open network has only the former.
+    fn find(&self, name: &str, is_own: bool) -> Option<Found<'a>> {
+        let name = &*match (self.project, is_own) {
+            (Some(Some(project)), true) => Cow::Owned(format!("{name}@{project}")),
+            (Some(Some(_)), false) | (None, true) => Cow::Borrowed(name),
+            (Some(None), _) | (None, false) => return None,
+        };
         match self.names {
             Names::Zone(zone) => zone
                 .addresses(name)
@@ -159,6 +187,35 @@ mod tests {
             Some(Found::Engine) => "engine".to_owned(),
             None => "none".to_owned(),
         })
+    }
+
+    #[test]
+    fn names_of_other_projects_come_last() {
+        let shop = "10.0.1.2 db db@shop\n10.0.1.3 db cache local db@blog cache@blog local@blog";
+        let (id, zone) = (NetworkId::new("app").unwrap(), Zone::parse("app", shop));
+        let networks = vec![ours("app", &[]), engine(&[])];
+        let view = View {
+            networks,
+            ..View::default()
+        }
+        .into_lowercase();
+        let find = |words: &str, name: &str| {
+            let projects = Projects::parse(words);
+            match Networks::new(&view, &[(&id, &zone)])
+                .within(&projects)
+                .find(name)
+            {
+                Some(Found::Addresses(addresses, _)) => format!("{addresses:?}"),
+                found => format!("{found:?}"),
+            }
+        };
+        assert_eq!(find("", "db"), "[10.0.1.2, 10.0.1.3]", "an open network");
+        assert_eq!(find("app@shop", "db"), "[10.0.1.2]");
+        assert_eq!(find("app@shop", "db.app"), "[10.0.1.2]");
+        assert_eq!(find("app@shop", "local"), "Some(Engine)");
+        assert_eq!(find("app@shop", "cache"), "[10.0.1.3]");
+        assert_eq!(find("app@", "db"), "Some(Engine)", "it has no project");
+        assert_eq!(find("app@?", "cache"), "None", "it is not known yet");
     }
 
     #[test]

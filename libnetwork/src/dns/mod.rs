@@ -39,7 +39,7 @@ pub use self::server::NameServer;
 pub(crate) use self::server::{file_of, text_of};
 pub(crate) use self::view::{Origin, Source, View};
 pub use self::zone::{Zone, lines_of};
-pub(crate) use self::zone::{line_of, lines_of_service, near_lines};
+pub(crate) use self::zone::{add_project, line_of, lines_of_service, near_lines};
 pub(crate) use self::zone_text::ZoneText;
 
 /// Address of the name server in each container.
@@ -66,6 +66,12 @@ pub struct Scope {
     /// Its networks. If several have a name, the first one counts.
     pub networks: Vec<NetworkId>,
 }
+
+/// The project of a container in each of its isolated networks, by the name of that. It is `None` until the engine has reported it.
+///
+/// Its text follows that of the [`Scope`], as words such as `edge@shop`.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Projects(pub(crate) BTreeMap<String, Option<String>>);
 
 /// Text of the entry of a container whose engine has a name server.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -100,12 +106,38 @@ impl fmt::Display for EngineText {
     }
 }
 
+impl Projects {
+    const UNKNOWN: &str = "?";
+
+    fn parse(text: &str) -> Self {
+        let words = text.split(' ').filter_map(|it| it.split_once('@'));
+        let known = |it: &str| (it != Self::UNKNOWN).then(|| it.to_owned());
+        Self(
+            words
+                .map(|(network, it)| (network.to_owned(), known(it)))
+                .collect(),
+        )
+    }
+}
+
+impl fmt::Display for Projects {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut all = self.0.iter();
+        all.try_for_each(|(network, it)| {
+            write!(f, " {network}@{}", it.as_deref().unwrap_or(Self::UNKNOWN))
+        })
+    }
+}
+
 impl Scope {
     fn parse(text: &str) -> Self {
         let mut words = text.split(' ');
         Self {
             is_internal: words.next() == Some("internal"),
-            networks: words.filter_map(|id| NetworkId::new(id).ok()).collect(),
+            networks: words
+                .filter(|it| !it.contains('@'))
+                .filter_map(|id| NetworkId::new(id).ok())
+                .collect(),
         }
     }
 }

@@ -18,7 +18,7 @@ use super::message::{Code, Query, Transport};
 use super::relay::Relay;
 use super::reply::{deny, is_in, is_unnamed, reply, reversed};
 use super::upstream::Upstream;
-use super::{Scope, View, Zone};
+use super::{Projects, Scope, View, Zone};
 
 /// Limit on the queries of a container that wait for another name server, as in Docker. Further ones fail at once.
 const WAITING_MAX: usize = 1_024;
@@ -63,6 +63,7 @@ pub(super) struct Settings {
     pub(super) scope: Scope,
     /// In lower case.
     pub(super) view: View,
+    pub(super) projects: Projects,
     pub(super) relay: Option<Arc<Relay>>,
     pub(super) presence: Option<Presence>,
 }
@@ -188,7 +189,7 @@ impl Resolver {
     fn answer(&self, client: &Client, query: &Query<'_>, transport: Transport) -> Option<Vec<u8>> {
         let own = self.with_networks(client, |settings, networks| {
             let is_closed =
-                settings.is_internal() && settings.relay.is_none() && !settings.view.is_pending;
+                settings.is_internal() && settings.relay.is_none() && !settings.is_pending();
             reply(query, networks, transport).or_else(|| is_closed.then(|| deny(query, networks)))
         });
         own.or_else(|| {
@@ -224,7 +225,10 @@ impl Resolver {
         let networks = settings.scope.networks.iter();
         let networks = networks.filter(|id| presence.is_none_or(|it| it.is_in(id)));
         let zones: Vec<_> = networks.filter_map(|id| zones.get_key_value(id)).collect();
-        read(&settings, &Networks::new(&settings.view, &zones))
+        read(
+            &settings,
+            &Networks::new(&settings.view, &zones).within(&settings.projects),
+        )
     }
 
     /// Returns the answer of the engine's name server, or of those of the host if there is none.
@@ -237,7 +241,7 @@ impl Resolver {
         let overloaded = |_| Outcome::Overloaded;
         let _waiting = client.waiting.try_acquire().map_err(overloaded)?;
         let mut changes = self.changes.subscribe();
-        let reported = changes.wait_for(|()| !client.settings.read().view.is_pending);
+        let reported = changes.wait_for(|()| !client.settings.read().is_pending());
         // Without the view, the names of our networks are all that is known.
         drop(timeout(VIEW_WAIT, reported).await);
         let relay = client.settings.read().relay.clone();
@@ -265,6 +269,11 @@ impl Resolver {
 }
 
 impl Settings {
+    /// Returns true if the engine has not reported the container yet.
+    fn is_pending(&self) -> bool {
+        self.view.is_pending || self.projects.0.values().any(Option::is_none)
+    }
+
     /// Returns true if no network of the container leads to the outside.
     fn is_internal(&self) -> bool {
         self.scope.is_internal && !self.view.has_way_out

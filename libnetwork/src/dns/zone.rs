@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use networkdb::NodeId;
 use overlay_sync::record::{EndpointRecord, Protocol};
+use overlay_sync::rules::Access;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::NearServices;
@@ -19,6 +20,9 @@ const NO_ADDRESS: &str = "-";
 
 /// Begins a line with an address, and names that list it before their others.
 const NEAR: &str = "near";
+
+/// Begins the alias with the project of a container in an isolated network. Each of its names then also exists as `NAME@PROJECT`.
+const PROJECT: &str = "networkdb.project@";
 
 /// Names and addresses of a network.
 ///
@@ -83,6 +87,7 @@ impl Zone {
 
     /// Returns those of them that come first.
     pub(super) fn near(&self, name: &str) -> &[IpAddr] {
+        let (name, _) = name.split_once('@').unwrap_or((name, ""));
         self.near.get(name).map_or(&[], Vec::as_slice)
     }
 
@@ -113,13 +118,22 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
         endpoint_ip,
         ..
     } = endpoint;
+    let aliases = endpoint.task_aliases.iter();
+    let project = aliases.clone().find_map(|it| it.strip_prefix(PROJECT));
+    let aliases = aliases.filter(|it| !it.is_empty() && !it.starts_with(PROJECT));
+    let line = |address, mut names: Vec<String>| {
+        let of_project = project
+            .iter()
+            .flat_map(|it| names.iter().map(move |name| format!("{name}@{it}")));
+        names.extend(Vec::from_iter(of_project));
+        line_of(address, names)
+    };
     let mut own = vec![endpoint.name.clone()];
-    own.extend(endpoint.task_aliases.iter().cloned());
+    own.extend(aliases.clone().cloned());
     let names = || [service_name].into_iter().chain(&endpoint.aliases);
     // Compose gives a container the name of its service as an alias.
     own.retain(|name| !names().any(|it| it.eq_ignore_ascii_case(name)));
     if !endpoint.is_service_disabled {
-        let aliases = endpoint.task_aliases.iter().filter(|it| !it.is_empty());
         own.extend(aliases.map(|name| format!("tasks.{name}")));
     }
     if !service_name.is_empty() {
@@ -129,7 +143,7 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
     if !service_name.is_empty() && !endpoint.is_service_disabled {
         own.extend(names().map(|name| format!("tasks.{name}")));
         match endpoint.virtual_ip {
-            Some(vip) => lines.extend(line_of(vip, names().cloned())),
+            Some(vip) => lines.extend(line(vip, names().cloned().collect())),
             None => own.extend(names().cloned()),
         }
         let ports = endpoint.ingress_ports.iter();
@@ -145,8 +159,15 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
             }
         }
     }
-    lines.extend(line_of(*endpoint_ip, own));
+    lines.extend(line(*endpoint_ip, own));
     lines
+}
+
+/// Gives the record of an endpoint in an isolated network its project, if that is known. No alias can pose as a name of another one.
+pub(crate) fn add_project(record: &mut EndpointRecord, access: &Access) {
+    record.task_aliases.retain(|it| !it.contains('@'));
+    let alias = (!access.identity.is_empty()).then(|| format!("{PROJECT}{}", access.project()));
+    record.task_aliases.extend(alias);
 }
 
 /// Returns the lines that put the nearest containers of some services first. Each record comes with its host.

@@ -83,6 +83,12 @@ pub trait Driver: fmt::Debug + Send + Sync {
         Gateway::None
     }
 
+    /// Returns true if the containers of a network accept only the connections that their labels admit.
+    #[doc(hidden)]
+    fn is_isolated(&self, _network: &NetworkId) -> bool {
+        false
+    }
+
     /// Returns true if the packets of a network must not leave this host in the clear.
     fn is_encrypted(&self, _network: &NetworkId) -> bool {
         false

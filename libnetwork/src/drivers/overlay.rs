@@ -19,6 +19,7 @@ use overlay_sync::kernel::{bridge_name, exposed};
 use overlay_sync::reconcile::QueryError;
 use overlay_sync::record::FURTHER;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
+use overlay_sync::rules::Access;
 use overlay_sync::service::source::is_balancer;
 use overlay_sync::service::source::record_key;
 use overlay_sync::{DataPath, Mac, PeerRecord};
@@ -33,11 +34,11 @@ use crate::attach_error::{AttachError, DetachError};
 use crate::cluster::leases::{Addresses, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
 use crate::definitions::NetworkDefinition;
-use crate::discovery;
 use crate::endpoint::{Endpoint, EndpointRecords};
 use crate::hosts::Capability;
 use crate::services::{Labels, ServiceDefinition};
 use crate::tables::delete;
+use crate::{discovery, dns};
 
 /// Longest wait for the bridge of a network that this host has just joined or left.
 const BRIDGE_WAIT: Duration = Duration::from_secs(5);
@@ -166,11 +167,38 @@ impl Overlay {
                 vtep: self.path.local(),
                 moves: 0,
             };
-            let registered = self.path.register(&endpoint.network, key, &record, false);
+            let record = (&record, self.access(endpoint));
+            let registered = self
+                .path
+                .register_with(&endpoint.network, key, record, false);
             let names = self.names(&endpoint.network);
             registered.await.map_err(|it| macs::explain(it, &names))?;
         }
-        Ok(self.publish_names(endpoint).await?)
+        self.publish_names(endpoint).await?;
+        self.await_rules(&endpoint.network).await
+    }
+
+    /// Returns the further fields of an endpoint's records.
+    fn access(&self, endpoint: &Endpoint) -> Option<Access> {
+        self.is_isolated(&endpoint.network)
+            .then(|| endpoint.access())
+    }
+
+    /// Waits until the kernel has the rules of a network, if that is isolated.
+    async fn await_rules(&self, id: &NetworkId) -> Result<(), AttachError> {
+        let known = self.definitions.known_networks();
+        let Some(network) = known.get(id).filter(|it| it.is_isolated()) else {
+            return Ok(());
+        };
+        let (name, set) = (
+            &network.name,
+            self.path.await_rules(id, network.isolation()).await,
+        );
+        set.map_err(|it| {
+            AttachError::Request(format!(
+                "this host cannot isolate the containers of network {name}: {it}"
+            ))
+        })
     }
 
     async fn publish_names(&self, endpoint: &Endpoint) -> Result<(), RegisterError> {
@@ -197,6 +225,13 @@ impl Driver for Overlay {
 
     fn is_encrypted(&self, network: &NetworkId) -> bool {
         self.definition(network).is_ok_and(|it| it.is_encrypted())
+    }
+
+    fn is_isolated(&self, network: &NetworkId) -> bool {
+        let known = self.definitions.known_networks();
+        known
+            .get(network)
+            .is_some_and(NetworkDefinition::is_isolated)
     }
 
     async fn find_network(&self, id_or_name: &str) -> Result<Option<Network>, AttachError> {
@@ -280,6 +315,7 @@ impl Driver for Overlay {
             })?;
         }
         let (path, bridge) = self.bridge(&network.id).await?;
+        self.await_rules(&network.id).await?;
         let interface = Interface {
             port: port_name(&endpoint.id),
             mac: endpoint.mac(),
@@ -317,7 +353,15 @@ impl Driver for Overlay {
         }
         let published = self.peers(network).get(id.as_str());
         let is_elsewhere = |record: PeerRecord| record.vtep != self.path.local();
+        let access = self.access(endpoint);
+        let lacks_access = |key: &Key| {
+            let held = self.peers(network).get(key.as_str()).ok().flatten();
+            held.is_some_and(|it| Access::of_record(&it.value) != access)
+        };
         match published {
+            Ok(_) if access.is_some() && record_keys(id).iter().any(lacks_access) => {
+                self.publish(endpoint).await?;
+            }
             Ok(None) => self.publish(endpoint).await?,
             // The address of this host has changed.
             Ok(Some(entry)) if PeerRecord::decode(&entry.value).is_ok_and(is_elsewhere) => {
@@ -474,6 +518,11 @@ pub async fn publish_names(
         services.truncate(1);
     }
     services.resize(services.len().max(1), (None, None));
+    let networks = definitions.known_networks();
+    let isolated = networks
+        .get(&endpoint.network)
+        .filter(|it| it.is_isolated());
+    let access = isolated.map(|_| endpoint.access());
     for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
         let mut stale = further_keys(names, key);
         for (number, (service, labels)) in services.iter().enumerate() {
@@ -486,6 +535,9 @@ pub async fn publish_names(
                     format!("{key}{FURTHER}{number}")
                 }
             };
+            access
+                .iter()
+                .for_each(|it| dns::add_project(&mut record, it));
             let (value, known) = (record.encode(), names.get(&key));
             if !known.is_ok_and(|known| known.is_some_and(|it| it.value == value)) {
                 names.put(&key, &value).await?;

@@ -61,7 +61,7 @@ impl Reconciler {
                 let endpoint = controller.replug(&network, request).await?;
                 info!(engine = name, %network, addresses = ?endpoint.addresses, "running container connected again");
             }
-            Action::Identify(endpoint, identity) => self.identify(&endpoint, identity).await?,
+            Action::Identify(endpoint, identity) => self.identify(&endpoint, *identity).await?,
             Action::SetView(endpoint, instance, view) => {
                 self.set_view(&endpoint, instance, view).await
             }

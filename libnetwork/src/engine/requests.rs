@@ -24,6 +24,7 @@ use crate::definitions::{Conflict, Name, NetworkDefinition, OptionsError};
 use crate::dns::View;
 use crate::endpoint::Phase;
 use crate::hosts::Capability;
+use crate::services::access::Claimed;
 
 /// Longest wait after the start until running containers have their addresses back. Docker does not answer while it starts.
 const START_MAX: Duration = Duration::from_secs(2);
@@ -295,6 +296,12 @@ impl Reconciler {
             ..Identity::default()
         };
         Ok(self.0.controller.identify(&endpoint.id, identity).await?)
+    }
+
+    /// Gives a reserved endpoint its access to an isolated network, so that the first connection of its container passes.
+    #[doc(hidden)]
+    pub async fn claim(&self, endpoint: &Endpoint, claimed: Claimed) -> Result<(), RequestError> {
+        Ok(self.0.controller.claim(endpoint, claimed).await?)
     }
 
     /// Gives a reserved endpoint to the namespace of its container, so that the first process there resolves names. Without

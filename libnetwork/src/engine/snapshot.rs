@@ -12,6 +12,7 @@ use crate::NetworkDefinition;
 use crate::addresses::overlap;
 use crate::controller::PublishedPort;
 use crate::definitions::NetworkOptions;
+use crate::services::access::Claimed;
 use crate::services::image::Inherited;
 
 /// State of an engine.
@@ -191,6 +192,9 @@ pub struct Container {
     /// The labels for services that it has from images. A pod can have several images.
     #[doc(hidden)]
     pub inherited: Vec<Inherited>,
+    /// Its access to isolated networks; `None` until its labels are known.
+    #[doc(hidden)]
+    pub claimed: Option<Claimed>,
     /// Id of the network with which it was created. The engine starts and connects it only while a network has that id or name.
     #[doc(hidden)]
     pub first_network: Option<String>,

@@ -117,6 +117,11 @@ crate::codes! {
         "container {container} is not in its service: {error}", RETRIED_OR_RESTART;
     labels_invalid(container: Text, errors: Phrase) in "service" after 1:
         "container {container}: {errors}", tell("correct its labels, and create it again");
+    access_label_unused(container: Text, network: Word) in "service" after 3:
+        "the label networkdb.allow or networkdb.identity of container {container} has no effect, because it is in no isolated network",
+        run("networkdb network update {network} --isolated=watch").when("to see what isolation would refuse").on(ANY);
+    access_not_announced(container: Text, error: Text) in "endpoint" after 1:
+        "the isolated network of container {container} refuses its connections: {error}", RETRIED;
     image_labels_applied(container: Text, image: Word, labels: Word) in "note":
         "the image {image} of container {container} configures services of the cluster with its labels: {labels}",
         run("networkdb up --image-labels=false").when("to keep images from doing that").on("each host");

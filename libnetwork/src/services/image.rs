@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::LABEL_PREFIX;
+use super::access::OF_ENGINES;
 use crate::fault::{Coded, codes};
 
 /// Labels that make a container a task of a service of swarm. Swarm gives each task a new id.
 pub const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
-const SWARM_TASK: &str = "com.docker.swarm.task.id";
+pub(super) const SWARM_TASK: &str = "com.docker.swarm.task.id";
 
 /// Labels that a finding names.
 const NAMED_MAX: usize = 8;
@@ -38,17 +39,18 @@ pub struct Inherited {
 }
 
 impl ImageLabels {
-    /// Returns true if [`ImageLabels::apply`] needs the labels of a container's image.
+    /// Returns true if [`ImageLabels::apply`] or an identity needs the labels of a container's image.
     #[must_use]
     pub fn needs_image(self, labels: &Labels) -> bool {
-        labels.keys().any(|key| key.starts_with(LABEL_PREFIX))
-            || self == Self::Ignored && labels.contains_key(SWARM_SERVICE)
+        let counts =
+            |key: &String| key.starts_with(LABEL_PREFIX) || OF_ENGINES.contains(&key.as_str());
+        labels.keys().any(counts) || self == Self::Ignored && labels.contains_key(SWARM_SERVICE)
     }
 
-    /// Returns true if [`ImageLabels::apply`] reads a label of an image.
+    /// Returns true if one of the two reads a label of an image.
     #[must_use]
     pub fn matters(key: &str) -> bool {
-        key.starts_with(LABEL_PREFIX) || [SWARM_SERVICE, SWARM_TASK].contains(&key)
+        key.starts_with(LABEL_PREFIX) || key == SWARM_SERVICE || OF_ENGINES.contains(&key)
     }
 
     /// Removes the labels of a container that have no effect: ignored ones, and those of the image that it overrides with an empty value.

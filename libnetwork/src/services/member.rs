@@ -6,6 +6,7 @@ use overlay_sync::record::{PortConfig, Protocol};
 
 use serde::{Deserialize, Serialize};
 
+use super::access::{ALLOW, IDENTITY};
 use super::{Check, PortRule, Ports, Selection, excerpt};
 use crate::definitions::Name;
 
@@ -97,14 +98,9 @@ impl Labels {
 
 /// Reads the labels of a container. Returns its first service if it has one, and an error for each label that has no effect.
 pub(crate) fn read_labels(all: &BTreeMap<String, String>) -> (Option<(Name, Labels)>, Vec<String>) {
-    let own = all.iter().filter_map(|(key, value)| {
-        // A list of labels in a Compose file leaves quotes in the value.
-        let unquoted = |quote| value.trim().strip_prefix(quote)?.strip_suffix(quote);
-        Some((
-            key.strip_prefix(LABEL_PREFIX)?,
-            unquoted('"').or(unquoted('\'')).unwrap_or(value),
-        ))
-    });
+    let own = all
+        .iter()
+        .filter_map(|(key, value)| Some((key.strip_prefix(LABEL_PREFIX)?, unquoted(value))));
     let names = own
         .clone()
         .find(|(key, _)| *key == "service")
@@ -160,7 +156,16 @@ pub fn is_for_containers(key: &str) -> bool {
     let setting = key
         .strip_prefix(LABEL_PREFIX)
         .and_then(|it| it.split('.').next());
-    matches!(setting, Some("service" | "publish" | "check" | "scheduler"))
+    matches!(
+        setting,
+        Some("service" | "publish" | "check" | "scheduler" | "allow" | "identity")
+    )
+}
+
+/// Removes the quotes that a list of labels in a Compose file leaves in a value.
+pub(super) fn unquoted(value: &str) -> &str {
+    let without = |quote| value.trim().strip_prefix(quote)?.strip_suffix(quote);
+    without('"').or(without('\'')).unwrap_or(value)
 }
 
 /// Parses names with commas between them.
@@ -212,7 +217,7 @@ fn read_label(
         "scheduler" => new.scheduler = Some(value.parse()?),
         _ => {
             return Err(format!(
-                "there are only {LABEL_PREFIX}service, {LABEL_PREFIX}publish, {LABEL_PREFIX}check and {LABEL_PREFIX}scheduler"
+                "there are only {LABEL_PREFIX}service, {LABEL_PREFIX}publish, {LABEL_PREFIX}check, {LABEL_PREFIX}scheduler, {ALLOW} and {IDENTITY}"
             ));
         }
     }

@@ -6,6 +6,7 @@
 
 mod hosts;
 mod interfaces;
+mod isolation;
 pub(crate) mod probes;
 mod registration;
 mod tcp_limit;
@@ -44,6 +45,7 @@ use crate::reconcile::rows::{RowReport, RowsReport, cursor_before};
 use crate::reconcile::services::{Balanced, ServicesReport};
 use crate::reconcile::{Clock, QueryError, Reconciler, Settings};
 use crate::record::PEER_TABLE;
+use crate::rules::Isolation;
 use crate::service::DefinedServices;
 use crate::service::plan::ServiceOp;
 use crate::service::source::{SourceLeases, SourceNeeds};
@@ -151,6 +153,9 @@ pub(crate) enum Request {
     SetMulticast(BTreeSet<NetworkId>),
     SetDiscovery(BTreeSet<NetworkId>),
     SetPresentHosts(BTreeSet<NodeId>),
+    SetIsolation(BTreeMap<NetworkId, Isolation>),
+    SyncRules(NetworkId, oneshot::Sender<Result<Isolation, QueryError>>),
+    Refusals(oneshot::Sender<isolation::Refusals>),
     SetEndedHosts(BTreeSet<NodeTag>),
     DefineServices(DefinedServices),
     /// Sets the nodes that answer neither gossip nor probes.

@@ -10,6 +10,7 @@ use crate::desired::{Claimant, Refusal};
 use crate::kernel::Kernel;
 use crate::reconcile::{QueryError, RecordKey};
 use crate::record::PeerRecord;
+use crate::rules::Access;
 
 /// Why an endpoint was not registered or deleted. Nothing has changed.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +30,7 @@ pub(crate) struct Registration {
     network: NetworkId,
     endpoint: Key,
     record: PeerRecord,
+    access: Option<Access>,
     is_move: bool,
 }
 
@@ -56,10 +58,24 @@ impl DataPath {
         record: &PeerRecord,
         is_move: bool,
     ) -> Result<(), RegisterError> {
+        self.register_with(network, endpoint, (record, None), is_move)
+            .await
+    }
+
+    /// Does the same, with the further fields of an isolated network.
+    #[doc(hidden)]
+    pub async fn register_with(
+        &self,
+        network: &NetworkId,
+        endpoint: &Key,
+        (record, access): (&PeerRecord, Option<Access>),
+        is_move: bool,
+    ) -> Result<(), RegisterError> {
         let registration = Registration {
             network: network.clone(),
             endpoint: endpoint.clone(),
             record: *record,
+            access,
             is_move,
         };
         self.request(|to| Request::Register(Box::new(registration), to))
@@ -100,13 +116,16 @@ impl<K: Kernel> Driver<K> {
             network,
             endpoint,
             record,
+            access,
             is_move,
         } = registration;
         let (watcher, reconciler) = (&mut self.watcher, &mut self.reconciler);
         watcher.follow(&network, reconciler).await;
         let record = reconciler.check_endpoint(&network, &endpoint, record, is_move)?;
         let peers = peers(&self.db, &network);
-        peers.put(endpoint.as_str(), &record.encode()).await?;
+        peers
+            .put(endpoint.as_str(), &record.encode_with(access.as_ref()))
+            .await?;
         // The next registration must see this one.
         let key = RecordKey::Peer(endpoint);
         watcher.refresh_record(&network, key, reconciler);

@@ -119,7 +119,12 @@ impl<K: Kernel> Driver<K> {
         for (network, key, record) in self.reconciler.pending_records() {
             let peers = peers(&self.db, &network);
             let written = match &record {
-                Some(record) => peers.put(key.as_str(), &record.encode()).await,
+                Some(record) => {
+                    let access = self.reconciler.balancer_access(&network);
+                    peers
+                        .put(key.as_str(), &record.encode_with(access.as_ref()))
+                        .await
+                }
                 None => peers.delete(key.as_str()).await,
             };
             if let Err(error) = written {
@@ -184,6 +189,9 @@ impl<K: Kernel> Driver<K> {
                 self.watcher.set_definitions(configs, &mut self.reconciler);
             }
             Request::SetPresentHosts(hosts) => self.reconciler.set_present_hosts(hosts),
+            Request::SetIsolation(modes) => self.reconciler.set_isolation(modes),
+            Request::SyncRules(network, to) => drop(to.send(self.reconciler.sync_rules(&network))),
+            Request::Refusals(to) => drop(to.send(self.reconciler.refusals())),
             Request::SetEndedHosts(hosts) => self.watcher.set_ended_hosts(hosts),
             Request::SetMulticast(networks) => self.reconciler.set_multicast(networks),
             Request::SetDiscovery(networks) => self.reconciler.set_discovery(networks),

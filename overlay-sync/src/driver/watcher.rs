@@ -380,6 +380,7 @@ impl TableWatcher {
     fn load_records<K: Kernel>(&self, network: &NetworkId, reconciler: &mut Reconciler<K>) {
         for entry in self.db.typed_table::<Raw>(network, &peer_table()).iter() {
             let version = entry.full_version();
+            reconciler.set_access(network, &entry.key, &entry.value);
             let key = RecordKey::Peer(entry.key);
             reconciler.set(network, record(key, &entry.value, version));
         }
@@ -418,12 +419,13 @@ impl TableWatcher {
                         version,
                         origin: Origin::Hidden,
                     };
-                    changed.push(Record::Peer(key, claim));
+                    changed.push((key, claim, value.to_vec()));
                 }
             });
         }
-        for record in changed {
-            reconciler.set(network, record);
+        for (key, claim, value) in changed {
+            reconciler.set_access(network, &key, &value);
+            reconciler.set(network, Record::Peer(key, claim));
         }
         for key in ended {
             reconciler.remove(network, &key);
@@ -457,6 +459,9 @@ impl TableWatcher {
         };
         match found {
             Lookup::Visible { value, version } => {
+                if let RecordKey::Peer(key) = &key {
+                    reconciler.set_access(network, key, &value);
+                }
                 reconciler.set(network, record(key, &value, version));
             }
             Lookup::Hidden => {

@@ -307,14 +307,24 @@ pub trait Kernel: Send {
         hosts: &BTreeSet<IpAddr>,
         _is_partial: bool,
     ) -> Result<(), KernelError> {
-        hosts
-            .is_empty()
-            .then_some(())
-            .ok_or_else(|| KernelError::Refused {
-                operation: format!("send the multicast of network {network}"),
-                reason: "not supported".to_owned(),
-                errno: rustix::io::Errno::OPNOTSUPP.raw_os_error(),
-            })
+        let refusal = || unsupported(format!("send the multicast of network {network}"));
+        hosts.is_empty().then_some(()).ok_or_else(refusal)
+    }
+
+    /// Keeps the containers of a network apart, or ends that. Does nothing without its namespace.
+    #[doc(hidden)]
+    fn set_rules(
+        &mut self,
+        network: &NetworkId,
+        _: &firewall::Rules<'_>,
+    ) -> Result<(), KernelError> {
+        Err(unsupported(format!("isolate network {network}")))
+    }
+
+    /// Returns the packets that those rules have noted since the last call.
+    #[doc(hidden)]
+    fn take_refused(&mut self, _: &NetworkId) -> Result<Vec<firewall::RefusedPacket>, KernelError> {
+        Ok(Vec::new())
     }
 
     /// Sets the time between two looks for the changes that the kernel does not report.
@@ -326,6 +336,10 @@ pub trait Kernel: Send {
     fn fast_path(&mut self) -> Option<&mut dyn fast_path::FastPath> {
         None
     }
+}
+
+fn unsupported(operation: String) -> KernelError {
+    sys::socket::kernel_error(operation, rustix::io::Errno::OPNOTSUPP.into())
 }
 
 /// Change reported by a [`Kernel`] that supports notifications.

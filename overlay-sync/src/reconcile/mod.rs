@@ -7,6 +7,7 @@
 mod backoff;
 mod defined;
 mod fast_path;
+mod isolation;
 mod layout;
 mod network;
 pub mod report;
@@ -42,6 +43,7 @@ use crate::network::NetworkConfig;
 use crate::pace::{Pace, Turn, is_large};
 use crate::probe::targets::ProbeTargets;
 use crate::record::PeerRecord;
+use crate::rules::Isolation;
 use crate::service::DefinedServices;
 use crate::service::plan::ServiceOp;
 use crate::service::source::SourceLeases;
@@ -154,6 +156,8 @@ pub struct Reconciler<K> {
     discovery: BTreeSet<NetworkId>,
     /// The hosts that get it.
     present_hosts: Arc<BTreeSet<NodeId>>,
+    /// The modes of the networks that are isolated, or were.
+    isolation: BTreeMap<NetworkId, Isolation>,
     /// Size of the cluster, which slows polling and the comparison of rows.
     hosts: usize,
     /// A network may have changed since [`Reconciler::take_changed`].
@@ -207,6 +211,7 @@ impl<K: Kernel> Reconciler<K> {
             multicast: BTreeSet::new(),
             discovery: BTreeSet::new(),
             present_hosts: Arc::default(),
+            isolation: BTreeMap::new(),
             hosts: 1,
             is_changed: false,
         }
@@ -335,6 +340,8 @@ impl<K: Kernel> Reconciler<K> {
                 let mut is_own = balancer.into_iter();
                 if !is_own.any(|it| it.is_own_change(network.as_ref(), *generation)) {
                     self.schedule_service_sync(network.as_ref());
+                    let network = network.as_ref().and_then(|it| self.running_network(it));
+                    network.into_iter().for_each(|it| it.schedule_rules(now));
                 }
                 return;
             }

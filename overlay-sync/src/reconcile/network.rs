@@ -3,6 +3,7 @@
 mod flooding;
 mod ports;
 mod records;
+mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,6 +16,7 @@ use tracing::{info, warn};
 use self::flooding::Flooding;
 use self::ports::Ports;
 pub use self::records::{Record, RecordKey};
+use self::rules::Isolating;
 use super::backoff::FailureLog;
 use super::fast_path::FastNetwork;
 use super::report::{Counts, NetworkReport, PlanReport, SyncReport, SyncStats};
@@ -67,6 +69,7 @@ pub(crate) struct Network {
     last_known: Actual,
     ports: Ports,
     flooding: Flooding,
+    pub(super) rules: Isolating,
     pub(super) fast: FastNetwork,
     /// Rows that may differ from the desired state.
     pending: BTreeSet<RowKey>,
@@ -139,6 +142,7 @@ impl Network {
             last_known: Actual::default(),
             ports: Ports::default(),
             flooding: Flooding::default(),
+            rules: Isolating::default(),
             fast: FastNetwork::default(),
             pending: BTreeSet::new(),
             has_synced: false,
@@ -256,7 +260,10 @@ impl Network {
                 is_present,
                 ..
             } => return self.check_address(*vni, net, *is_present, now),
-            Notification::Interfaces(_) => return self.schedule_port_sync(now),
+            Notification::Interfaces(_) => {
+                self.schedule_rules(now);
+                return self.schedule_port_sync(now);
+            }
             Notification::Network(_) => true,
             Notification::Rules { .. } | Notification::Uplink | Notification::Underlay => false,
         };
@@ -306,6 +313,7 @@ impl Network {
             services,
             self.selection_due,
             self.ports.due,
+            self.rules.due,
         ];
         others.into_iter().flatten().fold(soonest, Instant::min)
     }
@@ -323,6 +331,11 @@ impl Network {
             // That is normal for a host that is alone in a network.
             info!(network = %self.id, "no complete records of other hosts within the hold time; removals allowed");
             self.allow_removals(now);
+        }
+        // The rules come before the rows, so that the first packet which has a way is not refused.
+        if now < self.full_due && self.rules.due.is_some_and(|due| now >= due) {
+            // The report has the error.
+            drop(self.sync_rules(kernel, clock, false));
         }
         if now >= self.full_due {
             // The failure log has the error.
@@ -400,10 +413,11 @@ impl Network {
         self.retry_after(&failures, ended);
         self.sync_flooding(kernel, true, ended);
         let ports = self.sync_ports(kernel, clock);
+        let rules = self.sync_rules(kernel, clock, true);
         match failures.into_iter().next() {
             None => {
                 ops.extend(ports?);
-                Ok(ops)
+                rules.map(|()| ops)
             }
             Some(failure) => Err(failure.error),
         }
@@ -491,6 +505,7 @@ impl Network {
 
     /// Returns the state of the network without calling the kernel.
     pub(super) fn report(&self, now: Instant) -> NetworkReport {
+        let of_rules = self.rules.error.as_ref().map(ToString::to_string);
         let report = NetworkReport::new(
             &self.id,
             &self.overlay,
@@ -500,7 +515,7 @@ impl Network {
                 ..self.counts.clone()
             },
             SyncReport {
-                last_error: self.failure_log.last_error.clone(),
+                last_error: of_rules.or_else(|| self.failure_log.last_error.clone()),
                 ..self.syncs.report(now, self.pending.len())
             },
         );

@@ -108,6 +108,12 @@ impl Network {
                     if (own.is_none() && needed.contains(&subnet)) || (own.is_some() && is_replaced)
                     {
                         self.request_address(key, subnet, vni, now);
+                    } else if own.is_some() && self.lacks_access(&key) {
+                        let record = self
+                            .overlay
+                            .claim(&key)
+                            .and_then(|it| it.record.clone().ok());
+                        self.pending_records.push(PendingRecord { key, record });
                     }
                 }
                 None => {}

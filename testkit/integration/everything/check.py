@@ -62,6 +62,7 @@ class Probe:
 
 def between_containers(n: int) -> Iterator[Probe]:
     client, pod, web = f"docker exec fixed{n}", f"podman exec pod{n}", f"docker exec web{n}"
+    vault = f"docker exec vault{n}"
     for m in HOSTS:
         yield Probe("names", n, client, f"get web{m}; get pod{m}", f"web{m} pod{m}")
         yield Probe("aliases", n, client, f"get www{m}; get api{m}", f"web{m} api{m}")
@@ -71,12 +72,15 @@ def between_containers(n: int) -> Iterator[Probe]:
         yield Probe("internal network", n, client, f"get hidden{m}", f"hidden{m}")
         yield Probe("Podman", n, pod, f"get web{m}; get pod{m}", f"web{m} pod{m}")
         yield Probe("closed: other networks", n, web, f"pings 10.62.0.2{m} & pings 10.61.0.1{m} & wait", "closed")
+        yield Probe("isolated network", n, client, f"get vault{m}", f"vault{m}")
+        yield Probe("closed: isolated network", n, vault, f"pings 10.64.0.1{m} & pings 10.64.0.2{n % 3 + 1} & wait", "closed")
         if n in SERVERS and m in SERVERS:
             yield Probe("plain network", n, client, f"get 10.61.0.1{m}", f"fixed{m}")
     yield Probe("Compose", n, "docker exec shop-api-1", "get db", "db")
     yield Probe("service", n, client, "turns 6 web", WEB)
     yield Probe("service", n, pod, "turns 3 private", "web1 web2 web3")
     yield Probe("service by labels", n, client, "turns 3 site", SITE)
+    yield Probe("isolated network", n, client, "turns 3 vault", "vault1 vault2 vault3")
     yield Probe("near", n, client, "get near; get near; get near", f"web{n}")
     answers = "ping -I 10.60.0.1%d -c 2 -W 1 224.0.0.1 | awk '/bytes from/ { seen[$4] } END { for (it in seen) n++; print n }'"
     yield Probe("multicast", n, client, answers % n, "3")

@@ -86,12 +86,13 @@ join_host() {
 }
 
 await_networks() {
-    patiently host "$1" 'docker network inspect app plain inner && podman network inspect app'
+    patiently host "$1" 'docker network inspect app plain inner apart && podman network inspect app'
 }
 
 define() {
     host 1 'networkdb network create app --subnet 10.60.0.0/22 --subnet fd60::/64 --ip-range 10.60.2.0/23 --multicast --discovery
         networkdb network create inner --subnet 10.62.0.0/24 --ip-range 10.62.0.128/25 --internal
+        networkdb network create apart --subnet 10.64.0.0/24 --ip-range 10.64.0.128/25 --isolated
         networkdb up --encrypted=false
         networkdb network create plain --subnet 10.61.0.0/24 --ip-range 10.61.0.128/25 --vni 6100
         networkdb up --encrypted
@@ -139,8 +140,10 @@ deploy() {
         --sysctl net.ipv4.icmp_echo_ignore_broadcasts=0
     start_site "$n"
     serve_in "$n" "hidden$n" box --network inner --ip "10.62.0.2$n"
-    serve_in "$n" "fixed$n" box --network app --ip "10.60.0.1$n"
+    serve_in "$n" "fixed$n" box --network app --ip "10.60.0.1$n" -l networkdb.identity=edge/proxy
+    serve_in "$n" "vault$n" box --network apart --ip "10.64.0.2$n" -l networkdb.allow=edge/proxy:80 -l networkdb.service=vault
     host "$n" "docker network connect --ip 10.62.0.1$n inner fixed$n
+        docker network connect --ip 10.64.0.1$n apart fixed$n
         [ $n = 3 ] || docker network connect --ip 10.61.0.1$n plain fixed$n
         podman run -d --name pod$n -e NAME=pod$n --restart always --network app -p 8001:80 -l networkdb.service=web box sh -c '$SERVE'
         cd /srv/shop && N=$n docker compose up -d --no-deps api $([ "$n" != 3 ] || echo db)"

@@ -76,3 +76,8 @@ on_oldest() {
     in_machine limits.sh ''
     grep 'pings were answered' "$BATS_TEST_TMPDIR/output" >&3
 }
+
+@test "an isolated network admits what its labels say, with IPVS on the oldest kernel" {
+    python3 "$BATS_TEST_DIRNAME/../access/model.py" script "${SEED:-1}" >"$BATS_TEST_TMPDIR/cases"
+    on_oldest access.sh ipvs --file "$BATS_TEST_TMPDIR/cases:/cases"
+}

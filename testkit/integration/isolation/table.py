@@ -16,7 +16,7 @@ STATE, HOSTS, DIRECTORY = sys.argv[1:]
 PROGRAM = [sys.executable, "-c", Path(__file__).with_name("attempts.py").read_text()]
 MANUAL = Path(__file__).parents[3] / "docs/reference/access.md"
 ENGINES = {1: "docker", 2: "podman"}
-VNIS = {"plain": 5050, "secret": 5051, "inner": 5052, "shown": 5053}
+VNIS = {"plain": 5050, "secret": 5051, "inner": 5052, "shown": 5053, "apart": 5054}
 DOCKER_DEFAULTS = "chown dac_override fowner fsetid kill setgid setuid setpcap net_bind_service net_raw sys_chroot mknod"
 CONFINED = ["setpriv", "--bounding-set=-all," + ",".join("+" + it for it in DOCKER_DEFAULTS.split())]
 NOBODY = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
@@ -27,6 +27,8 @@ ROWS = {
     "inner": "a plain or internal network",
     "secret": "an encrypted network",
     "shown": "an exposed network",
+    "apart": "an isolated network, if the label admits the client",
+    "refusing": "an isolated network, if it does not",
     "names": "names of a network",
     "shown names": "names of an exposed network",
     "host": "the host's address in an exposed network",
@@ -73,7 +75,7 @@ class Container:
 
 def find_containers(host: int) -> list[Container]:
     system = Path(DIRECTORY, f"system{host}.system").read_text().strip()
-    names = [f"{network}{host}" for network in VNIS] + [f"plain{host}b"]
+    names = [f"{network}{host}" for network in VNIS] + [f"plain{host}b", f"apart{host}b"]
     pids = run("nsenter", "-t", system, "--all", ENGINES[host], "inspect", "-f", "{{.State.Pid}}", *names).split()
     found = []
     for name, pid in zip(names, pids):
@@ -120,8 +122,10 @@ def add_targets(trial: Trial, source: str, column: int, host: int, me: Container
     server = "127.0.0.11" if me else "127.0.0.53" if is_near else "10.53.0.1"
     for it in [it for it in CONTAINERS if it is not me]:
         first = addresses(it.own)[0]
+        # The containers of `apart` without the ending have one project.
+        is_alone = it.name.endswith("b") or side(it.network) == INSIDE and source.endswith("b")
         for address in addresses(it.own):
-            trial.add_address(source, it.network, side(it.network), address)
+            trial.add_address(source, "refusing" if it.network == "apart" and is_alone else it.network, side(it.network), address)
         for name in f"{it.name}.{it.network}.internal", ipaddress.ip_address(first).reverse_pointer:
             trial.add(source, "shown names" if it.network == "shown" else "names", side(it.network), "resolve", server, name)
         if it.name.endswith("b"):

@@ -84,6 +84,8 @@ pub enum Step {
     Port,
     /// A service publishes the port on that address. It is the first step of the check of a published port.
     Published,
+    /// The label of the second container admits the first. Only an isolated network has this step, after `name`.
+    Rules,
 }
 
 /// Result of a step.

@@ -1,10 +1,13 @@
 //! Resources of `/v1/cluster`, and the requests for them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
 use diagnostic::Call;
 use ipnet::IpNet;
+use overlay_sync::rules::Access;
+use overlay_sync::{Isolation, RefusedConnection};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -156,6 +159,18 @@ pub struct ClusterNetwork {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub held_addresses: Option<usize>,
+    /// Its isolation; absent if it is open.
+    #[serde(default, skip_serializing_if = "Isolation::is_off")]
+    #[schema(schema_with = Isolation::schema, required = false)]
+    pub isolated: Isolation,
+    /// The connections that it has refused lately, or would refuse, and that no label admits by now; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub refused: Vec<RefusedConnection>,
+    /// For the identity of each of their servers, the complete label `networkdb.allow` that admits them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(required = false)]
+    pub suggested_labels: BTreeMap<String, String>,
 }
 
 /// A service.
@@ -205,6 +220,18 @@ pub struct ClusterContainer {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub engine: Option<String>,
+    /// Its identity in an isolated network, such as `shop/db`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub identity: Option<String>,
+    /// Its label `networkdb.allow` in an isolated network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub allow: Option<String>,
+    /// The clients that it admits there, such as `shop/*` or `edge/proxy:80`; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub admits: Vec<String>,
 }
 
 /// Health of a container.
@@ -261,11 +288,23 @@ impl Cluster {
         found.map_or(node, |it| &it.name)
     }
 
+    pub(crate) fn isolation(&self, network: &str) -> Isolation {
+        let found = self.networks.iter().find(|it| it.id == network);
+        found.map_or(Isolation::Off, |it| it.isolated)
+    }
+
     /// Returns the name of a network, or its id if it is not known.
     #[must_use]
     pub fn network_name<'a>(&'a self, id: &'a str) -> &'a str {
         let found = self.networks.iter().find(|it| it.id == id);
         found.map_or(id, |it| &it.name)
+    }
+}
+
+impl ClusterContainer {
+    /// Returns its access to an isolated network, if that is known.
+    pub(crate) fn access(&self) -> Option<Access> {
+        Some(Access::new(self.identity.as_ref()?, self.allow.as_deref()))
     }
 }
 

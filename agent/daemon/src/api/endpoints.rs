@@ -80,6 +80,31 @@ pub struct NewAttachedEndpoint {
     pub ports: Vec<PublishedPort>,
 }
 
+/// The access of an endpoint to an isolated network.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct EndpointAccess {
+    /// `PROJECT/SERVICE`. Without it, the endpoint counts by its name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub identity: Option<String>,
+    /// The clients that it admits, as in the label `networkdb.allow`. Without it, it admits its project.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allow: Option<String>,
+}
+
+impl EndpointAccess {
+    /// Requests to give it to an endpoint of this host.
+    #[must_use]
+    pub fn put(&self, network: &str, name: &Name) -> Call<()> {
+        Call::new(
+            Method::PUT,
+            &["endpoints", network, name.as_str(), "access"],
+        )
+        .with_body(self)
+    }
+}
+
 impl AttachedEndpoints {
     /// Requests the endpoints of this host.
     #[must_use]

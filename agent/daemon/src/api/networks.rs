@@ -9,7 +9,7 @@ use diagnostic::{Call, Method};
 use ipnet::IpNet;
 use libnetwork::definitions::{NetworkOptions, OptionsError};
 use libnetwork::{Name, Subnets};
-use overlay_sync::Vni;
+use overlay_sync::{Isolation, Vni};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -43,6 +43,10 @@ pub struct NetworkChange {
     /// Prefixes of these labels. They replace the present ones, and turn discovery on.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub discovery_prefixes: Vec<String>,
+    /// A container accepts only the connections that its label admits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(schema_with = Isolation::schema)]
+    pub isolated: Option<Isolation>,
 }
 
 /// A network with its options.
@@ -84,6 +88,10 @@ pub struct NetworkDetails {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub discovery_prefixes: Vec<String>,
+    /// Its isolation; absent if it is open.
+    #[serde(default, skip_serializing_if = "Isolation::is_off")]
+    #[schema(schema_with = Isolation::schema, required = false)]
+    pub isolated: Isolation,
     /// MTU of a network without `mtu`: the largest one that all hosts allowed when it was created or changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
@@ -163,21 +171,27 @@ pub struct NetworkRequest {
     /// Prefixes of these labels; by default `traefik.` and `prometheus.`. They turn discovery on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub discovery_prefixes: Vec<String>,
+    /// A container accepts only the connections that its label admits.
+    #[serde(default, skip_serializing_if = "Isolation::is_off")]
+    #[schema(schema_with = Isolation::schema, required = false)]
+    pub isolated: Isolation,
     /// A user creates it in a container engine, so that engine's prune may remove it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_engine: bool,
 }
 
 impl NetworkChange {
-    /// Changes the multicast and the discovery of some options.
+    /// Changes the features of some options.
     #[doc(hidden)]
     pub fn apply_features(&self, options: &mut NetworkOptions) -> Result<(), OptionsError> {
         options.multicast = self.multicast.unwrap_or(options.multicast);
+        options.isolated = self.isolated.unwrap_or(options.isolated);
         let is_implied = options.discovery.is_some() || !self.discovery_prefixes.is_empty();
         options.set_discovery(
             self.discovery.unwrap_or(is_implied),
             &self.discovery_prefixes,
-        )
+        )?;
+        options.check_features()
     }
 }
 
@@ -207,6 +221,7 @@ impl NetworkDetails {
             multicast: options.multicast,
             discovery: options.discovery.is_some(),
             discovery_prefixes: options.discovery.into_iter().flatten().collect(),
+            isolated: options.isolated,
             default_mtu: None,
             swarm_name: None,
             local_name: None,
@@ -277,14 +292,15 @@ impl NetworkRequest {
         Call::new(Method::POST, &["definitions", "check-network"]).with_body(self)
     }
 
-    /// Requests the multicast and the discovery of some options.
+    /// Requests the features of some options.
     #[doc(hidden)]
     pub fn set_features(&mut self, options: &NetworkOptions) {
         (self.multicast, self.discovery) = (options.multicast, options.discovery.is_some());
         self.discovery_prefixes = options.discovery.iter().flatten().cloned().collect();
+        self.isolated = options.isolated;
     }
 
-    /// Returns the change that gives a network without options the multicast and the discovery of this one.
+    /// Returns the change that gives a network without options the features of this one.
     #[doc(hidden)]
     #[must_use]
     pub fn features(&self) -> NetworkChange {
@@ -292,11 +308,12 @@ impl NetworkRequest {
             multicast: Some(self.multicast),
             discovery: Some(self.discovery || !self.discovery_prefixes.is_empty()),
             discovery_prefixes: self.discovery_prefixes.clone(),
+            isolated: Some(self.isolated),
             ..NetworkChange::default()
         }
     }
 
-    /// Separates the options from the other settings. They lack multicast and discovery.
+    /// Separates the options from the other settings. They lack the features.
     #[must_use]
     pub fn into_parts(self) -> (NewNetwork, NetworkOptions) {
         let mut options = NetworkOptions::default();
@@ -363,6 +380,7 @@ impl From<NewNetwork> for NetworkRequest {
             multicast: false,
             discovery: false,
             discovery_prefixes: Vec::new(),
+            isolated: Isolation::Off,
         }
     }
 }

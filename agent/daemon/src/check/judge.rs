@@ -3,6 +3,7 @@
 mod path;
 mod port;
 pub(super) mod remedy;
+mod rules;
 #[cfg(test)]
 mod tests;
 
@@ -42,7 +43,9 @@ pub(super) struct Path<'a> {
     pub(super) to: &'a ClusterContainer,
     pub(super) addresses: [IpAddr; 2],
     pub(super) sides: [Result<Side, String>; 2],
-    /// `None` if an end lacks its address.
+    /// An isolated network would refuse the probes, so none are sent.
+    pub(super) is_filtered: bool,
+    /// `None` then, and if an end lacks its address.
     pub(super) received: Option<[Result<Received, String>; 2]>,
     pub(super) port: Option<(Protocol, u16)>,
     pub(super) connected: Option<Result<Connected, String>>,
@@ -80,17 +83,23 @@ impl<'a> Observed<'a> {
     /// Returns the steps up to the first one that fails.
     pub(super) fn steps(&self) -> Vec<CheckStep> {
         let mut steps = Vec::new();
-        let all: [&dyn Fn() -> Judged; 8] = [
+        let all: [&dyn Fn() -> Judged; 9] = [
             &|| self.network(),
             &|| self.name(),
+            &|| self.each_path(Step::Rules, Self::rules),
             &|| self.each_path(Step::Address, Self::address),
             &|| self.each_path(Step::Forwarding, Self::forwarding),
-            &|| self.each_path(Step::Tunnel, Self::tunnel),
-            &|| self.each_path(Step::LargePackets, Self::large_packets),
+            &|| self.each_path(Step::Tunnel, |this, it| this.probed(it, Step::Tunnel)),
+            &|| {
+                self.each_path(Step::LargePackets, |this, it| {
+                    this.probed(it, Step::LargePackets)
+                })
+            },
             &|| self.balancer(),
             &|| self.each_path(Step::Port, Self::port),
         ];
-        for step in all {
+        let is_needed = |at: &usize| *at != 2 || !self.isolation().is_off();
+        for step in (0..all.len()).filter(is_needed).map(|at| all[at]) {
             match step() {
                 Ok(step) => steps.push(step),
                 Err(last) => {
@@ -105,7 +114,8 @@ impl<'a> Observed<'a> {
     /// Returns the nodes whose findings can explain a step that has failed.
     pub(super) fn suspects(&self) -> BTreeSet<&'a str> {
         let is_of_hosts = |it: &CheckStep| {
-            it.result == Outcome::Failed && ![Step::Address, Step::Port].contains(&it.step)
+            it.result == Outcome::Failed
+                && ![Step::Rules, Step::Address, Step::Port].contains(&it.step)
         };
         let is_needed = self.steps().last().is_some_and(is_of_hosts);
         let ends = self.paths.iter().map(|it| it.to).chain([self.flow.from]);
@@ -117,10 +127,9 @@ impl<'a> Observed<'a> {
     /// Returns the TCP port that was tried on all containers.
     pub(super) fn common_port(&self) -> Option<u16> {
         let (protocol, port) = self.paths.first()?.port?;
-        let is_common = self
-            .paths
-            .iter()
-            .all(|it| it.port == Some((protocol, port)));
+        let is_common = self.paths.iter().all(|it| {
+            it.port == Some((protocol, port)) && (it.connected.is_some() || !it.is_filtered)
+        });
         (is_common && protocol == Protocol::Tcp).then_some(port)
     }
 

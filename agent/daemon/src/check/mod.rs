@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 
 use diagnostic::api::Problem;
 use futures_util::future::{OptionFuture, join_all};
+use overlay_sync::Isolation;
 use overlay_sync::record::Protocol;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
@@ -83,7 +84,7 @@ async fn follow(rpc: &Rpc, cluster: &Cluster, mut flows: Vec<Flow<'_>>) -> Vec<C
     let flow = flows.swap_remove(flows.iter().position(is_resolved).unwrap_or_default());
     let mut paths = Vec::new();
     for some in flow.sample(PATHS_MAX).chunks(PATHS_AT_ONCE) {
-        paths.extend(join_all(some.iter().map(|to| path(rpc, &flow, to))).await);
+        paths.extend(join_all(some.iter().map(|to| path(rpc, cluster, &flow, to))).await);
     }
     let mut observed = Observed {
         balancer: None,
@@ -118,7 +119,12 @@ async fn follow(rpc: &Rpc, cluster: &Cluster, mut flows: Vec<Flow<'_>>) -> Vec<C
 }
 
 /// Observes the path to one container.
-async fn path<'a>(rpc: &Rpc, flow: &Flow<'a>, to: &'a ClusterContainer) -> Path<'a> {
+async fn path<'a>(
+    rpc: &Rpc,
+    cluster: &Cluster,
+    flow: &Flow<'a>,
+    to: &'a ClusterContainer,
+) -> Path<'a> {
     let ends = [flow.from, to];
     // Each end knows the packets of this check by a random number.
     let mark = SysRng
@@ -139,7 +145,15 @@ async fn path<'a>(rpc: &Rpc, flow: &Flow<'a>, to: &'a ClusterContainer) -> Path<
         )
     };
     let (source, target) = tokio::join!(open(0), open(1));
+    let isolation = cluster.isolation(&to.network);
+    let access = ends.map(|it| it.access().unwrap_or_default());
+    // No label can name the port 0.
+    let admits = |at: usize, port| flow.from == to || access[at].admits(&access[1 - at], port);
     let mut path = Path {
+        is_filtered: !isolation.is_off()
+            && [0, 1]
+                .iter()
+                .any(|at| !admits(*at, Some((Protocol::Udp, 0)))),
         sides: [source, target],
         received: None,
         connected: None,
@@ -150,13 +164,13 @@ async fn path<'a>(rpc: &Rpc, flow: &Flow<'a>, to: &'a ClusterContainer) -> Path<
     let [Ok(source), Ok(target)] = &path.sides else {
         return path;
     };
-    let sides = [source, target];
+    let (sides, is_filtered) = ([source, target], path.is_filtered);
     let port = flow.port.or_else(|| flow.default_port(target));
     let exchange = async |at: usize| {
         let other = sides[1 - at];
         let (peer_port, peer_mtu) = (other.socket?, other.interface.as_ref()?.mtu);
         let (mark, peer_mark) = (marks[at], marks[1 - at]);
-        sides[at].socket?;
+        sides[at].socket.filter(|_| !is_filtered)?;
         Some(
             ask(
                 rpc,
@@ -171,7 +185,9 @@ async fn path<'a>(rpc: &Rpc, flow: &Flow<'a>, to: &'a ClusterContainer) -> Path<
             .await,
         )
     };
-    let tcp = port.filter(|(protocol, _)| *protocol == Protocol::Tcp);
+    // A refused connection would be listed like one of the container.
+    let is_refused = isolation == Isolation::On && !admits(1, port);
+    let tcp = port.filter(|(protocol, _)| *protocol == Protocol::Tcp && !is_refused);
     let connected = tcp.map(|(_, port)| connect(rpc, flow.from, (addresses[1], port).into()));
     let (back, forth, connected) =
         tokio::join!(exchange(0), exchange(1), OptionFuture::from(connected));

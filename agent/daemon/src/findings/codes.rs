@@ -224,7 +224,7 @@ libnetwork::codes! {
         tell("remove it from {file}"),
         run("networkdb key rotate").when("to end all tokens and invitations").on(ANY);
     tables_lost(dir: Text) in "disk" after 5:
-        "this host has lost its stored networks, services and settings, because files in {dir} were missing or empty, and no other host has sent them",
+        "this host has lost its stored networks, services and settings, because files in {dir} were missing or empty, and no other host has confirmed them",
         tell("start another host or restore a backup"),
         CHOOSE_ENCRYPTION;
     node_key_lost(file: Text) in "disk":
@@ -272,6 +272,14 @@ libnetwork::codes! {
         "tasks of swarm cannot use network {network} on hosts with an older version: {hosts}", UPGRADE;
     encryption_on_old_hosts(hosts: Phrase) in "definition" after 5 unless starved:
         "hosts with an older version do not see the encrypted networks, and no encrypted network can be created: {hosts}", UPGRADE;
+    isolation_on_old_hosts(hosts: Phrase) in "definition" after 5 unless starved:
+        "hosts with an older version do not see the isolated networks, and start no containers in them: {hosts}", UPGRADE;
+    isolation_ignored(network: Word) in "definition" after 1:
+        "network {network} is open, because an older version has ignored its option `isolated`",
+        run("networkdb network update {network} --isolated=watch").when("to begin its isolation").on(ANY);
+    service_in_several_projects(service: Text, network: Text, projects: Text) in "service" after 5:
+        "service {service} of the isolated network {network} has containers of several projects: {projects}",
+        tell("give each project its own value of the label networkdb.service");
     secret_in_name(network: Word) in "definition":
         "the name of the network with the id {network} contains a token, which every account of every host can read",
         run("networkdb key rotate").when("to end all tokens").on(ANY),
@@ -420,6 +428,9 @@ libnetwork::codes! {
         run("networkdb service update --network {network} --publish-rm {port} {target}").when("to close it on all hosts instead").on(ANY);
     service_record_rejected(network: Id, record: Id, host: Id, reason: Text, request: Command) in "endpoint" after 5:
         "network {network}: record {record} of {host} is in no service: {reason}", DELETE;
+    allow_matches_nothing(server: Text, network: Text, entry: Text) in "note":
+        "{server} admits {entry}, which no container in network {network} is at the moment",
+        tell("correct its label networkdb.allow").when("if that is a typing error");
     volume_on_several_hosts(service: Id, hosts: Phrase) in "note":
         "the Compose service {service} runs on {hosts}, and each of them has its own volume",
         tell("if it is a database, stop all but one, and start the services that depend on it with --no-deps");

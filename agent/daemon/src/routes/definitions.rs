@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
@@ -17,6 +17,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
+use super::isolation;
 use crate::api::definitions::{self, NetworkSettings};
 use crate::api::hosts::Hosts;
 use crate::api::networks::NetworkChange;
@@ -24,6 +25,7 @@ use crate::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use crate::directory::named;
 use crate::findings::tables::underlay::{hidden_routes, mtu_problem};
 use crate::parts::Parts;
+use crate::rpc::Rpc;
 
 /// Interval between two attempts to remove a network that hosts are attached to, and their number.
 const REMOVAL_PERIOD: Duration = Duration::from_millis(100);
@@ -42,8 +44,14 @@ pub(crate) struct NetworkPath {
     pub(super) network: String,
 }
 
+impl FromRef<Rpc> for Parts {
+    fn from_ref(rpc: &Rpc) -> Self {
+        rpc.parts.clone()
+    }
+}
+
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
+pub(crate) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
     let networks = OpenApiRouter::new()
         .routes(routes!(list_networks, create_network))
         .routes(routes!(check_network))
@@ -54,11 +62,11 @@ pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
             remove_network
         ))
         .route_layer(from_fn(no_query))
-        .with_state(parts.clone());
+        .with_state(rpc.clone());
     let hosts = OpenApiRouter::new()
         .routes(routes!(list_hosts))
         .route_layer(from_fn(no_query))
-        .with_state(parts.definitions.clone());
+        .with_state(rpc.parts.definitions.clone());
     networks.merge(hosts)
 }
 
@@ -90,7 +98,7 @@ async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, 
     request_body = NetworkRequest, responses(
     (status = 200, description = "The network exists.", body = NetworkDetails),
     (status = 201, description = "The network was created.", body = NetworkDetails),
-    (status = 409, description = "Another network has the name, the VNI or some of the addresses; older hosts would ignore the address options, `swarm`, `encrypted`, `multicast` or `discovery`; or this host does not know whether the cluster encrypts.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another network has the name, the VNI or some of the addresses; older hosts would ignore the address options, `swarm`, `encrypted`, `multicast`, `discovery` or `isolated`; or this host does not know whether the cluster encrypts.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
@@ -216,7 +224,7 @@ async fn settle_podman(parts: &Parts, except: Option<&str>) {
     }
 }
 
-/// Refuses to return a network that lacks the requested encryption, multicast or discovery.
+/// Refuses to return a network that lacks the requested encryption or features.
 fn check_switches(found: &NetworkDefinition, options: &NetworkOptions) -> Result<(), Problem> {
     let name = &found.name;
     if let Some(flag) = found.options().lacking_feature(options) {
@@ -270,6 +278,7 @@ fn refuse_on_host(is_for_swarm: bool, options: &NetworkOptions) -> Result<(), Pr
         (options.encrypted, "encrypted"),
         (options.multicast, "multicast"),
         (options.discovery.is_some(), "discovery"),
+        (!options.isolated.is_off(), "isolated"),
     ];
     match wanted.iter().find(|(is_wanted, _)| *is_wanted) {
         Some((_, name)) => Err(Problem::shape(format!("{name}: needs the driver overlay"))),
@@ -393,12 +402,12 @@ async fn change_network(
 
 /// Changes some settings of a network of the cluster.
 ///
-/// Concurrent changes of other settings stay.
+/// Concurrent changes of other settings stay. With `isolated`, the answer waits until all hosts of the network have confirmed it.
 #[utoipa::path(patch, path = "/v1/definitions/networks/{network}", tag = "definitions", operation_id = "patchNetworkDefinition",
     params(NetworkPath), request_body = NetworkChange, responses(
     (status = 200, description = "The changed network.", body = NetworkDetails),
     (status = 400, description = "The body is not valid JSON.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Older hosts would ignore `multicast` or `discovery`.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Older hosts would ignore `multicast`, `discovery` or `isolated`, or a host cannot isolate its containers.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
@@ -406,26 +415,31 @@ async fn change_network(
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn edit_network(
-    State(parts): State<Parts>,
+    State(rpc): State<Rpc>,
     PathParams(path): PathParams<NetworkPath>,
     JsonBody(change): JsonBody<NetworkChange>,
 ) -> Result<Json<NetworkDetails>, Problem> {
+    let (cluster, mut edited) = (&rpc.parts.definitions, None);
     if change.multicast.is_some()
         || change.discovery.is_some()
+        || change.isolated.is_some()
         || !change.discovery_prefixes.is_empty()
     {
-        change
-            .apply_features(&mut NetworkOptions::default())
-            .map_err(Problem::shape)?;
-        // The result does not depend on the options, and was checked.
+        let before = cluster
+            .network(&path.network)
+            .await
+            .map_err(change_problem)?;
+        let checked = change.apply_features(&mut before.options());
+        checked.map_err(Problem::shape)?;
+        isolation::check(&rpc, &before, change.isolated.unwrap_or_default()).await?;
+        // If a concurrent command has turned multicast on, isolation wins.
         let edit = |held: &mut NetworkOptions| change.apply_features(held).unwrap_or_default();
-        let edited = parts.definitions.edit_features(&path.network, edit).await;
-        let edited = edited.map_err(change_problem)?;
-        if change.mtu.is_none() && change.labels.is_empty() {
-            return Ok(Json(
-                with_warnings(&parts.definitions, &edited, None).await?,
-            ));
-        }
+        edited = Some(
+            cluster
+                .edit_features(&path.network, edit)
+                .await
+                .map_err(change_problem)?,
+        );
     }
     let edit = |held: &mut cluster::NetworkSettings| {
         held.mtu = change.mtu.or(held.mtu).filter(|mtu| *mtu > 0);
@@ -434,7 +448,17 @@ async fn edit_network(
             held.labels.extend(value.map(|it| (name, it)));
         }
     };
-    write_network(&parts.definitions, &path, edit).await
+    let details = match edited
+        .as_ref()
+        .filter(|_| change.mtu.is_none() && change.labels.is_empty())
+    {
+        Some(edited) => Json(with_warnings(cluster, edited, None).await?),
+        None => write_network(cluster, &path, edit).await?,
+    };
+    if let Some(edited) = edited.filter(|_| change.isolated.is_some()) {
+        isolation::confirm(&rpc, &edited).await?;
+    }
+    Ok(details)
 }
 
 async fn write_network(

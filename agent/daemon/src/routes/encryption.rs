@@ -184,7 +184,7 @@ async fn encrypt(rpc: &Rpc, network: &str, is_dry_run: bool) -> Result<NetworkDe
 }
 
 /// Queries the hosts that are attached to a network, failed ones included. Describes those that say no or nothing.
-async fn refusals(
+pub(super) async fn refusals(
     rpc: &Rpc,
     network: &NetworkId,
     question: Question,

@@ -30,10 +30,10 @@ use crate::routes::definitions::change_problem;
 pub(crate) struct EndpointPath {
     /// Id or name of the network.
     #[param(min_length = 1, max_length = 255)]
-    network: String,
+    pub(super) network: String,
     /// Name of the endpoint: up to 128 letters, digits, `_`, `.` and `-`.
     #[param(value_type = String, min_length = 1, max_length = 128)]
-    endpoint: String,
+    pub(super) endpoint: String,
 }
 
 impl Parts {

@@ -1,12 +1,12 @@
 //! Metrics of the data path. Names and units follow the Prometheus conventions.
 
 use diagnostic::{Families, Labels};
-use overlay_sync::DataPath;
 use overlay_sync::driver::Balancing;
 use overlay_sync::fast_path::FastPathReport;
 use overlay_sync::probe::report::TunnelState;
 use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
 use overlay_sync::reconcile::services::ServicesReport;
+use overlay_sync::{DataPath, Isolation};
 
 use crate::compat;
 
@@ -29,6 +29,23 @@ pub(super) async fn families(path: DataPath) -> Families {
     if let Ok(report) = path.fast_path().await {
         fast_path(&mut families, &report);
     }
+    let isolated = path.refusals().await.unwrap_or_default();
+    families.gauges(
+        "isolation_enforced",
+        "1 for an isolated network that drops packets, 0 for one that only watches.",
+        "network",
+        isolated
+            .iter()
+            .map(|(id, it)| (id.as_str(), f64::from(u8::from(it.0 == Isolation::On)))),
+    );
+    families.gauges(
+        "isolation_refused",
+        "Combinations of client, server and port that this host lists as refused.",
+        "network",
+        isolated
+            .iter()
+            .map(|(id, it)| (id.as_str(), it.1.len() as f64)),
+    );
     families
 }
 

@@ -7,6 +7,7 @@ use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_que
 use libnetwork::Name;
 use libnetwork::controller::PlugRequest;
 use libnetwork::engine::RequestError;
+use libnetwork::services::access::Claimed;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
@@ -112,6 +113,7 @@ async fn plug(
             .labels
             .as_ref()
             .ok_or("its runtime does not describe it");
+        request.claimed = Some(Claimed::take(&mut request.labels, of_image));
         request.plug.inherited =
             parts
                 .plugged()?

@@ -5,8 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use libnetwork::controller::Endpoint;
 use libnetwork::{cluster, engine};
+use overlay_sync::RefusedConnection;
+use overlay_sync::rules::port_text;
 use serde::{Deserialize, Serialize};
 
 use super::{Rpc, now};
@@ -35,6 +38,8 @@ pub(crate) struct Report {
     pub(crate) wireguard: Option<String>,
     /// Limits of its fast path; `None` if that is off.
     pub(crate) fast_path: Option<Vec<String>>,
+    /// The connections that it has refused, by network.
+    pub(crate) refused: BTreeMap<String, Vec<RefusedConnection>>,
     /// Time that it needed for the report.
     pub(crate) took: Duration,
 }
@@ -83,7 +88,12 @@ impl Rpc {
             Some(it) => it.path.fast_path().await.ok().filter(|it| it.on),
             None => None,
         };
+        let refusals =
+            OptionFuture::from(parts.data_path.as_ref().map(|it| it.path.refusals())).await;
+        // The end of the data path is among the findings.
+        let refusals = refusals.into_iter().flatten().flatten();
         Ok(Report {
+            refused: refusals.map(|(id, (_, all))| (id.into(), all)).collect(),
             fast_path: fast_path.map(|it| it.problems),
             wireguard: device.map(|it| it.to_string()),
             networks: networks.collect(),
@@ -106,8 +116,22 @@ fn containers(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
         let mut own = services.iter().filter(|it| it.network == endpoint.network);
         own.any(|it| Some(&it.name) == endpoint.service() && it.options().check.is_some())
     };
+    let networks = parts.definitions.known_networks();
     let describe = |endpoint: &Endpoint| {
         let mut container = ClusterContainer::default();
+        if networks
+            .find(endpoint.network.as_str())
+            .is_some_and(|it| it.is_isolated())
+        {
+            let access = endpoint.access();
+            let text = |(group, port): (String, Option<_>)| match port {
+                Some(port) => format!("{group}:{}", port_text(port)),
+                None => group,
+            };
+            container.admits = access.grants().into_iter().map(text).collect();
+            container.identity = Some(access.identity).filter(|it| !it.is_empty());
+            container.allow = access.allow;
+        }
         container.name = endpoint.name.to_string();
         container.network = endpoint.network.to_string();
         container.addresses = endpoint.addresses.iter().map(|net| net.addr()).collect();

@@ -260,7 +260,12 @@ fn all_networks(
         network.id = definition.id().to_string();
         network.name = directory.network(&network.id).to_owned();
         network.subnets = definition.subnets.iter().collect();
-        network.encrypted = definition.is_encrypted();
+        (network.encrypted, network.isolated) = (definition.is_encrypted(), definition.isolation());
+        if definition.is_isolated() {
+            let (id, reports) = (network.id.clone(), answers.iter().flat_map(|it| &it.report));
+            let refused = reports.filter_map(|it| it.refused.get(&id)).flatten();
+            super::refusals::add(&mut network, &cluster.containers, refused);
+        }
         let used = used.remove(network.id.as_str()).unwrap_or_default();
         let held = held(&definition.id());
         network.held_addresses = Some(held.len()).filter(|it| *it > 0);

@@ -7,6 +7,7 @@ mod common;
 mod merge;
 mod notes;
 mod peers;
+mod refusals;
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -7,6 +7,7 @@ use clap::Subcommand;
 use diagnostic::flags::ServerArgs;
 use libnetwork::Name;
 use libnetwork::controller::PortRange;
+use libnetwork::services::access::Claimed;
 
 use super::networks::{OutputFormat, name};
 
@@ -44,6 +45,12 @@ pub(crate) struct EndpointArgs {
     /// Service of the network that sends requests to the endpoint
     #[arg(long, value_name = "NAME", value_parser = name)]
     pub(crate) service: Option<Name>,
+    /// Identity in an isolated network [default: /NAME]
+    #[arg(long, value_name = "PROJECT/SERVICE", value_parser = |it: &str| Claimed::of_flags(Some(it), None).map(|_| it.to_owned()))]
+    pub(crate) identity: Option<String>,
+    /// Clients that it admits in an isolated network, as in the label networkdb.allow [default: its project]
+    #[arg(long, value_name = "WHO[:PORT],...", value_parser = |it: &str| Claimed::of_flags(None, Some(it)).map(|_| it.to_owned()))]
+    pub(crate) allow: Vec<String>,
 }
 
 #[derive(Clone, Debug, clap::Args)]

@@ -9,7 +9,7 @@ use diagnostic::flags::ServerArgs;
 use ipnet::IpNet;
 use libnetwork::Name;
 use libnetwork::definitions::NameError;
-use overlay_sync::Vni;
+use overlay_sync::{Isolation, Vni};
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct NetworkArgs {
@@ -31,6 +31,8 @@ pub(crate) enum NetworkAction {
     Ls(ListNetworksArgs),
     /// Show networks with their containers on all hosts, and the number of free addresses
     Inspect(NamedNetworksArgs),
+    /// List the connections that an isolated network refuses on any host, and the labels that would admit them
+    Refused(ExposeArgs),
     /// Remove networks that no host and no service uses
     Rm(NamedNetworksArgs),
 }
@@ -113,6 +115,9 @@ pub(crate) struct UpdateNetworkArgs {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct FeatureArgs {
+    /// A container accepts connections only from its Compose project, or from those in its label networkdb.allow. `watch` drops nothing
+    #[arg(long, value_name = "true|watch|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) isolated: Option<Isolation>,
     /// Multicast and broadcast reach the containers of all hosts. Each host gets a copy of every such packet
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) multicast: Option<bool>,

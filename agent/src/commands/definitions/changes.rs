@@ -40,6 +40,7 @@ pub(super) fn lines(step: &Step, present: &Present) -> Vec<String> {
         ),
         Step::SetFeatures(name, new) => present.network(name).map(|old| {
             vec![
+                change("isolated", new.isolated.map(|_| old.isolated), new.isolated),
                 change("multicast", Some(old.multicast), new.multicast),
                 change("discovery", Some(old.discovery), new.discovery),
                 change(

@@ -13,8 +13,8 @@ use ipnet::IpNet;
 use libnetwork::services::{self, Check, Port, PortRule, Selection, parse_ports, ports_text};
 use libnetwork::{Name, Subnets};
 use networkdb::internal::input::{SECRET_REFUSED, SmallFile, decode, has_secret, shorten};
-use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;
+use overlay_sync::{Isolation, Vni};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -84,6 +84,9 @@ pub(super) struct Network {
     #[serde(default, deserialize_with = "or_empty")]
     #[serde(skip_serializing_if = "is_default")]
     discovery_prefixes: Vec<String>,
+    /// Without it, an existing network keeps its isolation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) isolated: Option<Isolation>,
     #[serde(default, deserialize_with = "or_empty")]
     #[serde(skip_serializing_if = "is_default")]
     ip_ranges: Vec<IpNet>,
@@ -274,6 +277,7 @@ impl Network {
         request
             .discovery_prefixes
             .clone_from(&self.discovery_prefixes);
+        request.isolated = self.isolated.unwrap_or_default();
         request
     }
 }
@@ -292,6 +296,7 @@ impl From<&NetworkDetails> for Network {
             multicast: details.multicast,
             discovery: details.discovery,
             discovery_prefixes: details.discovery_prefixes.clone(),
+            isolated: Some(details.isolated).filter(|it| !it.is_off()),
             ip_ranges: details.ip_ranges.clone(),
             gateways: details.gateways.clone(),
             aux_addresses: details.aux_addresses.clone(),

@@ -227,6 +227,9 @@ fn describe(step: &Step) -> (String, &'static str) {
         Step::AddToSwarm(new) => (format!("network {}", new.name), "given to swarm"),
         Step::Encrypt(name) => (format!("network {name}"), "encrypted"),
         Step::UpdateNetwork(name, _) => (format!("network {name}"), "updated"),
+        Step::SetFeatures(name, it) if it.isolated.is_some() => {
+            (format!("isolation of network {name}"), "updated")
+        }
         Step::SetFeatures(name, _) => (
             format!("multicast and discovery of network {name}"),
             "updated",

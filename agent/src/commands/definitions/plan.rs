@@ -105,7 +105,7 @@ fn options_of(network: &Network) -> NetworkOptions {
     network.request().into_parts().1
 }
 
-/// Returns multicast and discovery, with the default prefixes if there are none.
+/// Returns the features, with the default prefixes if there are none.
 fn features_of(network: &Network) -> Result<NetworkOptions, String> {
     let mut options = NetworkOptions::default();
     let applied = network.request().features().apply_features(&mut options);
@@ -236,11 +236,15 @@ fn update_network(
             },
         ));
     }
-    let features = features_of(network)?;
+    let mut features = features_of(network)?;
+    features.isolated = network.isolated.unwrap_or(details.isolated);
+    features.check_features().map_err(|it| it.to_string())?;
     if features != features_of(&details.into())? {
         let mut request = network.request();
         request.set_features(&features);
-        steps.push(Step::SetFeatures(held.name.clone(), request.features()));
+        let mut change = request.features();
+        change.isolated.take_if(|it| *it == details.isolated);
+        steps.push(Step::SetFeatures(held.name.clone(), change));
     }
     if network.swarm && details.swarm_name.is_none() {
         steps.push(Step::AddToSwarm(network.request()));

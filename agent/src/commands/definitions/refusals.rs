@@ -72,6 +72,10 @@ impl<'a> Forecast<'a> {
                         || change.discovery == Some(true)
                             && change.discovery_prefixes != held.discovery_prefixes
                 });
+                self.require(
+                    Capability::Isolation,
+                    change.isolated.is_some_and(|it| !it.is_off()),
+                )?;
                 self.require(Capability::NetworkFeatures, gains)
             }
             Step::CreateService(new) => self.add_service(new),
@@ -99,6 +103,7 @@ impl<'a> Forecast<'a> {
             self.take_engine_name(&format!("{name}-local"), new)?;
         }
         self.require(Capability::Swarm, new.swarm)?;
+        self.require(Capability::Isolation, !new.isolated.is_off())?;
         self.require(
             Capability::NetworkFeatures,
             new.multicast || new.discovery || !new.discovery_prefixes.is_empty(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent::api::plugins::Image;
 use anyhow::{Context as _, Result, ensure};
 use daemon::engines::podman::network::or_default;
-use libnetwork::services::LABEL_PREFIX;
+use libnetwork::services::image::ImageLabels;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::net::UnixStream;
@@ -72,9 +72,7 @@ async fn find(id: &str) -> Result<Described> {
             continue;
         };
         let mut found: Described = serde_json::from_slice(&output)?;
-        if !found.image_name.is_empty()
-            && found.labels.keys().any(|it| it.starts_with(LABEL_PREFIX))
-        {
+        if !found.image_name.is_empty() && ImageLabels::Applied.needs_image(&found.labels) {
             let mut image = Image::default();
             image.labels = labels_of(&id[..at], &found.image_name).await;
             image.name.clone_from(&found.image_name);
@@ -122,7 +120,7 @@ async fn labels_of(namespace: &str, image: &str) -> Option<BTreeMap<String, Stri
                 .flat_map(|it| member(it, "labels"))
                 .filter_map(Value::as_object)
                 .flatten();
-            let labels = labels.filter(|(key, _)| key.starts_with(LABEL_PREFIX));
+            let labels = labels.filter(|(key, _)| ImageLabels::matters(key));
             all.get_or_insert_default().extend(
                 labels.filter_map(|(key, it)| Some((key.clone(), it.as_str()?.to_owned()))),
             );

@@ -9,6 +9,7 @@ use agent::api::plugins::NewPluggedEndpoint;
 use daemon::engines::podman::network::{or_default, port_text};
 use ipnet::IpNet;
 use libnetwork::controller::PublishedPort;
+use libnetwork::services::image::ImageLabels;
 use libnetwork::services::is_own_label;
 use overlay_sync::kernel::inventory::Inventory;
 use serde::{Deserialize, Serialize};
@@ -278,7 +279,9 @@ impl Config {
         let labels = labels
             .chain(runtime.annotations.clone())
             .chain(described.labels);
-        new.labels = labels.filter(|(key, _)| is_own_label(key)).collect();
+        new.labels = labels
+            .filter(|(key, _)| is_own_label(key) || ImageLabels::matters(key))
+            .collect();
         new.image = described.image;
         Ok(new)
     }

@@ -52,6 +52,7 @@ impl Controller {
                 }
                 shared.memory.lock().announced.insert(id, service);
             }
+            Action::Isolate(id, is_isolated) => host.isolate(id, is_isolated).await?,
             Action::Prepare(backend) => {
                 let _permit = shared.repairs.acquire().await?;
                 host.prepare(backend).await?;
@@ -87,6 +88,18 @@ impl Controller {
 }
 
 impl Host {
+    async fn isolate(&self, id: Key, is_isolated: bool) -> Result<(), AttachError> {
+        if let Some((endpoint, _lock)) = self.lock_current(&id).await {
+            let driver = self.driver_of(&endpoint.network).await?;
+            driver.announce(&endpoint).await?;
+            self.update_scope(&endpoint).await;
+        }
+        let isolated = &mut self.reconciler.memory.lock().isolated;
+        isolated.remove(&id);
+        isolated.extend(is_isolated.then_some(id));
+        Ok(())
+    }
+
     /// Sets the filters of a container on its gateway bridge.
     async fn confine_again(&self, endpoint: &Endpoint) -> Result<(), BoxError> {
         let (shared, container) = (&self.reconciler, endpoint.namespace_id);
@@ -207,6 +220,10 @@ impl Host {
             Action::Confine(endpoint) => {
                 let name = has_failed.then_some(endpoint.name.as_str())?;
                 codes::container_not_confined(name, error).of(container(name))
+            }
+            Action::Isolate(id, _) => {
+                let name = name_of(id).filter(|_| has_failed)?;
+                codes::access_not_announced(&name, error).of(container(&name))
             }
             Action::Announce(id, _) => codes::backend_not_announced(name_of(id)?, error)
                 .of(Subject::Service(id.to_string())),

@@ -103,6 +103,8 @@ pub(super) struct Memory {
     pub(super) groups: BTreeMap<NamespaceId, (Duration, Option<IpAddr>)>,
     /// Containers whose port on a gateway bridge may lack its filters.
     pub(super) unconfined: BTreeSet<NamespaceId>,
+    /// Ids of the endpoints whose records and names are those of an isolated network.
+    pub(super) isolated: BTreeSet<Key>,
 }
 
 /// A container that was prepared for the requests of its service.
@@ -130,6 +132,8 @@ pub(super) enum Action {
     FindGroup(Box<Sender>),
     /// Keep the container of an endpoint from the others on its gateway bridge.
     Confine(Box<Endpoint>),
+    /// Give an endpoint the records and the names of an isolated network, or of an open one.
+    Isolate(Key, bool),
     /// Write the records of a member with its services.
     Announce(Key, Vec<Option<ServiceDefinition>>),
     /// Let a backend reply to clients, and check it from now on.
@@ -221,6 +225,7 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
     }
     plan_containers(facts, memory, &mut steps);
     plan_groups(facts, memory, &mut steps);
+    plan_access(facts, memory, &mut steps);
     if let Some((inventory, after)) = facts.inventory.clone() {
         steps.insert("inventory".to_owned(), Action::Publish(inventory, after));
     }
@@ -281,6 +286,45 @@ fn plan_containers(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
                 Action::Report(fault, Duration::ZERO),
             );
         }
+    }
+}
+
+/// Lets the endpoints follow the isolation of their networks, and reports the labels for it that have no effect.
+fn plan_access(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
+    let network = |it: &Endpoint| facts.networks.get(&it.network);
+    let is_isolated = |it: &Endpoint| network(it).is_some_and(|it| it.is_isolated());
+    let ids = BTreeSet::from_iter(facts.endpoints.iter().map(|it| &it.id));
+    memory.isolated.retain(|id| ids.contains(id));
+    for endpoint in facts.endpoints.iter().filter(|it| !it.is_starting) {
+        let (Endpoint { id, name, .. }, is_wanted) = (endpoint, is_isolated(endpoint));
+        if is_wanted != memory.isolated.contains(id) {
+            steps.insert(
+                format!("access/{id}"),
+                Action::Isolate(id.clone(), is_wanted),
+            );
+        }
+        let Some(claimed) = &endpoint.claimed else {
+            continue;
+        };
+        let mut all = facts
+            .endpoints
+            .iter()
+            .filter(|it| it.is_in(&endpoint.namespace_id));
+        let cause = match claimed.errors() {
+            errors if is_wanted && !errors.is_empty() => {
+                codes::labels_invalid(name, errors.join("; "))
+            }
+            _ if claimed.has_labels && !all.any(is_isolated) => {
+                let network = network(endpoint).map(|it| it.name.as_str());
+                codes::access_label_unused(name, network.unwrap_or("NETWORK"))
+            }
+            _ => continue,
+        };
+        let fault = cause.of(Subject::Container(name.to_string()));
+        steps.insert(
+            format!("allow/{name}"),
+            Action::Report(fault, Duration::ZERO),
+        );
     }
 }
 

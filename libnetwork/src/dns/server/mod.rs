@@ -23,6 +23,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::AbortHandle;
 use tracing::warn;
 
+use super::Projects;
 use super::listener::{Listener, OpenQuery};
 use super::relay::Relay;
 use super::resolver::{Presence, Resolver, Settings};
@@ -54,6 +55,7 @@ pub struct NameServer {
 struct Container {
     served: Option<Served>,
     view: View,
+    projects: Projects,
     engine: Option<(EngineText, [OwnedFd; 2])>,
 }
 
@@ -211,6 +213,7 @@ impl NameServer {
             _ => return Err(ErrorKind::InvalidInput.into()),
         };
         let (scope, inode) = (Scope::parse(&entry.text), fstat(udp)?.st_ino);
+        container.projects = Projects::parse(&entry.text);
         if let Some(served) = container.served.as_mut().filter(|it| it.inode == inode) {
             (served.scope, served.other) = (scope, other);
             return container.apply();
@@ -311,6 +314,7 @@ impl Container {
         *listener.client.settings.write() = Settings {
             scope: scope.clone(),
             view: self.view.clone(),
+            projects: self.projects.clone(),
             relay,
             presence,
         };

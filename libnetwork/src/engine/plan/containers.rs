@@ -235,7 +235,9 @@ impl Claim<'_> {
         // With the names, so that an alias never leads past the service.
         let member = super::labels::member(facts, plan, self.container, self.attachment);
         let listed = super::listings::ports(facts, endpoint, self.container);
+        let claimed = super::labels::claimed(facts, endpoint, self.container);
         let is_known = has_names
+            && (claimed.is_none() || claimed == endpoint.claimed)
             && mac.is_none()
             && member == endpoint.member
             && listed == endpoint.listed_ports;
@@ -246,6 +248,7 @@ impl Claim<'_> {
                 member: Some(member),
                 is_serving: None,
                 listed_ports: Some(listed),
+                claimed,
                 mac,
             };
             // A container that the snapshot lacks may have got the address.
@@ -254,7 +257,7 @@ impl Claim<'_> {
             plan.add(
                 key(&endpoint.id),
                 self.subject(),
-                Action::Identify(endpoint.clone(), identity),
+                Action::Identify(endpoint.clone(), Box::new(identity)),
                 after,
             );
         }

@@ -6,9 +6,11 @@ use std::time::Duration;
 use networkdb::NetworkId;
 
 use super::{Action, Facts, LATE, Plan, SHORTLY};
+use crate::controller::Endpoint;
 use crate::definitions::Name;
 use crate::engine::{Attachment, Container, Role, Task};
 use crate::fault::{Subject, codes};
+use crate::services::access::Claimed;
 use crate::services::{LABEL_PREFIX, Labels, Member, Ports, is_for_containers, read_labels};
 
 /// Returns the place of a container in the services of one of its networks. It has one in each, but publishes ports only in one: a
@@ -35,6 +37,21 @@ pub(super) fn member(
         is_ready: container.is_ready,
         labels: Some(labels),
     })
+}
+
+/// Returns the access of a container to the network of an endpoint, if that needs it or the container has labels for it.
+pub(super) fn claimed(
+    facts: Facts<'_>,
+    endpoint: &Endpoint,
+    container: &Container,
+) -> Option<Claimed> {
+    let network = facts.definitions.get(&endpoint.network)?;
+    let is_needed = network.is_isolated() || endpoint.claimed.is_some();
+    let claimed = container
+        .claimed
+        .as_ref()
+        .filter(|it| is_needed || it.has_labels);
+    Some(claimed?.clone().named(&container.name))
 }
 
 /// Makes the services of labels last while a container has them, also a stopped one, or while swarm has the service. Reports labels
@@ -141,13 +158,17 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
             Duration::ZERO,
         );
     }
-    if container.labels.is_empty() {
+    let has_access = container.claimed.as_ref().is_some_and(|it| it.has_labels);
+    if container.labels.is_empty() && !has_access {
         return;
     }
     let (member, mut errors) = read(container);
-    if member.is_some() && !is_in_cluster && !super::returns::is_waiting(facts.snapshot, container)
+    let effect = member.map(|_| "it is in no service");
+    if let Some(effect) = effect.or(has_access.then_some("no rule protects it"))
+        && !is_in_cluster
+        && !super::returns::is_waiting(facts.snapshot, container)
     {
-        errors.push("it is in no network of the cluster, so it is in no service".to_owned());
+        errors.push(format!("it is in no network of the cluster, so {effect}"));
     }
     if !errors.is_empty() {
         let fault = codes::labels_invalid(&container.name, errors.join("; "))

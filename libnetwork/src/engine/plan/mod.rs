@@ -183,7 +183,7 @@ pub(super) enum Action {
     /// Do the same for an engine with a plugin.
     Replug(NetworkId, PlugRequest),
     /// Give an endpoint the names and the namespace of its container.
-    Identify(Endpoint, Identity),
+    Identify(Endpoint, Box<Identity>),
     /// Tell the name server about the networks of a container, and about the instance of the engine.
     SetView(Endpoint, String, View),
     /// Have the controller look at a container again. The engine may have added an interface at the end of its start, or in place of

@@ -375,7 +375,7 @@ fn conflict(own: &Settings, wanted: &Settings, requested: Requested) -> Option<&
     } else if own.mtu != wanted.mtu {
         Some("another MTU")
     } else if wanted.options.lacking_feature(&own.options).is_some() {
-        Some("other settings for multicast or discovery")
+        Some("other settings for multicast, discovery or isolation")
     } else if requested.is_subnet_given {
         ignored(own, wanted)
     } else {
@@ -403,6 +403,7 @@ fn is_copy(own: &Settings, wanted: &Settings) -> bool {
     // The engine need not know the options that can change.
     own.options.encrypted = wanted.options.encrypted;
     own.options.multicast = wanted.options.multicast;
+    own.options.isolated = wanted.options.isolated;
     own.options.discovery.clone_from(&wanted.options.discovery);
     own.options
         .driver

@@ -8,6 +8,7 @@
 //! | `engines` | filters at the bridges of engines, and the table `networkdb-engines`: their containers do not reach ours |
 //! | `ingress` | the table `networkdb-ingress`: published ports of services |
 //! | `exposed` | the table `networkdb-exposed`: nothing is forwarded through the interfaces that the host has in networks |
+//! | `rules` | the tables `networkdb-rules` in the namespace of an isolated network, and the filters at its ports |
 //! | `flows` | tracked flows, which follow the published ports of both |
 //! | `tunnels` | the table `networkdb-tunnels`: VXLAN only from members |
 //! | `source` | the table `networkdb-source`: WireGuard sends from the tunnel address |
@@ -38,6 +39,7 @@ mod others;
 mod paths;
 pub(super) mod ports;
 mod reconciler;
+pub(super) mod rules;
 mod source;
 mod tunnels;
 
@@ -46,6 +48,8 @@ pub use self::forwarding::needs_advertisements;
 pub use self::ingress::open_ports;
 pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation};
 pub use self::reconciler::{Firewall, Members, clear};
+#[doc(hidden)]
+pub use self::rules::{RefusedPacket, Rules, isolation_obstacle};
 pub use self::tunnels::Refused;
 pub(super) use self::tunnels::Tunnels;
 #[doc(hidden)]

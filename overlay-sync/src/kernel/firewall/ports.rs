@@ -6,17 +6,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use netlink_packet_route::link::InfoKind;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
+use crate::kernel::nft::sets::octets;
 use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::policy::send;
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::tc::{self, Match, Program, Verdict};
 use crate::kernel::sys::{addresses, rows};
-use crate::mac::Mac;
+use crate::mac::{Mac, link_local};
 
 /// Docker's bridge to the outside.
 pub const DOCKER_GATEWAY: &str = "docker_gwbridge";
@@ -25,7 +26,7 @@ pub const DOCKER_GATEWAY: &str = "docker_gwbridge";
 static FILTERS: Mutex<BTreeMap<(u32, u16), Program>> = Mutex::new(BTreeMap::new());
 
 /// Priorities of the filter of sources, and of that of destinations.
-const SOURCES: u16 = 28_260;
+pub(super) const SOURCES: u16 = 28_260;
 const DESTINATIONS: u16 = 28_261;
 
 /// Mark of the packets that the host has translated for an uplink, and the priority of the filter that requires it.
@@ -254,6 +255,13 @@ fn only_from(mac: Mac, own: &[IpNet], subnets: &[IpNet]) -> Program {
     program
 }
 
+/// Returns the filter for a container that sends only from its own addresses, and from the link-local one of its MAC address.
+pub(super) fn only_own(mac: Mac, ips: &[IpAddr]) -> Program {
+    let own = ips.iter().copied().chain([link_local(mac.bytes()).into()]);
+    let all = [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())];
+    only_from(mac, &Vec::from_iter(own.map(IpNet::from)), &all)
+}
+
 /// Returns the filter that passes ARP and neighbour discovery.
 fn only_discovery() -> Program {
     let mut program = Program::default();
@@ -299,13 +307,9 @@ fn drop_subnets(program: &mut Program, gateways: &[IpNet], receiver: &[&Match]) 
 
 /// Returns the match for an address in a subnet.
 fn prefix(offset: u32, net: IpNet) -> Match {
-    let bytes = match net.addr() {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    };
     Match {
         offset,
-        bytes,
+        bytes: octets(net.addr()),
         bits: net.prefix_len().into(),
     }
 }

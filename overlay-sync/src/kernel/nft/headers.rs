@@ -26,8 +26,8 @@ pub fn can_rewrite_headers() -> bool {
     if fs::metadata("/proc/self/ns/user").is_ok_and(|it| it.ino() == FIRST_USER_NAMESPACE) {
         return *KNOWN.get_or_init(|| true);
     }
-    match super::execute(None, &["--check", "-f", "-"], PROBE, false) {
-        Ok(_) => *KNOWN.get_or_init(|| true),
+    match super::check(PROBE) {
+        Ok(()) => *KNOWN.get_or_init(|| true),
         Err(error) if is_refusal(&error) => *KNOWN.get_or_init(|| false),
         // The caller's own rules fail for the same reason, and the next call tries again.
         Err(_) => true,

@@ -49,6 +49,11 @@ pub(super) fn apply(namespace: Option<&File>, script: &str) -> Result<(), Reques
     })
 }
 
+/// Returns the error that a script would have. Changes nothing.
+pub(super) fn check(script: &str) -> Result<(), RequestError> {
+    execute(None, &["--check", "-f", "-"], script, false).map(drop)
+}
+
 /// Reads a table of the family `inet`; returns `None` if it does not exist.
 pub(super) fn list(
     namespace: Option<&File>,

@@ -62,7 +62,7 @@ pub(super) fn request(kind: u16, family: u8, names: &[(u16, &str)]) -> Raw {
 }
 
 /// Returns true if a table exists.
-pub(super) fn has_table(family: u8, table: &str) -> Result<bool, RequestError> {
+pub(in crate::kernel) fn has_table(family: u8, table: &str) -> Result<bool, RequestError> {
     Ok(!dump(GET_TABLE, (family, table), |_| Some(()))?.is_empty())
 }
 

@@ -17,6 +17,12 @@ use crate::kernel::sys::socket::{Attributes, NESTED, Raw, RequestError, Socket, 
 /// Attribute of an element in a list (`NFTA_LIST_ELEM`).
 const LIST_ELEMENT: u16 = 1;
 
+/// Limit on the changes in one transaction, which must fit the buffer of a socket.
+const CHANGES_MAX: usize = 1_000;
+
+/// Elements by their set and their key, as the kernel has them. The value is empty in a set.
+pub(in crate::kernel) type Elements = BTreeMap<(Set, Vec<u8>), Vec<u8>>;
+
 /// A named set or map in the calling thread's namespace.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(in crate::kernel) struct Set {
@@ -56,7 +62,9 @@ impl Set {
         socket: &mut Socket,
         ip: IpAddr,
     ) -> Result<bool, RequestError> {
-        match socket.get(self.request_with(GET_ELEMENTS, ip, None), |_, _| Some(())) {
+        match socket.get(self.request_with(GET_ELEMENTS, &octets(ip), &[]), |_, _| {
+            Some(())
+        }) {
             Err(error) if error.is(Errno::NOENT) => Ok(false),
             found => Ok(found?.is_some()),
         }
@@ -67,14 +75,13 @@ impl Set {
         request(kind, self.family, &names)
     }
 
-    fn request_with(&self, kind: u16, key: IpAddr, value: Option<IpAddr>) -> Raw {
+    /// Returns the request for one element. The value is empty in a set.
+    fn request_with(&self, kind: u16, key: &[u8], value: &[u8]) -> Raw {
         let (mut element, mut nested) = (Vec::new(), Vec::new());
-        for (kind, ip) in [(KEY, key)].into_iter().chain(value.map(|it| (DATA, it))) {
+        let parts = [(KEY, key), (DATA, value)].into_iter();
+        for (kind, bytes) in parts.filter(|it| !it.1.is_empty()) {
             let mut data = Vec::new();
-            match ip {
-                IpAddr::V4(ip) => push_attribute(&mut data, VALUE, &ip.octets()),
-                IpAddr::V6(ip) => push_attribute(&mut data, VALUE, &ip.octets()),
-            }
+            push_attribute(&mut data, VALUE, bytes);
             push_attribute(&mut element, kind | NESTED, &data);
         }
         push_attribute(&mut nested, LIST_ELEMENT | NESTED, &element);
@@ -101,7 +108,7 @@ pub(in crate::kernel) fn change_addresses<'a>(
             table: table.to_owned(),
             name: set_for(name, *ip),
         };
-        set.request_with(kind, *ip, None)
+        set.request_with(kind, &octets(*ip), &[])
     };
     let deleted = deleted.map(|ip| (request(DELETE_ELEMENTS, ip), 0));
     let added = added.map(|ip| (request(NEW_ELEMENTS, ip), NLM_F_CREATE));
@@ -117,21 +124,62 @@ pub(in crate::kernel) fn change_maps(
     held: &AddressMaps,
     wanted: &AddressMaps,
 ) -> Result<(), RequestError> {
-    let request = |kind, (name, key): (&str, IpAddr), value| {
-        let map = Set {
-            family: INET,
-            table: table.to_owned(),
-            name: name.to_owned(),
+    let elements = |maps: &AddressMaps| {
+        let element = |((name, key), value): (&(&str, IpAddr), &IpAddr)| {
+            let map = Set {
+                family: INET,
+                table: table.to_owned(),
+                name: (*name).to_owned(),
+            };
+            ((map, octets(*key)), octets(*value))
         };
-        map.request_with(kind, key, value)
+        maps.iter().map(element).collect()
     };
-    let deleted = held
-        .iter()
-        .filter(|(key, it)| wanted.get(*key) != Some(*it));
-    let deleted = deleted.map(|(key, _)| (request(DELETE_ELEMENTS, *key, None), 0));
-    let added = wanted
-        .iter()
-        .filter(|(key, it)| held.get(*key) != Some(*it));
-    let added = added.map(|(key, it)| (request(NEW_ELEMENTS, *key, Some(*it)), NLM_F_CREATE));
-    generation::transact(|| netlink::transact(deleted.chain(added)))
+    let requests = requests(&elements(held), &elements(wanted));
+    generation::transact(|| netlink::transact(requests))
+}
+
+/// Reads the elements of some sets. One that is missing has none.
+pub(in crate::kernel) fn read(sets: impl Iterator<Item = Set>) -> Result<Elements, RequestError> {
+    let (mut socket, mut all) = (Socket::open_netfilter()?, Elements::new());
+    let parse = |_, answer: &[u8]| {
+        let field = |element, kind| Some(part(part(element, kind)?, VALUE)?.to_vec());
+        let listed = Attributes(part(answer.get(HEADER..)?, ELEMENTS)?);
+        let listed = listed.filter_map(|(_, it)| Some((field(it, KEY)?, field(it, DATA))));
+        Some(Vec::from_iter(listed))
+    };
+    for set in sets {
+        let listed = match socket.dump(set.request(GET_ELEMENTS), parse) {
+            Err(error) if error.is(Errno::NOENT) => Vec::new(),
+            listed => listed?,
+        };
+        let listed = listed.into_iter().flatten();
+        all.extend(listed.map(|(key, it)| ((set.clone(), key), it.unwrap_or_default())));
+    }
+    Ok(all)
+}
+
+/// Turns the `held` elements into the `wanted` ones. Many changes take several transactions, and the deletions come first.
+pub(in crate::kernel) fn change(held: &Elements, wanted: &Elements) -> Result<(), RequestError> {
+    let mut requests = requests(held, wanted).into_iter().peekable();
+    while requests.peek().is_some() {
+        generation::transact(|| netlink::transact(requests.by_ref().take(CHANGES_MAX)))?;
+    }
+    Ok(())
+}
+
+pub(in crate::kernel) fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
+}
+
+fn requests(held: &Elements, wanted: &Elements) -> Vec<(Raw, u16)> {
+    let deleted = held.iter().filter(|(key, it)| wanted.get(key) != Some(it));
+    let deleted = deleted.map(|((set, key), _)| (set.request_with(DELETE_ELEMENTS, key, &[]), 0));
+    let added = wanted.iter().filter(|(key, it)| held.get(key) != Some(it));
+    let added =
+        added.map(|((set, key), it)| (set.request_with(NEW_ELEMENTS, key, it), NLM_F_CREATE));
+    deleted.chain(added).collect()
 }

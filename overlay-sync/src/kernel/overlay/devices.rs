@@ -16,6 +16,7 @@ use tracing::info;
 
 use super::announcements::Unusual;
 use crate::kernel::Device;
+use crate::kernel::firewall::rules::{Held, Rules};
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::gro;
 use crate::kernel::sys::links::{self, LOOPBACK, Link, bridge_name, vxlan_name};
@@ -48,6 +49,7 @@ pub(in crate::kernel) struct OpenNamespace {
     /// host: the kernel reports a successful replacement but does not perform it.
     pub(in crate::kernel) groups: BTreeSet<(Vni, Mac)>,
     pub(super) unusual: Unusual,
+    rules: Held,
     file: File,
 }
 
@@ -94,8 +96,13 @@ impl OpenNamespace {
             socket,
             groups: BTreeSet::new(),
             unusual: Unusual::default(),
+            rules: Held::default(),
             file,
         }))
+    }
+
+    pub(super) fn set_rules(&mut self, rules: &Rules<'_>) -> Result<(), RequestError> {
+        self.rules.set((&self.file, &mut self.socket), rules)
     }
 
     /// Returns the file that refers to the namespace.

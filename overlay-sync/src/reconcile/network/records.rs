@@ -39,6 +39,7 @@ impl Network {
             Record::Peer(key, claim) => {
                 let row_keys = self.overlay.set(key.clone(), claim);
                 self.check_port_of(&key, now);
+                self.schedule_rules(now);
                 self.mark_pending(row_keys, now);
             }
             Record::Endpoint(key, claim) => {
@@ -55,6 +56,8 @@ impl Network {
         match key {
             RecordKey::Peer(key) => {
                 self.check_port_of(key, now);
+                self.set_access(key, None);
+                self.schedule_rules(now);
                 let row_keys = self.overlay.remove(key);
                 self.mark_pending(row_keys, now);
             }
@@ -109,6 +112,7 @@ impl Network {
     /// Removes the rows of an earlier run that lead to a host.
     pub(in crate::reconcile) fn forget_host(&mut self, host: IpAddr, now: Instant) {
         let row_keys = self.overlay.forget(host);
+        self.schedule_rules(now);
         if let Some(service_sync) = &mut self.service_sync {
             service_sync.adopted = self.overlay.adopted();
             service_sync.allow_removals(now);

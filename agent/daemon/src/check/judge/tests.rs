@@ -54,6 +54,7 @@ fn last_step_in(cluster: &Cluster, change: impl FnOnce(&mut Observed<'_>)) -> Ch
     });
     let mut observed = Observed {
         paths: vec![Path {
+            is_filtered: false,
             addresses: [flow.from.addresses[0], to.addresses[0]],
             sides: [side.clone(), side],
             received: Some([received.clone(), received]),

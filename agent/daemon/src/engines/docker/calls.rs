@@ -103,7 +103,7 @@ async fn perform(docker: &Docker, call: &str, body: &str) -> Result<Value> {
         "IpamDriver.ReleaseAddress" => to_value(docker.release_address(&parse(body)?).await?)?,
         "NetworkDriver.CreateNetwork" => to_value(docker.create_network(parse(body)?).await?)?,
         "NetworkDriver.CreateEndpoint" => to_value(docker.create_endpoint(&parse(body)?).await?)?,
-        "NetworkDriver.Join" => to_value(docker.join(parse(body)?)?)?,
+        "NetworkDriver.Join" => to_value(docker.join(parse(body)?).await?)?,
         _ => bail!("unknown call"),
     })
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use bollard::query_parameters::ListContainersOptions;
 use ipnet::IpNet;
 use libnetwork::controller::Endpoint;
 use libnetwork::dns;
@@ -17,7 +18,7 @@ use networkdb::internal::tasks;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::firewall::needs_advertisements;
 use tokio::join;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::observer::Observer;
@@ -29,6 +30,9 @@ const GENERIC: &str = "com.docker.network.generic";
 /// Interval between two looks at the namespace of a container that Docker creates, and their number.
 const ENTRY_PERIOD: Duration = Duration::from_millis(3);
 const ENTRIES_MAX: u32 = 3_000;
+
+/// Longest time for which a start waits until Docker has listed the labels of its container.
+const CLAIM_MAX: Duration = Duration::from_secs(2);
 
 impl Docker {
     /// Refuses a new network that cannot work.
@@ -137,7 +141,7 @@ impl Docker {
     }
 
     /// Passes the interface of an endpoint to Docker.
-    pub(super) fn join(&self, request: Join) -> Result<Joined> {
+    pub(super) async fn join(&self, request: Join) -> Result<Joined> {
         let endpoint = self.created.lock().remove(&request.endpoint_id);
         let endpoint =
             endpoint.context("it has restarted and does not know the endpoint; try again")?;
@@ -145,6 +149,16 @@ impl Docker {
             src_name: endpoint.interface.clone(),
             dst_prefix: "eth".to_owned(),
         });
+        let networks = self.definitions.known_networks();
+        if networks
+            .find(endpoint.network.as_str())
+            .is_some_and(|it| it.is_isolated())
+        {
+            let claimed = timeout(CLAIM_MAX, self.claim(&endpoint, &request)).await;
+            if let Err(error) = claimed.context("Docker does not answer").flatten() {
+                debug!(%error, "a container is refused until Docker reports its labels");
+            }
+        }
         let docker = self.clone();
         tasks::spawn_request(async move {
             if let Err(error) = docker.enter(&endpoint, &request).await {
@@ -155,6 +169,35 @@ impl Docker {
             interface_name,
             ..Joined::default()
         })
+    }
+
+    /// Gives an endpoint the labels of its container. Docker lists those during the start, but does not answer an inspection.
+    async fn claim(&self, endpoint: &Endpoint, request: &Join) -> Result<()> {
+        let daemon = self.client.daemon()?;
+        let name = name_of(&daemon, request).await?;
+        let options = ListContainersOptions {
+            all: true,
+            filters: Some([("name".to_owned(), vec![name.clone()])].into()),
+            ..ListContainersOptions::default()
+        };
+        let mut listed = daemon.api.list_containers(Some(options)).await?.into_iter();
+        let found = listed.find(|it| {
+            it.names
+                .iter()
+                .flatten()
+                .any(|it| *it == format!("/{name}"))
+        });
+        let found = found.context("Docker does not list the container")?;
+        let mut labels = found.labels.into_iter().flatten().collect();
+        let image = [found.image_id, found.image].map(Option::unwrap_or_default);
+        let (claimed, _) = daemon
+            .images
+            .separate(&mut labels, (&image[0], &image[1]))
+            .await?;
+        Ok(self
+            .reconciler
+            .claim(endpoint, claimed.named(&name))
+            .await?)
     }
 
     /// Routes the multicast of a container as soon as Docker has moved the interface there. A program may join a group at once.
@@ -177,24 +220,27 @@ impl Docker {
             tasks::spawn_request(self.clone().route_multicast(endpoint.clone()));
             anyhow::Ok(namespace)
         };
-        // Docker describes the network also while it starts the container.
-        let (network, namespace) = join!(
-            daemon.api.inspect_network(&request.network_id, None),
-            entered
-        );
-        let mut containers = network?.containers.into_iter().flatten();
-        let container =
-            containers.find(|(_, it)| it.endpoint_id.as_ref() == Some(&request.endpoint_id));
-        let name = container
-            .and_then(|(_, it)| it.name)
-            .context("the network lacks the endpoint")?;
+        let (name, namespace) = join!(name_of(&daemon, request), entered);
         let address = endpoint
             .addresses
             .first()
             .context("the endpoint has no address")?;
-        daemon.enter(&name, (&request.network_id, address.addr()), namespace?);
+        daemon.enter(&name?, (&request.network_id, address.addr()), namespace?);
         Ok(())
     }
+}
+
+/// Returns the name of the container that joins. Docker describes the network also while it starts that.
+async fn name_of(daemon: &Observer, request: &Join) -> Result<String> {
+    let network = daemon
+        .api
+        .inspect_network(&request.network_id, None)
+        .await?;
+    let mut containers = network.containers.into_iter().flatten();
+    let found = containers.find(|(_, it)| it.endpoint_id.as_ref() == Some(&request.endpoint_id));
+    found
+        .and_then(|(_, it)| it.name)
+        .context("the network lacks the endpoint")
 }
 
 /// Waits until Docker has opened its name server in a namespace, and returns the path of that.

@@ -5,12 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::errors::Error;
-use bollard::models::ContainerInspectResponse;
+use libnetwork::services::access::Claimed;
 use libnetwork::services::image::{ImageLabels, Inherited};
 use networkdb::{Key, Table};
 use tracing::warn;
 
 type Labels = BTreeMap<String, String>;
+
+/// Marks the stored labels that include those of Compose. Release 0.1.4 has left them out.
+const COMPLETE: &str = "complete";
 
 /// The images of a daemon.
 #[derive(Debug)]
@@ -30,33 +33,27 @@ impl Images {
         }
     }
 
-    /// Removes the labels that have no effect from the description of a container. Returns those that it has from its image.
+    /// Removes the labels that have no effect from those of a container, which has an image with an id and a name. Returns its access to
+    /// isolated networks, and the labels that it has from that image.
     pub(super) async fn separate(
         &self,
-        found: &mut ContainerInspectResponse,
-    ) -> Result<Option<Inherited>, Error> {
-        let config = found.config.get_or_insert_default();
-        let mut labels: Labels = config.labels.clone().into_iter().flatten().collect();
-        if !self.setting.needs_image(&labels) {
-            return Ok(None);
+        labels: &mut Labels,
+        (id, name): (&str, &str),
+    ) -> Result<(Claimed, Option<Inherited>), Error> {
+        if !self.setting.needs_image(labels) {
+            return Ok(Default::default());
         }
-        let of_image = match self
-            .labels(found.image.as_deref().unwrap_or_default())
-            .await
-        {
+        let of_image = match self.labels(id).await {
             Ok(labels) => Ok(labels),
             Err(Error::DockerResponseServerError { message, .. }) => Err(message),
             // The container is inspected again.
             Err(error) => return Err(error),
         };
-        let image = config.image.as_deref().unwrap_or_default();
-        let inherited = self.setting.apply(
-            &mut labels,
-            image,
-            of_image.as_ref().map_err(String::as_str),
-        );
-        config.labels = Some(labels.into_iter().collect());
-        Ok(inherited)
+        let of_image = of_image.as_ref().map_err(String::as_str);
+        Ok((
+            Claimed::take(labels, of_image),
+            self.setting.apply(labels, name, of_image),
+        ))
     }
 
     /// Returns the ids of the images whose labels are stored.
@@ -73,13 +70,18 @@ impl Images {
     }
 
     async fn labels(&self, id: &str) -> Result<Labels, Error> {
-        if let Ok(Some(stored)) = self.known.get(id) {
-            return Ok(stored.value);
-        }
-        let config = self.api.inspect_image(id).await?.config;
+        let stored = self.known.get(id).ok().flatten().map(|it| it.value);
+        let config = match stored {
+            Some(stored) if stored.contains_key(COMPLETE) => return Ok(stored),
+            stored => match (self.api.inspect_image(id).await, stored) {
+                (Err(Error::DockerResponseServerError { .. }), Some(stored)) => return Ok(stored),
+                (found, _) => found?.config,
+            },
+        };
         let labels = config.and_then(|it| it.labels).into_iter().flatten();
         let labels: Labels = labels
             .filter(|(key, _)| ImageLabels::matters(key))
+            .chain([(COMPLETE.to_owned(), String::new())])
             .collect();
         if let Err(error) = self.known.put(id, &labels).await {
             warn!(image = id, %error, "cannot store the labels of an image");

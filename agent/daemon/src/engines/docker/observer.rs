@@ -80,7 +80,7 @@ pub(super) struct Observer {
     pub(super) process: PathBuf,
     pub(super) swarm: Arc<Follower>,
     changed: Arc<Notify>,
-    images: Images,
+    pub(super) images: Images,
     inspections: Semaphore,
     state: Mutex<State>,
 }
@@ -312,9 +312,15 @@ impl Observer {
             let with_volume = found.as_ref().ok().and_then(describe::service_with_volume);
             let described = async {
                 let mut found = found?;
-                let inherited = self.images.separate(&mut found).await?;
+                let config = found.config.get_or_insert_default();
+                let mut labels = config.labels.take().into_iter().flatten().collect();
+                let image =
+                    [&found.image, &config.image].map(|it| it.as_deref().unwrap_or_default());
+                let (claimed, inherited) = self.images.separate(&mut labels, image.into()).await?;
+                config.labels = Some(labels.into_iter().collect());
                 let (mut container, has_policy) = describe::inspected(found, &self.process);
                 container.inherited.extend(inherited);
+                container.claimed = Some(claimed);
                 Ok((container, has_policy))
             };
             let found = described.await;

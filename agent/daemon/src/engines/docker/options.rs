@@ -77,7 +77,7 @@ fn refusal(name: &str, value: &str) -> Option<&'static str> {
         ),
         "enable_icc" => (
             TRUE,
-            "containers of one network reach each other; use separate networks",
+            "use the option isolated=true, and the label networkdb.allow",
         ),
         "enable_ip_masquerade" => (
             TRUE,

@@ -11,6 +11,7 @@ use diagnostic::Method;
 use libnetwork::cluster::Definitions;
 use libnetwork::engine::{Engine, EngineError, Settings, Snapshot, SwarmChange};
 use libnetwork::fault::{Reporting, codes};
+use libnetwork::services::access::Claimed;
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Fault, NetworkDefinition, Subject};
 use networkdb::internal::tasks::now;
@@ -340,6 +341,7 @@ impl Reading {
         let id = &container.image_id;
         // A container with `--rootfs` has no image.
         if id.is_empty() || !setting.needs_image(&container.labels) {
+            container.claimed = Claimed::take(&mut container.labels, Ok(&BTreeMap::new()));
             return Ok(());
         }
         let mut error = "Podman does not have it".to_owned();
@@ -355,6 +357,7 @@ impl Reading {
             .get(id)
             .map(|it| &it.labels)
             .ok_or(error.as_str());
+        container.claimed = Claimed::take(&mut container.labels, of_image);
         container.inherited = setting.apply(&mut container.labels, &container.image, of_image);
         Ok(())
     }

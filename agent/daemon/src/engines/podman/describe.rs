@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use libnetwork::engine::{self, Attachment, Container, Health, Settings};
+use libnetwork::services::access::Claimed;
 use libnetwork::services::image::Inherited;
 use libnetwork::services::is_own_label;
 use libnetwork::{NetworkDefinition, Networks};
@@ -36,6 +37,8 @@ pub(super) struct Listed {
     pub(super) image_id: String,
     #[serde(skip)]
     pub(super) inherited: Option<Inherited>,
+    #[serde(skip)]
+    pub(super) claimed: Claimed,
     pod: String,
     pod_name: String,
     /// It holds the namespace of its pod.
@@ -226,6 +229,7 @@ fn container(listed: &Listed, inspected: &Inspected, is_refused: bool) -> Contai
     (container.is_running, container.health) = (listed.is_running(), listed.health());
     container.labels = listed.own_labels().collect();
     container.inherited.extend(listed.inherited.clone());
+    container.claimed = Some(listed.claimed.clone());
     let details = &mut container.details;
     (details.image, details.created, details.labels) =
         (listed.image.clone(), created.clone(), listed.labels.clone());
@@ -294,6 +298,9 @@ fn add_members(pod: &mut Container, members: &[&Listed]) {
     pod.health = health.or(serving.is_empty().then_some(Health::Starting));
     pod.inherited
         .extend(members.iter().filter_map(|it| it.inherited.clone()));
+    members
+        .iter()
+        .for_each(|it| pod.claimed.get_or_insert_default().merge(&it.claimed));
     for (key, value) in members.iter().flat_map(|it| it.own_labels()) {
         pod.labels.entry(key).or_insert(value);
     }

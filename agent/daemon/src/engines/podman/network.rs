@@ -165,7 +165,7 @@ impl Network {
                 _ if settings.options.read_feature(name, value)? => {}
                 _ => {
                     return Err(format!(
-                        "the option {name:?}={value:?} is not supported; there are mtu=BYTES, encrypted, multicast, discovery and discovery-prefix"
+                        "the option {name:?}={value:?} is not supported; there are mtu=BYTES, encrypted, isolated, multicast, discovery and discovery-prefix"
                     ));
                 }
             }

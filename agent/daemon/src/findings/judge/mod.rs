@@ -11,6 +11,7 @@ mod services;
 
 use libnetwork::fault::Coded;
 
+pub(super) use self::datapath::RECORDS_MAX;
 use super::codes;
 use super::facts::Facts;
 use super::tracker::Cause;

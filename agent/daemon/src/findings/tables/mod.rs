@@ -3,6 +3,7 @@
 //! A walk takes too long for each reading. So it keeps only what is wrong, which the judge takes like the faults of other parts.
 
 pub(super) mod definitions;
+mod isolation;
 mod overlap;
 pub(super) mod records;
 pub(crate) mod underlay;
@@ -63,6 +64,9 @@ pub(in crate::findings) fn walk(
         let records = read_network(db, &network, members, &mut facts.causes);
         if let Some(network) = networks.find(network.as_str()) {
             definitions::misplaced(network, &services, &records, &mut facts.causes);
+            if network.is_isolated() {
+                isolation::of_records(network, &records, &mut facts.causes);
+            }
         }
         for (table, key) in &records.unreadable {
             let cause = codes::record_invalid(
@@ -96,6 +100,7 @@ pub(in crate::findings) fn walk(
         facts.causes.push(Cause::new("encryption", cause));
     }
     facts.is_all_encrypted = is_used && networks.iter().all(|it| it.is_encrypted());
+    isolation::of_definitions(&networks, hosts, &mut facts.causes);
     facts.revoked = Revocations::read(db);
     facts.underlay = underlay::find(&networks, hosts, &mut facts.causes);
     held_addresses(db, &networks, &mut facts.causes);

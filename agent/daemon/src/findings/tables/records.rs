@@ -1,8 +1,10 @@
 //! Records of Docker's overlay networks with addresses.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointMessage, PEER_TABLE, PeerMessage};
+use overlay_sync::rules::Access;
 use prost::Message;
 
 /// The records of a network with their keys.
@@ -10,6 +12,8 @@ use prost::Message;
 pub(in crate::findings) struct Records {
     pub(in crate::findings) endpoints: Vec<(String, EndpointMessage)>,
     pub(in crate::findings) peers: Vec<(String, PeerMessage)>,
+    /// The further fields of the peers in an isolated network.
+    pub(in crate::findings) access: BTreeMap<String, Access>,
     /// Table and key of values that are no records.
     pub(in crate::findings) unreadable: Vec<(&'static str, String)>,
 }
@@ -23,7 +27,11 @@ impl Records {
                 Err(_) => self.unreadable.push((ENDPOINT_TABLE, key.to_owned())),
             },
             PEER_TABLE => match PeerMessage::decode(value) {
-                Ok(record) => self.peers.push((key.to_owned(), record)),
+                Ok(record) => {
+                    self.peers.push((key.to_owned(), record));
+                    self.access
+                        .extend(Access::of_record(value).map(|it| (key.to_owned(), it)));
+                }
                 Err(_) => self.unreadable.push((PEER_TABLE, key.to_owned())),
             },
             _ => {}

@@ -16,7 +16,8 @@ use super::devices::{Carrier, DeviceError, OpenNamespace};
 use super::interfaces;
 use super::monitor::{Monitor, Unreported};
 use crate::kernel::fast_path::{FastPath, KernelFastPath};
-use crate::kernel::firewall::{Firewall, Tunnels};
+use crate::kernel::firewall::rules::take_refused;
+use crate::kernel::firewall::{Firewall, RefusedPacket, Rules, Tunnels};
 use crate::kernel::sys::links::{self, Link, vxlan_name};
 use crate::kernel::sys::mounts::are_private;
 use crate::kernel::sys::netns::Namespaces;
@@ -451,6 +452,18 @@ impl Kernel for NetlinkKernel {
 
     fn fast_path(&mut self) -> Option<&mut dyn FastPath> {
         Some(self.fast_path.as_mut()?)
+    }
+
+    fn set_rules(&mut self, network: &NetworkId, rules: &Rules<'_>) -> Result<(), KernelError> {
+        let set = self.namespace(network)?.map(|it| it.set_rules(rules));
+        let to_error = |error| kernel_error(format!("isolate network {network}"), error);
+        set.unwrap_or(Ok(())).map_err(to_error)
+    }
+
+    fn take_refused(&mut self, network: &NetworkId) -> Result<Vec<RefusedPacket>, KernelError> {
+        let taken = self.namespace(network)?.map(|it| take_refused(it.file()));
+        let to_error = |error| kernel_error(read_operation(network), error);
+        taken.unwrap_or(Ok(Vec::new())).map_err(to_error)
     }
 
     fn set_flooding(

@@ -1,0 +1,69 @@
+//! Judges the labels of the two ends in an isolated network.
+
+use overlay_sync::Isolation;
+use overlay_sync::rules::port_text;
+
+use super::{Judged, Observed, Path, ok, skipped};
+use crate::api::check::Step;
+use crate::names::{argument, foreign, shown};
+use crate::rpc::probe::Connected;
+
+impl<'a> Observed<'a> {
+    pub(super) fn rules(&self, path: &Path<'a>) -> Judged {
+        let (step, from, to) = (Step::Rules, self.flow.from, path.to);
+        if from == to {
+            return ok(step, "a container always reaches itself");
+        }
+        let (Some(client), Some(server)) = (from.access(), to.access()) else {
+            let unknown = if from.identity.is_none() { from } else { to };
+            let text = format!(
+                "the labels of {} are not known to its host, so the network refuses it",
+                unknown.name
+            );
+            let remedy = format!("on {} run: networkdb status", shown(self.host(unknown)));
+            return self.fail(step, unknown, text, &remedy);
+        };
+        let at = path.port.map(|it| format!(" at port {}", port_text(it)));
+        let (who, whom) = (foreign(&server.identity), foreign(&client.identity));
+        let whom = format!("{whom}{}", at.unwrap_or_default());
+        if server.admits(&client, path.port) {
+            return ok(step, &format!("{who} admits {whom}"));
+        }
+        let label = server.admitting([(client.identity.as_str(), path.port)].into_iter());
+        let label = argument(&format!("networkdb.allow={label}"));
+        let text = format!("{who} does not admit {whom}");
+        match self.isolation() == Isolation::Watch {
+            true => ok(
+                step,
+                &format!("{text}, but the network only watches; it will need the label {label}"),
+            ),
+            false => self.fail(
+                step,
+                to,
+                text,
+                &format!("create {} again with the label {label}", to.name),
+            ),
+        }
+    }
+
+    /// Judges a step that needs probes, unless the rules would refuse those.
+    pub(super) fn probed(&self, path: &Path<'a>, step: Step) -> Judged {
+        let is_answered = matches!(
+            path.connected,
+            Some(Ok(Connected::Yes | Connected::Refused))
+        );
+        match (path.is_filtered, step == Step::Tunnel) {
+            (false, true) => self.tunnel(path),
+            (false, false) => self.large_packets(path),
+            (true, true) if is_answered => ok(step, "TCP packets pass in both directions"),
+            (true, _) => skipped(
+                step,
+                "the rules let no probe pass; `networkdb status` tests the tunnels",
+            ),
+        }
+    }
+
+    pub(super) fn isolation(&self) -> Isolation {
+        self.cluster.isolation(&self.flow.from.network)
+    }
+}

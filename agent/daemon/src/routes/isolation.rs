@@ -1,0 +1,102 @@
+//! Changes the isolation of a network on all its hosts, and sets the access of an endpoint.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::middleware::from_fn;
+use diagnostic::api::{JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use libnetwork::NetworkDefinition;
+use libnetwork::hosts::Capability;
+use libnetwork::services::access::Claimed;
+use overlay_sync::Isolation;
+use utoipa_axum::routes;
+
+use super::encryption::refusals;
+use super::endpoints::{EndpointPath, attach_problem};
+use crate::api::endpoints::EndpointAccess;
+use crate::encryption::Question;
+use crate::names::shown;
+use crate::parts::Parts;
+use crate::rpc::Rpc;
+
+/// Returns all endpoints with their part of the document.
+pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
+    let router = OpenApiRouter::new().routes(routes!(set_access));
+    router
+        .route_layer(from_fn(no_query))
+        .with_state(parts.clone())
+}
+
+/// Refuses to isolate an open network unless each of its hosts says that it can.
+pub(super) async fn check(
+    rpc: &Rpc,
+    network: &NetworkDefinition,
+    mode: Isolation,
+) -> Result<(), Problem> {
+    if mode.is_off() || network.is_isolated() {
+        return Ok(());
+    }
+    let upgraded = rpc.parts.definitions.require(Capability::Isolation).await?;
+    upgraded.map_err(Problem::upgrade_needed)?;
+    let (name, unable) = (
+        &network.name,
+        refusals(rpc, &network.id(), Question::CanIsolate).await?,
+    );
+    unable.map_or(Ok(()), |hosts| {
+        Err(Problem::no_data_path(format!(
+            "network {name} stays open, because these hosts cannot isolate its containers: {hosts}. `networkdb node rm HOST` removes a host that will not return"
+        )))
+    })
+}
+
+/// Waits until all hosts of a network have its mode, and names those that do not confirm it.
+pub(super) async fn confirm(rpc: &Rpc, network: &NetworkDefinition) -> Result<(), Problem> {
+    let (id, name, mode) = (network.id(), &network.name, network.isolation());
+    let missing = refusals(rpc, &id, Question::Isolates(id.clone(), mode)).await?;
+    missing.map_or(Ok(()), |hosts| {
+        Err(Problem::no_consent(format!(
+            "network {name} has isolated={mode} now, but these hosts have not confirmed it: {hosts}. Each follows when its agent can"
+        )))
+    })
+}
+
+/// Sets the identity of an endpoint of this host in an isolated network, and the clients that it admits.
+///
+/// Containers of an engine use labels instead.
+#[utoipa::path(put, path = "/v1/endpoints/{network}/{endpoint}/access", tag = "endpoints", operation_id = "setEndpointAccess",
+    params(EndpointPath), request_body = EndpointAccess, responses(
+    (status = 204, description = "The rules of this host have it."),
+    (status = 404, description = "There is no such endpoint on this host.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "A member is malformed, or the container belongs to an engine.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn set_access(
+    State(parts): State<Parts>,
+    PathParams(of): PathParams<EndpointPath>,
+    JsonBody(wanted): JsonBody<EndpointAccess>,
+) -> Result<StatusCode, Problem> {
+    let (controller, network) = (parts.controller()?, parts.network_id(&of.network));
+    let claimed = Claimed::of_flags(wanted.identity.as_deref(), wanted.allow.as_deref());
+    let claimed = claimed.map_err(Problem::shape)?;
+    let network = network
+        .as_ref()
+        .map_or(of.network.as_str(), |it| it.as_str());
+    let mut endpoints = controller.endpoints().into_iter();
+    let found =
+        endpoints.find(|it| it.network.as_str() == network && it.name.as_str() == of.endpoint);
+    let missing = || {
+        format!(
+            "this host has no endpoint {} in that network",
+            shown(&of.endpoint)
+        )
+    };
+    let endpoint = found.ok_or_else(|| Problem::unknown_endpoint(missing()))?;
+    if endpoint.engine().is_some() {
+        return Err(Problem::shape(
+            "a container of an engine has the labels networkdb.identity and networkdb.allow",
+        ));
+    }
+    let set = controller.claim(&endpoint, claimed).await;
+    set.map(|()| StatusCode::NO_CONTENT).map_err(attach_problem)
+}

@@ -1,0 +1,53 @@
+//! `networkdb network refused`: lists the connections that an isolated network refuses, and the labels that would admit them.
+
+use agent::api::networks::NetworkDetails;
+use anyhow::{Context as _, Result};
+use daemon::names::line;
+use daemon::process::{print_error, print_line};
+use diagnostic::Client;
+use overlay_sync::Isolation;
+use serde_json::json;
+
+use super::cluster;
+use super::report::{Refused, print_json, print_table};
+use crate::commands::args::{ExposeArgs, OutputFormat};
+
+pub(super) async fn run(client: &Client, args: &ExposeArgs) -> Result<()> {
+    let details = agent::call(client, &NetworkDetails::get(&args.network)).await?;
+    let (id, name) = (details.definition.id.as_str(), &details.definition.name);
+    if details.isolated.is_off() {
+        let advice =
+            format!("to see what it would, run: networkdb network update {name} --isolated=watch");
+        return Err(Refused(format!(
+            "network {name} is not isolated, so it refuses nothing; {advice}"
+        ))
+        .into());
+    }
+    let cluster = cluster::read(client, false).await?;
+    cluster::warn_of_silent(cluster.hosts.iter());
+    let network = cluster.networks.iter().find(|it| it.id == id);
+    let network = network.context("the network was removed")?;
+    let (refused, labels) = (&network.refused, &network.suggested_labels);
+    if args.output == OutputFormat::Json {
+        return print_json(
+            &json!({"isolated": details.isolated, "refused": refused, "suggested_labels": labels}),
+        );
+    }
+    let rows = refused.iter().map(|it| {
+        let port = format!("{}/{}", it.port, it.protocol.name());
+        [line(&it.client), line(&it.server), port]
+    });
+    print_table(["CLIENT", "SERVER", "PORT"], rows);
+    if !labels.is_empty() {
+        print_line("\nThese labels admit all of them. Keep only the entries that you want:");
+    }
+    for (server, label) in labels {
+        print_line(&line(&format!("{server}: networkdb.allow={label}")));
+    }
+    if details.isolated == Isolation::Watch {
+        print_error(&format!(
+            "network {name} only watches. To refuse these connections, run: networkdb network update {name} --isolated"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,214 @@
+//! Finds the identity of a container in isolated networks, and the clients that it admits. Does no I/O.
+//!
+//! No label of an image counts. Compose writes its project into the images that it builds, but not the hash of a container's settings.
+
+use std::collections::BTreeMap;
+
+use overlay_sync::rules::{ALLOW_MAX, Access, is_identity};
+use serde::{Deserialize, Serialize};
+
+use super::excerpt;
+use super::image::{SWARM_SERVICE, SWARM_TASK};
+use super::member::unquoted;
+
+pub(super) const ALLOW: &str = "networkdb.allow";
+pub(super) const IDENTITY: &str = "networkdb.identity";
+
+const PROJECT: &str = "com.docker.compose.project";
+const SERVICE: &str = "com.docker.compose.service";
+const HASHES: [&str; 2] = [
+    "com.docker.compose.config-hash",
+    "io.podman.compose.config-hash",
+];
+const STACK: &str = "com.docker.stack.namespace";
+
+/// The labels of engines that decide an identity.
+pub(super) const OF_ENGINES: [&str; 6] =
+    [PROJECT, SERVICE, HASHES[0], HASHES[1], STACK, SWARM_TASK];
+
+type Labels = BTreeMap<String, String>;
+
+/// What the labels of a container say about its access.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Claimed {
+    /// Its identity; `None` if that follows from its name.
+    identity: Option<String>,
+    allow: Option<String>,
+    /// The labels that have no effect, each with the reason.
+    errors: Vec<String>,
+    /// It has one of our two labels.
+    pub(crate) has_labels: bool,
+}
+
+impl Claimed {
+    /// Reads the labels of a container, and removes our two from them.
+    pub fn take(labels: &mut Labels, of_image: Result<&Labels, &str>) -> Self {
+        let own = |key: &str| {
+            let value = labels.get(key)?;
+            (of_image.ok()?.get(key) != Some(value)).then_some(value)
+        };
+        let mut claimed = Self::default();
+        let [allow, identity] = [ALLOW, IDENTITY].map(|key| {
+            let is_overridden = of_image.is_ok_and(|it| it.contains_key(key));
+            let value = labels.get(key).map(|it| unquoted(it));
+            let value = value.filter(|it| !(is_overridden && it.is_empty()))?;
+            claimed.has_labels = true;
+            if own(key).is_none() && of_image.is_ok() {
+                let error = "has no effect, because its image has that label with the same value";
+                claimed.errors.push(format!("label {key} {error}"));
+            }
+            Some(own(key).map(|_| value))
+        });
+        // One more byte shows that it is too long.
+        let cut = |it: &str| it.chars().take(ALLOW_MAX + 1).collect();
+        claimed.allow = allow.map(|it| cut(it.unwrap_or("none")));
+        let is_composed = HASHES.into_iter().any(|it| own(it).is_some());
+        let is_composed = is_composed || own(PROJECT).and(own(SERVICE)).is_some();
+        let composed = labels.get(PROJECT).zip(labels.get(SERVICE));
+        let composed = composed.map(|(project, service)| format!("{project}/{service}"));
+        let task = own(SWARM_TASK).and(labels.get(SWARM_SERVICE));
+        let stacked = task.zip(own(STACK)).and_then(|(service, stack)| {
+            let short = service.strip_prefix(stack.as_str())?.strip_prefix('_')?;
+            Some(format!("{stack}/{short}"))
+        });
+        let of_engine = stacked.or(composed.filter(|_| is_composed && task.is_none()));
+        let identity = identity.flatten().map(|it| it.trim().to_owned());
+        if of_engine.is_some() && identity.is_some() {
+            let error = format!("label {IDENTITY} has no effect, because it is in a project");
+            claimed.errors.push(error);
+        }
+        if let Some(wrong) = of_engine
+            .as_ref()
+            .or(identity.as_ref())
+            .filter(|it| !is_identity(it))
+        {
+            let error = format!("its identity {:?} is not PROJECT/SERVICE", excerpt(wrong));
+            claimed.errors.push(error);
+        }
+        // The name of a task changes with each update.
+        let identity = of_engine.or(identity).filter(|it| is_identity(it));
+        let identity = identity.or(task.map(|service| format!("/{service}")));
+        claimed.identity = identity.map(|it| it.to_ascii_lowercase());
+        let unknown = of_image.err().map(|it| {
+            format!("its labels do not count, because those of its image are unknown: {it:.200}")
+        });
+        claimed.errors.extend(unknown);
+        labels.retain(|key, _| ![ALLOW, IDENTITY].contains(&key.as_str()));
+        claimed
+    }
+
+    /// Does the same for the flags of a command. Returns the reason if one is malformed.
+    pub fn of_flags(identity: Option<&str>, allow: Option<&str>) -> Result<Self, String> {
+        let given = [(IDENTITY, identity), (ALLOW, allow)].into_iter();
+        let given = given.filter_map(|(key, it)| Some((key.to_owned(), it?.to_owned())));
+        let claimed = Self::take(&mut given.collect(), Ok(&Labels::new()));
+        let error = claimed.errors().into_iter().next();
+        error.map_or(Ok(claimed), Err)
+    }
+
+    /// Adds the labels of another container in the same network namespace. The first identity counts, and all entries do.
+    pub fn merge(&mut self, other: &Self) {
+        self.identity = self.identity.take().or(other.identity.clone());
+        let mut lists = Vec::from_iter(self.allow.iter().chain(&other.allow).cloned());
+        lists.dedup();
+        self.allow = (!lists.is_empty()).then(|| lists.join(","));
+        self.errors.extend(other.errors.iter().cloned());
+        self.has_labels |= other.has_labels;
+    }
+
+    /// Lets a container without an identity count by a name.
+    #[must_use]
+    pub fn named(mut self, name: &str) -> Self {
+        self.identity
+            .get_or_insert_with(|| format!("/{name}").to_ascii_lowercase());
+        self
+    }
+
+    /// Returns the access of a container with a name.
+    pub(crate) fn access(&self, name: &str) -> Access {
+        let Self {
+            identity, allow, ..
+        } = self.clone().named(name);
+        Access::new(&identity.unwrap_or_default(), allow.as_deref())
+    }
+
+    /// Describes the labels and the entries that have no effect.
+    pub(crate) fn errors(&self) -> Vec<String> {
+        [self.errors.clone(), self.access("").errors()].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Pairs<'a> = &'a [(&'a str, &'a str)];
+
+    const BUILT: Pairs<'_> = &[(PROJECT, "shop"), (SERVICE, "web")];
+
+    /// Returns identity, label and number of errors of the container `c`, whose labels the engine has merged with those of its image.
+    fn read(image: Pairs<'_>, own: Pairs<'_>) -> (String, Option<String>, usize) {
+        let map = |all: Pairs<'_>| {
+            Labels::from_iter(
+                all.iter()
+                    .map(|(key, it)| ((*key).to_owned(), (*it).to_owned())),
+            )
+        };
+        let mut labels = map(&[image, own].concat());
+        let claimed = Claimed::take(&mut labels, Ok(&map(image)));
+        assert!(!labels.contains_key(ALLOW) && !labels.contains_key(IDENTITY));
+        let access = claimed.access("C");
+        (access.identity, access.allow, claimed.errors().len())
+    }
+
+    #[test]
+    fn identity_comes_from_the_engine_or_the_user_and_never_from_the_image() {
+        let committed = [BUILT, &[(HASHES[0], "1")]].concat();
+        let task: Pairs<'_> = &[(SWARM_TASK, "t"), (SWARM_SERVICE, "shop_db")];
+        let stacked = [task, &[(STACK, "shop")]].concat();
+        for (image, own, identity, errors) in [
+            (&[][..], &[][..], "/c", 0),
+            (&[], BUILT, "shop/web", 0),
+            (BUILT, &[], "/c", 0),
+            (BUILT, &[(PROJECT, "blog")], "/c", 0),
+            (BUILT, &[(HASHES[0], "1")], "shop/web", 0),
+            (&committed, &[], "/c", 0),
+            (&committed, &[(HASHES[0], "2")], "shop/web", 0),
+            (&[], &stacked, "shop/db", 0),
+            (&stacked, &[], "/c", 0),
+            (&[(STACK, "shop")], task, "/shop_db", 0),
+            (&[], &[(IDENTITY, "'Shop/Backup'")], "shop/backup", 0),
+            (BUILT, &[(IDENTITY, "shop/backup")], "shop/backup", 0),
+            (&[(IDENTITY, "shop/backup")], &[], "/c", 1),
+            (&[], &[(IDENTITY, "host")], "/c", 1),
+            (&[], &[(IDENTITY, "shop/*")], "/c", 1),
+            (&[], &[BUILT[0], BUILT[1], (IDENTITY, "a/b")], "shop/web", 1),
+        ] {
+            assert_eq!(
+                read(image, own),
+                (identity.to_owned(), None, errors),
+                "{image:?} {own:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn label_of_an_image_admits_nothing() {
+        let all: Pairs<'_> = &[(ALLOW, "all")];
+        for (image, own, allow, errors) in [
+            (all, &[][..], Some("none"), 1),
+            (all, &[(ALLOW, "web")], Some("web"), 0),
+            (all, &[(ALLOW, "")], None, 0),
+            (&[], &[(ALLOW, "")], Some(""), 1),
+        ] {
+            let (_, found, count) = read(image, own);
+            assert_eq!((found.as_deref(), count), (allow, errors), "{own:?}");
+        }
+        let mut labels =
+            Labels::from([ALLOW, PROJECT, SERVICE].map(|it| (it.to_owned(), "all".to_owned())));
+        let unknown = Claimed::take(&mut labels, Err("it was removed"));
+        assert_eq!(unknown.access("c"), Access::new("/c", Some("none")));
+        assert_eq!(unknown.errors().len(), 1);
+    }
+}

@@ -1,0 +1,51 @@
+//! Requests about isolated networks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use networkdb::NetworkId;
+use tokio::time::sleep;
+
+use super::{DataPath, Ended, Request};
+use crate::rules::{Isolation, RefusedConnection};
+
+/// Pause between two looks at a network whose definition has just changed, and their number.
+const PAUSE: Duration = Duration::from_millis(10);
+const LOOKS: u32 = 500;
+
+/// The isolated networks of a host, each with its mode and the connections that it has refused.
+pub(crate) type Refusals = BTreeMap<NetworkId, (Isolation, Vec<RefusedConnection>)>;
+
+impl DataPath {
+    /// Sets the mode of some networks. The others keep theirs.
+    #[doc(hidden)]
+    pub async fn set_isolation(&self, modes: BTreeMap<NetworkId, Isolation>) -> Result<(), Ended> {
+        let sent = self.requests.send(Request::SetIsolation(modes)).await;
+        sent.map_err(|_| Ended)
+    }
+
+    /// Waits until the kernel has the rules of a network in a mode, with all records that this host knows.
+    #[doc(hidden)]
+    pub async fn await_rules(&self, network: &NetworkId, mode: Isolation) -> Result<(), String> {
+        for _ in 0..LOOKS {
+            let synced = self
+                .request(|to| Request::SyncRules(network.clone(), to))
+                .await;
+            if synced
+                .map_err(|it| it.to_string())?
+                .map_err(|it| it.to_string())?
+                == mode
+            {
+                return Ok(());
+            }
+            sleep(PAUSE).await;
+        }
+        Err("its data path has not taken the change".to_owned())
+    }
+
+    /// Returns the isolated networks of this host.
+    #[doc(hidden)]
+    pub async fn refusals(&self) -> Result<Refusals, Ended> {
+        self.request(Request::Refusals).await
+    }
+}

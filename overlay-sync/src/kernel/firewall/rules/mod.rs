@@ -1,0 +1,281 @@
+//! Keeps the containers of an isolated network apart, in the network's own namespace.
+//!
+//! The rules of [`tables`] are fixed, and each address owns a few elements. Every element permits something, so a missing one closes.
+
+mod tables;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use netlink_packet_route::link::InfoKind;
+use sha2::{Digest as _, Sha256};
+
+use self::tables::{BOUND, SETS, TABLE, tables};
+use super::ports::{SOURCES, only_own};
+use crate::kernel::nft::generation::ReadAt;
+use crate::kernel::nft::netlink::{BRIDGE, INET, has_table};
+use crate::kernel::nft::sets::{self, Elements, Set, octets};
+use crate::kernel::nft::table::{self, set_for};
+use crate::kernel::nft::{self, inside};
+use crate::kernel::sys::links::{self, Link};
+use crate::kernel::sys::socket::{RequestError, Socket};
+use crate::kernel::sys::tc::{self, Program};
+use crate::mac::Mac;
+use crate::record::Protocol;
+use crate::rules::{ALL, Access, BALANCER, Isolation, Port};
+
+const FAMILIES: [u8; 2] = [BRIDGE, INET];
+
+/// Client, server and port of a packet that the rules have refused.
+pub type RefusedPacket = (IpAddr, IpAddr, Port);
+
+/// The desired state of a network.
+#[derive(Debug)]
+pub struct Rules<'a> {
+    pub(crate) isolation: Isolation,
+    pub(crate) subnets: Vec<IpNet>,
+    /// The owner of each address, with its MAC address if it is on this host.
+    pub(crate) parties: &'a BTreeMap<IpAddr, (Access, Option<Mac>)>,
+    /// The addresses without a record that keep the elements of an earlier run; `None` for all.
+    pub(crate) kept: Option<BTreeSet<IpAddr>>,
+    /// Also looks for the changes that the kernel does not report.
+    pub(crate) is_full: bool,
+}
+
+/// The last known state of a namespace.
+#[derive(Debug, Default)]
+pub(in crate::kernel) struct Held {
+    /// The mode of the rules, and their elements.
+    tables: Option<(Isolation, Elements)>,
+    read_at: ReadAt,
+    /// The filter of each port, by its index.
+    filters: BTreeMap<u32, Option<Program>>,
+}
+
+impl Held {
+    /// Makes the namespace follow the rules. If it cannot have their tables, its containers send nothing.
+    pub(in crate::kernel) fn set(
+        &mut self,
+        (namespace, socket): (&File, &mut Socket),
+        rules: &Rules<'_>,
+    ) -> Result<(), RequestError> {
+        let mut ports = links::list(socket, InfoKind::Veth)?;
+        ports.retain(|it| it.master != 0);
+        self.filters
+            .retain(|index, _| ports.iter().any(|it| it.index == *index));
+        let held = self.tables.take().filter(|it| it.0 == rules.isolation);
+        if rules.isolation.is_off() {
+            if inside(Some(namespace), || has_table(BRIDGE, TABLE))? {
+                self.bind(socket, &ports, rules)?;
+                let remove = |family| table::remove(family, TABLE);
+                inside(Some(namespace), || {
+                    remove(INET).and_then(|()| remove(BRIDGE))
+                })?;
+            }
+            return Ok(());
+        }
+        let held = match held {
+            Some((_, held)) if self.read_at.is_current(namespace)? => held,
+            Some(_) | None => self.read(namespace, rules).inspect_err(|_| {
+                for port in ports.iter().filter(|_| rules.isolation == Isolation::On) {
+                    // The first error is the cause.
+                    drop(self.filter(socket, port.index, Some(Program::default())));
+                }
+            })?,
+        };
+        // A port whose filter is missing gets no elements.
+        let bound = self.bind(socket, &ports, rules);
+        ports.retain(|it| rules.isolation != Isolation::On || self.filters.contains_key(&it.index));
+        let mut wanted = elements(rules, &ports);
+        let kept = held.iter().filter(|((set, key), _)| rules.keeps(set, key));
+        wanted.extend(kept.map(|(key, value)| (key.clone(), value.clone())));
+        inside(Some(namespace), || sets::change(&held, &wanted))?;
+        self.tables = Some((rules.isolation, wanted));
+        bound
+    }
+
+    /// Repairs the tables, and returns their elements.
+    fn read(&mut self, namespace: &File, rules: &Rules<'_>) -> Result<Elements, RequestError> {
+        self.read_at = ReadAt::now(namespace)?;
+        let tables = tables(&rules.subnets, rules.isolation == Isolation::On);
+        let names = SETS
+            .iter()
+            .flat_map(|(name, _)| [4, 6].map(|it| format!("{name}{it}")));
+        let names = Vec::from_iter(names.chain([BOUND.to_owned()]));
+        inside(Some(namespace), || {
+            tables.iter().try_for_each(|it| it.set())?;
+            sets::read(names.iter().flat_map(|name| both(name)))
+        })
+    }
+
+    /// Lets the container of each port use only its own addresses, while the rules drop packets.
+    fn bind(
+        &mut self,
+        socket: &mut Socket,
+        ports: &[Link],
+        rules: &Rules<'_>,
+    ) -> Result<(), RequestError> {
+        let mut own: BTreeMap<&str, (Mac, Vec<IpAddr>)> = BTreeMap::new();
+        for (ip, (access, mac)) in rules.parties {
+            if let Some(mac) = mac {
+                own.entry(&access.port)
+                    .or_insert((*mac, Vec::new()))
+                    .1
+                    .push(*ip);
+            }
+        }
+        let mut outcome = Ok(());
+        for Link { index, name, .. } in ports {
+            if rules.is_full && !tc::has(socket, *index, tc::INGRESS, SOURCES)? {
+                self.filters.insert(*index, None);
+            }
+            let program = match (rules.isolation, own.get(name.as_str())) {
+                (Isolation::On, Some((mac, ips))) => Some(only_own(*mac, ips)),
+                // The rules drop its frames, or its record is still to come.
+                (Isolation::On, None) => continue,
+                (Isolation::Off | Isolation::Watch, _) => None,
+            };
+            outcome = outcome.and(self.filter(socket, *index, program));
+        }
+        outcome
+    }
+
+    fn filter(
+        &mut self,
+        socket: &mut Socket,
+        port: u32,
+        program: Option<Program>,
+    ) -> Result<(), RequestError> {
+        if self.filters.remove(&port).as_ref() != Some(&program) {
+            match program.clone() {
+                Some(program) => program.set(socket, port, tc::INGRESS, SOURCES)?,
+                None => tc::remove(socket, port, SOURCES)?,
+            }
+        }
+        self.filters.insert(port, program);
+        Ok(())
+    }
+}
+
+impl Rules<'_> {
+    /// Returns true if an element stays because the record of its address is not known.
+    fn keeps(&self, set: &Set, key: &[u8]) -> bool {
+        let is_kept = |ip| self.kept.as_ref().is_none_or(|it| it.contains(&ip));
+        match address_in(set, key) {
+            Some((ip, _)) => !self.parties.contains_key(&ip) && is_kept(ip),
+            None => self.kept.is_none(),
+        }
+    }
+}
+
+/// Removes the packets that the rules of a namespace have noted, and returns them.
+pub(in crate::kernel) fn take_refused(
+    namespace: &File,
+) -> Result<Vec<RefusedPacket>, RequestError> {
+    let noted = inside(Some(namespace), || {
+        let noted = sets::read(["refused4", "refused6"].into_iter().flat_map(both))?;
+        sets::change(&noted, &Elements::new()).map(|()| noted)
+    })?;
+    let parse = |(set, key): (Set, Vec<u8>)| {
+        let (client, rest) = address_in(&set, &key)?;
+        let (server, rest) = address_in(&set, rest)?;
+        let [number, _, _, _, high, low] = *rest.first_chunk()?;
+        let mut protocols = [Protocol::Tcp, Protocol::Udp].into_iter();
+        let protocol = protocols.find(|it| it.number() == number)?;
+        Some((client, server, (protocol, u16::from_be_bytes([high, low]))))
+    };
+    Ok(noted.into_keys().filter_map(parse).collect())
+}
+
+/// Returns the reason if this host cannot have the tables. Runs a program.
+#[must_use]
+pub fn isolation_obstacle() -> Option<String> {
+    let script = tables(&[], true).map(|it| it.definition()).concat();
+    nft::check(&script).err().map(|it| it.to_string())
+}
+
+/// Returns the elements of all addresses. The fields of a key are aligned to four bytes.
+fn elements(rules: &Rules<'_>, ports: &[Link]) -> Elements {
+    let ports = BTreeMap::from_iter(ports.iter().map(|it| (&it.name, it.index.to_ne_bytes())));
+    let (mut all, mut numbers) = (Elements::new(), Numbers::default());
+    for (ip, (access, mac)) in rules.parties {
+        let mut add = |name: &str, rest: &[u8], value: &[u8]| {
+            let (name, key) = match name {
+                BOUND => (name.to_owned(), rest.to_vec()),
+                _ => (set_for(name, *ip), [&octets(*ip), rest].concat()),
+            };
+            all.extend(both(&name).map(|set| ((set, key.clone()), value.to_vec())));
+        };
+        if access.identity == BALANCER {
+            add("balancers", &[], &[]);
+            continue;
+        }
+        for (map, group) in ["identity", "project"].into_iter().zip(access.groups()) {
+            group
+                .into_iter()
+                .for_each(|it| add(map, &[], &numbers.of(it)));
+        }
+        for (group, port) in access.grants() {
+            let number = numbers.of(group);
+            add("named", &number, &[]);
+            match port.map(|(protocol, port)| (protocol.number(), port.to_be_bytes())) {
+                None => add("whole", &number, &[]),
+                Some((protocol, [high, low])) => {
+                    let fields = [number, [protocol, 0, 0, 0], [high, low, 0, 0]];
+                    add("ports", &fields.concat(), &[]);
+                }
+            }
+        }
+        if access.is_backend {
+            add("backends", &[], &[]);
+        }
+        if let Some(index) = mac.and(ports.get(&access.port)) {
+            add("local", index, &[]);
+            add("self", &octets(*ip), &[]);
+            add(BOUND, index, &[]);
+        }
+    }
+    all
+}
+
+/// The groups by their numbers.
+#[derive(Default)]
+struct Numbers(BTreeMap<u32, String>);
+
+impl Numbers {
+    /// Returns the number of a group. It is a hash, so that the elements of an earlier run still fit, and no two groups share one.
+    fn of(&mut self, group: String) -> [u8; 4] {
+        if group == ALL {
+            return tables::ALL.to_ne_bytes();
+        }
+        let hash = Sha256::digest(&group);
+        let first = u32::from_be_bytes(*hash.first_chunk().expect("32 bytes")) / 2 + 2;
+        let is_free = |it: &u32| *self.0.entry(*it).or_insert_with(|| group.clone()) == group;
+        let number = (first..u32::MAX).find(is_free);
+        number.expect("groups are few").to_ne_bytes()
+    }
+}
+
+/// Returns the sets with a name in both tables.
+fn both(name: &str) -> [Set; 2] {
+    FAMILIES.map(|family| Set {
+        family,
+        table: TABLE.to_owned(),
+        name: name.to_owned(),
+    })
+}
+
+/// Returns the address at the start of a key, and the rest.
+fn address_in<'a>(set: &Set, key: &'a [u8]) -> Option<(IpAddr, &'a [u8])> {
+    match set.name.chars().next_back()? {
+        '4' => key
+            .split_first_chunk::<4>()
+            .map(|it| ((*it.0).into(), it.1)),
+        '6' => key
+            .split_first_chunk::<16>()
+            .map(|it| ((*it.0).into(), it.1)),
+        _ => None,
+    }
+}

@@ -1,0 +1,179 @@
+//! The fixed rules of the tables `networkdb-rules`. The mark of a packet holds the number of a group while they run.
+//!
+//! No bridge tracks connections, because not every kernel can. So an answer is judged by its TCP flags, or by the set `flows`.
+
+use ipnet::IpNet;
+
+use crate::kernel::host::uplink::UPLINK_RANGES;
+use crate::kernel::nft::netlink::{BRIDGE, INET};
+use crate::kernel::nft::table::{Table, header, set_for};
+
+pub(super) const TABLE: &str = "networkdb-rules";
+
+/// The number of the group `all`.
+pub(super) const ALL: u32 = 1;
+
+/// The sets of each IP version that the agent fills. Each key begins with the address that it belongs to.
+pub(super) const SETS: [(&str, &str); 9] = [
+    // The two groups of a container.
+    ("identity", " : mark"),
+    ("project", " : mark"),
+    // The groups that a server admits: at some port, at all ports, and at one port.
+    ("named", " . mark"),
+    ("whole", " . mark"),
+    ("ports", " . mark . inet_proto . inet_service"),
+    ("balancers", ""),
+    ("backends", ""),
+    // The containers of this host: with their port, and with their own address again.
+    ("local", " . iface_index"),
+    ("self", " . IP_TYPE"),
+];
+
+/// The sets that packets fill. `rates` keeps one client from hiding the refusals of the others.
+const DYNAMIC: &str = "set flowsV { type IP_TYPE . inet_service . IP_TYPE; flags dynamic, timeout; timeout 3m; size 262144; }
+set refusedV { type IP_TYPE . IP_TYPE . inet_proto . inet_service; flags dynamic; size 4096; }
+set ratesV { type IP_TYPE; flags dynamic, timeout; timeout 1m; size 65536; }
+";
+
+/// The ports that have the filter of their container.
+pub(super) const BOUND: &str = "bound";
+
+/// The words of the rules that differ between the IP versions.
+const WORDS: [(&str, [&str; 2]); 8] = [
+    ("IP_TYPE", ["ipv4_addr", "ipv6_addr"]),
+    ("LATER", ["ip frag-off & 0x1fff != 0", "frag frag-off != 0"]),
+    ("HOPS", ["ip ttl", "ip6 hoplimit"]),
+    ("ICMP", ["icmp", "icmpv6"]),
+    (
+        "ERRORS",
+        [
+            "destination-unreachable, time-exceeded",
+            "destination-unreachable, time-exceeded, packet-too-big",
+        ],
+    ),
+    ("IP", ["ip", "ip6"]),
+    ("V", ["4", "6"]),
+    ("PASS", ["meta mark set 0 accept"; 2]),
+];
+
+const DISCOVERY: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
+
+/// Chains for the packets of a client that the server names, and for those of such a server.
+const OPENS: &str = "IP daddr . meta mark @wholeV meta l4proto { tcp, udp } goto openV
+IP daddr . meta mark . meta l4proto . th dport @portsV goto openV
+LATER PASS
+ICMP type { echo-request, ERRORS } PASS";
+const OPEN: &str = "update @flowsV { IP saddr . udp sport . IP daddr }\nPASS";
+const ANSWERS: &str =
+    "tcp flags & (syn | ack) != syn IP saddr . meta mark . meta l4proto . th sport @portsV PASS
+tcp flags & (syn | ack) != syn IP saddr . meta mark @wholeV PASS
+IP daddr . udp dport . IP saddr @flowsV update @flowsV { IP daddr . udp dport . IP saddr } PASS
+LATER PASS
+ICMP type { echo-reply, ERRORS } PASS";
+
+/// A balancer has judged its client. With the largest hop limit, it checks a container itself.
+const BALANCED: &str = "IP daddr @balancersV PASS
+IP saddr @balancersV IP daddr @backendsV PASS
+IP saddr @balancersV HOPS 255 PASS";
+
+/// Notes the packets that go from a client to a server. The ports show that for connections that are open already.
+const REFUSE: &str = "tcp flags & (syn | ack) == syn jump noteV
+tcp dport < 32768 tcp sport >= 32768 jump noteV
+udp dport < 32768 jump noteV
+udp dport >= 32768 udp sport >= 32768 jump noteV";
+const NOTE: &str = "meta mark set IP saddr map @identityV meta mark set IP daddr map @identityV \
+IP saddr . IP daddr . meta l4proto . th dport != @refusedV \
+update @ratesV { IP saddr limit rate 5/second burst 100 packets } \
+add @refusedV { IP saddr . IP daddr . meta l4proto . th dport }";
+
+/// Returns the table for the frames between the ports of the bridge, and the one for the packets that the namespace routes.
+pub(super) fn tables(subnets: &[IpNet], drops: bool) -> [Table; 2] {
+    let (opens, answers) = (
+        by_group("saddr", "daddr", "opens"),
+        by_group("daddr", "saddr", "answers"),
+    );
+    let judge = format!("{opens}{answers}{BALANCED}\ngoto refuseV");
+    let forward = [
+        "ip6 hoplimit 255 ".to_owned() + DISCOVERY,
+        "meta protocol ip goto judge4".to_owned(),
+        "meta protocol ip6 goto judge6".to_owned(),
+    ];
+    let others = drops.then(|| "meta protocol != arp drop".to_owned());
+    let enter = ["iifname \"vxlan*\" accept", "meta iif != @bound drop"];
+    let deliver = [
+        "oifname \"vxlan*\" accept",
+        "ip daddr . meta oif @local4 accept",
+        "ip6 daddr . meta oif @local6 accept",
+        DISCOVERY,
+        "meta protocol != arp drop",
+    ];
+    let hook = |name| format!("filter hook {name} priority -350");
+    let mut bridge = with_chains(BRIDGE, &judge, drops).chain(
+        "forward",
+        "filter hook forward priority 0",
+        forward.into_iter().chain(others),
+    );
+    if drops {
+        bridge = bridge.chain("enter", &hook("prerouting"), enter);
+        bridge = bridge.chain("deliver", &hook("postrouting"), deliver);
+    }
+    // A published port is public. The priority is before the one at which a VIP hides the client.
+    let routed = subnets.iter().flat_map(|net| {
+        let (ip, judge) = (header(net.addr()), set_for("judge", net.addr()));
+        let uplinks = UPLINK_RANGES[usize::from(ip == "ip6")];
+        [
+            format!("ct original {ip} daddr {uplinks} accept"),
+            format!("oifname \"br*\" {ip} saddr {net} fib saddr type != local goto {judge}"),
+        ]
+    });
+    let replies = ["ct direction reply accept", "ct state related accept"];
+    let judge = format!("IP saddr . IP daddr @selfV accept\n{opens}goto refuseV");
+    let inet = with_chains(INET, &judge, drops).chain(
+        "postrouting",
+        "filter hook postrouting priority 98",
+        replies.map(str::to_owned).into_iter().chain(routed),
+    );
+    [bridge, inet]
+}
+
+/// Returns the rules that jump to a chain for each group of the client that the server names.
+fn by_group(client: &str, server: &str, chain: &str) -> String {
+    let maps = ["project", "identity"].map(|map| format!("IP {client} map @{map}V"));
+    let groups = maps.into_iter().chain([ALL.to_string()]);
+    let rule = |it| format!("meta mark set {it} IP {server} . meta mark @namedV jump {chain}V\n");
+    groups.map(rule).collect()
+}
+
+/// Returns a table with the sets, and with the chains that have no hook.
+fn with_chains(family: u8, judge: &str, drops: bool) -> Table {
+    let refuse = match drops {
+        true => format!("{REFUSE}\ndrop"),
+        false => format!("IP daddr . udp dport . IP saddr @flowsV PASS\n{REFUSE}\n{OPEN}"),
+    };
+    let sets = SETS.map(|(name, rest)| {
+        let kind = if rest.contains(':') { "map" } else { "set" };
+        format!("{kind} {name}V {{ type IP_TYPE{rest}; }}\n")
+    });
+    let [v4, v6] = [0, 1].map(|at| for_version(&(sets.concat() + DYNAMIC), at));
+    let objects = format!("{v4}{v6}set {BOUND} {{ type iface_index; }}");
+    let chains = [
+        ("noteV", NOTE),
+        ("refuseV", &refuse),
+        ("openV", OPEN),
+        ("opensV", OPENS),
+        ("answersV", ANSWERS),
+        ("judgeV", judge),
+    ];
+    let all = chains.iter().flat_map(|it| [(it, 0), (it, 1)]);
+    all.fold(
+        Table::new(family, TABLE, &objects),
+        |table, ((name, rules), at)| {
+            table.chain(&for_version(name, at), "", for_version(rules, at).lines())
+        },
+    )
+}
+
+fn for_version(text: &str, at: usize) -> String {
+    let replace = |text: String, (word, values): &(&str, [&str; 2])| text.replace(word, values[at]);
+    WORDS.iter().fold(text.to_owned(), replace)
+}

@@ -1,0 +1,57 @@
+//! Passes the modes and the records of isolated networks to them.
+
+use std::collections::BTreeMap;
+
+use networkdb::{Key, NetworkId};
+
+use super::{AttachedNetwork, QueryError, Reconciler, require_running};
+use crate::kernel::Kernel;
+use crate::rules::{Access, Isolation, RefusedConnection};
+
+impl<K: Kernel> Reconciler<K> {
+    /// Replaces the modes. A running network without one keeps its rules: its definition may be missing for a moment.
+    pub(crate) fn set_isolation(&mut self, modes: BTreeMap<NetworkId, Isolation>) {
+        let now = self.clock.now();
+        for (id, mode) in &modes {
+            let network = self.running_network(id);
+            network
+                .into_iter()
+                .for_each(|it| it.set_isolation(*mode, now));
+        }
+        self.isolation = modes;
+    }
+
+    /// Takes the further fields from the value of a record, before the record itself is set.
+    pub(crate) fn set_access(&mut self, network: &NetworkId, key: &Key, value: &[u8]) {
+        if let Some(network) = self.running_network(network) {
+            network.set_access(key, Access::of_record(value));
+        }
+    }
+
+    /// Returns those of the balancer's records.
+    pub(crate) fn balancer_access(&mut self, network: &NetworkId) -> Option<Access> {
+        self.running_network(network)?.balancer_access()
+    }
+
+    /// Makes the rules of a network follow its records now, and returns their mode.
+    pub(crate) fn sync_rules(&mut self, network: &NetworkId) -> Result<Isolation, QueryError> {
+        let running = require_running(&mut self.networks, network)?;
+        running.sync_rules(&mut self.kernel, &self.clock, false)?;
+        Ok(running.rules.mode.unwrap_or_default())
+    }
+
+    /// Returns the isolated networks, each with its mode and the connections that it has refused.
+    pub(crate) fn refusals(&mut self) -> BTreeMap<NetworkId, (Isolation, Vec<RefusedConnection>)> {
+        let mut all = BTreeMap::new();
+        for (id, entry) in &mut self.networks {
+            if let AttachedNetwork::Running(network) = entry
+                && let Some(mode) = network.rules.mode.filter(|it| !it.is_off())
+            {
+                network.read_refused(&mut self.kernel, self.clock.now());
+                let refused = network.rules.refused.keys().cloned();
+                all.insert(id.clone(), (mode, refused.collect()));
+            }
+        }
+        all
+    }
+}

@@ -1,0 +1,182 @@
+//! Makes the rules of an isolated network follow its records, and keeps the connections that they have refused.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use networkdb::Key;
+use tracing::warn;
+
+use super::Network;
+use crate::desired::Origin;
+use crate::kernel::firewall::Rules;
+use crate::kernel::{Kernel, KernelError, RowKey};
+use crate::mac::Mac;
+use crate::reconcile::Clock;
+use crate::rules::{Access, BALANCER, Isolation, RefusedConnection};
+
+/// Limits on the refused connections of a network, and on those of one client with one server. The oldest are forgotten.
+const REFUSED_MAX: usize = 1_024;
+const PORTS_MAX: usize = 16;
+
+/// Time for which one is kept.
+const REFUSED_TIME: Duration = Duration::from_secs(24 * 3_600);
+
+/// Pause after an error.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// The isolation of a network.
+#[derive(Debug, Default)]
+pub(in crate::reconcile) struct Isolating {
+    /// `None` if the kernel stays as it is: the network was never isolated, or its definition is not known.
+    pub(in crate::reconcile) mode: Option<Isolation>,
+    records: BTreeMap<Key, Access>,
+    /// The owners of the addresses at the last sync, each with its MAC address if it is on this host.
+    parties: BTreeMap<IpAddr, (Access, Option<Mac>)>,
+    /// Each with the time at which it was last read from the kernel.
+    pub(in crate::reconcile) refused: BTreeMap<RefusedConnection, Instant>,
+    pub(super) due: Option<Instant>,
+    paused_until: Option<Instant>,
+    pub(super) error: Option<KernelError>,
+}
+
+impl Network {
+    pub(in crate::reconcile) fn set_isolation(&mut self, mode: Isolation, now: Instant) {
+        if self.rules.mode.replace(mode) != Some(mode) {
+            self.rules.due = Some(now);
+            self.schedule_address_selection(now);
+        }
+    }
+
+    /// Sets the further fields of a record.
+    pub(in crate::reconcile) fn set_access(&mut self, key: &Key, access: Option<Access>) {
+        self.rules.records.remove(key);
+        self.rules
+            .records
+            .extend(access.map(|it| (key.clone(), it)));
+    }
+
+    /// Returns the fields for the records of the balancer. Other hosts trust it only while its rules judge the clients.
+    pub(in crate::reconcile) fn balancer_access(&self) -> Option<Access> {
+        (self.is_isolated() && self.rules.error.is_none()).then(|| Access::new(BALANCER, None))
+    }
+
+    /// Returns true if a record of the balancer lacks them.
+    pub(in crate::reconcile) fn lacks_access(&self, key: &Key) -> bool {
+        self.balancer_access().is_some() && !self.rules.records.contains_key(key)
+    }
+
+    pub(in crate::reconcile) fn is_isolated(&self) -> bool {
+        self.rules.mode.is_some_and(|it| !it.is_off())
+    }
+
+    pub(in crate::reconcile) fn schedule_rules(&mut self, now: Instant) {
+        if self.is_isolated() {
+            let soon = self.rules.paused_until.map_or(now, |at| at.max(now));
+            self.rules.due = Some(self.rules.due.map_or(soon, |due| due.min(soon)));
+        }
+    }
+
+    /// Makes the kernel follow the records.
+    pub(in crate::reconcile) fn sync_rules(
+        &mut self,
+        kernel: &mut dyn Kernel,
+        clock: &Clock,
+        is_full: bool,
+    ) -> Result<(), KernelError> {
+        let (began, mode) = (clock.now(), self.rules.mode);
+        self.rules.due = None;
+        let Some(isolation) = mode else {
+            return Ok(());
+        };
+        // The addresses in the kernel still belong to the containers of the last sync.
+        self.read_refused(kernel, began);
+        self.rules.parties = self.parties();
+        let rules = Rules {
+            subnets: self.config.subnets().map(|it| it.trunc()).collect(),
+            parties: &self.rules.parties,
+            kept: (!self.is_settling()).then(|| self.overlay.adopted()),
+            isolation,
+            is_full,
+        };
+        let (done, ended) = (kernel.set_rules(&self.id, &rules), clock.now());
+        self.rules.paused_until = Some(ended + self.timing.batch_window.max(ended - began));
+        self.rules.due = done.is_err().then_some(ended + RETRY_DELAY);
+        if std::mem::replace(&mut self.rules.error, done.clone().err()).is_some() != done.is_err() {
+            self.schedule_address_selection(ended);
+        }
+        done
+    }
+
+    /// Adds the connections that the kernel has noted, and forgets those that are old or admitted by now.
+    pub(in crate::reconcile) fn read_refused(&mut self, kernel: &mut dyn Kernel, now: Instant) {
+        if !self.is_isolated() {
+            return self.rules.refused.clear();
+        }
+        if self.rules.parties.is_empty() {
+            return;
+        }
+        let noted = kernel.take_refused(&self.id).inspect_err(|error| {
+            warn!(network = %self.id, %error, "cannot read the refused connections");
+        });
+        let Isolating {
+            parties, refused, ..
+        } = &mut self.rules;
+        for (client, server, (protocol, port)) in noted.unwrap_or_default() {
+            if let Some(((client, _), (server, _))) = parties.get(&client).zip(parties.get(&server))
+            {
+                let connection = RefusedConnection {
+                    server: server.identity.clone(),
+                    client: client.identity.clone(),
+                    allow: server.allow.clone(),
+                    protocol,
+                    port,
+                };
+                refused.insert(connection, now);
+            }
+        }
+        let mut all = Vec::from_iter(std::mem::take(refused));
+        all.sort_by_key(|(_, at)| std::cmp::Reverse(*at));
+        let mut counts: BTreeMap<(String, String), usize> = BTreeMap::new();
+        for (it, at) in all {
+            let mut servers = parties
+                .values()
+                .filter(|(own, _)| own.identity == it.server);
+            let is_admitted =
+                servers.clone().next().is_some() && servers.all(|(own, _)| it.is_admitted_by(own));
+            let count = counts
+                .entry((it.client.clone(), it.server.clone()))
+                .or_default();
+            if !is_admitted
+                && now < at + REFUSED_TIME
+                && *count < PORTS_MAX
+                && refused.len() < REFUSED_MAX
+            {
+                *count += 1;
+                refused.insert(it, at);
+            }
+        }
+    }
+
+    /// Returns the owner of each address. A container of this host beats any record of another one, which can be stale.
+    fn parties(&self) -> BTreeMap<IpAddr, (Access, Option<Mac>)> {
+        let mut parties = BTreeMap::new();
+        let claims = self.overlay.claims().take_while(|_| self.is_isolated());
+        for (key, claim) in claims.filter(|(_, it)| it.origin != Origin::Kernel) {
+            let Ok(record) = &claim.record else {
+                continue;
+            };
+            let ip = record.endpoint.addr();
+            let segment = self.config.segment_of(record.endpoint);
+            let winner = segment.and_then(|it| self.overlay.winner(RowKey::Neighbour(it.vni, ip)));
+            let is_local = record.vtep == self.underlay.local && claim.origin == Origin::Visible;
+            let access = || self.rules.records.get(key).cloned().unwrap_or_default();
+            if is_local {
+                parties.insert(ip, (access(), Some(record.mac)));
+            } else if winner.is_some_and(|(it, _)| it == key) {
+                parties.entry(ip).or_insert_with(|| (access(), None));
+            }
+        }
+        parties
+    }
+}

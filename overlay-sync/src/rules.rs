@@ -1,0 +1,409 @@
+//! Decides who may reach whom in an isolated network. Does no I/O.
+//!
+//! A container is in up to three *groups*: its identity, its project and `all`. Its label *grants* ports to groups. The elements in the kernel,
+//! `networkdb check` and the suggested labels all follow from [`Access::groups`] and [`Access::grants`].
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+use utoipa::openapi::{ObjectBuilder, OneOfBuilder, Schema, Type};
+
+use crate::record::Protocol;
+
+/// Identity of a host that has exposed the network, and that of a balancer which applies the rules to its clients.
+pub const HOST: &str = "host";
+pub(crate) const BALANCER: &str = "balancer";
+
+/// The group of all containers.
+pub(crate) const ALL: &str = "all";
+
+/// Words that name no service in a label.
+const PROJECT: &str = "project";
+const NONE: &str = "none";
+
+/// Limit on the length of a label, in bytes.
+pub const ALLOW_MAX: usize = 4_096;
+
+const FORM: &str = "expected SERVICE, PROJECT/SERVICE, PROJECT/*, /CONTAINER, project, all, host or none, \
+                    optionally with :PORT or :PORT/udp";
+
+/// The mode of a network. In JSON it is `false`, `"watch"` or `true`.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(try_from = "Value", into = "Value")]
+#[non_exhaustive]
+pub enum Isolation {
+    /// All containers reach each other.
+    #[default]
+    Off,
+    /// They do, and the hosts list what they would refuse.
+    Watch,
+    /// A container accepts only the connections that its label admits.
+    On,
+}
+
+/// A port of a container.
+pub type Port = (Protocol, u16);
+
+/// The further fields of an endpoint's record in an isolated network. Docker and earlier releases ignore them.
+#[derive(Clone, Eq, PartialEq, Message)]
+pub struct Access {
+    /// `PROJECT/SERVICE`, `/NAME` or [`HOST`], in lower case. It is empty until the labels of the container are known.
+    #[prost(string, tag = "101")]
+    pub identity: String,
+    /// The label `networkdb.allow`.
+    #[prost(string, optional, tag = "102")]
+    pub allow: Option<String>,
+    /// It is in a service, so it accepts the connections that the balancers of other hosts have admitted.
+    #[prost(bool, tag = "103")]
+    pub is_backend: bool,
+    /// Name of its port on the bridge.
+    #[prost(string, tag = "104")]
+    pub port: String,
+}
+
+/// A connection that an isolated network has refused, or would refuse.
+#[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct RefusedConnection {
+    /// Identity of the server.
+    pub server: String,
+    /// Identity of the client.
+    pub client: String,
+    /// The protocol.
+    pub protocol: Protocol,
+    /// The port of the server.
+    pub port: u16,
+    /// The label `networkdb.allow` of the server; absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub allow: Option<String>,
+}
+
+impl Isolation {
+    /// Returns true if all containers reach each other, and no host watches that.
+    #[must_use]
+    pub fn is_off(&self) -> bool {
+        *self == Self::Off
+    }
+
+    /// Returns the schema of its JSON.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn schema() -> Schema {
+        let of = |kind| ObjectBuilder::new().schema_type(kind);
+        let text = "True if a container accepts only what its label admits; `watch` only lists what would be refused.";
+        let forms = OneOfBuilder::new().item(of(Type::Boolean));
+        let forms = forms.item(of(Type::String).enum_values(Some(["watch"])));
+        Schema::OneOf(forms.description(Some(text)).build())
+    }
+}
+
+impl Access {
+    /// Returns the fields of a value of [`PEER_TABLE`](crate::record::PEER_TABLE), `None` if it has none.
+    #[must_use]
+    pub fn of_record(value: &[u8]) -> Option<Self> {
+        Self::decode(value).ok().filter(|it| *it != Self::default())
+    }
+
+    /// Returns the fields for a container.
+    #[must_use]
+    pub fn new(identity: &str, allow: Option<&str>) -> Self {
+        Self {
+            identity: identity.to_owned(),
+            allow: allow.map(str::to_owned),
+            ..Self::default()
+        }
+    }
+
+    /// Returns its project, which is empty if it has none.
+    #[must_use]
+    pub fn project(&self) -> &str {
+        self.identity.split_once('/').unwrap_or_default().0
+    }
+
+    /// Returns the groups that it is in, apart from `all`: its identity and its project.
+    #[must_use]
+    pub fn groups(&self) -> [Option<String>; 2] {
+        let project = Some(self.project()).filter(|it| !it.is_empty());
+        let own = Some(self.identity.clone()).filter(|it| !it.is_empty());
+        [own, project.map(|it| format!("{it}/*"))]
+    }
+
+    /// Returns true if it is in a group.
+    #[must_use]
+    pub fn is_in(&self, group: &str) -> bool {
+        group == ALL || self.groups().iter().flatten().any(|it| it == group)
+    }
+
+    /// Returns the groups that it admits, each at one port or at all. A malformed entry admits nothing.
+    #[must_use]
+    pub fn grants(&self) -> BTreeSet<(String, Option<Port>)> {
+        let entries = self.entries().into_iter();
+        entries.filter_map(|it| self.grant(it).ok()?).collect()
+    }
+
+    /// Returns true if it accepts the connections of another container at a port, or at some port.
+    #[must_use]
+    pub fn admits(&self, client: &Self, port: Option<Port>) -> bool {
+        self.grants().iter().any(|(group, granted)| {
+            client.is_in(group) && granted.zip(port).is_none_or(|(own, it)| own == it)
+        })
+    }
+
+    /// Describes the entries that have no effect.
+    #[must_use]
+    pub fn errors(&self) -> Vec<String> {
+        match (&self.allow, self.entries()) {
+            (Some(_), entries) if entries.is_empty() => vec![format!(
+                "networkdb.allow admits nothing: it is empty, or longer than {ALLOW_MAX} bytes"
+            )],
+            (_, entries) => {
+                let wrong = entries.into_iter().filter(|it| self.grant(it).is_err());
+                let quoted = wrong.take(3).map(|it| format!("{it:.80}"));
+                let describe = |it| format!("{it:?} in networkdb.allow admits nothing: {FORM}");
+                quoted.map(describe).collect()
+            }
+        }
+    }
+
+    /// Returns the complete label that admits some clients, too. Each has an identity, and a port or all.
+    pub fn admitting<'a>(&self, clients: impl Iterator<Item = (&'a str, Option<Port>)>) -> String {
+        let kept = self.entries().into_iter();
+        let kept = kept.filter(|it| matches!(self.grant(it), Ok(Some(_))));
+        let mut entries: Vec<String> = kept.map(str::to_owned).collect();
+        for (client, port) in clients {
+            let short = client.strip_prefix(self.project());
+            let short = short.and_then(|it| it.strip_prefix('/'));
+            let is_plain = |it: &&str| ![PROJECT, NONE, ALL, HOST].contains(it);
+            let short = short.filter(is_plain).filter(|_| !client.starts_with('/'));
+            let port = port.map(|it| format!(":{}", port_text(it)));
+            let entry = format!("{}{}", short.unwrap_or(client), port.unwrap_or_default());
+            if !entries.contains(&entry) {
+                entries.push(entry);
+            }
+        }
+        entries.join(",")
+    }
+
+    fn entries(&self) -> Vec<&str> {
+        let label = self.allow.as_deref().unwrap_or(PROJECT);
+        let entries = label.split([',', '\n']).map(str::trim);
+        let is_valid = |it: &&str| !it.is_empty() && label.len() <= ALLOW_MAX;
+        entries.filter(is_valid).collect()
+    }
+
+    /// Parses an entry. It can be valid, and grant nothing.
+    fn grant(&self, entry: &str) -> Result<Option<(String, Option<Port>)>, ()> {
+        let (entry, own) = (entry.to_ascii_lowercase(), self.project());
+        let (who, port) = match entry.split_once(':') {
+            Some((who, port)) => (who.trim(), Some(parse_port(port.trim()).ok_or(())?)),
+            None => (entry.as_str(), None),
+        };
+        let group = match (who, who.split_once('/')) {
+            (NONE, _) => return port.map_or(Ok(None), |_| Err(())),
+            (PROJECT, _) if own.is_empty() => return Ok(None),
+            (PROJECT, _) => format!("{own}/*"),
+            (ALL | HOST, _) => who.to_owned(),
+            (_, None) if is_name(who) => format!("{own}/{who}"),
+            (_, Some((project, "*"))) if is_name(project) => who.to_owned(),
+            (_, Some(("", name))) if is_name(name) => who.to_owned(),
+            _ if is_identity(who) => who.to_owned(),
+            _ => return Err(()),
+        };
+        Ok(Some((group, port)))
+    }
+}
+
+impl RefusedConnection {
+    /// Returns true if a server would accept it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_admitted_by(&self, server: &Access) -> bool {
+        let port = Some((self.protocol, self.port));
+        server.identity == self.server && server.admits(&Access::new(&self.client, None), port)
+    }
+}
+
+impl FromStr for Isolation {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.trim().to_ascii_lowercase().as_str() {
+            "" | "true" | "1" | "yes" | "on" => Ok(Self::On),
+            "false" | "0" | "no" | "off" => Ok(Self::Off),
+            "watch" => Ok(Self::Watch),
+            _ => Err("expected true, watch or false".to_owned()),
+        }
+    }
+}
+
+impl TryFrom<Value> for Isolation {
+    type Error = String;
+
+    fn try_from(value: Value) -> Result<Self, String> {
+        value.as_str().unwrap_or(&value.to_string()).parse()
+    }
+}
+
+impl From<Isolation> for Value {
+    fn from(isolation: Isolation) -> Self {
+        match isolation {
+            Isolation::Watch => "watch".into(),
+            Isolation::Off | Isolation::On => (isolation == Isolation::On).into(),
+        }
+    }
+}
+
+impl fmt::Display for Isolation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(Value::from(*self).to_string().trim_matches('"'))
+    }
+}
+
+/// Returns true for a text of the form `PROJECT/SERVICE`.
+#[must_use]
+pub fn is_identity(text: &str) -> bool {
+    let parts = text.split_once('/');
+    parts.is_some_and(|(project, service)| is_name(project) && is_name(service))
+}
+
+/// Returns a port as a label has it.
+#[must_use]
+pub fn port_text((protocol, number): Port) -> String {
+    match protocol {
+        Protocol::Tcp => number.to_string(),
+        Protocol::Udp | Protocol::Sctp => format!("{number}/{}", protocol.name()),
+    }
+}
+
+fn is_name(text: &str) -> bool {
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    (1..=255).contains(&text.len()) && text.bytes().all(is_valid)
+}
+
+fn parse_port(text: &str) -> Option<Port> {
+    let (number, protocol) = match text.split_once('/').unwrap_or((text, "tcp")) {
+        (number, "tcp") => (number, Protocol::Tcp),
+        (number, "udp") => (number, Protocol::Udp),
+        _ => return None,
+    };
+    Some((protocol, number.parse().ok().filter(|it| *it > 0)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::record::PeerRecord;
+
+    const CLIENTS: [&str; 7] = [
+        "shop/web", "shop/db", "shop/all", "blog/web", "/web", "/job", HOST,
+    ];
+
+    /// Returns the clients that a server admits at a port.
+    fn admitted(server: &str, allow: Option<&str>, port: Port) -> Vec<&'static str> {
+        let server = Access::new(server, allow);
+        let is_admitted = |it: &&str| server.admits(&Access::new(it, None), Some(port));
+        CLIENTS.into_iter().filter(is_admitted).collect()
+    }
+
+    #[test]
+    fn each_form_admits_its_clients() {
+        let (http, dns) = ((Protocol::Tcp, 80), (Protocol::Udp, 80));
+        let shop = &CLIENTS[..3];
+        for (allow, tcp, udp) in [
+            (None, shop, shop),
+            (Some("project"), shop, shop),
+            (Some("none"), &[][..], &[][..]),
+            (Some("all:80/udp"), &[], &CLIENTS),
+            (Some("web:80"), &["shop/web"], &[]),
+            (Some("web:81"), &[], &[]),
+            (
+                Some(" Web : 80/TCP ,\n/job,"),
+                &["shop/web", "/job"],
+                &["/job"],
+            ),
+            (Some("blog/*:80, host:80"), &["blog/web", HOST], &[]),
+            (Some("shop/all"), &["shop/all"], &["shop/all"]),
+        ] {
+            assert_eq!(admitted("shop/db", allow, http), tcp, "{allow:?}");
+            assert_eq!(admitted("shop/db", allow, dns), udp, "{allow:?}");
+            assert_eq!(Access::new("shop/db", allow).errors(), [""; 0]);
+        }
+        assert_eq!(admitted("/job", None, http), [""; 0], "it has no project");
+        assert_eq!(admitted("", None, http), [""; 0], "it is not known yet");
+    }
+
+    #[test]
+    fn malformed_entry_admits_nothing_and_is_quoted() {
+        let long = "all,".repeat(2_000);
+        for entry in [
+            "*",
+            "/*",
+            "*/web",
+            "web:",
+            "web:0",
+            "web:65536",
+            "web:80-90",
+            "web:80/sctp",
+            "web:80:81",
+            "web db",
+            "a/b/c",
+            "none:80",
+            ":80",
+            "",
+            ",",
+            &long,
+        ] {
+            let server = Access::new("shop/db", Some(entry));
+            assert_eq!(server.grants(), BTreeSet::new(), "{entry:.20}");
+            assert_eq!(server.errors().len(), 1, "{entry:.20}");
+        }
+        let mixed = Access::new("shop/db", Some("web:80,a b"));
+        assert_eq!(mixed.grants().len(), 1);
+        assert!(mixed.errors()[0].starts_with("\"a b\" in"));
+    }
+
+    #[test]
+    fn fields_travel_in_the_record_of_the_endpoint() {
+        let record = PeerRecord {
+            endpoint: "10.0.1.2/24".parse().unwrap(),
+            mac: "02:42:0a:00:01:02".parse().unwrap(),
+            vtep: [192, 0, 2, 1].into(),
+            moves: 0,
+        };
+        let access = Access::new("shop/db", Some(""));
+        let value = record.encode_with(Some(&access));
+        assert_eq!(PeerRecord::decode(&value), Ok(record));
+        assert_eq!(Access::of_record(&value), Some(access));
+        assert_eq!(Access::of_record(&record.encode()), None);
+    }
+
+    proptest! {
+        #[test]
+        fn suggested_label_admits_exactly_one_more_connection(
+            server in prop::sample::select(&CLIENTS[..6]),
+            allow in prop::option::of("((web|shop/\\*|/job|none|project|host|\\?)(:8[01](/udp)?)?,){0,3}"),
+            client in prop::sample::select(&CLIENTS[..]),
+            is_udp: bool,
+        ) {
+            let wanted = (if is_udp { Protocol::Udp } else { Protocol::Tcp }, 80);
+            let before = Access::new(server, allow.as_deref());
+            let label = before.admitting([(client, Some(wanted))].into_iter());
+            let after = Access::new(server, Some(&label));
+            prop_assert_eq!(after.errors(), [""; 0]);
+            for other in CLIENTS.map(|it| Access::new(it, None)) {
+                for port in [80, 81].into_iter().flat_map(|it| [(Protocol::Tcp, it), (Protocol::Udp, it)]) {
+                    let is_new = other.identity == client && port == wanted;
+                    prop_assert_eq!(after.admits(&other, Some(port)), is_new || before.admits(&other, Some(port)));
+                }
+            }
+        }
+    }
+}
