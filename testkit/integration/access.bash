@@ -32,7 +32,7 @@ refused() {
 # Runs a command in the namespace of the network on a host: in_edge HOST COMMAND...
 in_edge() {
     # shellcheck disable=SC2016 # The inner shell expands it.
-    on "$1" sh -c 'exec nsenter --net="$(echo /run/networkdb/netns/"$0"*[0-9a-f] | cut -d " " -f 1)" "$@"' "$(network_id edge | cut -c 1-12)" "${@:2}"
+    beside "$1" sh -c 'exec nsenter --net="$(echo /run/networkdb/netns/"$0"*-????????????)" "$@"' "$(network_id edge | cut -c 1-12)" "${@:2}"
 }
 
 # Runs the model: model SEED CHANGES HOST...

@@ -56,7 +56,7 @@ END
     admitted blog db 10.50.0.11
     prints_no networkdb-rules in_edge 1 nft list tables
     fails_with 'is not isolated' on 1 networkdb network refused edge
-    ALL=1 follow access-label-unused on 1
+    follow access-label-unused on 1
     eventually on 1 networkdb status --all
 }
 

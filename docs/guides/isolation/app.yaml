@@ -1,4 +1,4 @@
-# An application. Its web server returns the answer of its database, and a second web server stands for that.
+# An application whose web server returns what its database answers. A second web server plays the database.
 services:
   web:
     image: busybox

@@ -14,7 +14,7 @@
 //! | `join`, `repair`, `idle` | cost of syncs and of idle nodes |
 //! | `detect` | crashed nodes and partitions |
 //! | `fdb`, `services`, `datapath` | the data path in the kernel |
-//! | `traffic`, `fast_path`, `encrypted`, `cost` | TCP between containers |
+//! | `traffic`, `fast_path`, `isolation`, `encrypted`, `cost` | TCP between containers |
 //! | `attach`, `docker`, `podman`, `names` | containers and their names |
 //! | `crowd` | idle agents with many networks or containers |
 //! | `many_hosts` | idle hosts in a small and in a large cluster |
@@ -65,6 +65,7 @@ mod floor;
 mod growth;
 mod host;
 mod idle;
+mod isolation;
 mod join;
 mod joins;
 mod load;

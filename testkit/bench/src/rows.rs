@@ -7,8 +7,8 @@ use anyhow::Result;
 use crate::figure::Report;
 use crate::{
     addresses, attach, bulk, busy, crowd, datapath, detect, docker, encrypted, fast_path, fdb,
-    floor, growth, idle, join, joins, many_hosts, many_services, memory, names, nat, ops, podman,
-    propagate, ps, rate, repair, scale, services, traffic,
+    floor, growth, idle, isolation, join, joins, many_hosts, many_services, memory, names, nat,
+    ops, podman, propagate, ps, rate, repair, scale, services, traffic,
 };
 
 /// Amount of work of a row.
@@ -97,6 +97,11 @@ pub(crate) const ROWS: &[Row] = &[
     Row::new("traffic", "speed between containers (root)", traffic::run),
     Row::new("fast-path", "BPF and our rules (root)", fast_path::run),
     Row::new(
+        "isolation",
+        "rules for 1,000 containers (root)",
+        isolation::run,
+    ),
+    Row::new(
         "wireguard",
         "encryption in a virtual machine (root)",
         encrypted::kernel,
@@ -155,13 +160,14 @@ pub(crate) const FLOOR_ROWS: [&str; 10] = [
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 21] = [
+pub(crate) const ROOT_ROWS: [&str; 22] = [
     "ps",
     "fdb",
     "services",
     "balancing",
     "traffic",
     "fast-path",
+    "isolation",
     "wireguard",
     "wireguard-go",
     "nat",
@@ -180,11 +186,12 @@ pub(crate) const ROOT_ROWS: [&str; 21] = [
 ];
 
 /// Rows that start many hosts or engines, and get more time than the others.
-pub(crate) const LONG_ROWS: [&str; 10] = [
+pub(crate) const LONG_ROWS: [&str; 11] = [
     "docker",
     "wireguard",
     "wireguard-go",
     "fast-path",
+    "isolation",
     "ps",
     "hosts",
     "hosts-encrypted",

@@ -87,7 +87,7 @@ first() {
     [ "$(first 1 typo --name job)" = typo ]
     launch 1 one edge -l networkdb.identity=a/web -l networkdb.service=web
     launch 2 two edge -l networkdb.identity=b/web -l networkdb.service=web
-    eventually has_finding 1 'service web' 'several projects: a, b'
+    eventually has_finding 1 'service web' 'several projects: "a, b"'
     eventually at 1 sh -c 'networkdb status 2>&1 | grep "/typo.* admits .*/job.*, which no container"'
 }
 
@@ -105,12 +105,13 @@ first() {
     shop=$(of 1 shop web) blog=$(of 2 blog web)
     launch 2 alone edge
     stays_closed() {
-        answers 1 "$shop" blog/web "$blog" && answers 2 "$blog" blog/db db || return
+        answers 2 "$blog" blog/db "$(address_of 2 "$(of 2 blog db)")" || return
         fails_with 'timed out' at 2 docker exec "$blog" nc -w 1 "$(address_of 1 "$shop")" 80 || return
         fails_with 'timed out' at 2 docker exec alone nc -w 1 "$(address_of 2 "$blog")" 80 || return
         fails_with 'timed out' at 1 docker exec "$shop" nc -w 1 "$(address_of 2 alone)" 80
     }
-    eventually stays_closed
+    eventually answers 1 "$shop" blog/web "$blog"
+    stays_closed
     downgrade
     eventually has_finding 1 'do not see the isolated networks'
     stays_closed
@@ -128,6 +129,7 @@ first() {
     upgrade
     eventually at 1 sh -c '! networkdb status | grep "do not see"'
     follow isolation-ignored at 1
+    patiently answers 1 "$shop" blog/web "$blog"
     stays_closed
     all_is_good
     [ "$(first 2 db -l networkdb.identity=shop/job)" = shop/db ]
