@@ -15,7 +15,6 @@ use overlay_sync::rules::{self, Access};
 use serde::{Deserialize, Serialize};
 
 use crate::definitions::Name;
-use crate::drivers::port_name;
 use crate::ports::PublishedPort;
 use crate::services::Labels;
 use crate::services::Member;
@@ -202,7 +201,7 @@ impl Endpoint {
         self.runs_in(&namespace.id().ok()?).then_some(namespace)
     }
 
-    /// Returns the further fields that its records have in an isolated network.
+    /// Returns the further fields that its records have in an isolated network, apart from its port.
     #[doc(hidden)]
     #[must_use]
     pub fn access(&self) -> Access {
@@ -216,7 +215,6 @@ impl Endpoint {
         };
         Access {
             is_backend: self.member.is_some(),
-            port: port_name(&self.id),
             ..access
         }
     }

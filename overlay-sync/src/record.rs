@@ -9,7 +9,6 @@ use ipnet::IpNet;
 use prost::Message;
 
 use crate::mac::{Mac, MacError};
-use crate::rules::Access;
 
 mod endpoint;
 
@@ -140,7 +139,7 @@ impl PeerRecord {
     /// Does the same, with the further fields of an isolated network.
     #[doc(hidden)]
     #[must_use]
-    pub fn encode_with(&self, access: Option<&Access>) -> Vec<u8> {
+    pub fn encode_with(&self, access: Option<&impl Message>) -> Vec<u8> {
         let further = access.map(Message::encode_to_vec);
         [self.encode(), further.unwrap_or_default()].concat()
     }

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::Ipv4Addr;
 use std::str::FromStr;
+use std::time::Duration;
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -25,6 +27,9 @@ pub(crate) const ALL: &str = "all";
 /// Words that name no service in a label.
 const PROJECT: &str = "project";
 const NONE: &str = "none";
+
+/// Time for which a host lists a refused connection. A weekly job stays in the list.
+pub const REFUSED_TIME: Duration = Duration::from_secs(8 * 24 * 3_600);
 
 /// Limit on the length of a label, in bytes.
 pub const ALLOW_MAX: usize = 4_096;
@@ -179,7 +184,7 @@ impl Access {
         for (client, port) in clients {
             let short = client.strip_prefix(self.project());
             let short = short.and_then(|it| it.strip_prefix('/'));
-            let is_plain = |it: &&str| ![PROJECT, NONE, ALL, HOST].contains(it);
+            let is_plain = |it: &&str| self.grant(it) == Ok(Some((client.to_owned(), None)));
             let short = short.filter(is_plain).filter(|_| !client.starts_with('/'));
             let port = port.map(|it| format!(":{}", port_text(it)));
             let entry = format!("{}{}", short.unwrap_or(client), port.unwrap_or_default());
@@ -204,7 +209,10 @@ impl Access {
             Some((who, port)) => (who.trim(), Some(parse_port(port.trim()).ok_or(())?)),
             None => (entry.as_str(), None),
         };
+        let first = who.split('/').next().unwrap_or_default();
         let group = match (who, who.split_once('/')) {
+            // As in `web:80,443`, or in a subnet.
+            _ if who.parse::<u16>().is_ok() || first.parse::<Ipv4Addr>().is_ok() => return Err(()),
             (NONE, _) => return port.map_or(Ok(None), |_| Err(())),
             (PROJECT, _) if own.is_empty() => return Ok(None),
             (PROJECT, _) => format!("{own}/*"),

@@ -42,7 +42,7 @@ END
     refused blog 10.50.0.11
     gets_no_reply blog 10.50.0.11
     admitted web db 10.50.0.11
-    fails_with "create blog again with the label 'networkdb.allow=project,edge/proxy:80'" on 1 networkdb check proxy blog:80
+    fails_with "give blog/web the label 'networkdb.allow=project,edge/proxy:80'" on 1 networkdb check proxy blog:80
     api 2 PUT endpoints/edge/blog/access --json '{"identity": "blog/web", "allow": "project,edge/proxy:80"}'
     eventually on 1 networkdb check proxy blog:80
     prints_no edge/proxy on 1 networkdb network refused edge
@@ -56,8 +56,31 @@ END
     admitted blog db 10.50.0.11
     prints_no networkdb-rules in_edge 1 nft list tables
     fails_with 'is not isolated' on 1 networkdb network refused edge
-    follow access-label-unused on 1
+    follow 'access-label-unused' on 1
     eventually on 1 networkdb status --all
+}
+
+@test "isolation stops the open connections of a client that admits all, and the streams of a VIP" {
+    edge 2
+    on 1 networkdb service create --network edge --vip 10.50.0.200 feed
+    container 1 edge server --ip 10.50.0.10 --identity shop/db --service feed
+    container 2 edge proxy --ip 10.50.0.11 --identity edge/proxy --allow all
+    container 2 edge friend --ip 10.50.0.12 --identity shop/web
+    inside server python3 "$ACCESS/streams.py" serve 3>&- &
+    eventually inside proxy bash -c ': </dev/tcp/10.50.0.200/5432'
+    for client in proxy friend; do
+        inside $client python3 "$ACCESS/streams.py" 10.50.0.10 10.50.0.200 >"$BATS_TEST_TMPDIR/$client" 3>&- &
+    done
+    gets() { [ "$(tail -n 1 "$BATS_TEST_TMPDIR/$1")" = "$2" ]; }
+    eventually gets proxy 'high-port requests stream tcp'
+    on 1 networkdb network update edge --isolated=watch
+    eventually on 1 sh -c 'networkdb network refused edge | grep "^edge/proxy  *shop/db  *5432/tcp"'
+    on 1 networkdb network refused edge 2>&1 | grep 'has run for .*, and lists nothing older'
+    on 1 networkdb network update edge --isolated
+    eventually gets proxy nothing
+    grows "$BATS_TEST_TMPDIR/friend" 2
+    gets friend 'high-port requests stream tcp'
+    gets proxy nothing
 }
 
 @test "it stays closed without agents, after a flush, and when an address is used again" {
@@ -106,6 +129,8 @@ END
     run -124 on 2 timeout 1.5 bash -c ': </dev/tcp/10.50.0.12/80'
     fails_with 'cannot have both' on 1 networkdb network update edge --multicast
     fails_with '"web:http" in networkdb.allow' container 1 edge wrong --allow web:http
+    fails_with '"443" in networkdb.allow' container 1 edge wrong --allow web:80,443
+    fails_with '"10.50.0.0/24" in networkdb.allow' container 1 edge wrong --allow 10.50.0.0/24
 }
 
 @test "a published port stays public, and a flood of refusals hides no other" {

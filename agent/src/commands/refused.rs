@@ -2,10 +2,11 @@
 
 use agent::api::networks::NetworkDetails;
 use anyhow::{Context as _, Result};
-use daemon::names::line;
+use daemon::names::{line, span};
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
 use overlay_sync::Isolation;
+use overlay_sync::rules::REFUSED_TIME;
 use serde_json::json;
 
 use super::cluster;
@@ -27,6 +28,25 @@ pub(super) async fn run(client: &Client, args: &ExposeArgs) -> Result<()> {
     cluster::warn_of_silent(cluster.hosts.iter());
     let network = cluster.networks.iter().find(|it| it.id == id);
     let network = network.context("the network was removed")?;
+    let has_containers = |node| {
+        cluster
+            .containers
+            .iter()
+            .any(|it| it.node == node && it.network == id)
+    };
+    let hosts = cluster
+        .hosts
+        .iter()
+        .filter(|it| has_containers(it.node.as_str()));
+    let started = hosts
+        .filter_map(|it| Some((it.uptime_seconds?, &it.name)))
+        .min();
+    if let Some((seconds, host)) = started.filter(|it| it.0 < REFUSED_TIME.as_secs()) {
+        let (host, time) = (line(host), span(seconds));
+        print_error(&format!(
+            "the agent of {host} has run for {time}, and lists nothing older"
+        ));
+    }
     let (refused, labels) = (&network.refused, &network.suggested_labels);
     if args.output == OutputFormat::Json {
         return print_json(

@@ -97,7 +97,7 @@ impl NetworkOptions {
                 self.multicast = is_on()?;
                 Ok(())
             }
-            ISOLATED => {
+            it if it.eq_ignore_ascii_case(ISOLATED) => {
                 let mode = value.parse();
                 self.isolated = mode.map_err(|it| format!("the option {name}={value:?}: {it}"))?;
                 Ok(())

@@ -17,6 +17,7 @@ mod host;
 mod macs;
 mod null;
 mod overlay;
+mod records;
 mod remote;
 mod stale_flows;
 
@@ -43,7 +44,7 @@ pub use self::null::Null;
 pub use self::overlay::Overlay;
 pub(crate) use self::overlay::engine_port;
 #[doc(hidden)]
-pub use self::overlay::publish_names;
+pub use self::records::publish_names;
 pub use self::remote::{PluginError, Remote};
 use crate::attach_error::{AttachError, DetachError};
 use crate::endpoint::{Endpoint, Phase};

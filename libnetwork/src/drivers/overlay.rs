@@ -11,13 +11,12 @@ use async_trait::async_trait;
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks;
-use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch, WriteError};
+use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch};
 use overlay_sync::driver::{Balancing, DataPathError, InterfaceWatch, RegisterError};
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::{bridge_name, exposed};
 use overlay_sync::reconcile::QueryError;
-use overlay_sync::record::FURTHER;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
 use overlay_sync::rules::Access;
 use overlay_sync::service::source::is_balancer;
@@ -29,16 +28,15 @@ use tokio::time::{sleep, timeout};
 
 use super::Knock;
 use super::macs::{self, Macs};
+use super::records::{further_keys, publish_names, record_keys};
 use super::{Change, Driver, Gateway, Network, RefusedPorts, blocking, open, port_name};
 use crate::attach_error::{AttachError, DetachError};
 use crate::cluster::leases::{Addresses, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
 use crate::definitions::NetworkDefinition;
+use crate::discovery;
 use crate::endpoint::{Endpoint, EndpointRecords};
-use crate::hosts::Capability;
-use crate::services::{Labels, ServiceDefinition};
 use crate::tables::delete;
-use crate::{discovery, dns};
 
 /// Longest wait for the bridge of a network that this host has just joined or left.
 const BRIDGE_WAIT: Duration = Duration::from_secs(5);
@@ -180,8 +178,10 @@ impl Overlay {
 
     /// Returns the further fields of an endpoint's records.
     fn access(&self, endpoint: &Endpoint) -> Option<Access> {
-        self.is_isolated(&endpoint.network)
-            .then(|| endpoint.access())
+        self.is_isolated(&endpoint.network).then(|| Access {
+            port: port_name(&endpoint.id),
+            ..endpoint.access()
+        })
     }
 
     /// Waits until the kernel has the rules of a network, if that is isolated.
@@ -496,115 +496,7 @@ impl Driver for Overlay {
     }
 }
 
-/// Writes the records with the names of an endpoint, unless they are current.
-#[doc(hidden)]
-pub async fn publish_names(
-    names: &Table<Raw>,
-    definitions: &Definitions,
-    endpoint: &Endpoint,
-) -> Result<(), WriteError> {
-    let mut services: Vec<_> = endpoint
-        .services()
-        .map(|(name, labels)| (definitions.service_like(&endpoint.network, name), labels))
-        .collect();
-    // An older agent would take the container out of all but one.
-    if services.len() > 1
-        && definitions
-            .require(Capability::ServiceOptions)
-            .await
-            .map_err(|_| WriteError::Closed)?
-            .is_err()
-    {
-        services.truncate(1);
-    }
-    services.resize(services.len().max(1), (None, None));
-    let networks = definitions.known_networks();
-    let isolated = networks
-        .get(&endpoint.network)
-        .filter(|it| it.is_isolated());
-    let access = isolated.map(|_| endpoint.access());
-    for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
-        let mut stale = further_keys(names, key);
-        for (number, (service, labels)) in services.iter().enumerate() {
-            let mut record = record_of(endpoint, address.addr(), service.as_ref(), *labels);
-            let key = match number {
-                0 => key.to_string(),
-                _ if service.is_none() => continue,
-                _ => {
-                    record.task_aliases.clear();
-                    format!("{key}{FURTHER}{number}")
-                }
-            };
-            access
-                .iter()
-                .for_each(|it| dns::add_project(&mut record, it));
-            let (value, known) = (record.encode(), names.get(&key));
-            if !known.is_ok_and(|known| known.is_some_and(|it| it.value == value)) {
-                names.put(&key, &value).await?;
-            }
-            stale.retain(|it| it.as_str() != key);
-        }
-        for key in stale {
-            delete(names, key.as_str()).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Returns the keys of the records for the further services of an endpoint's address.
-fn further_keys(names: &Table<Raw>, first: &Key) -> Vec<Key> {
-    names
-        .prefix(&format!("{first}{FURTHER}"))
-        .map(|it| it.key)
-        .collect()
-}
-
-/// Returns the record with the names of an endpoint's address, and with its service if that is defined.
-fn record_of(
-    endpoint: &Endpoint,
-    ip: IpAddr,
-    service: Option<&ServiceDefinition>,
-    labels: Option<&Labels>,
-) -> EndpointRecord {
-    let mut record = EndpointRecord {
-        name: endpoint.name.to_string(),
-        service_name: String::new(),
-        service_id: String::new(),
-        virtual_ip: None,
-        endpoint_ip: ip,
-        ingress_ports: Vec::new(),
-        aliases: Vec::new(),
-        task_aliases: endpoint.further_names().map(str::to_owned).collect(),
-        is_service_disabled: false,
-    };
-    let Some(member) = &endpoint.member else {
-        return record;
-    };
-    let is_of_service = |name: &String| {
-        member
-            .services()
-            .any(|(it, _)| name.eq_ignore_ascii_case(it.as_str()))
-    };
-    record.task_aliases.retain(|name| !is_of_service(name));
-    if let Some(service) = service {
-        // The ports of such a service follow those in the records.
-        let labels = labels.filter(|_| service.options().is_from_labels);
-        record.ingress_ports = labels.map_or_else(|| service.ports.clone(), Labels::for_record);
-        (record.service_name, record.service_id) = (service.name.to_string(), service.key());
-        record.virtual_ip = service.vip;
-        record.aliases = service.aliases.iter().map(ToString::to_string).collect();
-        record.is_service_disabled = !member.is_ready || !endpoint.is_serving;
-    }
-    record
-}
-
 /// Returns the name of an interface on the host that a container engine gives to a container.
 pub(crate) fn engine_port(endpoint: &Key) -> String {
     format!("{ENGINE_PREFIX}{:.12}", endpoint.as_str())
-}
-
-/// Returns the keys of the records for the first and the second address of an endpoint.
-fn record_keys(id: &Key) -> [Key; 2] {
-    let second = Key::new(format!("{id}-2")).expect("34 characters");
-    [id.clone(), second]
 }

@@ -1,6 +1,7 @@
 //! Cost of the rules of an isolated network with many containers.
 //!
-//! Two hosts have an isolated and an open network, and two further hosts have only an open one. The ways take turns, and each ratio is
+//! Two hosts have an isolated and an open network, and two further hosts have only an open one. Most containers are only records, whose
+//! address is that of a third host. The ways take turns, and each ratio is
 //! the median of those of the rounds. [`cost`](super::cost) has the method.
 
 use agent::api::endpoints::EndpointAccess;
@@ -9,6 +10,9 @@ use anyhow::{Result, ensure};
 use lab::e2e::process::{SOON, until};
 use lab::hosts::run_in;
 use lab::overlay::{Container, Overlay};
+use overlay_sync::PeerRecord;
+use overlay_sync::record::PEER_TABLE;
+use overlay_sync::rules::Access;
 use serde_json::json;
 
 use super::cost::{LOADS, Way};
@@ -26,17 +30,28 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     let member = |number: usize| {
         let (host, name) = (1 + number % 2, format!("c{number}"));
         let container = mixed.attached_container(host, "apart", &name)?;
-        let (project, service) = (number / PROJECT_SIZE, number % PROJECT_SIZE);
-        let access: EndpointAccess = serde_json::from_value(json!({
-            "identity": format!("p{project}/s{service}"),
-            "allow": format!("s0:{PORT},p0/s0:{PORT}"),
-        }))?;
+        let Access {
+            identity, allow, ..
+        } = access(number);
+        let access: EndpointAccess =
+            serde_json::from_value(json!({"identity": identity, "allow": allow}))?;
         mixed.call(host, &access.put("apart", &name.try_into()?))?;
         anyhow::Ok(container)
     };
-    let members = (0..mode.pick(PROJECT_SIZE, 1_000, 1_000)).map(member);
-    let members = members.collect::<Result<Vec<_>>>()?;
-    let last = members[members.len() - 1].ip(0)?.to_string();
+    let members = (0..PROJECT_SIZE).map(member).collect::<Result<Vec<_>>>()?;
+    let count = mode.pick(2 * PROJECT_SIZE, 1_000, 1_000);
+    let address = |number: usize| format!("10.61.{}.{}", 200 + number / 250, 1 + number % 250);
+    for number in PROJECT_SIZE..count {
+        let record = PeerRecord {
+            endpoint: format!("{}/16", address(number)).parse()?,
+            mac: format!("02:00:00:00:{:02x}:{:02x}", number >> 8, number & 255).parse()?,
+            vtep: mixed.hosts.address(3).into(),
+            moves: 0,
+        };
+        let value = record.encode_with(Some(&access(number)));
+        mixed.create_entry(2, (&id, PEER_TABLE), &format!("c{number}"), &value)?;
+    }
+    let last = address(count - 1);
     for host in [1, 2] {
         until("the rules for all containers", SOON, || {
             let rules = mixed.run_in_network(host, &id, "nft list ruleset")?;
@@ -72,6 +87,12 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     let connect = || std::net::TcpStream::connect_timeout(&stranger, SOON / 30).is_ok();
     ensure!(!members[1].enter(connect)?, "the rules are not in effect");
     Ok(())
+}
+
+fn access(number: usize) -> Access {
+    let (project, service) = (number / PROJECT_SIZE, number % PROJECT_SIZE);
+    let allow = format!("s0:{PORT},p0/s0:{PORT}");
+    Access::new(&format!("p{project}/s{service}"), Some(&allow))
 }
 
 fn start(name: &str, subnet: u8) -> Result<Overlay> {

@@ -186,12 +186,11 @@ pub(crate) const ROOT_ROWS: [&str; 22] = [
 ];
 
 /// Rows that start many hosts or engines, and get more time than the others.
-pub(crate) const LONG_ROWS: [&str; 11] = [
+pub(crate) const LONG_ROWS: [&str; 10] = [
     "docker",
     "wireguard",
     "wireguard-go",
     "fast-path",
-    "isolation",
     "ps",
     "hosts",
     "hosts-encrypted",

@@ -85,13 +85,18 @@ first() {
     launch 2 typo edge -l 'networkdb.allow=/job:80, shop/web:http'
     eventually has_finding 2 'container typo' '"shop/web:http" in networkdb.allow admits nothing'
     [ "$(first 1 typo --name job)" = typo ]
+    at 2 docker run -d --name side --network container:typo -l networkdb.allow=all --stop-signal KILL box sleep 1000
+    eventually has_finding 2 'container side' 'only the labels of that one count'
+    at 1 docker network create -d networkdb --ipam-driver networkdb -o isolate=true near
+    follow 'isolation-misspelled' at 1
+    at 1 networkdb network inspect near | grep -x '  isolated: watch'
     launch 1 one edge -l networkdb.identity=a/web -l networkdb.service=web
     launch 2 two edge -l networkdb.identity=b/web -l networkdb.service=web
     eventually has_finding 1 'service web' 'several projects: "a, b"'
     eventually at 1 sh -c 'networkdb status 2>&1 | grep "/typo.* admits .*/job.*, which no container"'
 }
 
-# bats test_tags=older
+# bats test_tags=older, older:bb8fc22c
 @test "an older host opens nothing, and keeps a network from becoming isolated" {
     downgrade() { at 2 networkdb down && released at 2 networkdb up 3>&-; }
     upgrade() { released at 2 networkdb down && at 2 networkdb up 3>&-; }
@@ -128,7 +133,7 @@ first() {
     at 1 networkdb network inspect edge | grep -x '  isolated: true'
     upgrade
     eventually at 1 sh -c '! networkdb status | grep "do not see"'
-    follow isolation-ignored at 1
+    follow 'isolation-ignored' at 1
     patiently answers 1 "$shop" blog/web "$blog"
     stays_closed
     all_is_good

@@ -61,6 +61,10 @@ pub struct ClusterHost {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub down_seconds: Option<u64>,
+    /// Seconds since the start of its agent; absent if it did not answer, or runs a release before 0.1.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub uptime_seconds: Option<u64>,
     /// If it did not answer, the containers that it last had in networks of the cluster; absent if it has published none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]

@@ -275,7 +275,7 @@ libnetwork::codes! {
     isolation_on_old_hosts(hosts: Phrase) in "definition" after 5 unless starved:
         "hosts with an older version do not see the isolated networks, and start no containers in them: {hosts}", UPGRADE;
     isolation_ignored(network: Word) in "definition" after 1:
-        "network {network} is open, because an older version has ignored its option `isolated`",
+        "network {network} is open, because an older version has ignored its option for isolation",
         run("networkdb network update {network} --isolated=watch").when("to begin its isolation").on(ANY);
     service_in_several_projects(service: Text, network: Text, projects: Text) in "service" after 5:
         "service {service} of the isolated network {network} has containers of several projects: {projects}",
@@ -428,6 +428,9 @@ libnetwork::codes! {
         run("networkdb service update --network {network} --publish-rm {port} {target}").when("to close it on all hosts instead").on(ANY);
     service_record_rejected(network: Id, record: Id, host: Id, reason: Text, request: Command) in "endpoint" after 5:
         "network {network}: record {record} of {host} is in no service: {reason}", DELETE;
+    isolation_misspelled(network: Word) in "note":
+        "network {network} is open, because its option isolate has no effect",
+        run("networkdb network update {network} --isolated=watch").when("if you meant isolated").on(ANY);
     allow_matches_nothing(server: Text, network: Text, entry: Text) in "note":
         "{server} admits {entry}, which no container in network {network} is at the moment",
         tell("correct its label networkdb.allow").when("if that is a typing error");

@@ -40,6 +40,8 @@ pub(crate) struct Report {
     pub(crate) fast_path: Option<Vec<String>>,
     /// The connections that it has refused, by network.
     pub(crate) refused: BTreeMap<String, Vec<RefusedConnection>>,
+    /// Seconds since the start of its agent.
+    pub(crate) uptime: Option<u64>,
     /// Time that it needed for the report.
     pub(crate) took: Duration,
 }
@@ -93,6 +95,7 @@ impl Rpc {
         // The end of the data path is among the findings.
         let refusals = refusals.into_iter().flatten().flatten();
         Ok(Report {
+            uptime: parts.db.status().await.ok().map(|it| it.uptime.as_secs()),
             refused: refusals.map(|(id, (_, all))| (id.into(), all)).collect(),
             fast_path: fast_path.map(|it| it.problems),
             wireguard: device.map(|it| it.to_string()),

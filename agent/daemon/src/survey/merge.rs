@@ -159,6 +159,7 @@ fn host(
                 .map(|it| it.name.as_str())
                 .collect();
             (host.containers, host.wireguard) = (Some(names.len()), report.wireguard.clone());
+            host.uptime_seconds = report.uptime;
             host.fast_path = Some(report.fast_path.is_some());
             host.fast_path_problems = report.fast_path.clone().unwrap_or_default();
             let broken = report

@@ -164,7 +164,12 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
     }
     let (member, mut errors) = read(container);
     let effect = member.map(|_| "it is in no service");
-    if let Some(effect) = effect.or(has_access.then_some("no rule protects it"))
+    if has_access && container.details.shares.is_some() && !is_in_cluster {
+        errors.push(
+            "it uses the network of another container, so only the labels of that one count"
+                .to_owned(),
+        );
+    } else if let Some(effect) = effect.or(has_access.then_some("no rule protects it"))
         && !is_in_cluster
         && !super::returns::is_waiting(facts.snapshot, container)
     {

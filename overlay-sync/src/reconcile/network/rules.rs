@@ -13,14 +13,11 @@ use crate::kernel::firewall::Rules;
 use crate::kernel::{Kernel, KernelError, RowKey};
 use crate::mac::Mac;
 use crate::reconcile::Clock;
-use crate::rules::{Access, BALANCER, Isolation, RefusedConnection};
+use crate::rules::{Access, BALANCER, Isolation, REFUSED_TIME, RefusedConnection};
 
 /// Limits on the refused connections of a network, and on those of one client with one server. The oldest are forgotten.
 const REFUSED_MAX: usize = 1_024;
 const PORTS_MAX: usize = 16;
-
-/// Time for which one is kept.
-const REFUSED_TIME: Duration = Duration::from_secs(24 * 3_600);
 
 /// Pause after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -41,7 +41,7 @@ impl<'a> Observed<'a> {
                 step,
                 to,
                 text,
-                &format!("create {} again with the label {label}", to.name),
+                &format!("if it should, give {who} the label {label}, and deploy it again"),
             ),
         }
     }

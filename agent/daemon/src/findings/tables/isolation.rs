@@ -24,6 +24,18 @@ pub(super) fn of_definitions(networks: &Networks, hosts: &Hosts, causes: &mut Ve
         let cause = codes::isolation_ignored(&network.name);
         causes.push(Cause::new(format!("{}/isolation", network.id()), cause));
     }
+    // It is an option of Podman's bridges.
+    for network in networks.iter().filter(|it| it.chosen_isolation().is_none()) {
+        if network
+            .options()
+            .driver
+            .get("isolate")
+            .is_some_and(|it| it != "false")
+        {
+            let cause = codes::isolation_misspelled(&network.name);
+            causes.push(Cause::new(format!("{}/isolate", network.id()), cause));
+        }
+    }
 }
 
 /// Finds the services that mix projects, and the entries of labels that match no container.

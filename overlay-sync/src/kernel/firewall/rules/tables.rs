@@ -6,7 +6,7 @@ use ipnet::IpNet;
 
 use crate::kernel::host::uplink::UPLINK_RANGES;
 use crate::kernel::nft::netlink::{BRIDGE, INET};
-use crate::kernel::nft::table::{Table, header, set_for};
+use crate::kernel::nft::table::Table;
 
 pub(super) const TABLE: &str = "networkdb-rules";
 
@@ -29,8 +29,9 @@ pub(super) const SETS: [(&str, &str); 9] = [
     ("self", " . IP_TYPE"),
 ];
 
-/// The sets that packets fill. `rates` keeps one client from hiding the refusals of the others.
+/// The sets that packets fill. `listening` has the high ports that have got an admitted SYN. `rates` keeps one client from hiding the refusals of the others.
 const DYNAMIC: &str = "set flowsV { type IP_TYPE . inet_service . IP_TYPE; flags dynamic, timeout; timeout 3m; size 262144; }
+set listeningV { type IP_TYPE . inet_service; flags dynamic, timeout; timeout 5d; size 65536; }
 set refusedV { type IP_TYPE . IP_TYPE . inet_proto . inet_service; flags dynamic; size 4096; }
 set ratesV { type IP_TYPE; flags dynamic, timeout; timeout 1m; size 65536; }
 ";
@@ -63,13 +64,28 @@ const OPENS: &str = "IP daddr . meta mark @wholeV meta l4proto { tcp, udp } goto
 IP daddr . meta mark . meta l4proto . th dport @portsV goto openV
 LATER PASS
 ICMP type { echo-request, ERRORS } PASS";
-const OPEN: &str = "update @flowsV { IP saddr . udp sport . IP daddr }\nPASS";
+/// An answer opens no flow, or its client could go on sending to a server that refuses it.
+const OPEN: &str =
+    "tcp flags & (syn | ack) == syn tcp dport >= 32768 update @listeningV { IP daddr . tcp dport }
+meta l4proto != udp PASS
+IP daddr . udp dport . IP saddr @flowsV PASS
+update @flowsV { IP saddr . udp sport . IP daddr }
+PASS";
 const ANSWERS: &str =
     "tcp flags & (syn | ack) != syn IP saddr . meta mark . meta l4proto . th sport @portsV PASS
-tcp flags & (syn | ack) != syn IP saddr . meta mark @wholeV PASS
+tcp flags & (syn | ack) != syn IP saddr . meta mark @wholeV jump anyportV
 IP daddr . udp dport . IP saddr @flowsV update @flowsV { IP daddr . udp dport . IP saddr } PASS
 LATER PASS
 ICMP type { echo-reply, ERRORS } PASS";
+
+/// A packet from a high port to a low one is that of a client, unless the high port listens.
+const ANY_PORT: &str = "tcp sport < 32768 PASS
+tcp dport >= 32768 PASS
+IP saddr . tcp sport @listeningV update @listeningV { IP saddr . tcp sport } PASS";
+
+/// The datagrams of a backend for the client of a VIP. IPVS has already given them the VIP as their source.
+const STREAMS: &str = "ct reply IP saddr . meta mark @wholeV PASS
+ct reply IP saddr . meta mark . meta l4proto . th sport @portsV PASS";
 
 /// A balancer has judged its client. With the largest hop limit, it checks a container itself.
 const BALANCED: &str = "IP daddr @balancersV PASS
@@ -89,8 +105,8 @@ add @refusedV { IP saddr . IP daddr . meta l4proto . th dport }";
 /// Returns the table for the frames between the ports of the bridge, and the one for the packets that the namespace routes.
 pub(super) fn tables(subnets: &[IpNet], drops: bool) -> [Table; 2] {
     let (opens, answers) = (
-        by_group("saddr", "daddr", "opens"),
-        by_group("daddr", "saddr", "answers"),
+        by_group("saddr", "IP daddr", "opens"),
+        by_group("daddr", "IP saddr", "answers"),
     );
     let judge = format!("{opens}{answers}{BALANCED}\ngoto refuseV");
     let forward = [
@@ -119,19 +135,31 @@ pub(super) fn tables(subnets: &[IpNet], drops: bool) -> [Table; 2] {
     }
     // A published port is public. The priority is before the one at which a VIP hides the client.
     let routed = subnets.iter().flat_map(|net| {
-        let (ip, judge) = (header(net.addr()), set_for("judge", net.addr()));
-        let uplinks = UPLINK_RANGES[usize::from(ip == "ip6")];
-        [
-            format!("ct original {ip} daddr {uplinks} accept"),
-            format!("oifname \"br*\" {ip} saddr {net} fib saddr type != local goto {judge}"),
-        ]
+        let rules = format!(
+            "ct original IP daddr {} accept
+ct direction original oifname \"br*\" IP saddr {net} fib saddr type != local goto judgeV
+ct direction reply oifname \"br*\" IP daddr {net} goto repliesV",
+            UPLINK_RANGES[usize::from(net.addr().is_ipv6())]
+        );
+        let rules = for_version(&rules, net.addr().is_ipv6().into());
+        Vec::from_iter(rules.lines().map(str::to_owned))
     });
-    let replies = ["ct direction reply accept", "ct state related accept"];
+    // A TCP connection ends without the packets of its client.
+    let first = [
+        "ct direction reply meta l4proto != udp accept",
+        "ct state related accept",
+    ];
     let judge = format!("IP saddr . IP daddr @selfV accept\n{opens}goto refuseV");
-    let inet = with_chains(INET, &judge, drops).chain(
+    let replies = format!(
+        "ct reply IP saddr . IP daddr @selfV accept\n{}{}",
+        by_group("daddr", "ct reply IP saddr", "streams"),
+        if drops { "drop" } else { "PASS" }
+    );
+    let inet = with_chains(INET, &judge, drops);
+    let inet = with_versions(inet, &[("streamsV", STREAMS), ("repliesV", &replies)]).chain(
         "postrouting",
         "filter hook postrouting priority 98",
-        replies.map(str::to_owned).into_iter().chain(routed),
+        first.map(str::to_owned).into_iter().chain(routed),
     );
     [bridge, inet]
 }
@@ -140,7 +168,7 @@ pub(super) fn tables(subnets: &[IpNet], drops: bool) -> [Table; 2] {
 fn by_group(client: &str, server: &str, chain: &str) -> String {
     let maps = ["project", "identity"].map(|map| format!("IP {client} map @{map}V"));
     let groups = maps.into_iter().chain([ALL.to_string()]);
-    let rule = |it| format!("meta mark set {it} IP {server} . meta mark @namedV jump {chain}V\n");
+    let rule = |it| format!("meta mark set {it} {server} . meta mark @namedV jump {chain}V\n");
     groups.map(rule).collect()
 }
 
@@ -161,16 +189,19 @@ fn with_chains(family: u8, judge: &str, drops: bool) -> Table {
         ("refuseV", &refuse),
         ("openV", OPEN),
         ("opensV", OPENS),
+        ("anyportV", ANY_PORT),
         ("answersV", ANSWERS),
         ("judgeV", judge),
     ];
+    with_versions(Table::new(family, TABLE, &objects), &chains)
+}
+
+/// Adds some chains for each IP version.
+fn with_versions(table: Table, chains: &[(&str, &str)]) -> Table {
     let all = chains.iter().flat_map(|it| [(it, 0), (it, 1)]);
-    all.fold(
-        Table::new(family, TABLE, &objects),
-        |table, ((name, rules), at)| {
-            table.chain(&for_version(name, at), "", for_version(rules, at).lines())
-        },
-    )
+    all.fold(table, |table, ((name, rules), at)| {
+        table.chain(&for_version(name, at), "", for_version(rules, at).lines())
+    })
 }
 
 fn for_version(text: &str, at: usize) -> String {

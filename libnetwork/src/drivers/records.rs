@@ -1,0 +1,121 @@
+//! Writes the records with the names and the services of an endpoint.
+
+use std::net::IpAddr;
+
+use networkdb::{Key, Raw, Table, WriteError};
+use overlay_sync::record::{EndpointRecord, FURTHER};
+
+use crate::cluster::Definitions;
+use crate::dns;
+use crate::endpoint::Endpoint;
+use crate::hosts::Capability;
+use crate::services::{Labels, ServiceDefinition};
+use crate::tables::delete;
+
+/// Writes the records with the names of an endpoint, unless they are current.
+#[doc(hidden)]
+pub async fn publish_names(
+    names: &Table<Raw>,
+    definitions: &Definitions,
+    endpoint: &Endpoint,
+) -> Result<(), WriteError> {
+    let mut services: Vec<_> = endpoint
+        .services()
+        .map(|(name, labels)| (definitions.service_like(&endpoint.network, name), labels))
+        .collect();
+    // An older agent would take the container out of all but one.
+    if services.len() > 1
+        && definitions
+            .require(Capability::ServiceOptions)
+            .await
+            .map_err(|_| WriteError::Closed)?
+            .is_err()
+    {
+        services.truncate(1);
+    }
+    services.resize(services.len().max(1), (None, None));
+    let networks = definitions.known_networks();
+    let isolated = networks
+        .get(&endpoint.network)
+        .filter(|it| it.is_isolated());
+    let access = isolated.map(|_| endpoint.access());
+    for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
+        let mut stale = further_keys(names, key);
+        for (number, (service, labels)) in services.iter().enumerate() {
+            let mut record = record_of(endpoint, address.addr(), service.as_ref(), *labels);
+            let key = match number {
+                0 => key.to_string(),
+                _ if service.is_none() => continue,
+                _ => {
+                    record.task_aliases.clear();
+                    format!("{key}{FURTHER}{number}")
+                }
+            };
+            access
+                .iter()
+                .for_each(|it| dns::add_project(&mut record, it));
+            let (value, known) = (record.encode(), names.get(&key));
+            if !known.is_ok_and(|known| known.is_some_and(|it| it.value == value)) {
+                names.put(&key, &value).await?;
+            }
+            stale.retain(|it| it.as_str() != key);
+        }
+        for key in stale {
+            delete(names, key.as_str()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the keys of the records for the further services of an endpoint's address.
+pub(super) fn further_keys(names: &Table<Raw>, first: &Key) -> Vec<Key> {
+    names
+        .prefix(&format!("{first}{FURTHER}"))
+        .map(|it| it.key)
+        .collect()
+}
+
+/// Returns the record with the names of an endpoint's address, and with its service if that is defined.
+fn record_of(
+    endpoint: &Endpoint,
+    ip: IpAddr,
+    service: Option<&ServiceDefinition>,
+    labels: Option<&Labels>,
+) -> EndpointRecord {
+    let mut record = EndpointRecord {
+        name: endpoint.name.to_string(),
+        service_name: String::new(),
+        service_id: String::new(),
+        virtual_ip: None,
+        endpoint_ip: ip,
+        ingress_ports: Vec::new(),
+        aliases: Vec::new(),
+        task_aliases: endpoint.further_names().map(str::to_owned).collect(),
+        is_service_disabled: false,
+    };
+    let Some(member) = &endpoint.member else {
+        return record;
+    };
+    let is_of_service = |name: &String| {
+        member
+            .services()
+            .any(|(it, _)| name.eq_ignore_ascii_case(it.as_str()))
+    };
+    record.task_aliases.retain(|name| !is_of_service(name));
+    if let Some(service) = service {
+        // The ports of such a service follow those in the records.
+        let labels = labels.filter(|_| service.options().is_from_labels);
+        record.ingress_ports = labels.map_or_else(|| service.ports.clone(), Labels::for_record);
+        (record.service_name, record.service_id) = (service.name.to_string(), service.key());
+        record.virtual_ip = service.vip;
+        record.aliases = service.aliases.iter().map(ToString::to_string).collect();
+        record.is_service_disabled = !member.is_ready || !endpoint.is_serving;
+    }
+    record
+}
+
+/// Returns the keys of the records for the first and the second address of an endpoint.
+pub(super) fn record_keys(id: &Key) -> [Key; 2] {
+    let second = Key::new(format!("{id}-2")).expect("34 characters");
+    [id.clone(), second]
+}
