@@ -85,6 +85,18 @@ members() {
     [ "$(members 2)" = 2 ]
 }
 
+@test "a token that leads only to the new host itself is refused" {
+    on 1 networkdb up 3>&-
+    local join
+    join=$(on 1 networkdb token)
+    # It is in another home, where it has the same private address.
+    on 2 sh -ec 'ip link add home type veth; ip link set home up; ip address add 10.77.0.2/32 dev home'
+    fails_with 'names only addresses of this host' on 2 sh -c "$join"
+    on 2 test ! -e /var/lib/networkdb/node.json
+    on 2 ip link del home
+    on 2 sh -c "$join" 3>&-
+}
+
 @test "wrong tokens are refused" {
     on 1 networkdb up
     command=$(on 1 networkdb token)

@@ -76,6 +76,9 @@ def entries(network: str, table: str) -> Iterator[tuple[str, bytes]]:
 def texts(message: bytes) -> Iterator[str]:
     """Returns the fields of a protobuf message that are texts. Those of our records have less than 128 bytes."""
     while message:
+        # The fields of isolated networks have numbers of two bytes.
+        if message[0] & 128:
+            message = message[:1] + message[2:]
         length = message[1] if message[0] & 7 == 2 else 0
         yield message[2:2 + length].decode(errors="replace")
         message = message[2 + length:]

@@ -157,7 +157,7 @@ END
 
 @test "a new member and a new address in a block list start no program" {
     on 1 nft 'table ip crowd { set banned { type ipv4_addr; }; chain input { type filter hook input priority 0; ip saddr @banned drop; }; }'
-    start
+    plain start
     join_and_publish
     all_works
     record_nft

@@ -1,7 +1,7 @@
 //! Tokens with which other hosts join a cluster.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::str::FromStr;
 
 use base64::Engine as _;
@@ -81,12 +81,26 @@ impl JoinToken {
         self.addrs().any(|it| is_inner(it.ip()))
     }
 
-    /// Returns true if this host has the address of each member.
-    pub(super) fn names_only_this_host(&self) -> bool {
-        let is_own = |ip| read_host([]).is_ok_and(|host| host.find(ip).is_some());
-        let mut members = self.members.iter().chain(&self.further);
-        !self.members.is_empty()
-            && members.all(|it| it.parse::<SocketAddr>().is_ok_and(|it| is_own(it.ip())))
+    /// Takes the further addresses if each member has the address of this host, as in another home. A new agent that calls only itself
+    /// would take itself for the first host of a cluster.
+    pub(super) fn leading_elsewhere(mut self) -> anyhow::Result<Self> {
+        let host = read_host([])?;
+        // Another agent of this host can have the port.
+        let is_own = |it: SocketAddr| host.find(it.ip()).is_some() && TcpListener::bind(it).is_ok();
+        let is_other = |it: &String| !it.parse().is_ok_and(is_own);
+        if !self.members.is_empty() && !self.members.iter().any(is_other) {
+            self.members = self
+                .further
+                .iter()
+                .filter(|it| is_other(it))
+                .cloned()
+                .collect();
+            anyhow::ensure!(
+                !self.members.is_empty(),
+                "the token names only addresses of this host, so it leads to no other one; nothing was changed. Run `networkdb invite` on a host that this one reaches"
+            );
+        }
+        Ok(self)
     }
 
     /// Takes the members of the other IP version, if this host has a route only to these.

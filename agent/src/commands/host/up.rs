@@ -87,11 +87,10 @@ async fn up_with(home: Home, args: &UpArgs, token: Option<JoinToken>) -> Result<
         super::remove()?;
     }
     let (was_member, is_new) = (has_member(&home, &[]).await, !home.has_node());
-    // The agent would take itself for the first host of a new cluster.
-    ensure!(
-        !is_new || !token.as_ref().is_some_and(JoinToken::names_only_this_host),
-        "the token names only addresses of this host, so it leads to no other one; nothing was changed. Run `networkdb invite` on a host that this one reaches"
-    );
+    let token = match token {
+        Some(token) if is_new => Some(token.leading_elsewhere()?),
+        token => token,
+    };
     let (has_started, has_joined) = start_and_join(&home, args, token.as_ref(), was_member).await?;
     let mut report = report(&home, args).await?;
     report.changed |= has_started;

@@ -226,9 +226,9 @@ impl World {
     /// Checks Y10.
     fn check_ports(&self, place: &str, agent: &Agent) -> Result<(), String> {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now() < at + ECHO);
-        // A twin takes over the sessions of its original, and a router that misleads or a device that starts slowly does block the port.
+        // A twin takes over the sessions of its original, and a router that misleads does block the port.
         let copied = self.copied.as_ref().filter(|it| it.0 == *agent.db.id());
-        if is_recent(copied.map(|it| it.1)) || is_recent(self.freed) || self.net.has_slow_starts() {
+        if is_recent(copied.map(|it| it.1)) || is_recent(self.freed) {
             return Ok(());
         }
         let is_port = |it: &Coded| match it.code.function {

@@ -128,7 +128,6 @@ pub fn run_years(
             if hosts.is_some() {
                 // Many hosts have joined at once, and nothing else has happened.
                 world.check().await?;
-                world.net.set_slow_starts(false);
             }
             for step in 1..=steps {
                 world.event().await?;
@@ -169,7 +168,6 @@ fn simulate(
         .expect("the system has room for a runtime")
         .block_on(async {
             let net = Arc::new(Net::new(seed, &homes));
-            net.set_slow_starts(size > FEW && seed.is_multiple_of(8));
             let mut world = World {
                 cluster: Cluster::with_fabric(seed, Arc::clone(&net) as _),
                 net,

@@ -73,7 +73,10 @@ impl World {
             );
         }
         let own = with_port(self.net.address(self.host(place)));
-        if seeds.iter().chain(&further).all(|it| *it == own) {
+        if seeds.iter().all(|it| *it == own) {
+            seeds = Vec::from_iter(further.iter().filter(|it| **it != own).cloned());
+        }
+        if seeds.is_empty() {
             // `up` refuses the token, and the operator names the router of its issuer.
             seeds = vec![with_port(self.net.outer_address(self.host(member)))];
         }

@@ -104,14 +104,14 @@ add @refusedV { IP saddr . IP daddr . meta l4proto . th dport }";
 
 /// Returns the table for the frames between the ports of the bridge, and the one for the packets that the namespace routes.
 pub(super) fn tables(subnets: &[IpNet], drops: bool) -> [Table; 2] {
-    let (opens, answers) = (
-        by_group("saddr", "IP daddr", "opens"),
-        by_group("daddr", "IP saddr", "answers"),
+    let opens = by_group("saddr", "IP daddr", "opens");
+    // The first rule only saves lookups.
+    let judge = format!(
+        "th sport < 32768 th dport >= 32768 jump backV\n{opens}jump backV\n{BALANCED}\ngoto refuseV"
     );
-    let judge = format!("{opens}{answers}{BALANCED}\ngoto refuseV");
     let forward = [
-        "ip6 hoplimit 255 ".to_owned() + DISCOVERY,
         "meta protocol ip goto judge4".to_owned(),
+        "ip6 hoplimit 255 ".to_owned() + DISCOVERY,
         "meta protocol ip6 goto judge6".to_owned(),
     ];
     let others = drops.then(|| "meta protocol != arp drop".to_owned());
@@ -191,6 +191,7 @@ fn with_chains(family: u8, judge: &str, drops: bool) -> Table {
         ("opensV", OPENS),
         ("anyportV", ANY_PORT),
         ("answersV", ANSWERS),
+        ("backV", &by_group("daddr", "IP saddr", "answers")),
         ("judgeV", judge),
     ];
     with_versions(Table::new(family, TABLE, &objects), &chains)

@@ -55,8 +55,6 @@ struct State {
     addresses: u32,
     /// Two machines between which no packet passes.
     broken: Option<[IpAddr; 2]>,
-    /// The tunnels of a host behind a NAT lose most packets at first, as those of wireguard-go do on a busy machine.
-    has_slow_starts: bool,
 }
 
 #[derive(Debug)]
@@ -91,21 +89,12 @@ impl Net {
             routers: Vec::new(),
             addresses: 0,
             broken: None,
-            has_slow_starts: false,
         };
         for model in homes {
             let router = Router::new(*model, state.public_address());
             state.routers.push(router);
         }
         Self(Mutex::new(state))
-    }
-
-    pub(super) fn has_slow_starts(&self) -> bool {
-        self.0.lock().has_slow_starts
-    }
-
-    pub(super) fn set_slow_starts(&self, are_slow: bool) {
-        self.0.lock().has_slow_starts = are_slow;
     }
 
     /// Adds a machine that is off.

@@ -25,10 +25,6 @@ const HANDSHAKE_PAUSE: Duration = Duration::from_secs(5);
 const UNANSWERED_MAX: Duration = Duration::from_secs(15);
 const SESSION_MAX: Duration = Duration::from_secs(120);
 
-/// Time for which a device that starts slowly loses packets, and their share.
-const SLOW_START: Duration = Duration::from_secs(12);
-const SLOW_START_LOSS: f64 = 0.5;
-
 /// Bytes that WireGuard adds to a packet, and those of a handshake or a ping.
 const OVERHEAD: usize = 32;
 const SMALL: usize = 148;
@@ -42,8 +38,6 @@ pub(super) struct Kernel {
     aliases: BTreeMap<IpAddr, IpAddr>,
     /// The state of the agent, while it runs and has paths to choose.
     paths: Option<Paths>,
-    /// The time at which it first had an inner address.
-    started: Option<Instant>,
     /// The paths may need a ping earlier than they have said.
     due: Arc<Notify>,
 }
@@ -108,9 +102,6 @@ impl Kernel {
             .as_mut()
             .map(Paths::take_endpoints)
             .unwrap_or_default();
-        if relay::is_inner(config.local.ip()) {
-            self.started.get_or_insert_with(now);
-        }
         self.peers.retain(|key, _| config.peers.contains_key(key));
         for (key, tunnel) in &config.peers {
             let peer = self.peers.entry(*key).or_default();
@@ -224,11 +215,6 @@ impl State {
         let (session, endpoint) = (peer.sessions[0]?, peer.endpoint?);
         let arrival = self.send(host, endpoint, bytes + OVERHEAD)?;
         let receiver = arrival.at.ip();
-        let started = self.host(receiver).device.started;
-        let is_slow = self.has_slow_starts && started.is_some_and(|it| now < it + SLOW_START);
-        if is_slow && self.rng.random_bool(SLOW_START_LOSS) {
-            return None;
-        }
         let sender = self
             .peer(receiver, &own)
             .filter(|it| it.sessions.contains(&Some(session)))?;
