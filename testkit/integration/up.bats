@@ -90,7 +90,7 @@ members() {
     local join
     join=$(on 1 networkdb token)
     # It is in another home, where it has the same private address.
-    on 2 sh -ec 'ip link add home type veth; ip link set home up; ip address add 10.77.0.2/32 dev home'
+    on 2 sh -ec 'ip -6 address flush dev eth0; ip link add home type veth; ip link set home up; ip address add 10.77.0.2/32 dev home'
     fails_with 'names only addresses of this host' on 2 sh -c "$join"
     on 2 test ! -e /var/lib/networkdb/node.json
     on 2 ip link del home

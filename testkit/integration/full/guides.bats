@@ -129,35 +129,6 @@ queries() {
     prints_no . sed '/reaches db/d' "$BATS_TEST_TMPDIR/answers"
 }
 
-@test "two applications behind Traefik go from an open network to an isolated one" {
-    local page=$GUIDES/isolation.md
-    # shellcheck disable=SC2016 # The shell of the switch expands it.
-    sites() { prints 'data of shop data of blog' on_switch 'echo $(for it in shop blog; do curl -sS -m 5 -H "Host: $it.example.com" 10.77.0.2:8080; done)'; }
-    # Runs the commands of the page that match a pattern: typed PATTERN
-    typed() {
-        grep -E "^host.\$ .*$1" "$page" | while read -r host command; do
-            eventually in_system "${host:4:1}" sh -c "docker network inspect edge >/dev/null 2>&1 || [ $host = 'host1$' ]"
-            in_system "${host:4:1}" sh -c "cd /root/edge && ${command#sudo }" </dev/null || return
-        done
-    }
-    for host in 1 2; do copy_files in_system $host /root/edge "$GUIDES"/isolation/*; done
-    image | in_system 2 docker import - busybox
-    typed '(create|compose)'
-    typed =watch
-    patiently sites
-    diff <(sed -n '/^CLIENT/,/^shop.web: /p' "$page" | tr -s ' ') <(typed refused | tr -s ' ')
-    grep -- '- networkdb.allow' "$page" | in_system 2 sed -i '/labels:/r /dev/stdin' /root/edge/app.yaml
-    typed app.yaml
-    patiently sites
-    prints_no / typed refused
-    typed '--isolated$'
-    sites
-    fails_with 'blog/db does not admit shop/web at port 80' typed check
-    patiently in_system 1 networkdb status --all
-    in_system 1 docker compose -f /root/edge/edge.yaml down
-    for project in shop blog; do in_system 2 docker compose -f /root/edge/app.yaml -p $project rm -fs web db; done
-}
-
 @test "Prometheus finds all agents and replicas" {
     for host in 1 2 3; do accept_token in_system $host; done
     start_prometheus in_system 1 docker compose
@@ -199,4 +170,32 @@ queries() {
     for host in 1 2 3; do
         for peer in 1 2 3; do patiently in_system $host grep "eth0;IPv4;peer$peer;" /root/peers; done
     done
+}
+
+@test "two applications behind Traefik go from an open network to an isolated one" {
+    local page=$GUIDES/isolation.md
+    # shellcheck disable=SC2016 # The shell of the switch expands it.
+    sites() { prints 'data of shop data of blog' on_switch 'echo $(for it in shop blog; do curl -sS -m 5 -H "Host: $it.example.com" 10.77.0.2:8080; done)'; }
+    # Runs the commands of the page that match a pattern: typed PATTERN
+    typed() {
+        grep -E "^host.[$] .*$1" "$page" | while read -r host command; do
+            [[ $command != docker* ]] || eventually in_system "${host:4:1}" docker network inspect edge </dev/null >/dev/null
+            in_system "${host:4:1}" sh -c "cd /root/edge && ${command#sudo }" </dev/null || return
+        done
+    }
+    in_system 2 "${SHOP[@]}" down
+    for host in 1 2; do copy_files in_system $host /root/edge "$GUIDES"/isolation/*; done
+    image | in_system 2 docker import - busybox
+    typed '(create|compose)'
+    typed =watch
+    patiently sites
+    diff <(sed -n '/^CLIENT/,/^shop.web: /p' "$page" | tr -s ' ') <(typed refused | tr -s ' ')
+    grep -- '- networkdb.allow' "$page" | in_system 2 sed -i '/labels:/r /dev/stdin' /root/edge/app.yaml
+    typed app.yaml
+    patiently sites
+    prints_no / typed refused
+    typed '--isolated$'
+    sites
+    fails_with 'blog/db does not admit shop/web at port 80' typed check
+    patiently in_system 1 networkdb status --all
 }
