@@ -228,3 +228,20 @@ test("networks of single hosts stay apart, and unknown ids do no harm", async (t
   await untilTexts(page, "#cluster-networks .head .count", ["1 container on 1 host", "1 container on 1 host"]);
   await untilShown(page, ".tunnel", `host1 → ${idOf("gone").slice(0, 12)} MTU mismatch`);
 });
+
+test("an isolated network shows its refusals as text, and the clients that each container admits", async (t) => {
+  const cluster = small();
+  Object.assign(cluster.networks[1], {
+    isolated: "watch",
+    refused: [{ client: "<b>shop/api", server: "shop/db", protocol: "tcp", port: 5432 }],
+    suggested_labels: { "shop/db": "web:5432,api:5432" },
+  });
+  Object.assign(cluster.containers[3], { identity: "shop/api" });
+  Object.assign(cluster.containers[4], { identity: "shop/db", admits: ["shop/web:5432"] });
+  const { page } = await open(t, cluster);
+  await untilShown(page, "#cluster-networks .note", "watched, 1 would be refused");
+  await page.locator(NETWORKS, { hasText: "data" }).getByText("data").click();
+  await untilTexts(page, ".rules li", [
+    "<b>shop/api → shop/db:5432/tcp", "shop/db: networkdb.allow=web:5432,api:5432", "shop/api admits nobody", "shop/db admits shop/web:5432",
+  ]);
+});

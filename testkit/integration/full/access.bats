@@ -24,7 +24,7 @@ project() {
         echo 'services:'
         for service in web db; do
             echo "  $service: {image: ${IMAGE:-box}, stop_signal: SIGKILL, command: [nc, -ll, -p, '80', -e, sh, -c, echo $2/$service],
-                labels: {$([ $service = db ] || echo "${3:+networkdb.allow: '$3'}")}}"
+                labels: {$([ $service = db ] || echo "${3:+networkdb.allow: \"$3\"}")}}"
         done
         echo "networks: {default: {name: edge, ${NETWORK:-external: true}}}"
     } >"$BATS_TEST_TMPDIR/$2.yaml"

@@ -187,7 +187,7 @@ queries() {
     for host in 1 2; do copy_files in_system $host /root/edge "$GUIDES"/isolation/*; done
     image | in_system 2 docker import - busybox
     typed '(create|compose)'
-    typed =watch
+    typed '=watch'
     patiently sites
     diff <(sed -n '/^CLIENT/,/^shop.web: /p' "$page" | tr -s ' ') <(typed refused | tr -s ' ')
     grep -- '- networkdb.allow' "$page" | in_system 2 sed -i '/labels:/r /dev/stdin' /root/edge/app.yaml
