@@ -112,7 +112,7 @@ test("the search filters all sections by name or address", async (t) => {
     for (const [selector, names] of [[HOSTS, hosts], [CONTAINERS, containers], [NETWORKS, networks], [SERVICES, services]]) {
       await untilTexts(page, selector, names);
     }
-    assert.deepEqual([await page.locator(".tunnel").count(), await page.locator(".problems li").count()], [tunnels, findings], query);
+    assert.deepEqual([await page.locator(".tunnel").count(), await page.locator(".problems > li").count()], [tunnels, findings], query);
   }
   await untilTexts(page, "#verdict h2, #cluster-findings p", ["2 findings", "The search hides 2 findings."]);
 });

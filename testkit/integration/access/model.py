@@ -117,7 +117,8 @@ class Network:
         elif kind == "relabel":
             it.relabel(self.rng)
             body = json.dumps({"identity": it.identity, "allow": it.allow})
-            on(it.host, "curl", "-fsS", "--unix-socket", SOCKET, "-X", "PUT", "--json", body, f"localhost/v1/endpoints/edge/{it.name}/access")
+            url = f"localhost/v1/endpoints/edge/{it.name}/access"
+            on(it.host, "curl", "-fsS", "--unix-socket", SOCKET, "-X", "PUT", "--json", body, url)
         else:
             on(it.host, "sh", "-ec", "networkdb down; networkdb up >/dev/null")
 
@@ -129,7 +130,10 @@ class Network:
             assert says == admits(server, client, protocol, port), f"the agent says {grants[server.name]} for {server}"
 
     def try_all(self) -> None:
-        """Repeats an admitted attempt until it passes. Another one must never arrive, except through a VIP whose host lacks the change."""
+        """Repeats an admitted attempt until it passes.
+
+        Another one must never arrive, except through a VIP whose host lacks the change.
+        """
         left = {
             next(self.numbers): (*pair, address)
             for pair in pairs(self.containers)

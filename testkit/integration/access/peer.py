@@ -1,7 +1,7 @@
 """A container of model.py: peer.py NAME
 
-It answers with its name at the TCP and UDP ports 80 and 81. Each line of its input is a list of attempts, which it makes at once. It prints
-the answers, and the numbers of the attempts of others that have arrived since the last line.
+It answers with its name at the TCP and UDP ports 80 and 81. Each line of its input is a list of attempts, which it makes at once.
+It prints the answers, and the numbers of the attempts of others that have arrived since the last line.
 """
 
 import asyncio

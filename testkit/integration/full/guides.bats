@@ -183,7 +183,7 @@ queries() {
             in_system "${host:4:1}" sh -c "cd /root/edge && ${command#sudo }" </dev/null || return
         done
     }
-    in_system 2 "${SHOP[@]}" down
+    for host in 1 2; do in_system $host "${SHOP[@]}" down; done
     for host in 1 2; do copy_files in_system $host /root/edge "$GUIDES"/isolation/*; done
     image | in_system 2 docker import - busybox
     typed '(create|compose)'
