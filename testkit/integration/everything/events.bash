@@ -98,7 +98,7 @@ event_mtu() {
     patiently follow_mtu "$1"
     check_cluster
     in_network "$1" "ip link set ${INTERFACE[$1]} mtu 1500"
-    for network in app inner plain shop_back; do
+    for network in app inner plain shop_back apart; do
         patiently host "$1" "networkdb network update $network --mtu 0 && networkdb network inspect $network | grep -E 'MTU: +(1362|1450)'"
     done
 }

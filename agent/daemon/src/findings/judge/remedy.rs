@@ -116,12 +116,12 @@ impl Commands {
     fn firewalld(&mut self, obstacle: &Obstacle, files: &Files) {
         let chain = format!("{}_", obstacle.chain);
         let is_early = chain.ends_with("_deny_") || chain.ends_with("_pre_");
-        // Each version names its chains in another way, but all have the name of the zone in them.
+        // Each version names its chains in another way. Some reject in a chain that all zones share.
         let zones = files
             .zones
             .iter()
             .filter(|it| chain.contains(&format!("_{it}_")));
-        let zone = zones.max_by_key(|it| it.len());
+        let zone = zones.max_by_key(|it| it.len()).or(files.own_zone.as_ref());
         if zone.is_none() && matches!(obstacle.traffic, Traffic::Port(..)) {
             self.actions.insert(NO_ZONE);
         }

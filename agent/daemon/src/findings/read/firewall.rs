@@ -12,6 +12,7 @@ use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::firewall::{
     Obstacle, OtherRules, Owner, can_rewrite_headers, generation,
 };
+use overlay_sync::kernel::host_addresses;
 use overlay_sync::pace::Turn;
 use overlay_sync::probe::report::TunnelState;
 use overlay_sync::program;
@@ -49,6 +50,8 @@ pub(crate) struct Files {
     pub(crate) iptables: BTreeMap<Obstacle, Place>,
     /// The zones of firewalld, if it drops our packets and has answered.
     pub(crate) zones: Vec<String>,
+    /// Its zone for the interface that has the address of this host.
+    pub(crate) own_zone: Option<String>,
     /// The package manager.
     pub(crate) installer: &'static str,
 }
@@ -78,7 +81,7 @@ struct Ports {
 
 impl Files {
     /// Looks for the files that these obstacles need.
-    fn read(obstacles: &BTreeSet<Obstacle>, rules: &OtherRules) -> Self {
+    fn read(obstacles: &BTreeSet<Obstacle>, rules: &OtherRules, local: Option<IpAddr>) -> Self {
         let mut installers = ["dnf", "zypper"].into_iter();
         let installer = installers.find(|name| program::find(name).is_some());
         let mut paths = NFTABLES.into_iter().filter(|_| !obstacles.is_empty());
@@ -96,8 +99,11 @@ impl Files {
         });
         let place = |it: &Obstacle| Some((it.clone(), Place::find(it, rules.iptables_rule(it))?));
         let has_firewalld = obstacles.iter().any(|it| it.owner == Owner::Firewalld);
+        let zones = has_firewalld.then(|| ask_firewalld("--get-zones"));
+        let zones = zones.flatten().unwrap_or_default();
         Self {
-            zones: has_firewalld.then(zones).flatten().unwrap_or_default(),
+            zones: zones.split_whitespace().map(str::to_owned).collect(),
+            own_zone: local.filter(|_| has_firewalld).and_then(zone_of),
             nftables,
             iptables: obstacles.iter().filter_map(place).collect(),
             installer: installer.unwrap_or("apt-get"),
@@ -105,14 +111,20 @@ impl Files {
     }
 }
 
-/// Asks firewalld for the names of its zones.
-fn zones() -> Option<Vec<String>> {
+/// Returns the output of `firewall-cmd` with an option, or `None` if it fails.
+fn ask_firewalld(option: &str) -> Option<String> {
     let mut command = program::command(&program::find("firewall-cmd")?);
-    let output = program::output(command.arg("--get-zones"), "").ok()?;
-    let names = String::from_utf8(output.stdout)
-        .ok()
-        .filter(|_| output.status.success())?;
-    Some(names.split_whitespace().map(str::to_owned).collect())
+    let output = program::output(command.arg(option), "").ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    output.status.success().then(|| text.trim().to_owned())
+}
+
+/// Returns the zone of the interface with an address. An interface without one is in the default zone.
+fn zone_of(local: IpAddr) -> Option<String> {
+    let mut addresses = host_addresses::list().ok()?.into_iter();
+    let interface = addresses.find(|it| it.net.addr() == local)?.interface;
+    ask_firewalld(&format!("--get-zone-of-interface={interface}"))
+        .or_else(|| ask_firewalld("--get-default-zone"))
 }
 
 impl Inspector {
@@ -163,7 +175,7 @@ impl Inspector {
             {
                 obstacles.extend(rules.obstacles(*local, peers, ports)?);
             }
-            let files = Files::read(&obstacles, &rules);
+            let files = Files::read(&obstacles, &rules, ports.first().map(|it| it.local));
             Ok((rules, obstacles, files))
         });
         self.running = Some((now(), task));
