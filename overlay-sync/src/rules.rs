@@ -1,4 +1,4 @@
-//! Decides who may reach whom in an isolated network. Does no I/O.
+//! Decides which client may reach which server in an isolated network. Does no I/O.
 //!
 //! A container is in up to three *groups*: its identity, its project and `all`. Its label *grants* ports to groups. The elements in the kernel,
 //! `networkdb check` and the suggested labels all follow from [`Access::groups`] and [`Access::grants`].

@@ -1,4 +1,4 @@
-//! Runs the WireGuard device of this host, and tells other hosts whether it encrypts or isolates a network.
+//! Runs the WireGuard device of this host, and reports to other hosts whether it encrypts or isolates a network.
 
 use std::path::PathBuf;
 use std::time::Duration;

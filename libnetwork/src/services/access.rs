@@ -28,7 +28,7 @@ pub(super) const OF_ENGINES: [&str; 6] =
 
 type Labels = BTreeMap<String, String>;
 
-/// What the labels of a container say about its access.
+/// The access of a container, as its labels give it.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct Claimed {

@@ -167,7 +167,7 @@ impl Namespace {
         let socket = socket2::Socket::from(self.tcp_socket(from.is_ipv6())?);
         socket.set_tcp_quickack(false)?;
         socket.set_linger(Some(Duration::ZERO))?;
-        // An isolated network tells it by that from the connection of a client, which the balancer has forwarded.
+        // An isolated network distinguishes it by that from the connection of a client, which the balancer has forwarded.
         match from.is_ipv6() {
             true => socket.set_unicast_hops_v6(255)?,
             false => socket.set_ttl_v4(255)?,

@@ -250,8 +250,12 @@ impl OtherRules {
             for (dropper, is_certain) in chains.droppers(packet) {
                 let is_intended = intended.iter().flatten().any(|(it, _)| *it == dropper);
                 // A rule that selects forwarded packets is the operator's decision about the containers.
-                // So is `StrictForwardPorts` of firewalld.
-                let is_default = dropper.is_default && dropper.chain != "filter_FORWARD_dnat";
+                // So is `StrictForwardPorts` of firewalld. But its version 2.3 selects the default of each zone by interface.
+                let is_default = match dropper.chain.as_str() {
+                    "filter_FORWARD_dnat" => false,
+                    "filter_FORWARD_POLICIES" => true,
+                    _ => dropper.is_default,
+                };
                 if !is_intended && (packet.hook != Hook::Forward || is_default || is_translated) {
                     found.push(Obstacle {
                         owner: owner.of_chain(chains, &dropper.chain, dropper.rule.is_none()),
