@@ -80,21 +80,24 @@ fn state_is_stored_without_a_change_once_the_disk_has_room() -> Result<()> {
 
 #[test]
 fn memory_of_large_uploads_is_returned() -> Result<()> {
+    const PATIENCE: Duration = Duration::from_secs(300);
     let agent = Agent::start::<&str>("n1", &[])?;
     let before = agent.process.resident_bytes()?;
     let body = "x".repeat(5 << 20);
     thread::scope(|scope| {
-        let send = || http::Connection::open(agent.diagnostic)?.send("POST", "/ready", &body);
-        // On a busy machine, the server's time for a request can end while it handles the others.
-        let upload = move || match send()?.status {
-            408 => send().map(|it| it.status),
-            status => Ok(status),
+        // A request waits for all others. On a busy machine, the server's time for it can end meanwhile.
+        let upload = || {
+            until("an upload to be accepted", PATIENCE, || {
+                let mut connection = http::Connection::open_within(agent.diagnostic, PATIENCE)?;
+                let reply = connection.send("POST", "/ready", &body);
+                Ok(reply.is_ok_and(|it| it.status == 200))
+            })
         };
         let uploads: Vec<_> = (0..16).map(|_| scope.spawn(upload)).collect();
         for upload in uploads {
-            ensure!(upload.join().expect("no panic")? == 200);
+            upload.join().expect("no panic")?;
         }
-        Ok(())
+        anyhow::Ok(())
     })?;
     until("the memory to be returned", SOON, || {
         Ok(agent.process.resident_bytes()? < before + NOISE_BYTES_MAX)
