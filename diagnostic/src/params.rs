@@ -111,6 +111,10 @@ pub(crate) fn decode_path(path: &str) -> Option<Vec<u8>> {
 
 /// Decodes percent escapes and replaces each `+`. Returns `None` if an escape is invalid.
 fn unescape(text: &[u8], plus: u8) -> Option<Vec<u8>> {
+    // A search is many times faster than the loop, and a body can have megabytes.
+    if !text.contains(&b'%') && !text.contains(&b'+') {
+        return Some(text.to_vec());
+    }
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((&byte, after)) = rest.split_first() {
