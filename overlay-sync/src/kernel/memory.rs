@@ -13,6 +13,7 @@ use networkdb::NetworkId;
 
 use super::fast_path::FastPath;
 use super::fast_path::memory::MemoryFastPath;
+use super::firewall::{RefusedPacket, Rules};
 use super::{Actual, Device, Interface, Kernel, KernelError, Op, OpFailure, PortOf};
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
@@ -71,6 +72,8 @@ struct State {
     applied: Vec<Op>,
     /// Errors of the next dumps.
     dump_errors: VecDeque<KernelError>,
+    /// Error of each reading of the refused connections.
+    refusals_error: Option<KernelError>,
     /// Errors of the next calls of `underlay_mtu`.
     underlay_errors: VecDeque<KernelError>,
     /// Errors of the next calls of `apply`, each for the whole call.
@@ -90,6 +93,7 @@ impl Default for MemoryKernel {
             port_mtu: None,
             applied: Vec::new(),
             dump_errors: VecDeque::new(),
+            refusals_error: None,
             underlay_errors: VecDeque::new(),
             call_errors: VecDeque::new(),
             op_errors: VecDeque::new(),
@@ -137,6 +141,12 @@ impl MemoryKernel {
     /// Makes the next dump fail. Errors of several calls are queued.
     pub fn fail_dump(&self, error: KernelError) {
         self.state().dump_errors.push_back(error);
+    }
+
+    /// Makes each reading of the refused connections fail, or ends that.
+    #[cfg(test)]
+    pub(crate) fn fail_refusals(&self, error: Option<KernelError>) {
+        self.state().refusals_error = error;
     }
 
     /// Makes the next call of `underlay_mtu` fail. Errors of several calls are queued.
@@ -268,6 +278,16 @@ impl State {
 }
 
 impl Kernel for MemoryKernel {
+    // It carries no packets, so there is nothing to filter.
+    fn set_rules(&mut self, _: &NetworkId, _: &Rules<'_>) -> Result<(), KernelError> {
+        Ok(())
+    }
+
+    fn take_refused(&mut self, _: &NetworkId) -> Result<Vec<RefusedPacket>, KernelError> {
+        let error = self.state().refusals_error.clone();
+        error.map_or(Ok(Vec::new()), Err)
+    }
+
     fn fast_path(&mut self) -> Option<&mut dyn FastPath> {
         Some(self.1.as_mut()?)
     }

@@ -505,7 +505,8 @@ impl Network {
 
     /// Returns the state of the network without calling the kernel.
     pub(super) fn report(&self, now: Instant) -> NetworkReport {
-        let of_rules = self.rules.error.as_ref().map(ToString::to_string);
+        let of_rules = self.rules.error.as_ref().or(self.rules.read_error.as_ref());
+        let of_rules = of_rules.map(ToString::to_string);
         let report = NetworkReport::new(
             &self.id,
             &self.overlay,

@@ -403,6 +403,25 @@ fn new_change_does_not_wait_for_a_retry() {
 }
 
 #[test]
+fn refusals_that_cannot_be_read_are_reported_until_they_can() {
+    let mut rig = Rig::synced();
+    let modes = [(rig.network.clone(), "watch".parse().unwrap())];
+    rig.reconciler.set_isolation(modes.into());
+    rig.pass(Duration::from_secs(1));
+    let error = crate::kernel::memory::InjectedError::NoMemory.on("read");
+    rig.kernel.fail_refusals(Some(error.clone()));
+    rig.reconciler.refusals();
+    rig.pass(Duration::from_secs(5));
+    assert_eq!(
+        rig.report().syncs.unwrap().last_error,
+        Some(error.to_string())
+    );
+    rig.kernel.fail_refusals(None);
+    rig.pass(Duration::from_secs(3));
+    assert_eq!(rig.report().syncs.unwrap().last_error, None);
+}
+
+#[test]
 fn failed_dump_is_retried() {
     let mut rig = Rig::start(MemoryKernel::default());
     rig.kernel.fail_dump(KernelError::Refused {

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use networkdb::Key;
-use tracing::warn;
 
 use super::Network;
 use crate::desired::Origin;
@@ -35,6 +34,8 @@ pub(in crate::reconcile) struct Isolating {
     pub(super) due: Option<Instant>,
     paused_until: Option<Instant>,
     pub(super) error: Option<KernelError>,
+    /// The error of the last reading of the refused connections. The rules work all the same.
+    pub(super) read_error: Option<KernelError>,
 }
 
 impl Network {
@@ -99,6 +100,10 @@ impl Network {
         let (done, ended) = (kernel.set_rules(&self.id, &rules), clock.now());
         self.rules.paused_until = Some(ended + self.timing.batch_window.max(ended - began));
         self.rules.due = done.is_err().then_some(ended + RETRY_DELAY);
+        // The sets may have been missing until now.
+        if self.rules.read_error.is_some() {
+            self.read_refused(kernel, ended);
+        }
         if std::mem::replace(&mut self.rules.error, done.clone().err()).is_some() != done.is_err() {
             self.schedule_address_selection(ended);
         }
@@ -107,6 +112,7 @@ impl Network {
 
     /// Adds the connections that the kernel has noted, and forgets those that are old or admitted by now.
     pub(in crate::reconcile) fn read_refused(&mut self, kernel: &mut dyn Kernel, now: Instant) {
+        self.rules.read_error = None;
         if !self.is_isolated() {
             return self.rules.refused.clear();
         }
@@ -114,7 +120,8 @@ impl Network {
             return;
         }
         let noted = kernel.take_refused(&self.id).inspect_err(|error| {
-            warn!(network = %self.id, %error, "cannot read the refused connections");
+            self.rules.read_error = Some(error.clone());
+            self.rules.due.get_or_insert(now + RETRY_DELAY);
         });
         let Isolating {
             parties, refused, ..
