@@ -1,6 +1,7 @@
 //! The order of the commands and flags in `--help`, and the answers to commands that users guess.
 
 use std::env;
+use std::ffi::OsString;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 
@@ -71,8 +72,21 @@ impl Args {
             Some(_) | None => {}
         }
         refuse_secrets(&command, &words, &WITH_SECRETS).unwrap_or_else(|error| error.exit());
-        Self::from_arg_matches(&command.get_matches_from(words))
-            .unwrap_or_else(|error| error.exit())
+        Self::parse_words(command, &words).unwrap_or_else(|error| error.exit())
+    }
+
+    /// Also accepts `--isolated false` for `--isolated=false`, if the words have no other meaning.
+    fn parse_words(mut command: Command, words: &[OsString]) -> Result<Self, clap::Error> {
+        let matches = command.try_get_matches_from_mut(words).or_else(|error| {
+            let pairs = words.chunk_by(|flag, value| {
+                let is_flag = |it: &str| it.starts_with("--") && !it.contains('=');
+                flag.to_str().is_some_and(is_flag)
+                    && matches!(value.to_str(), Some("true" | "false" | "watch"))
+            });
+            let joined = pairs.map(|it| it.join("=".as_ref()));
+            command.try_get_matches_from(joined).map_err(|_| error)
+        })?;
+        Self::from_arg_matches(&matches)
     }
 }
 
@@ -131,8 +145,6 @@ fn common_flags_first(command: Command) -> Command {
 
 #[cfg(test)]
 mod tests {
-    use std::ffi::OsString;
-
     use clap::Arg;
 
     use super::*;
@@ -181,6 +193,23 @@ mod tests {
         expected.sort_unstable();
         assert_eq!(accepted, expected);
         assert!(refused > 600, "{refused}");
+    }
+
+    #[test]
+    fn optional_value_may_follow_a_space_unless_it_is_the_name() {
+        let parse = |line: &str| {
+            let line = format!("networkdb network {line}");
+            let words = Vec::from_iter(line.split(' ').map(OsString::from));
+            format!("{:?}", Args::parse_words(Args::command(), &words).unwrap())
+        };
+        for (typed, meant) in [
+            ("update --isolated false a", "update --isolated=false a"),
+            ("create a --isolated watch", "create a --isolated=watch"),
+            ("update --multicast true a", "update --multicast a"),
+            ("create --isolated watch", "create --isolated=true watch"),
+        ] {
+            assert_eq!(parse(typed), parse(meant));
+        }
     }
 
     /// Returns the words that give a value to an argument, with valid ones for the arguments that it needs.
