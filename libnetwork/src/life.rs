@@ -291,6 +291,13 @@ impl Lives {
         down.filter_map(|(id, (_, facts))| Some((id.clone(), facts.down_since()?)))
     }
 
+    /// Returns the hosts that are down, and that the database has as nodes that have left.
+    #[doc(hidden)]
+    pub fn outsiders(&self) -> impl Iterator<Item = &NodeId> {
+        let down = self.down().map(|(id, _)| id);
+        down.filter(|id| self.hosts[*id].1.state() == Some(MemberState::Left))
+    }
+
     /// Returns the members and the hosts that are down.
     #[must_use]
     pub fn hosts(&self) -> Hosts {

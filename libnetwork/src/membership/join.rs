@@ -291,7 +291,10 @@ impl Membership {
             });
         let (verified, map): (Vec<_>, _) = (verified.collect(), self.map());
         let member = verified.first().filter(|it| it.1 == response.address.ip());
-        let is_tunnelled = map.needs_tunnels() || member.is_some_and(|it| it.2.is_inner);
+        // A member that is no longer hidden may not listen inside the tunnels, so its new record would never arrive there.
+        let was_hidden = |tag| map.entries.get(&tag).is_some_and(|it| it.is_hidden());
+        let is_tunnelled =
+            map.needs_tunnels() || member.is_some_and(|it| it.2.is_inner || was_hidden(it.0));
         for (tag, ip, _, value) in verified.iter().filter(|_| is_tunnelled) {
             let origin = if *ip == response.address.ip() {
                 Origin::Response

@@ -138,6 +138,11 @@ impl HostEntry {
         self.site.as_deref().is_some_and(Site::has_inner_address)
     }
 
+    /// Returns true if the others reach it only through the tunnels.
+    pub(super) fn is_hidden(&self) -> bool {
+        self.site.as_ref().is_some_and(|it| it.is_inner)
+    }
+
     /// Keeps the measurements of an earlier entry that have hardly changed, because each change wakes all readers.
     pub(super) fn smooth(&mut self, before: &Self) {
         let Some((new, old)) = self.member.as_mut().zip(before.member.as_ref()) else {
@@ -236,8 +241,7 @@ impl HostMap {
     pub fn tunnelled(&self) -> impl Iterator<Item = &NodeId> {
         let has_inner_address = self.site().is_some_and(Site::has_inner_address);
         let is_tunnelled = move |host: &&HostEntry| {
-            let is_hidden =
-                self.needs_tunnels() || host.site.as_ref().is_some_and(|it| it.is_inner);
+            let is_hidden = self.needs_tunnels() || host.is_hidden();
             has_inner_address
                 || host.is_inner()
                 || host.path.is_some_and(|it| it.carries_gossip(is_hidden))

@@ -31,15 +31,14 @@ impl Membership {
         // A cluster whose hosts have such addresses on their interfaces has no sites.
         let has_sites = self.wanted_site().is_some();
         let is_outer = |it: &SocketAddr| !(has_sites && is_inner(it.ip()));
-        let is_hidden = |it: &HostEntry| it.site.as_ref().is_some_and(|it| it.is_inner);
         let mut hosts: Vec<&HostEntry> = map.iter().filter(|it| !it.has_left()).collect();
-        hosts.sort_by_key(|it| (!it.is_up(), is_hidden(it), it.address() != Some(own)));
+        hosts.sort_by_key(|it| (!it.is_up(), it.is_hidden(), it.address() != Some(own)));
         let reachable = || {
             hosts
                 .iter()
                 .filter(|it| it.address().as_ref().is_some_and(is_outer))
         };
-        let has_open = reachable().any(|it| it.is_up() && !is_hidden(it));
+        let has_open = reachable().any(|it| it.is_up() && !it.is_hidden());
         let listed = reachable().filter(|it| it.is_up() || !has_open);
         let mut members: Vec<_> = listed
             .filter_map(|it| it.address())

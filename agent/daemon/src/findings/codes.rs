@@ -160,7 +160,7 @@ libnetwork::codes! {
     host_outside_tunnel(host: Id, address: Ip) in "down" after 10 unless starved: "{host} at {address} answers over TCP, but not through WireGuard",
         tell("let UDP pass between the two").when("if this lasts"),
         run("networkdb status").when("for its own findings").on("{host}");
-    host_returning(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers through WireGuard, but is not in the cluster yet",
+    host_returning(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers, but is not in the cluster",
         run("networkdb status").when("if this lasts").on("{host}");
     host_missing(host: Id, id: Word, since: Words) in "down" after 10: "{host} is down, and its address is not known{since}",
         tell("start it"),

@@ -50,6 +50,8 @@ pub struct Facts {
     pub(super) is_cut_off: bool,
     /// Members with which this host gossips inside the tunnels.
     pub(super) tunnelled: BTreeSet<NodeId>,
+    /// Hosts that count as down, although their nodes have left. Such a node answers no datagram.
+    pub(super) outsiders: BTreeSet<NodeId>,
     /// Results of connections to gossip ports.
     pub(super) tcp: BTreeMap<SocketAddr, TcpAnswer>,
     /// The addresses that it was given, those of the members of its last run, and its own earlier ones. It calls them, although others

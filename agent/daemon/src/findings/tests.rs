@@ -69,6 +69,7 @@ pub(super) fn facts() -> Facts {
         returns: BTreeMap::new(),
         is_cut_off: false,
         tunnelled: [].into(),
+        outsiders: [].into(),
         called: Vec::new(),
         tcp: BTreeMap::new(),
         seeds: Vec::new(),

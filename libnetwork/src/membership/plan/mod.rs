@@ -170,8 +170,8 @@ impl Planner {
             KeyState::Outdated => plan.add(Step::PublishKey),
             KeyState::Revoked => plan.add(Step::Isolate),
         }
-        // Members would report its requests, which come from the address of its router.
-        if facts.map.lives().is_revoked(&facts.map.me) {
+        // Members would report the requests of a revoked host, which come from the address of its router. A call would undo a leave.
+        if facts.map.lives().is_revoked(&facts.map.me) || facts.status.has_left {
             return plan;
         }
         if facts.is_ready {

@@ -51,6 +51,8 @@ pub(super) struct Search {
     answered: BTreeMap<SocketAddr, Answered>,
     /// Addresses of other clusters.
     refused: BTreeSet<SocketAddr>,
+    /// The tables have listed another host during this run. A node that leaves forgets them, and its device keeps the sessions.
+    was_member: bool,
 }
 
 /// An address at which a member has answered.
@@ -190,7 +192,8 @@ impl Search {
     pub(super) fn report_blocked(&mut self, map: &HostMap, plan: &mut Plan) -> BTreeSet<IpAddr> {
         const NAMED_MAX: usize = 4;
         let (mut hosts, mut endpoints) = (BTreeSet::new(), Vec::new());
-        let time = if map.lives().has_stored_others() {
+        self.was_member |= map.lives().has_stored_others();
+        let time = if self.was_member {
             BLOCKED_TIME
         } else {
             FIRST_BLOCKED_TIME

@@ -86,9 +86,7 @@ pub(in crate::membership) fn gossip_mtu(map: &HostMap, networks: &Networks, is_v
     const LARGEST: u32 = 65_535;
     let vxlan = LARGEST - overlay_mtu(LARGEST, is_v6, 0);
     let of_networks = networks.iter().map(|it| it.mtu_within(LARGEST) + vxlan);
-    let is_tunnelled = map
-        .iter()
-        .any(|it| it.site.as_ref().is_some_and(|it| it.is_inner));
+    let is_tunnelled = map.iter().any(HostEntry::is_hidden);
     of_networks
         .chain(is_tunnelled.then_some(TUNNELLED))
         .fold(LARGEST, u32::min)

@@ -243,7 +243,9 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
             Vec::new(),
         ),
         (Some(TcpAnswer::AnswersOutside), true) => (codes::host_outside_tunnel(id, ip), Vec::new()),
-        (Some(TcpAnswer::Answers), true) if is_tunnelled => {
+        (Some(TcpAnswer::Answers), true)
+            if is_tunnelled || facts.outsiders.contains(&member.id) =>
+        {
             (codes::host_returning(id, ip), Vec::new())
         }
         (_, false) if is_tunnelled => return None,

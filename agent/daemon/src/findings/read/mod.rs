@@ -192,6 +192,7 @@ impl Reader {
             last_member: self.last_member,
             address: self.read_address(&map),
             tunnelled: map.tunnelled().cloned().collect(),
+            outsiders: map.lives().outsiders().cloned().collect(),
             called: self.called(&map, &node),
             differing: self.db.timings().await?.differing,
             limits: self.read_limits().await?,
