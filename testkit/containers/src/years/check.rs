@@ -136,6 +136,8 @@ impl World {
                         .any(|(_, it)| it.db.advertised_addr().ip() == ip)
                 };
                 !matches!(it, Remedy::Relay(ip) if !runs(*ip))
+                    // The operator gives no key to a revoked host.
+                    && !matches!(it, Remedy::EitherToken(ip, _) if self.calls_revoked(place, Some(*ip)))
             });
             all.extend(remedies.chain(apart).map(|it| (it, place.clone())));
         }

@@ -325,6 +325,10 @@ impl World {
             self.has_failed_rotation = true;
             return Ok(());
         };
+        if !rotated.left_out.is_empty() {
+            self.partly_rotated
+                .extend(rotated.recipients.keys().cloned());
+        }
         for (other, machine) in &self.machines {
             let db = &machine.agent.db;
             let is_member = members

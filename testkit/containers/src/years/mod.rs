@@ -17,6 +17,7 @@
 //! | Y10 | No host ever reports a blocked port that no firewall blocks. |
 //! | Y11 | After a quiet period, a host is `good` only if all works that it can know of. |
 //! | Y12 | Then each finding names a cause that the simulation has made. So a host is `good` if all works. |
+//! | Y13 | A node that has left stays out until its operator has it join. |
 
 mod boot;
 mod check;
@@ -83,6 +84,10 @@ struct World {
     /// The last time at which a firewall, a router or a link has changed.
     rerouted: Option<Instant>,
     has_failed_rotation: bool,
+    /// The hosts that have got their key from a rotation that left others out.
+    partly_rotated: Vec<NodeId>,
+    /// The place of a revoked host that still runs.
+    revoked: Option<String>,
     /// The original of the last copy that may have been a twin for some seconds, and the time of its start.
     copied: Option<(NodeId, Instant)>,
     /// The last time at which a router was restarted because it misled.
@@ -125,7 +130,9 @@ pub fn run_years(
         homes,
         has_twins,
         async |world| {
-            if hosts.is_some() {
+            if seed % 7 == 1 {
+                world.boot_with_slow_tunnels().await?;
+            } else if hosts.is_some() {
                 // Many hosts have joined at once, and nothing else has happened.
                 world.check().await?;
             }
@@ -183,6 +190,8 @@ fn simulate(
                 disturbed: None,
                 rerouted: None,
                 has_failed_rotation: false,
+                partly_rotated: Vec::new(),
+                revoked: None,
                 copied: None,
                 freed: None,
                 ended: Arc::default(),

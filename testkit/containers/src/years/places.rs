@@ -1,7 +1,9 @@
 //! The places of the machines, and the events of the network between them.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
+use overlay_sync::relay::is_inner;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -103,6 +105,27 @@ impl World {
         let other = self.pick(|_| true).expect("there are machines");
         self.net.break_link([place, &other].map(|it| self.host(it)));
         self.note(format_args!("the link between {place} and {other} breaks"));
+    }
+
+    /// Boots the hosts behind a NAT several times. Their new tunnels then stall for some seconds, which is no flapping.
+    pub(super) async fn boot_with_slow_tunnels(&mut self) -> Result<(), String> {
+        let inner = self
+            .running()
+            .filter(|(_, it)| is_inner(it.db.advertised_addr().ip()));
+        let inner = Vec::from_iter(inner.map(|(place, _)| place.clone()));
+        for _ in 0..4 {
+            self.note(format_args!("{inner:?} boot with slow tunnels"));
+            for place in &inner {
+                self.boot(place, None).await?;
+            }
+            for (is_stalled, seconds) in [(false, 3), (true, 6), (false, 16)] {
+                for place in &inner {
+                    self.net.set_cut_off(self.host(place), is_stalled);
+                }
+                self.wait(Duration::from_secs(seconds)).await?;
+            }
+        }
+        self.check().await
     }
 
     pub(super) fn restart_router(&mut self) {

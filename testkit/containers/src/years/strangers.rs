@@ -1,4 +1,4 @@
-//! Hosts that keep running next to a cluster that is well, although they no longer have its key.
+//! Hosts that keep running next to a cluster that is well, although they have left it or no longer have its key.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +21,31 @@ impl World {
         match self.rng.random_range(0..4) {
             0 if self.machines.len() >= self.size => self.revoke(&place).await,
             1 => self.replace_key(&place).await,
+            2 => self.leave(&place).await,
             _ => Ok(()),
         }
+    }
+
+    /// Has a node leave through the API, checks Y13, and has it join again.
+    async fn leave(&mut self, place: &str) -> Result<(), String> {
+        self.note(format_args!("{place} leaves"));
+        let db = self.machines[place].agent.db.clone();
+        let others = db
+            .cluster_peers()
+            .into_iter()
+            .filter(|it| it.id != *db.id());
+        let others = Vec::from_iter(others.map(|it| it.addr.to_string()));
+        self.disturbed = Some(now());
+        db.leave().await.map_err(|it| it.to_string())?;
+        self.wait(SETTLE).await?;
+        let findings = self.machines[place].agent.findings();
+        if findings.iter().all(|it| it.code.function != "node_left") {
+            let codes = Vec::from_iter(findings.iter().map(|it| it.code.name()));
+            return Err(format!("Y13: {place} has left, and reports {codes:?}"));
+        }
+        let joined = db.join(&others[..others.len().min(1)]).await;
+        self.note(format_args!("{place} joins: {joined:?}"));
+        self.check().await
     }
 
     /// Runs `key rotate --remove` for a host. Its router may then get another address.
@@ -59,6 +82,7 @@ impl World {
         self.forget_changes_of(place).await;
         self.changes.push(Change::Removed(id));
         let machine = self.machines.remove(place).expect("a known place");
+        self.revoked = Some(place.to_owned());
         self.wait(SETTLE).await?;
         if let Some(home) = self.net.home(self.host(place)) {
             let public = self.net.restart_router(home, true);
@@ -71,6 +95,7 @@ impl World {
                 "Y11: {place} was removed, and reports {findings:?}"
             ));
         }
+        self.revoked = None;
         self.machines.insert(place.to_owned(), machine);
         self.power_off(place).await;
         self.machines.remove(place);

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use libnetwork::cluster::encrypts_new_networks;
 use libnetwork::fault::Coded;
+use overlay_sync::relay::is_inner;
 
 use super::World;
 use super::commands::APP;
+use super::net::{GOSSIP_PORT, name_of};
 use crate::agent::now;
 
 /// Time for which a host reports that another one has flapped, and in which that can follow from a disturbance.
@@ -85,6 +87,35 @@ impl World {
             .any(|(other, _)| other != place && self.is_member(place, other))
     }
 
+    /// Returns true if a host that has not joined yet was given the name of a revoked one, which runs at an address.
+    pub(super) fn calls_revoked(&self, place: &str, address: Option<IpAddr>) -> bool {
+        let mut revoked = self.revoked.iter().map(|it| self.host(it));
+        revoked.any(|host| {
+            let name = format!("{}:{GOSSIP_PORT}", name_of(host));
+            self.machines[place].settings.given.contains(&name)
+                && address == Some(self.net.outer_address(host))
+                && !self.has_members(place)
+        })
+    }
+
+    /// Returns true if a cause is about a node at an inner address whose key no machine has. Its machine may run under the same name.
+    fn has_lost_key(&self, place: &str, cause: &Coded) -> bool {
+        let map = self.machines[place].agent.definitions.membership.map();
+        let mut down = map.lives().down();
+        down.any(|(id, at)| {
+            Some(id.as_str()) == argument(cause, "host")
+                && at.is_some_and(|it| is_inner(it.ip()) && Some(it.ip()) == address_in(cause))
+                && self.running().all(|(_, it)| it.db.id() != id)
+        })
+    }
+
+    /// Returns true if a host misses one that has rotated the key without some others. The last record of that one can have both keys.
+    fn has_missed_rotation(&self, place: &str) -> bool {
+        let map = self.machines[place].agent.definitions.membership.map();
+        let mut down = map.lives().down();
+        down.any(|(id, _)| self.partly_rotated.contains(id))
+    }
+
     /// Returns true if the simulation has made the cause of a finding. It makes none for the codes that are missing here.
     pub(super) fn has_made(&self, place: &str, cause: &Coded) -> bool {
         let (own, address) = (self.host(place), address_in(cause));
@@ -101,6 +132,7 @@ impl World {
             address.is_some_and(|ip| strangers.any(|(other, _)| self.is_at(other, ip, place)))
         };
         match cause.code.function {
+            "host_down" if self.has_lost_key(place, cause) => true,
             "host_down" => {
                 !named().any(|(other, _)| answers_there(other) || self.works(place, other))
             }
@@ -127,7 +159,8 @@ impl World {
                     is_unsure || own.known_networks().find(APP).is_none()
                 })
             }
-            "own_key_outdated" | "messages_refused" => has_other_key(),
+            "own_key_outdated" => has_other_key(),
+            "messages_refused" => has_other_key() || self.calls_revoked(place, address),
             "member_key_outdated" => {
                 has_other_key() && !self.machines[place].file.ring.lock().former.is_empty()
             }
@@ -139,24 +172,28 @@ impl World {
             | "path_needs_relay"
             | "containers_unreachable"
             | "wireguard_key_missing" => there.all(|(other, _)| lacks_tunnel(other)),
-            "wireguard_blocked" | "member_unreachable" | "host_outside_tunnel" => {
+            "member_unreachable" => {
+                misleads() || there.any(|(it, _)| !self.is_direct(place, it) && lacks_tunnel(it))
+            }
+            "wireguard_blocked" | "host_outside_tunnel" => {
                 misleads()
                     || there.any(|(other, _)| {
                         self.net.is_broken(own, self.host(other)) && lacks_tunnel(other)
                     })
             }
-            "state_not_stored" => self.machines[place].frozen.is_some(),
             "udp_blocked" | "caller_without_tunnel" => misleads(),
             "gossip_port_blocked" => misleads() || !named().any(|(other, _)| answers_there(other)),
-            _ => self.has_made_in_cluster(cause),
+            _ => self.has_made_without_paths(place, cause),
         }
     }
 
-    /// Does the same for the causes that do not depend on the host that reports them.
-    fn has_made_in_cluster(&self, cause: &Coded) -> bool {
+    /// Does the same for the causes that do not depend on the paths between the hosts.
+    fn has_made_without_paths(&self, place: &str, cause: &Coded) -> bool {
         match cause.code.function {
+            "state_not_stored" => self.machines[place].frozen.is_some(),
             "rotation_unfinished" => {
                 self.has_failed_rotation
+                    || self.has_missed_rotation(place)
                     || self
                         .machines
                         .values()
