@@ -20,7 +20,8 @@ use super::host::uplink::UplinkNumber;
 use super::sys::links::parse_ip;
 use super::sys::netns;
 use super::sys::socket::{
-    Attributes, Frames, RequestError, enlarge, parse_error, push_attribute, receive_into,
+    Attributes, Frames, NESTED, RequestError, enlarge, find_attribute, parse_error, push_attribute,
+    receive_into,
 };
 use crate::record::Protocol;
 use crate::service::{Frontend, Published, Target};
@@ -53,9 +54,6 @@ const OPEN: std::ops::RangeInclusive<u8> = 1..=5;
 
 /// Status of a connection that has seen a reply (`IPS_SEEN_REPLY`).
 const SEEN_REPLY: u8 = 2;
-
-/// Flag of an attribute that contains attributes (`NLA_F_NESTED` in linux/netlink.h).
-const NESTED: u16 = 0x8000;
 
 /// Number of connections that are deleted at a time. The errors of all fit into the buffer of the socket.
 const BATCH: usize = 64;
@@ -229,7 +227,8 @@ impl Connections {
     ) -> Result<(), RequestError> {
         for selection in selection::cheapest(selections, selection::count()) {
             let (family, filter) = selection.encode();
-            self.send(GET, NLM_F_DUMP, family, &filter)?;
+            let request = self.request(GET, NLM_F_DUMP, family, &filter)?;
+            self.socket.send(&request, 0)?;
             self.receive(|kind, payload| {
                 if kind == NEW {
                     each(payload);
@@ -254,12 +253,6 @@ impl Connections {
                 outcome => outcome?,
             }
         }
-        Ok(())
-    }
-
-    fn send(&mut self, kind: u16, flags: u16, family: u8, rest: &[u8]) -> Result<(), RequestError> {
-        let request = self.request(kind, flags, family, rest)?;
-        self.socket.send(&request, 0)?;
         Ok(())
     }
 
@@ -401,10 +394,7 @@ fn port(value: &[u8]) -> u16 {
 
 /// Returns true if the protocol state is that of an open connection. For protocols other than TCP it always is.
 fn is_open(value: &[u8]) -> bool {
-    let tcp = Attributes(value).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP);
-    let Some((_, tcp)) = tcp else {
-        return true;
-    };
-    let state = Attributes(tcp).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP_STATE);
-    state.is_none_or(|(_, state)| state.first().is_some_and(|state| OPEN.contains(state)))
+    let tcp = find_attribute(value, CTA_PROTOINFO_TCP);
+    let state = tcp.and_then(|tcp| find_attribute(tcp, CTA_PROTOINFO_TCP_STATE));
+    state.is_none_or(|state| state.first().is_some_and(|state| OPEN.contains(state)))
 }

@@ -15,7 +15,6 @@ use super::containers::namespace::Namespace;
 pub use super::firewall::exposed::PREFIX;
 use super::firewall::exposed::{guard_network, release_network};
 use super::firewall::host::reconcile_forwarding;
-use super::sys::policy::send;
 use super::sys::socket::{RequestError, kernel_error};
 use super::sys::{addresses, links, netns};
 use crate::program;
@@ -55,7 +54,7 @@ pub fn configure(name: &str, wanted: &[IpNet]) -> Result<(), KernelError> {
         let routes = wanted
             .iter()
             .map(|net| addresses::route_with_largest_hop_limit(link.index, *net));
-        send(&mut host.socket, routes.collect())
+        host.socket.request_all(routes)
     };
     set().map_err(|error| kernel_error(format!("set up interface {name}"), error))
 }

@@ -12,7 +12,7 @@ use super::KernelError;
 use super::containers::namespace::Namespace;
 use super::firewall::{self, flows, forwarding, host, ports};
 use super::sys::links::{self, Link};
-use super::sys::socket::{Request, RequestError, Socket, kernel_error};
+use super::sys::socket::{RequestError, Socket, kernel_error};
 use super::sys::{addresses, netns};
 use crate::mac::Mac;
 
@@ -71,18 +71,8 @@ impl Namespace {
     ) -> Result<(), KernelError> {
         let is_filtered = fs::read_to_string(BRIDGE_FILTER).is_ok_and(|value| value.trim() == "1");
         let configure = |port: &String| links::configure_port(port, is_isolating && !is_filtered);
-        let requests: Vec<Request> = ports.into_iter().map(configure).collect();
-        let mut failure = None;
-        self.socket.batch(requests, |_, error| {
-            failure.get_or_insert(error);
-        });
-        match failure {
-            Some(error) => Err(kernel_error(
-                "configure a port of a bridge".to_owned(),
-                error,
-            )),
-            None => Ok(()),
-        }
+        let done = self.socket.request_all(ports.into_iter().map(configure));
+        done.map_err(|error| kernel_error("configure a port of a bridge".to_owned(), error))
     }
 
     /// Confines a container on the gateway `bridges` of this host: it has only its own addresses there, and reaches no other container.

@@ -90,7 +90,7 @@ pub(super) fn set(
                 .map(|it| set_promiscuous(it.index, paths.is_some())),
         );
     }
-    policy::send(&mut namespace.socket, requests)?;
+    namespace.socket.request_all(requests)?;
     let set_tables = || match paths {
         Some(paths) => {
             accept_any_source(&bridge_name(paths.vni))?;
@@ -127,11 +127,7 @@ fn set_promiscuous(index: u32, is_on: bool) -> Request {
     let mut message = LinkMessage::default();
     (message.header.index, message.header.change_mask) = (index, LinkFlags::Promisc);
     message.header.flags.set(LinkFlags::Promisc, is_on);
-    Request {
-        message: RouteNetlinkMessage::SetLink(message),
-        flags: 0,
-        ignored_errors: &[],
-    }
+    Request::new(RouteNetlinkMessage::SetLink(message), 0)
 }
 
 /// Turns the reverse path filter off. The route to a client leads through the uplink, not through the bridge.

@@ -10,7 +10,7 @@ use super::{
     CTA_IP_SRC, CTA_PROTO_DST_PORT, CTA_PROTO_NUM, CTA_STATUS, CTA_TUPLE_IP, CTA_TUPLE_ORIG,
     CTA_TUPLE_PROTO, NESTED,
 };
-use crate::kernel::sys::socket::push_attribute;
+use crate::kernel::sys::socket::{attribute, push_attribute};
 
 const CTA_FILTER: u16 = 25;
 const CTA_STATUS_MASK: u16 = 26;
@@ -97,20 +97,14 @@ impl Selection {
 }
 
 fn status_filter(status: u32) -> Vec<u8> {
-    let mut all = Vec::new();
-    for kind in [CTA_STATUS, CTA_STATUS_MASK] {
-        push_attribute(&mut all, kind, &status.to_be_bytes());
-    }
-    all
+    let attributes = [CTA_STATUS, CTA_STATUS_MASK].map(|it| attribute(it, &status.to_be_bytes()));
+    attributes.concat()
 }
 
 fn tuple_filter(part: u16, fields: &[u8], compared: u32) -> Vec<u8> {
-    let (mut tuple, mut flags, mut all) = (Vec::new(), Vec::new(), Vec::new());
-    push_attribute(&mut tuple, part | NESTED, fields);
-    push_attribute(&mut flags, CTA_FILTER_ORIG_FLAGS, &compared.to_ne_bytes());
-    push_attribute(&mut all, CTA_TUPLE_ORIG | NESTED, &tuple);
-    push_attribute(&mut all, CTA_FILTER | NESTED, &flags);
-    all
+    let tuple = attribute(CTA_TUPLE_ORIG | NESTED, &attribute(part | NESTED, fields));
+    let flags = attribute(CTA_FILTER_ORIG_FLAGS, &compared.to_ne_bytes());
+    [tuple, attribute(CTA_FILTER | NESTED, &flags)].concat()
 }
 
 /// Returns the number of connections in the calling thread's namespace, if the kernel shows it.

@@ -90,7 +90,7 @@ impl Namespace {
                 link.index,
                 addresses,
             )?);
-            policy::send(&mut self.socket, requests)?;
+            self.socket.request_all(requests)?;
             match has_udp {
                 true => netns::inside(self.file(), || Ok(set_udp_table(link.index, addresses)))?,
                 false => Ok(()),
@@ -316,7 +316,7 @@ fn set_udp_table(link: u32, addresses: &[(IpNet, IpAddr)]) -> Result<(), Request
             },
             table: mark,
         });
-        policy::send(&mut Socket::open()?, rules.map(|it| it.add()).collect())?;
+        Socket::open()?.request_all(rules.map(|it| it.add()))?;
         with_nat.set()?;
     }
     match elements((&name, "full"), |key, _| {

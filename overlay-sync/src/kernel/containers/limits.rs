@@ -15,7 +15,7 @@ use super::namespace::Namespace;
 use crate::kernel::KernelError;
 use crate::kernel::sys::links::parse_u32;
 use crate::kernel::sys::netns::{self, Namespaces};
-use crate::kernel::sys::socket::{Attributes, Raw, Socket, kernel_error};
+use crate::kernel::sys::socket::{Attributes, Raw, Socket, find_attribute, kernel_error};
 
 /// Entries of each neighbour table: enough for 256 containers that all talk to each other. The kernel's default is 1,024.
 pub const NEIGHBOURS: u32 = 65_536;
@@ -108,7 +108,7 @@ fn parse_table(payload: &[u8]) -> Option<NeighbourTable> {
     else {
         return None;
     };
-    let find = |wanted| Some(Attributes(attributes).find(|(it, _)| *it == wanted)?.1);
+    let find = |wanted| find_attribute(attributes, wanted);
     let overflows = find(NDTA_STATS)?.as_chunks().0.get(TABLE_FULLS)?;
     Some(NeighbourTable {
         is_v6: *family == AF_INET6,

@@ -1,12 +1,11 @@
 //! Reads and changes the MTU of the veth pairs of running containers.
 
-use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
+use netlink_packet_route::link::{InfoKind, LinkAttribute};
 
 use super::namespace::Namespace;
 use crate::kernel::KernelError;
 use crate::kernel::sys::links;
-use crate::kernel::sys::socket::{Request, RequestError, kernel_error};
+use crate::kernel::sys::socket::{RequestError, kernel_error};
 
 impl Namespace {
     /// Returns the MTU of a link, `None` if it does not exist.
@@ -57,21 +56,10 @@ impl Namespace {
             let inner = inner.filter(|inner| inner.peer == port.index);
             let moved = || RequestError::custom("its other end is not in the container");
             let index = inner.ok_or_else(moved)?.index;
-            container.socket.request(set_mtu(index, mtu))?;
-            self.socket.request(set_mtu(port.index, mtu))
+            let set_mtu = |index| links::change(index, LinkAttribute::Mtu(mtu));
+            container.socket.request(set_mtu(index))?;
+            self.socket.request(set_mtu(port.index))
         };
         set().map_err(|error| kernel_error(format!("set the MTU of {port} to {mtu}"), error))
-    }
-}
-
-/// Same as `ip link set DEV mtu MTU`.
-fn set_mtu(index: u32, mtu: u32) -> Request {
-    let mut message = LinkMessage::default();
-    message.header.index = index;
-    message.attributes = vec![LinkAttribute::Mtu(mtu)];
-    Request {
-        message: RouteNetlinkMessage::SetLink(message),
-        flags: 0,
-        ignored_errors: &[],
     }
 }

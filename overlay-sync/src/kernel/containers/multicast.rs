@@ -17,7 +17,6 @@ use rustix::io::Errno;
 
 use super::namespace::Namespace;
 use crate::kernel::KernelError;
-use crate::kernel::sys::policy::send;
 use crate::kernel::sys::socket::{Request, RequestError, kernel_error};
 use crate::kernel::sys::{addresses, links, netns};
 use crate::mac::Mac;
@@ -76,7 +75,7 @@ impl Namespace {
                     .filter(|it| group.addr().is_ipv4() || has_v6 && it.settings.has_ipv6);
                 request(group, link.map(|it| it.index))
             });
-            send(&mut self.socket, requests.collect()).map(|()| true)
+            self.socket.request_all(requests).map(|()| true)
         };
         set().map_err(|error| kernel_error("route the multicast of a container".to_owned(), error))
     }
@@ -142,16 +141,15 @@ fn request(group: IpNet, link: Option<u32>) -> Request {
     ];
     route.attributes.extend(link.map(RouteAttribute::Oif));
     match link {
-        Some(_) => Request {
-            message: RouteNetlinkMessage::NewRoute(route),
-            flags: NLM_F_CREATE | NLM_F_REPLACE,
-            ignored_errors: &[],
-        },
-        None => Request {
-            message: RouteNetlinkMessage::DelRoute(route),
-            flags: 0,
-            ignored_errors: &[Errno::SRCH, Errno::NOENT, Errno::OPNOTSUPP],
-        },
+        Some(_) => Request::new(
+            RouteNetlinkMessage::NewRoute(route),
+            NLM_F_CREATE | NLM_F_REPLACE,
+        ),
+        None => Request::new(RouteNetlinkMessage::DelRoute(route), 0).ignoring(&[
+            Errno::SRCH,
+            Errno::NOENT,
+            Errno::OPNOTSUPP,
+        ]),
     }
 }
 

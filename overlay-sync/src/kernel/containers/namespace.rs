@@ -221,15 +221,9 @@ impl Namespace {
                 .map(|net| addresses::add_address(link.index, *net)),
         );
         requests.extend(gateways.iter().map(|gateway| {
-            let mut route = addresses::default_route(link.index, *gateway);
-            route.ignored_errors = &[Errno::EXIST];
-            route
+            addresses::default_route(link.index, *gateway).ignoring(&[Errno::EXIST])
         }));
-        let mut failure = None;
-        self.socket.batch(requests, |_, error| {
-            failure.get_or_insert(error);
-        });
-        failure.map_or(Ok(()), Err)
+        self.socket.request_all(requests)
     }
 
     /// Brings the loopback device up.
@@ -241,9 +235,7 @@ impl Namespace {
 
     /// Returns true if an interface with a name exists.
     pub fn has_interface(&mut self, name: &str) -> Result<bool, KernelError> {
-        let found = links::get_named(&mut self.socket, name);
-        let found = found.map_err(|error| kernel_error(format!("find link {name}"), error))?;
-        Ok(found.is_some())
+        Ok(self.mtu_of(name)?.is_some())
     }
 
     /// Moves an interface that another program has created here into a container, and returns its new name. `interface` has the name

@@ -5,28 +5,17 @@
 
 use std::net::Ipv4Addr;
 
-use netlink_packet_core::{NLM_F_CREATE, NetlinkSerializable};
+use netlink_packet_core::NLM_F_CREATE;
 use rustix::io::Errno;
 
-use crate::kernel::sys::socket::{NESTED, RequestError, Socket, push_attribute};
+use crate::kernel::nft::netlink::{IPV4, transact};
+use crate::kernel::sys::socket::{NESTED, Raw, RequestError, attribute};
 
-/// Family of IPv4 (`NFPROTO_IPV4`).
-const IPV4: u8 = 2;
-
-/// `NFNL_SUBSYS_NFTABLES`.
-const NFTABLES: u8 = 10;
-
-// Types of messages.
-const BEGIN: u16 = 0x10;
-const END: u16 = 0x11;
 const NEW_TABLE: u16 = 0xa00;
 const DELETE_TABLE: u16 = 0xa02;
 const NEW_CHAIN: u16 = 0xa03;
 const NEW_RULE: u16 = 0xa06;
 const DELETE_RULES: u16 = 0xa08;
-
-/// Size of the header after that of the message (`struct nfgenmsg`).
-const HEADER: usize = 4;
 
 /// `NLM_F_APPEND`, a flag of new rules. Without it, a rule becomes the first of its chain.
 const APPEND: u16 = 0x800;
@@ -53,42 +42,6 @@ pub(in crate::kernel) struct Redirect<'a> {
     pub(in crate::kernel) except: Ipv4Addr,
 }
 
-/// Message to nftables.
-#[derive(Debug)]
-struct Message {
-    kind: u16,
-    family: u8,
-    subsystem: u8,
-    attributes: Vec<u8>,
-}
-
-impl NetlinkSerializable for Message {
-    fn message_type(&self) -> u16 {
-        self.kind
-    }
-
-    fn buffer_len(&self) -> usize {
-        HEADER + self.attributes.len()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        let (header, attributes) = buffer.split_at_mut(HEADER);
-        header.copy_from_slice(&[self.family, 0, 0, self.subsystem]);
-        attributes.copy_from_slice(&self.attributes);
-    }
-}
-
-impl Message {
-    fn new(kind: u16, attributes: &[Vec<u8>]) -> Self {
-        Self {
-            kind,
-            family: IPV4,
-            subsystem: 0,
-            attributes: attributes.concat(),
-        }
-    }
-}
-
 /// Redirects packets of processes in the namespace of this thread to an address of the loopback device. Replaces the rules
 /// of the table in one step.
 pub(in crate::kernel) fn redirect(
@@ -105,36 +58,29 @@ pub(in crate::kernel) fn redirect(
         attribute(7, b"nat\0"),
     ];
     let mut requests = vec![
-        (Message::new(NEW_TABLE, &[table()]), NLM_F_CREATE),
-        (Message::new(NEW_CHAIN, &chain), NLM_F_CREATE),
-        (
-            Message::new(DELETE_RULES, &[table(), attribute(2, CHAIN)]),
-            0,
-        ),
+        (message(NEW_TABLE, &[table()]), NLM_F_CREATE),
+        (message(NEW_CHAIN, &chain), NLM_F_CREATE),
+        (message(DELETE_RULES, &[table(), attribute(2, CHAIN)]), 0),
     ];
     requests.extend(redirects.iter().map(|redirect| {
         let expressions = attribute(4 | NESTED, &expressions(address, *redirect));
-        let rule = Message::new(NEW_RULE, &[table(), attribute(2, CHAIN), expressions]);
+        let rule = message(NEW_RULE, &[table(), attribute(2, CHAIN), expressions]);
         (rule, NLM_F_CREATE | APPEND)
     }));
-    apply(requests)
+    transact(requests)
 }
 
 /// Removes a table from the namespace of this thread, if it exists.
 pub(in crate::kernel) fn remove(table: &str) -> Result<(), RequestError> {
-    match apply(vec![(Message::new(DELETE_TABLE, &[name_of(table)]), 0)]) {
+    match transact([(message(DELETE_TABLE, &[name_of(table)]), 0)]) {
         Err(error) if error.is(Errno::NOENT) => Ok(()),
         done => done,
     }
 }
 
-fn apply(requests: Vec<(Message, u16)>) -> Result<(), RequestError> {
-    let limit = |kind| Message {
-        family: 0,
-        subsystem: NFTABLES,
-        ..Message::new(kind, &[])
-    };
-    Socket::open_netfilter()?.transact(limit(BEGIN), requests, limit(END))
+/// Returns a message about a table for IPv4.
+fn message(kind: u16, attributes: &[Vec<u8>]) -> Raw {
+    Raw(kind, [vec![IPV4, 0, 0, 0], attributes.concat()].concat())
 }
 
 /// Returns the attribute that names a table.
@@ -194,10 +140,4 @@ fn expression(name: &[u8], data: &[Vec<u8>]) -> Vec<u8> {
 
 fn number(kind: u16, value: u32) -> Vec<u8> {
     attribute(kind, &value.to_be_bytes())
-}
-
-fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    push_attribute(&mut bytes, kind, value);
-    bytes
 }

@@ -16,12 +16,7 @@ use super::groups;
 use crate::fast_path::{Group, Inside};
 use crate::kernel::sys::links::{self, LOOPBACK, Link};
 use crate::kernel::sys::netns::{self, NamespaceId};
-use crate::kernel::sys::socket::{Attributes, Raw, RequestError, Socket, push_attribute};
-
-// From linux/rtnetlink.h and linux/net_namespace.h.
-const RTM_GETNSID: u16 = 90;
-const NETNSA_NSID: u16 = 1;
-const NETNSA_FD: u16 = 3;
+use crate::kernel::sys::socket::{RequestError, Socket};
 
 /// A network namespace with processes.
 #[derive(Debug)]
@@ -78,7 +73,7 @@ fn sandboxes(socket: &mut Socket) -> Result<BTreeMap<i32, Sandbox>, RequestError
     for (id, pids) in all {
         let sandbox = Sandbox { id, pids };
         if let Some(file) = sandbox.open()
-            && let Some(number) = number_of(socket, &file)?
+            && let Some(number) = links::namespace_number(socket, &file)?
         {
             found.insert(number, sandbox);
         }
@@ -114,20 +109,6 @@ impl Sandbox {
 
 fn namespace_of(pid: u32) -> PathBuf {
     format!("/proc/{pid}/ns/net").into()
-}
-
-/// Returns the number of a namespace in that of the socket, if it has one. Same as `ip netns list-id`.
-fn number_of(socket: &mut Socket, namespace: &File) -> Result<Option<i32>, RequestError> {
-    let mut payload = vec![0; 4];
-    push_attribute(
-        &mut payload,
-        NETNSA_FD,
-        &namespace.as_raw_fd().to_ne_bytes(),
-    );
-    socket.get(Raw(RTM_GETNSID, payload), |_, answer| {
-        let (_, value) = Attributes(answer.get(4..)?).find(|(kind, _)| *kind == NETNSA_NSID)?;
-        Some(i32::from_ne_bytes(*value.first_chunk()?)).filter(|it| *it >= 0)
-    })
 }
 
 /// Returns true if no other kind of device is up in the namespace with a number. One that cannot be read may have any.

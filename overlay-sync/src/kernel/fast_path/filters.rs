@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use super::objects::{Loaded, PREFIX};
 use crate::kernel::sys::links::parse_u32;
-use crate::kernel::sys::socket::{Attributes, NESTED, RequestError, Socket, push_attribute};
+use crate::kernel::sys::socket::{NESTED, RequestError, Socket, find_attribute, push_attribute};
 use crate::kernel::sys::tc::{
     BPF_FLAGS, CLSACT, DELETE_FILTER, DIRECT_ACTION, GET_FILTER, INGRESS, KIND, NEW_FILTER,
     NEW_QDISC, OPTIONS, clsact, message, place, remove_unused_qdisc, send,
@@ -54,15 +54,14 @@ pub(super) fn find(socket: &mut Socket, link: u32) -> Result<Option<Filter>, Req
     let found = socket.dump(
         message(GET_FILTER, [link, 0, INGRESS, 0], &[]),
         |_, answer| {
-            let get = |all, wanted| Some(Attributes(all).find(|(kind, _)| *kind == wanted)?.1);
             let (handle, options) = (
                 parse_u32(answer.get(8..)?)?,
-                get(answer.get(HEADER..)?, OPTIONS)?,
+                find_attribute(answer.get(HEADER..)?, OPTIONS)?,
             );
             let is_ours = HANDLES.contains(&handle)
                 && parse_u32(&answer[16..]) == Some(PLACE)
-                && get(options, BPF_NAME)?.starts_with(PREFIX.as_bytes());
-            let program = parse_u32(get(options, BPF_ID)?)?;
+                && find_attribute(options, BPF_NAME)?.starts_with(PREFIX.as_bytes());
+            let program = parse_u32(find_attribute(options, BPF_ID)?)?;
             is_ours.then_some(Filter { handle, program })
         },
     )?;

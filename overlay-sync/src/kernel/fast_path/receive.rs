@@ -17,7 +17,7 @@ use crate::fast_path::{Found, Place, Port, State};
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::links::{self, Link, parse_u32};
 use crate::kernel::sys::netns::{self, NamespaceId, Namespaces};
-use crate::kernel::sys::socket::{Attributes, Raw, RequestError, Socket};
+use crate::kernel::sys::socket::{Raw, RequestError, Socket, find_attribute};
 use crate::vni::Vni;
 
 // From linux/xfrm.h.
@@ -85,8 +85,7 @@ impl Programs {
             return Ok(false);
         };
         let count = socket.get(Raw(XFRM_MSG_GETSPDINFO, vec![0; 4]), |_, answer| {
-            let mut attributes = Attributes(answer.get(4..)?);
-            parse_u32(attributes.find(|(kind, _)| *kind == XFRMA_SPD_INFO)?.1)
+            parse_u32(find_attribute(answer.get(4..)?, XFRMA_SPD_INFO)?)
         })?;
         Ok(count != Some(0))
     }

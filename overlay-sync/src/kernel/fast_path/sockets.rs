@@ -13,7 +13,9 @@ use rustix::io::Errno;
 use super::maps::{self, PLACE};
 use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::netns;
-use crate::kernel::sys::socket::{Attributes, NESTED, Raw, RequestError, Socket, push_attribute};
+use crate::kernel::sys::socket::{
+    NESTED, Raw, RequestError, Socket, find_attribute, push_attribute,
+};
 use crate::service::{Frontend, Target};
 
 // Types of messages.
@@ -92,13 +94,8 @@ fn request(family: u8, id: &[u8; ID]) -> Vec<u8> {
 
 /// Returns the id of a translated socket, with its frontend and its target.
 fn parse(answer: &[u8]) -> Option<([u8; ID], (Frontend, Target))> {
-    fn inner(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-        Some(Attributes(attributes).find(|(kind, _)| *kind == wanted)?.1)
-    }
-    let value = inner(
-        inner(inner(answer.get(ANSWER..)?, STORAGES)?, STORAGE)?,
-        VALUE,
-    )?;
+    let storages = find_attribute(answer.get(ANSWER..)?, STORAGES)?;
+    let value = find_attribute(find_attribute(storages, STORAGE)?, VALUE)?;
     let (_, vip) = maps::read_place(value)?;
     let ip = maps::with_end(vip, *value.get(PLACE..)?.first_chunk()?);
     let id: [u8; ID] = *answer[4..].first_chunk()?;

@@ -13,7 +13,6 @@ use rustix::io::Errno;
 
 use crate::kernel::nft::sets::octets;
 use crate::kernel::sys::links::{self, Link};
-use crate::kernel::sys::policy::send;
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::tc::{self, Match, Program, Verdict};
 use crate::kernel::sys::{addresses, rows};
@@ -191,7 +190,7 @@ fn forget_neighbours(socket: &mut Socket, bridge: u32) -> Result<(), RequestErro
     let removals = learned
         .into_keys()
         .map(|ip| rows::remove_neighbour(bridge, ip));
-    send(socket, removals.collect())
+    socket.request_all(removals)
 }
 
 fn explained(error: RequestError) -> RequestError {

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::AsFd as _;
-use std::os::unix::net::UnixDatagram as Datagrams;
 
 use ipnet::IpNet;
 use netlink_packet_route::address::AddressMessage;
@@ -13,6 +11,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use tokio::net::UnixDatagram;
 
+use super::watch;
 use crate::kernel::sys::addresses::{RTM_NEWADDR, parse_address};
 use crate::kernel::sys::links::{self, parse_u32};
 use crate::kernel::sys::socket::{Attributes, RequestError, Socket};
@@ -120,9 +119,7 @@ impl AddressWatch {
         socket.add_membership(RTNLGRP_IPV4_IFADDR)?;
         socket.add_membership(RTNLGRP_IPV6_IFADDR)?;
         // tokio treats all sockets for datagrams alike.
-        let socket = Datagrams::from(socket.as_fd().try_clone_to_owned()?);
-        socket.set_nonblocking(true)?;
-        UnixDatagram::from_std(socket).map(Self)
+        watch::asynchronous(&socket).map(Self)
     }
 
     /// Waits for the next change of an address that [`list`] could return.

@@ -13,7 +13,7 @@ use super::watch::{self, Sockets};
 use crate::kernel::KernelError;
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::links::{self, parse_ip, parse_u32};
-use crate::kernel::sys::socket::{Attributes, RequestError, Socket, kernel_error};
+use crate::kernel::sys::socket::{Attributes, RequestError, Socket, find_attribute, kernel_error};
 
 // Attributes and types of routes, from linux/rtnetlink.h.
 const RTA_DST: u16 = 1;
@@ -143,16 +143,10 @@ impl Routes {
 
     /// Same as `ip route get IP from SOURCE`.
     fn get(&mut self, ip: IpAddr, source: Option<IpAddr>, flags: RouteFlags) -> Option<Parsed> {
-        let mut message = RouteMessage::default();
-        let (family, prefix) = match ip {
-            IpAddr::V4(_) => (AddressFamily::Inet, 32),
-            IpAddr::V6(_) => (AddressFamily::Inet6, 128),
-        };
-        (message.header.address_family, message.header.flags) = (family, flags);
-        message.header.destination_prefix_length = prefix;
-        message.attributes = vec![RouteAttribute::Destination(RouteAddress::from(ip))];
+        let mut message = addresses::route_query(ip);
+        message.header.flags = flags;
         if let Some(source) = source {
-            message.header.source_prefix_length = prefix;
+            message.header.source_prefix_length = message.header.destination_prefix_length;
             let source = RouteAttribute::Source(RouteAddress::from(source));
             message.attributes.push(source);
         }
@@ -215,10 +209,7 @@ fn parse(payload: &[u8]) -> Option<Parsed> {
         match attribute {
             RTA_DST if !is_cached => route.net = IpNet::new(parse_ip(value)?, *prefix).ok(),
             RTA_OIF => route.link = parse_u32(value),
-            RTA_METRICS => {
-                let mtu = Attributes(value).find(|(metric, _)| *metric == RTAX_MTU);
-                route.mtu = mtu.and_then(|(_, value)| parse_u32(value));
-            }
+            RTA_METRICS => route.mtu = find_attribute(value, RTAX_MTU).and_then(parse_u32),
             _ => {}
         }
     }

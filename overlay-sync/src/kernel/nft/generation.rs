@@ -16,7 +16,9 @@ use rustix::net::{RecvFlags, recv};
 use super::netlink::{HEADER, request};
 use super::sets::Set;
 use crate::kernel::sys::netns::{self, NamespaceId};
-use crate::kernel::sys::socket::{Attributes, Frame, Frames, RequestError, Socket, enlarge};
+use crate::kernel::sys::socket::{
+    Attributes, Frame, Frames, RequestError, Socket, enlarge, find_attribute,
+};
 
 /// Multicast group for rules (`NFNLGRP_NFTABLES` in linux/netfilter/nfnetlink.h).
 const GROUP: u32 = 7;
@@ -54,8 +56,7 @@ pub(in crate::kernel) enum Message {
 impl Message {
     /// Parses a message; returns `None` if it concerns tables of other programs.
     pub(in crate::kernel) fn parse(kind: u16, payload: &[u8]) -> Option<Self> {
-        let mut attributes = Attributes(payload.get(HEADER..)?);
-        let (_, value) = attributes.find(|(kind, _)| *kind == FIRST)?;
+        let value = find_attribute(payload.get(HEADER..)?, FIRST)?;
         if kind == NEW_GENERATION {
             let number = value.first_chunk().copied();
             return number.map(|number| Self::Generation(u32::from_be_bytes(number)));

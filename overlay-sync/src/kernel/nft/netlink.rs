@@ -7,7 +7,7 @@ use netlink_packet_core::NLM_F_CREATE;
 use rustix::io::Errno;
 
 use crate::kernel::sys::socket::{
-    Attributes, Raw, RequestError, Socket, parse_text, push_attribute,
+    Attributes, Raw, RequestError, Socket, find_attribute, parse_text, push_attribute,
 };
 
 // Families (`NFPROTO_*` in linux/netfilter.h).
@@ -84,20 +84,22 @@ pub(in crate::kernel) fn chains(family: u8, table: &str) -> Result<Vec<String>, 
 /// The chains whose names start with `ignored` count only with their rules.
 pub(super) fn content(table: (u8, &str), ignored: &str) -> Result<Vec<u8>, RequestError> {
     let select = |object: &[u8], kinds: &[u16]| {
-        let values = kinds.iter().filter_map(|kind| part(object, *kind));
+        let values = kinds
+            .iter()
+            .filter_map(|kind| find_attribute(object, *kind));
         Some(values.collect::<Vec<_>>().concat())
     };
     let chain = |chain: &[u8]| {
         select(chain, &CHAIN_CONTENT).filter(|bytes| !bytes.starts_with(ignored.as_bytes()))
     };
     let rule = |rule: &[u8]| {
-        let expressions = Attributes(part(rule, EXPRESSIONS)?).map(|(_, expression)| {
-            let name = part(expression, EXPRESSION_NAME);
+        let expressions = Attributes(find_attribute(rule, EXPRESSIONS)?).map(|(_, expression)| {
+            let name = find_attribute(expression, EXPRESSION_NAME);
             name.filter(|name| name == b"counter\0")
                 .unwrap_or(expression)
         });
         Some(
-            [part(rule, RULE_CHAIN)?]
+            [find_attribute(rule, RULE_CHAIN)?]
                 .into_iter()
                 .chain(expressions)
                 .collect::<Vec<_>>()
@@ -120,7 +122,7 @@ pub(super) fn add_chain((family, table): (u8, &str), chain: &str) -> Result<(), 
 }
 
 /// Sends requests that succeed or fail together, each with its flags.
-pub(super) fn transact(requests: impl IntoIterator<Item = (Raw, u16)>) -> Result<(), RequestError> {
+pub(crate) fn transact(requests: impl IntoIterator<Item = (Raw, u16)>) -> Result<(), RequestError> {
     let [subsystem, _] = NEW_CHAIN.to_be_bytes();
     let [begin, end] = BATCH.map(|kind| Raw(kind, vec![0, 0, 0, subsystem]));
     Socket::open_netfilter()?.transact(begin, requests, end)
@@ -132,18 +134,17 @@ pub(in crate::kernel) fn elements<T>(
     parse: impl Fn(&[u8], &[u8]) -> Option<T>,
 ) -> Result<Vec<T>, RequestError> {
     let element = |element: &[u8]| {
-        let value = match part(element, DATA) {
-            Some(data) => {
-                part(data, VALUE).or_else(|| part(part(data, VERDICT)?, VERDICT_CHAIN))?
-            }
+        let value = match find_attribute(element, DATA) {
+            Some(data) => find_attribute(data, VALUE)
+                .or_else(|| find_attribute(find_attribute(data, VERDICT)?, VERDICT_CHAIN))?,
             // It is the element of a set.
             None => &[],
         };
-        parse(part(part(element, KEY)?, VALUE)?, value)
+        parse(find_attribute(find_attribute(element, KEY)?, VALUE)?, value)
     };
     let request = request(GET_ELEMENTS, INET, &[(TABLE, table), (MAP, map)]);
     let found = Socket::open_netfilter()?.dump(request, |_, answer| {
-        let listed = Attributes(part(answer.get(HEADER..)?, ELEMENTS)?);
+        let listed = Attributes(find_attribute(answer.get(HEADER..)?, ELEMENTS)?);
         Some(listed.filter_map(|(_, it)| element(it)).collect::<Vec<T>>())
     });
     Ok(found?.into_iter().flatten().collect())
@@ -191,10 +192,6 @@ fn dump<T>(
     }
 }
 
-pub(super) fn part(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    Some(Attributes(attributes).find(|(kind, _)| *kind == wanted)?.1)
-}
-
 pub(super) fn text(attributes: &[u8], wanted: u16) -> Option<String> {
-    parse_text(part(attributes, wanted)?)
+    parse_text(find_attribute(attributes, wanted)?)
 }

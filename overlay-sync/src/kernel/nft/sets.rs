@@ -9,10 +9,12 @@ use rustix::io::Errno;
 use super::generation;
 use super::netlink::{
     self, DATA, DELETE_ELEMENTS, ELEMENTS, GET_ELEMENTS, HEADER, INET, KEY, MAP, NEW_ELEMENTS,
-    TABLE, VALUE, part, request, text,
+    TABLE, VALUE, request, text,
 };
 use super::table::set_for;
-use crate::kernel::sys::socket::{Attributes, NESTED, Raw, RequestError, Socket, push_attribute};
+use crate::kernel::sys::socket::{
+    Attributes, NESTED, Raw, RequestError, Socket, attribute, find_attribute, push_attribute,
+};
 
 /// Attribute of an element in a list (`NFTA_LIST_ELEM`).
 const LIST_ELEMENT: u16 = 1;
@@ -46,7 +48,9 @@ impl Set {
     pub(in crate::kernel) fn exceeds(&self, limit: usize) -> Result<bool, RequestError> {
         let mut count = 0;
         let read = Socket::open_netfilter()?.dump_until(self.request(GET_ELEMENTS), |answer| {
-            let listed = answer.get(HEADER..).and_then(|it| part(it, ELEMENTS));
+            let listed = answer
+                .get(HEADER..)
+                .and_then(|it| find_attribute(it, ELEMENTS));
             count += Attributes(listed.unwrap_or_default()).count();
             count > limit
         });
@@ -77,14 +81,12 @@ impl Set {
 
     /// Returns the request for one element. The value is empty in a set.
     fn request_with(&self, kind: u16, key: &[u8], value: &[u8]) -> Raw {
-        let (mut element, mut nested) = (Vec::new(), Vec::new());
+        let mut element = Vec::new();
         let parts = [(KEY, key), (DATA, value)].into_iter();
         for (kind, bytes) in parts.filter(|it| !it.1.is_empty()) {
-            let mut data = Vec::new();
-            push_attribute(&mut data, VALUE, bytes);
-            push_attribute(&mut element, kind | NESTED, &data);
+            push_attribute(&mut element, kind | NESTED, &attribute(VALUE, bytes));
         }
-        push_attribute(&mut nested, LIST_ELEMENT | NESTED, &element);
+        let nested = attribute(LIST_ELEMENT | NESTED, &element);
         let mut request = self.request(kind);
         push_attribute(&mut request.1, ELEMENTS | NESTED, &nested);
         request
@@ -143,8 +145,9 @@ pub(in crate::kernel) fn change_maps(
 pub(in crate::kernel) fn read(sets: impl Iterator<Item = Set>) -> Result<Elements, RequestError> {
     let (mut socket, mut all) = (Socket::open_netfilter()?, Elements::new());
     let parse = |_, answer: &[u8]| {
-        let field = |element, kind| Some(part(part(element, kind)?, VALUE)?.to_vec());
-        let listed = Attributes(part(answer.get(HEADER..)?, ELEMENTS)?);
+        let field =
+            |element, kind| Some(find_attribute(find_attribute(element, kind)?, VALUE)?.to_vec());
+        let listed = Attributes(find_attribute(answer.get(HEADER..)?, ELEMENTS)?);
         let listed = listed.filter_map(|(_, it)| Some((field(it, KEY)?, field(it, DATA))));
         Some(Vec::from_iter(listed))
     };

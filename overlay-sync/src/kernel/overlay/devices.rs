@@ -4,12 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsFd as _;
 
 use ipnet::IpNet;
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
-use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use networkdb::NetworkId;
 use rustix::io::Errno;
 use tracing::info;
@@ -21,7 +19,7 @@ use crate::kernel::sys::addresses;
 use crate::kernel::sys::gro;
 use crate::kernel::sys::links::{self, LOOPBACK, Link, bridge_name, vxlan_name};
 use crate::kernel::sys::netns::{self, NamespaceId, Namespaces};
-use crate::kernel::sys::socket::{Attributes, Request, RequestError, Socket};
+use crate::kernel::sys::socket::{Request, RequestError, Socket};
 use crate::mac::Mac;
 use crate::vni::Vni;
 
@@ -35,10 +33,6 @@ const NO_IPV6: &[Errno] = &[
     Errno::ACCESS,
     Errno::EXIST,
 ];
-
-/// Size of `struct rtgenmsg` with its padding, and the attribute with the number of a namespace (linux/net_namespace.h).
-const NSID_HEADER: usize = 4;
-const NETNSA_NSID: u16 = 1;
 
 /// Open network namespace.
 #[derive(Debug)]
@@ -162,17 +156,8 @@ impl OpenNamespace {
         link: &Link,
         by: &File,
     ) -> Result<bool, RequestError> {
-        let mut message = NsidMessage::default();
-        message.attributes = vec![NsidAttribute::Fd(by.as_raw_fd().cast_unsigned())];
-        let number = self
-            .socket
-            .get(RouteNetlinkMessage::GetNsId(message), |_, payload| {
-                let (_, value) =
-                    Attributes(payload.get(NSID_HEADER..)?).find(|it| it.0 == NETNSA_NSID)?;
-                value.first_chunk().copied().map(i32::from_ne_bytes)
-            })?;
-        // A namespace has no number until a link refers to it.
-        Ok(number.is_some_and(|number| number >= 0 && link.peer_namespace == Some(number)))
+        let number = links::namespace_number(&mut self.socket, by)?;
+        Ok(number.is_some() && link.peer_namespace == number)
     }
 
     /// Lists our bridges.
@@ -208,10 +193,8 @@ impl OpenNamespace {
         let [vxlans, bridges] = [self.vxlans(network)?, self.bridges(network)?];
         let all = vxlans.into_iter().chain(bridges);
         let selected = all.filter(|(of, _)| vni == *of);
-        let requests: Vec<Request> = selected
-            .map(|(_, link)| links::remove(link.index))
-            .collect();
-        self.batch(requests)
+        let requests = selected.map(|(_, link)| links::remove(link.index));
+        self.socket.request_all(requests)
     }
 
     /// Removes all VXLAN devices and bridges. Call this before the namespace is removed: the kernel deletes a namespace
@@ -222,7 +205,7 @@ impl OpenNamespace {
             let links = links::list(&mut self.socket, kind)?.into_iter();
             requests.extend(links.map(|link| links::remove(link.index)));
         }
-        self.batch(requests)
+        self.socket.request_all(requests)
     }
 
     /// Creates the devices of a segment, or repairs what differs. If another device occupies the VNI, calls `free_vni`
@@ -279,7 +262,7 @@ impl OpenNamespace {
         );
         requests.extend(self.update_link_local(&bridge, device)?);
         requests.extend(self.update_gateways(&bridge, device)?);
-        self.batch(requests)?;
+        self.socket.request_all(requests)?;
         if is_moved {
             let mac = Mac::of_bridge(device.vni, device.local);
             let own = addresses::list(&mut self.socket, Some(bridge.index))?;
@@ -307,9 +290,7 @@ impl OpenNamespace {
             .into_iter()
             .collect();
         if let Some(missing) = own.filter(|own| !has(own) && device.mtu >= IPV6_MTU_MIN) {
-            let mut add = addresses::add_address(index, missing);
-            add.ignored_errors = NO_IPV6;
-            requests.push(add);
+            requests.push(addresses::add_address(index, missing).ignoring(NO_IPV6));
         }
         Ok(requests)
     }
@@ -333,9 +314,8 @@ impl OpenNamespace {
             .bridges(network)?
             .remove(&vni)
             .ok_or_else(removed_meanwhile)?;
-        let mut eui64 = links::set_up(created.index, vec![addresses::eui64_addresses()]);
-        eui64.ignored_errors = NO_IPV6;
-        self.socket.request(eui64)?;
+        let eui64 = links::set_up(created.index, vec![addresses::eui64_addresses()]);
+        self.socket.request(eui64.ignoring(NO_IPV6))?;
         Ok(created)
     }
 
@@ -350,11 +330,7 @@ impl OpenNamespace {
     ) -> Result<Link, DeviceError> {
         let vni = device.vni;
         if let Some(found) = self.vxlans(network)?.remove(&vni) {
-            let is_kept = self.device(&found, vni, carrier)?.is_some_and(|found| {
-                let kind = |device: &Device| (device.port, device.local, device.flavour);
-                kind(&found) == kind(device)
-            });
-            if is_kept {
+            if !device.requires_recreation(self.device(&found, vni, carrier)?.as_ref()) {
                 return Ok(found);
             }
             self.socket.request(links::remove(found.index))?;
@@ -432,14 +408,6 @@ impl OpenNamespace {
         let missing = wanted.filter(|net| has_removed || !found.contains(net));
         requests.extend(missing.map(|net| addresses::add_address(index, *net)));
         Ok(requests)
-    }
-
-    fn batch(&mut self, requests: Vec<Request>) -> Result<(), RequestError> {
-        let mut first = None;
-        self.socket.batch(requests, |_, error| {
-            first.get_or_insert(error);
-        });
-        first.map_or(Ok(()), Err)
     }
 }
 

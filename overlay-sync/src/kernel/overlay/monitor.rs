@@ -38,7 +38,7 @@ use crate::kernel::sys::links::{self, Link, RTM_DELLINK, RTM_NEWLINK, parse_u32}
 use crate::kernel::sys::netns::{self, NamespaceId, Namespaces};
 use crate::kernel::sys::rows::{RTM_DELNEIGH, RTM_NEWNEIGH, Row};
 use crate::kernel::sys::settings::Settings;
-use crate::kernel::sys::socket::{Attributes, Frames, Socket};
+use crate::kernel::sys::socket::{Frames, Socket, find_attribute};
 use crate::pace::NETWORKS_PER_PERIOD;
 
 // Multicast groups (`enum rtnetlink_groups` in linux/rtnetlink.h) for links, IPv4 and IPv6 addresses and settings.
@@ -530,11 +530,7 @@ impl Watch {
     /// Parses a message about settings. Forwarding must be on in the namespaces of networks, and on the host if ports
     /// are published.
     fn read_settings(&self, payload: &[u8]) -> Option<Notification> {
-        let number = |wanted: u16| {
-            let mut attributes = Attributes(payload.get(4..)?);
-            let (_, value) = attributes.find(|(kind, _)| *kind == wanted)?;
-            parse_u32(value)
-        };
+        let number = |wanted| parse_u32(find_attribute(payload.get(4..)?, wanted)?);
         let index = number(NETCONFA_IFINDEX)?;
         let is_of_bridge = self.network.is_some() && self.links.contains_key(&index);
         let is_off = number(NETCONFA_FORWARDING) == Some(0);

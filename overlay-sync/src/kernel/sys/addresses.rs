@@ -7,9 +7,7 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage,
 };
-use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, In6AddrGenMode, LinkAttribute, LinkMessage,
-};
+use netlink_packet_route::link::{AfSpecInet6, AfSpecUnspec, In6AddrGenMode, LinkAttribute};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
     RouteScope, RouteType,
@@ -18,7 +16,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
 use super::links::{self, parse_ip, parse_u32};
-use super::socket::{Attributes, Request, RequestError, Socket};
+use super::socket::{Attributes, Request, RequestError, Socket, find_attribute};
 use crate::mac;
 
 // Types of messages and attributes, from linux/rtnetlink.h and linux/if_addr.h.
@@ -84,22 +82,32 @@ pub(crate) fn route_to(
     socket: &mut Socket,
     ip: IpAddr,
 ) -> Result<Option<(u32, Option<IpAddr>)>, RequestError> {
-    let mut message = RouteMessage::default();
-    let (family, prefix) = match ip {
-        IpAddr::V4(_) => (AddressFamily::Inet, 32),
-        IpAddr::V6(_) => (AddressFamily::Inet6, 128),
-    };
-    message.header.address_family = family;
-    message.header.destination_prefix_length = prefix;
-    message.attributes = vec![RouteAttribute::Destination(RouteAddress::from(ip))];
-    socket.get(RouteNetlinkMessage::GetRoute(message), |kind, payload| {
+    let message = RouteNetlinkMessage::GetRoute(route_query(ip));
+    socket.get(message, |kind, payload| {
         let attributes = payload.get(12..).filter(|_| kind == RTM_NEWROUTE)?;
-        let find = |wanted| Some(Attributes(attributes).find(|(it, _)| *it == wanted)?.1);
+        let find = |wanted| find_attribute(attributes, wanted);
         Some((
             parse_u32(find(RTA_OIF)?)?,
             find(RTA_PREFSRC).and_then(parse_ip),
         ))
     })
+}
+
+/// Returns the message of `ip route get IP`.
+pub(crate) fn route_query(ip: IpAddr) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    message.header.address_family = family(ip.is_ipv6());
+    message.header.destination_prefix_length = IpNet::from(ip).prefix_len();
+    message.attributes = vec![RouteAttribute::Destination(RouteAddress::from(ip))];
+    message
+}
+
+/// Returns the address family of an IP version.
+pub(super) fn family(is_v6: bool) -> AddressFamily {
+    match is_v6 {
+        false => AddressFamily::Inet,
+        true => AddressFamily::Inet6,
+    }
 }
 
 /// Parses an address and the index of its link.
@@ -138,30 +146,21 @@ pub(crate) fn underlay_mtu(
 
 /// Adds an address that is usable at once. Same as `ip addr replace NET dev DEV nodad`.
 pub(crate) fn add_address(index: u32, net: IpNet) -> Request {
-    Request {
-        message: RouteNetlinkMessage::NewAddress(address(index, net)),
-        flags: NLM_F_CREATE | NLM_F_REPLACE,
-        ignored_errors: &[Errno::EXIST],
-    }
+    let message = RouteNetlinkMessage::NewAddress(address(index, net));
+    Request::new(message, NLM_F_CREATE | NLM_F_REPLACE).ignoring(&[Errno::EXIST])
 }
 
 /// Removes an address. Same as `ip addr del NET dev DEV`.
 pub(crate) fn remove_address(index: u32, net: IpNet) -> Request {
-    Request {
-        message: RouteNetlinkMessage::DelAddress(address(index, net)),
-        flags: 0,
-        ignored_errors: &[Errno::ADDRNOTAVAIL],
-    }
+    let message = RouteNetlinkMessage::DelAddress(address(index, net));
+    Request::new(message, 0).ignoring(&[Errno::ADDRNOTAVAIL])
 }
 
 fn address(index: u32, net: IpNet) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.index = index;
     message.header.prefix_len = net.prefix_len();
-    message.header.family = match net {
-        IpNet::V4(_) => AddressFamily::Inet,
-        IpNet::V6(_) => AddressFamily::Inet6,
-    };
+    message.header.family = family(net.addr().is_ipv6());
     message.attributes = vec![
         AddressAttribute::Local(net.addr()),
         AddressAttribute::Address(net.addr()),
@@ -187,10 +186,7 @@ pub(crate) fn default_route(index: u32, gateway: IpAddr) -> Request {
 
 /// Adds a default route without a gateway, unless it exists. Same as `ip route add default dev DEV`.
 pub(crate) fn link_route(index: u32, is_v6: bool) -> Request {
-    Request {
-        ignored_errors: &[Errno::EXIST],
-        ..new_default_route(index, is_v6, None)
-    }
+    new_default_route(index, is_v6, None).ignoring(&[Errno::EXIST])
 }
 
 /// Gives the packets that the host sends to the subnet of an address the largest hop limit. Same as
@@ -220,10 +216,7 @@ pub(crate) fn route_with_largest_hop_limit(index: u32, net: IpNet) -> Request {
 
 fn new_default_route(index: u32, is_v6: bool, gateway: Option<IpAddr>) -> Request {
     let mut message = RouteMessage::default();
-    message.header.address_family = match is_v6 {
-        false => AddressFamily::Inet,
-        true => AddressFamily::Inet6,
-    };
+    message.header.address_family = family(is_v6);
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.protocol = RouteProtocol::Static;
     message.header.scope = RouteScope::Universe;
@@ -233,11 +226,8 @@ fn new_default_route(index: u32, is_v6: bool, gateway: Option<IpAddr>) -> Reques
         .into_iter()
         .chain([RouteAttribute::Oif(index)])
         .collect();
-    Request {
-        message: RouteNetlinkMessage::NewRoute(message),
-        flags: NLM_F_CREATE | NLM_F_EXCL,
-        ignored_errors: &[],
-    }
+    let message = RouteNetlinkMessage::NewRoute(message);
+    Request::new(message, NLM_F_CREATE | NLM_F_EXCL)
 }
 
 /// Returns the setting that derives the link-local address from the MAC address. Neighbour probes are sent from that
@@ -249,13 +239,7 @@ pub(crate) fn eui64_addresses() -> LinkAttribute {
 
 /// Keeps a link from getting an IPv6 address when it comes up. Same as `ip link set DEV addrgenmode none`.
 pub(crate) fn without_link_local(index: u32) -> Request {
-    let mut message = LinkMessage::default();
     let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
-    message.header.index = index;
-    message.attributes = vec![LinkAttribute::AfSpecUnspec(vec![mode])];
-    Request {
-        message: RouteNetlinkMessage::SetLink(message),
-        flags: 0,
-        ignored_errors: &[Errno::AFNOSUPPORT],
-    }
+
+    links::change(index, LinkAttribute::AfSpecUnspec(vec![mode])).ignoring(&[Errno::AFNOSUPPORT])
 }

@@ -3,7 +3,7 @@
 use netlink_packet_core::NetlinkSerializable;
 use rustix::io::Errno;
 
-use super::socket::{Attributes, RequestError, Socket, push_attribute};
+use super::socket::{Attributes, RequestError, Socket, attribute, find_attribute};
 
 /// Id of the control family (`GENL_ID_CTRL` in linux/genetlink.h), which is also the lowest id.
 const CONTROL: u16 = 0x10;
@@ -47,12 +47,7 @@ impl Family {
             id: CONTROL,
             version: 1,
         };
-        let mut attributes = Vec::new();
-        push_attribute(
-            &mut attributes,
-            FAMILY_NAME,
-            &[name.as_bytes(), &[0]].concat(),
-        );
+        let attributes = attribute(FAMILY_NAME, &[name.as_bytes(), &[0]].concat());
         match socket.get(control.message(GET_FAMILY, attributes), |_, answer| {
             parse_family_id(answer)
         }) {
@@ -110,12 +105,6 @@ impl NetlinkSerializable for Message {
     }
 }
 
-/// Returns the value of the first attribute of a kind.
-pub(crate) fn find_attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    let mut all = Attributes(attributes);
-    all.find_map(|(found, value)| (found == kind).then_some(value))
-}
-
 fn parse_family_id(answer: &[u8]) -> Option<u16> {
     let id = find_attribute(answer.get(HEADER..)?, FAMILY_ID)?;
     let id = u16::from_ne_bytes(*id.first_chunk()?);
@@ -127,6 +116,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::kernel::sys::socket::push_attribute;
 
     #[test]
     fn family_id_is_never_one_that_the_kernel_ignores() {

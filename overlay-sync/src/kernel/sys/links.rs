@@ -4,6 +4,7 @@
 //! for a link that already exists. A link with our name and no alias is therefore ours, too: this program was
 //! interrupted while creating it.
 
+use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
@@ -14,12 +15,13 @@ use netlink_packet_route::link::{
     BridgeStpState, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind,
     InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
+use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use networkdb::NetworkId;
 use rustix::io::Errno;
 
 use super::addresses;
 use super::settings::BridgeSettings;
-use super::socket::{Attributes, Request, RequestError, Socket, parse_text};
+use super::socket::{Attributes, Request, RequestError, Socket, find_attribute, parse_text};
 use crate::kernel::{Device, Flavour};
 use crate::mac::Mac;
 use crate::vni::Vni;
@@ -166,8 +168,7 @@ impl Link {
     pub(crate) fn bridge_vni(&self, network: &NetworkId) -> Option<Vni> {
         let number = self.name.strip_prefix(BRIDGE_PREFIX)?.parse().ok()?;
         let vni = Vni::new(number)?;
-        let is_bridge = self.kind.as_deref() == Some("bridge");
-        let is_ours = is_bridge && self.is_ours(network, &bridge_name(vni));
+        let is_ours = self.is_bridge() && self.is_ours(network, &bridge_name(vni));
         is_ours.then_some(vni)
     }
 
@@ -322,25 +323,18 @@ pub(crate) fn peer(socket: &mut Socket, link: &Link) -> Result<Option<Link>, Req
     if link.kind.as_deref() != Some("veth") {
         return Ok(None);
     }
-    let mut message = LinkMessage::default();
-    message.header.index = link.peer;
     let namespace = link.peer_namespace.map(LinkAttribute::IfNetnsId);
-    message.attributes = namespace.into_iter().collect();
-    get(socket, message)
+    get(socket, message(link.peer, namespace))
 }
 
 /// Returns the link with a name; `None` if it does not exist.
 pub(crate) fn get_named(socket: &mut Socket, name: &str) -> Result<Option<Link>, RequestError> {
-    let mut message = LinkMessage::default();
-    message.attributes = vec![LinkAttribute::IfName(name.to_owned())];
-    get(socket, message)
+    get(socket, message(0, [LinkAttribute::IfName(name.to_owned())]))
 }
 
 /// Returns the link with an index; `None` if it does not exist.
 pub(crate) fn get_index(socket: &mut Socket, index: u32) -> Result<Option<Link>, RequestError> {
-    let mut message = LinkMessage::default();
-    message.header.index = index;
-    get(socket, message)
+    get(socket, message(index, []))
 }
 
 fn get(socket: &mut Socket, message: LinkMessage) -> Result<Option<Link>, RequestError> {
@@ -348,6 +342,21 @@ fn get(socket: &mut Socket, message: LinkMessage) -> Result<Option<Link>, Reques
         Err(error) if error.is(Errno::NODEV) => Ok(None),
         outcome => outcome,
     }
+}
+
+/// Returns the number by which the links of the socket's namespace refer to another namespace. That has none until a link refers to it.
+pub(crate) fn namespace_number(
+    socket: &mut Socket,
+    of: &File,
+) -> Result<Option<i32>, RequestError> {
+    const NSID_HEADER: usize = 4;
+    const NETNSA_NSID: u16 = 1;
+    let mut message = NsidMessage::default();
+    message.attributes = vec![NsidAttribute::Fd(of.as_raw_fd().cast_unsigned())];
+    socket.get(RouteNetlinkMessage::GetNsId(message), |_, answer| {
+        let value = find_attribute(answer.get(NSID_HEADER..)?, NETNSA_NSID)?;
+        Some(i32::from_ne_bytes(*value.first_chunk()?)).filter(|it| *it >= 0)
+    })
 }
 
 /// Creates a VXLAN device in a namespace. The device keeps its UDP socket in the namespace that the request is sent
@@ -413,14 +422,8 @@ pub(crate) fn create_host_bridge(name: &str, mac: Option<Mac>) -> Request {
 /// `stp_state 0 mcast_snooping 0`.
 pub(crate) fn restore_bridge_options(index: u32) -> [Request; 2] {
     let request = |options, ignored_errors| {
-        let mut message = LinkMessage::default();
-        message.header.index = index;
-        message.attributes = vec![bridge_options(options)];
-        Request {
-            message: RouteNetlinkMessage::NewLink(message),
-            flags: 0,
-            ignored_errors,
-        }
+        let message = message(index, [bridge_options(options)]);
+        Request::new(RouteNetlinkMessage::NewLink(message), 0).ignoring(ignored_errors)
     };
     // A kernel without VLAN filtering refuses the whole request.
     let filtering = vec![InfoBridge::VlanFiltering(false)];
@@ -444,14 +447,12 @@ fn bridge_options(mut options: Vec<InfoBridge>) -> LinkAttribute {
 
 /// Makes a link a port of a bridge. Same as `ip link set DEV master BRIDGE`.
 pub(crate) fn set_master(index: u32, bridge: u32) -> Request {
-    let mut message = LinkMessage::default();
-    message.header.index = index;
-    message.attributes = vec![LinkAttribute::Controller(bridge)];
-    Request {
-        message: RouteNetlinkMessage::SetLink(message),
-        flags: 0,
-        ignored_errors: &[],
-    }
+    change(index, LinkAttribute::Controller(bridge))
+}
+
+/// Changes an attribute of a link, which stays up or down.
+pub(crate) fn change(index: u32, attribute: LinkAttribute) -> Request {
+    Request::new(RouteNetlinkMessage::SetLink(message(index, [attribute])), 0)
 }
 
 /// Returns the MAC address of a segment's bridge on this host.
@@ -492,11 +493,8 @@ pub(crate) fn connect_container(port: &str, bridge: &Link, end: &ContainerEnd<'_
             LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
         ]),
     ];
-    Request {
-        message: RouteNetlinkMessage::NewLink(message),
-        flags: NLM_F_CREATE | NLM_F_EXCL,
-        ignored_errors: &[],
-    }
+    let message = RouteNetlinkMessage::NewLink(message);
+    Request::new(message, NLM_F_CREATE | NLM_F_EXCL)
 }
 
 /// Lets a port of a bridge send to itself, and not to other isolated ports if it is isolated. Same as
@@ -514,11 +512,7 @@ pub(crate) fn configure_port(port: &str, is_isolated: bool) -> Request {
             LinkInfo::PortData(InfoPortData::BridgePort(options)),
         ]),
     ];
-    Request {
-        message: RouteNetlinkMessage::NewLink(message),
-        flags: 0,
-        ignored_errors: &[Errno::NODEV],
-    }
+    Request::new(RouteNetlinkMessage::NewLink(message), 0).ignoring(&[Errno::NODEV])
 }
 
 /// Creates a pair of connected links; the peer is in another namespace.
@@ -539,13 +533,8 @@ pub(crate) fn create_veth(name: &str, peer: &str, namespace: BorrowedFd<'_>) -> 
 }
 
 pub(crate) fn create(attributes: Vec<LinkAttribute>) -> Request {
-    let mut message = LinkMessage::default();
-    message.attributes = attributes;
-    Request {
-        message: RouteNetlinkMessage::NewLink(message),
-        flags: NLM_F_CREATE | NLM_F_EXCL,
-        ignored_errors: &[],
-    }
+    let message = RouteNetlinkMessage::NewLink(message(0, attributes));
+    Request::new(message, NLM_F_CREATE | NLM_F_EXCL)
 }
 
 /// Brings a link up and sets attributes. Same as `ip link set DEV up ...`.
@@ -553,11 +542,7 @@ pub(crate) fn set_up(index: u32, attributes: Vec<LinkAttribute>) -> Request {
     let mut message = up_message();
     message.header.index = index;
     message.attributes = attributes;
-    Request {
-        message: RouteNetlinkMessage::SetLink(message),
-        flags: 0,
-        ignored_errors: &[],
-    }
+    Request::new(RouteNetlinkMessage::SetLink(message), 0)
 }
 
 /// Returns a message that brings a link up.
@@ -565,6 +550,14 @@ fn up_message() -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.flags = LinkFlags::Up;
     message.header.change_mask = LinkFlags::Up;
+    message
+}
+
+/// Returns a message about a link. With the index 0, the attributes name the link.
+fn message(index: u32, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.header.index = index;
+    message.attributes.extend(attributes);
     message
 }
 
@@ -577,22 +570,12 @@ pub(crate) fn move_to(index: u32, name: &str, namespace: BorrowedFd<'_>) -> Requ
         LinkAttribute::IfName(name.to_owned()),
         LinkAttribute::NetNsFd(namespace.as_raw_fd()),
     ];
-    Request {
-        message: RouteNetlinkMessage::SetLink(message),
-        flags: 0,
-        ignored_errors: &[],
-    }
+    Request::new(RouteNetlinkMessage::SetLink(message), 0)
 }
 
 /// Removes a link. Same as `ip link del DEV`.
 pub(crate) fn remove(index: u32) -> Request {
-    let mut message = LinkMessage::default();
-    message.header.index = index;
-    Request {
-        message: RouteNetlinkMessage::DelLink(message),
-        flags: 0,
-        ignored_errors: &[Errno::NODEV],
-    }
+    Request::new(RouteNetlinkMessage::DelLink(message(index, [])), 0).ignoring(&[Errno::NODEV])
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use super::addresses;
 use super::links::{parse_ip, parse_u32};
-use super::socket::{Attributes, Request, RequestError, Socket};
+use super::socket::{Request, RequestError, Socket, find_attribute};
 
 /// The table of ordinary routes (`RT_TABLE_MAIN`).
 pub(crate) const MAIN: u32 = 254;
@@ -49,10 +49,7 @@ pub(crate) enum Selector {
 
 impl Rule {
     fn parse(payload: &[u8]) -> Option<Self> {
-        let attribute = |wanted| {
-            let mut attributes = Attributes(payload.get(HEADER..)?);
-            Some(attributes.find(|(kind, _)| *kind == wanted)?.1)
-        };
+        let attribute = |wanted| find_attribute(payload.get(HEADER..)?, wanted);
         let is_v6 = AddressFamily::from(*payload.first()?) == AddressFamily::Inet6;
         let selector = match attribute(FRA_FWMARK).and_then(parse_u32) {
             Some(mark) => Selector::Mark { mark, is_v6 },
@@ -75,10 +72,7 @@ impl Rule {
             Selector::Mark { mark, is_v6 } => (is_v6, Some(RuleAttribute::FwMark(mark))),
             Selector::All { is_v6 } => (is_v6, None),
         };
-        message.header.family = match is_v6 {
-            false => AddressFamily::Inet,
-            true => AddressFamily::Inet6,
-        };
+        message.header.family = addresses::family(is_v6);
         message.header.action = RuleAction::ToTable;
         message.attributes = vec![
             RuleAttribute::Priority(self.priority),
@@ -97,19 +91,12 @@ impl Rule {
     }
 
     pub(crate) fn add(self) -> Request {
-        Request {
-            message: RouteNetlinkMessage::NewRule(self.message()),
-            flags: NLM_F_CREATE | NLM_F_EXCL,
-            ignored_errors: &[Errno::EXIST],
-        }
+        let message = RouteNetlinkMessage::NewRule(self.message());
+        Request::new(message, NLM_F_CREATE | NLM_F_EXCL).ignoring(&[Errno::EXIST])
     }
 
     pub(crate) fn remove(self) -> Request {
-        Request {
-            message: RouteNetlinkMessage::DelRule(self.message()),
-            flags: 0,
-            ignored_errors: &[Errno::NOENT],
-        }
+        Request::new(RouteNetlinkMessage::DelRule(self.message()), 0).ignoring(&[Errno::NOENT])
     }
 }
 
@@ -137,24 +124,7 @@ pub(crate) fn set_default_route(link: u32, gateway: IpAddr, table: u32, metric: 
 /// Removes the default route of a table, if it has one.
 pub(crate) fn remove_default_route(table: u32, is_v6: bool) -> Request {
     let mut route = RouteMessage::default();
-    route.header.address_family = if is_v6 {
-        AddressFamily::Inet6
-    } else {
-        AddressFamily::Inet
-    };
+    route.header.address_family = addresses::family(is_v6);
     route.attributes.push(RouteAttribute::Table(table));
-    Request {
-        message: RouteNetlinkMessage::DelRoute(route),
-        flags: 0,
-        ignored_errors: &[Errno::SRCH],
-    }
-}
-
-/// Sends requests, and returns the first error.
-pub(crate) fn send(socket: &mut Socket, requests: Vec<Request>) -> Result<(), RequestError> {
-    let mut first = None;
-    socket.batch(requests, |_, error| {
-        first.get_or_insert(error);
-    });
-    first.map_or(Ok(()), Err)
+    Request::new(RouteNetlinkMessage::DelRoute(route), 0).ignoring(&[Errno::SRCH])
 }

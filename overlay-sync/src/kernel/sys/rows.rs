@@ -21,10 +21,10 @@ use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
+use super::addresses::family;
 use super::links::parse_ip;
-use super::policy::send;
-use super::socket::{Attributes, Request, RequestError, Socket};
-use crate::kernel::{FdbRow, NeighbourRow, Op};
+use super::socket::{Attributes, Request, RequestError, Socket, find_attribute};
+use crate::kernel::{FdbRow, NeighbourRow, Op, RowKey};
 use crate::mac::Mac;
 use crate::vni::Vni;
 
@@ -155,7 +155,7 @@ pub(crate) fn used_fdb(
     message.header.family = AddressFamily::Bridge;
     socket.dump(RouteNetlinkMessage::GetNeighbour(message), |_, payload| {
         let attributes = payload.get(12..)?;
-        let find = |wanted| Some(Attributes(attributes).find(|(it, _)| *it == wanted)?.1);
+        let find = |wanted| find_attribute(attributes, wanted);
         // `ndm_used` is the second field.
         let ticks = u32::from_ne_bytes(*find(NDA_CACHEINFO)?.get(4..)?.first_chunk()?);
         let host = parse_ip(find(NDA_DST).filter(|_| TICK * ticks <= within)?)?;
@@ -177,7 +177,7 @@ pub(crate) fn set_flooding(
         RouteNetlinkMessage::GetNeighbour(message.clone()),
         |_, payload| {
             let [_, _, _, _, a, b, c, d, _, _, flags, _] = *payload.first_chunk()?;
-            let find = |wanted| Some(Attributes(&payload[12..]).find(|(it, _)| *it == wanted)?.1);
+            let find = |wanted| find_attribute(&payload[12..], wanted);
             let is_ours = u32::from_ne_bytes([a, b, c, d]) == link && flags & NTF_STICKY != 0;
             parse_ip(find(NDA_DST)?).filter(|_| is_ours && find(NDA_LLADDR) == Some(&[0; 6]))
         },
@@ -198,12 +198,7 @@ pub(crate) fn set_flooding(
         ..set(row(host))
     });
     let stale = held.difference(hosts).filter(|_| !is_partial);
-    send(
-        socket,
-        added
-            .chain(stale.map(|host| remove(row(host), ABSENT)))
-            .collect(),
-    )
+    socket.request_all(added.chain(stale.map(|host| remove(row(host), ABSENT))))
 }
 
 /// Reads the neighbour rows of a device.
@@ -294,10 +289,7 @@ fn fdb_message(link: u32, mac: Mac, flags: NeighbourFlags) -> NeighbourMessage {
 
 fn neighbour_message(link: u32, ip: IpAddr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = match ip {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    };
+    message.header.family = family(ip.is_ipv6());
     message.header.ifindex = link;
     let ip = NeighbourAttribute::Destination(NeighbourAddress::from(ip));
     message.attributes = vec![ip];
@@ -305,34 +297,16 @@ fn neighbour_message(link: u32, ip: IpAddr) -> NeighbourMessage {
 }
 
 fn set(message: NeighbourMessage) -> Request {
-    Request {
-        message: RouteNetlinkMessage::NewNeighbour(message),
-        flags: NLM_F_CREATE | NLM_F_REPLACE,
-        ignored_errors: &[],
-    }
+    let message = RouteNetlinkMessage::NewNeighbour(message);
+    Request::new(message, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
 fn remove(message: NeighbourMessage, ignored_errors: &'static [Errno]) -> Request {
-    Request {
-        message: RouteNetlinkMessage::DelNeighbour(message),
-        flags: 0,
-        ignored_errors,
-    }
+    Request::new(RouteNetlinkMessage::DelNeighbour(message), 0).ignoring(ignored_errors)
 }
 
 /// Returns the segment of an operation on a row; `None` for other operations.
 pub(crate) fn segment(op: &Op) -> Option<Vni> {
-    match op {
-        Op::SetFdb { vni, .. }
-        | Op::RemoveFdb { vni, .. }
-        | Op::SetNeighbour { vni, .. }
-        | Op::RemoveNeighbour { vni, .. }
-        | Op::Unlearn { vni, .. } => Some(*vni),
-        Op::CreateNamespace
-        | Op::RepairNamespace(_)
-        | Op::RemoveNamespace
-        | Op::SetDevice(_)
-        | Op::RemoveDevice(_)
-        | Op::SetPort { .. } => None,
-    }
+    let (RowKey::Fdb(vni, _) | RowKey::Neighbour(vni, _)) = op.row_key()?;
+    Some(vni)
 }

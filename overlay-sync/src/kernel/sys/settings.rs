@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use super::netns;
-use super::socket::Attributes;
+use super::socket::{Attributes, find_attribute};
 
 /// Directory of the settings of the calling thread's namespace.
 const DIR: &str = "/proc/sys/net";
@@ -179,8 +179,7 @@ impl BridgeSettings {
                 AF_INET6 => IFLA_INET6_CONF,
                 _ => continue,
             };
-            let found = Attributes(value).find(|(found, _)| *found == kind);
-            let numbers = found.map(|(_, numbers)| numbers).unwrap_or_default();
+            let numbers = find_attribute(value, kind).unwrap_or_default();
             let at = |position: usize| {
                 let number = numbers.get(4 * position..)?.first_chunk().copied();
                 number.map(u32::from_ne_bytes)

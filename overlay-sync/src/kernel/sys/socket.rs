@@ -67,6 +67,23 @@ pub(crate) struct Request<M = RouteNetlinkMessage> {
     pub(crate) ignored_errors: &'static [Errno],
 }
 
+impl<M> Request<M> {
+    /// Returns a request for which every error counts.
+    pub(crate) fn new(message: M, flags: u16) -> Self {
+        Self {
+            message,
+            flags,
+            ignored_errors: &[],
+        }
+    }
+
+    /// Sets the errors that count as success.
+    pub(crate) fn ignoring(mut self, errors: &'static [Errno]) -> Self {
+        self.ignored_errors = errors;
+        self
+    }
+}
+
 /// A message with its type, which the caller has encoded.
 #[derive(Debug)]
 pub(crate) struct Raw(pub(crate) u16, pub(crate) Vec<u8>);
@@ -180,9 +197,19 @@ impl Socket {
 
     /// Sends one request.
     pub(crate) fn request(&mut self, request: Request) -> Result<(), RequestError> {
-        let mut error = None;
-        self.batch([request], |_, found| error = Some(found));
-        error.map_or(Ok(()), Err)
+        self.request_all([request])
+    }
+
+    /// Sends all requests, and returns the first error.
+    pub(crate) fn request_all(
+        &mut self,
+        requests: impl IntoIterator<Item = Request>,
+    ) -> Result<(), RequestError> {
+        let mut first = None;
+        self.batch(requests, |_, error| {
+            first.get_or_insert(error);
+        });
+        first.map_or(Ok(()), Err)
     }
 
     /// Sends requests in order and calls `on_error` with the position of each one that fails. A failure does not stop
@@ -445,10 +472,10 @@ pub(crate) fn parse_error(payload: &[u8]) -> Option<RequestError> {
         return None;
     }
     let attributes = payload.get(ERROR_HEADER..).unwrap_or_default();
-    let text = Attributes(attributes).find(|(kind, _)| *kind == ERROR_TEXT);
+
     Some(RequestError {
         errno: code.saturating_neg(),
-        text: text.and_then(|(_, value)| parse_text(value)),
+        text: find_attribute(attributes, ERROR_TEXT).and_then(parse_text),
     })
 }
 
@@ -500,6 +527,18 @@ pub(crate) fn push_attribute(to: &mut Vec<u8>, kind: u16, value: &[u8]) {
     to.extend(kind.to_ne_bytes());
     to.extend(value);
     to.resize(to.len().next_multiple_of(4), 0);
+}
+
+/// Encodes one attribute.
+pub(crate) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    push_attribute(&mut bytes, kind, value);
+    bytes
+}
+
+/// Returns the value of the first attribute of a kind.
+pub(crate) fn find_attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    Attributes(attributes).find_map(|(found, value)| (found == kind).then_some(value))
 }
 
 /// Iterator over the types and values of attributes. Stops at the first malformed one. Parsing by hand keeps the few

@@ -8,8 +8,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
 
 use super::plan::{Tries, plan};
 use super::relay::{self, Rules};
@@ -18,7 +17,7 @@ use super::{
 };
 use crate::kernel::containers::namespace::Namespace;
 use crate::kernel::sys::links::{self, Link};
-use crate::kernel::sys::socket::{Request, RequestError, Socket};
+use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::{addresses, netns};
 use crate::record::Protocol;
 use crate::relay::{inner_mtu, is_inner};
@@ -198,10 +197,11 @@ impl Device {
             ]))?;
         } else {
             let index = self.start_userspace()?.index;
-            self.host.request(change(index, LinkAttribute::Mtu(mtu)))?;
+            self.host
+                .request(links::change(index, LinkAttribute::Mtu(mtu)))?;
             // It reads the new MTU by the name of the link, so it needs a moment before the move.
             sleep(START_PAUSE);
-            self.host.request(change(index, moved))?;
+            self.host.request(links::change(index, moved))?;
         }
         let created = self.find()?;
         created.ok_or_else(|| WireGuardError::Failed("another program has removed it".to_owned()))
@@ -281,17 +281,6 @@ impl Device {
             socket.request(addresses::add_address(index, own))?;
         }
         socket.request(addresses::link_route(index, local.is_ipv6()))
-    }
-}
-
-/// Changes a link, and leaves it down.
-fn change(index: u32, attribute: LinkAttribute) -> Request {
-    let mut message = LinkMessage::default();
-    (message.header.index, message.attributes) = (index, vec![attribute]);
-    Request {
-        message: RouteNetlinkMessage::SetLink(message),
-        flags: 0,
-        ignored_errors: &[],
     }
 }
 

@@ -96,15 +96,12 @@ pub(super) fn write(
         changes.secret.map(Attribute::PrivateKey),
         changes.port.map(Attribute::ListenPort),
     ];
-    let requests = own
-        .into_iter()
-        .flatten()
-        .chain(peers)
-        .map(|attribute| Request {
-            message: message(family, WireguardCmd::SetDevice, name, vec![attribute]),
-            flags: 0,
-            ignored_errors: &[],
-        });
+    let requests = own.into_iter().flatten().chain(peers).map(|attribute| {
+        Request::new(
+            message(family, WireguardCmd::SetDevice, name, vec![attribute]),
+            0,
+        )
+    });
     socket.batch(requests, |_, error| {
         first.get_or_insert(error);
     });

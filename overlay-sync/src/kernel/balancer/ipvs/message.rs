@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::kernel::sys::genl::{Family, Message, find_attribute};
-use crate::kernel::sys::socket::push_attribute;
+use crate::kernel::sys::genl::{Family, Message};
+use crate::kernel::sys::socket::{find_attribute, push_attribute};
 use crate::service::{Forwarding, Scheduler, Target};
 
 /// Name of the family (`IPVS_GENL_NAME`).

@@ -21,7 +21,6 @@ mod message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -58,7 +57,7 @@ pub(super) struct Ipvs;
 
 /// Checks that IPVS can be used in a namespace, or in that of the calling thread. The check loads the kernel module.
 pub(super) fn check_support(namespace: Option<&File>) -> Result<(), RequestError> {
-    let mut socket = in_namespace(namespace, Socket::open_generic)?;
+    let mut socket = nft::inside(namespace, || Ok(Socket::open_generic()?))?;
     if find_family(&mut socket).is_err()
         && let Some(modprobe) = program::find("modprobe")
     {
@@ -70,7 +69,7 @@ pub(super) fn check_support(namespace: Option<&File>) -> Result<(), RequestError
     }
     find_family(&mut socket)?;
     // The settings exist once the module is loaded.
-    if !in_namespace(namespace, || Ok(Path::new(CONNTRACK).exists()))? {
+    if !nft::inside(namespace, || Ok(Path::new(CONNTRACK).exists()))? {
         return Err(RequestError::custom(
             "the kernel's IPVS does not support connection tracking (CONFIG_IP_VS_NFCT)",
         ));
@@ -382,11 +381,7 @@ fn request(message: Message) -> Request<Message> {
         true => &[Errno::NOENT, Errno::SRCH],
         false => &[],
     };
-    Request {
-        message,
-        flags: 0,
-        ignored_errors,
-    }
+    Request::new(message, 0).ignoring(ignored_errors)
 }
 
 fn find_family(socket: &mut Socket) -> Result<Family, RequestError> {
@@ -396,16 +391,6 @@ fn find_family(socket: &mut Socket) -> Result<Family, RequestError> {
             "the kernel has no IPVS (CONFIG_IP_VS), or its module is not loaded: as root, try `modprobe ip_vs`",
         )
     })
-}
-
-fn in_namespace<T: Send>(
-    namespace: Option<&File>,
-    work: impl FnOnce() -> io::Result<T> + Send,
-) -> io::Result<T> {
-    match namespace {
-        Some(namespace) => netns::inside(namespace, work),
-        None => work(),
-    }
 }
 
 #[cfg(test)]

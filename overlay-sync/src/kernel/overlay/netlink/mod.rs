@@ -292,7 +292,8 @@ impl NetlinkKernel {
                     }
                     sent.push((at, link.index, None));
                 }
-                None if is_row_removal(op) => {}
+                // Without the device, its rows are gone already.
+                None if op.is_removal() => {}
                 None => {
                     failures.insert(at, Errno::NODEV.into());
                 }
@@ -550,14 +551,6 @@ fn faults(vxlan: &Link, bridge: Option<&Link>, device: &Device) -> BTreeSet<Devi
         }
     }
     faults
-}
-
-/// Returns true if the operation removes a row. Without the device there is nothing to remove.
-fn is_row_removal(op: &Op) -> bool {
-    matches!(
-        op,
-        Op::RemoveFdb { .. } | Op::RemoveNeighbour { .. } | Op::Unlearn { .. }
-    )
 }
 
 /// Removes a device that blocks this VNI and port if it belongs to a network that is unused in this run. Returns true
