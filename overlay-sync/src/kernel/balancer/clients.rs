@@ -171,7 +171,7 @@ fn bridge_table(paths: &ReturnPaths) -> Table {
     }));
     let chain = |table: Table, hook: &str, action: &str| {
         let rules = frames.iter().map(|it| format!("{it} {action}"));
-        table.chain(hook, &format!("filter hook {hook} priority -300"), rules)
+        table.base_chain(&format!("filter hook {hook} priority -300"), rules)
     };
     let (table, accept) = (Table::new(BRIDGE, TABLE, ""), "meta pkttype set host");
     match can_rewrite_headers() {
@@ -204,13 +204,9 @@ fn routing_table(paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
     // The mark would also select the route of the tunnel.
     let forward = ["meta mark set 0", &refusal];
     Table::new(INET, TABLE, EARLIER)
-        .chain(
-            "prerouting",
-            "filter hook prerouting priority mangle",
-            marking,
-        )
-        .chain("forward", "filter hook forward priority filter", forward)
-        .chain("postrouting", "nat hook postrouting priority 99", keeping)
+        .base_chain("filter hook prerouting priority mangle", marking)
+        .base_chain("filter hook forward priority filter", forward)
+        .base_chain("nat hook postrouting priority 99", keeping)
 }
 
 /// Returns the key of a packet in the sets of [`EARLIER`].

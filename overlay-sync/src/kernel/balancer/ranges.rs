@@ -160,11 +160,7 @@ impl Ranges {
             table = table.chain(&name, "", range.rule(ip));
         }
         // A single port of the selector comes first.
-        table.chain(
-            "prerouting",
-            "nat hook prerouting priority dstnat + 1",
-            choose,
-        )
+        table.base_chain("nat hook prerouting priority dstnat + 1", choose)
     }
 }
 

@@ -199,17 +199,12 @@ fn table() -> Table {
     let untrusted = untrusted.into_iter().filter(|_| can_rewrite_headers());
     Table::new(INET, TABLE, SETS)
         .chain("uplink", "", untrusted)
-        .chain(
-            "prerouting",
+        .base_chain(
             "filter hook prerouting priority mangle - 10",
             [format!("iifname \"{NAMESPACE_END}\" jump uplink")],
         )
-        .chain(
-            "postrouting",
-            "nat hook postrouting priority srcnat",
-            sources,
-        )
-        .chain("forward", "filter hook forward priority mangle", clamp)
+        .base_chain("nat hook postrouting priority srcnat", sources)
+        .base_chain("filter hook forward priority mangle", clamp)
 }
 
 fn parse_source(element: &Value) -> Option<(IpNet, IpAddr)> {

@@ -290,15 +290,11 @@ fn set_udp_table(link: u32, addresses: &[(IpNet, IpAddr)]) -> Result<(), Request
     let name = format!("networkdb-replies-{link}");
     let table = |output: &[String]| {
         Table::new(INET, &name, ASKED)
-            .chain("prerouting", "filter hook prerouting priority raw", &asking)
-            .chain("output", "route hook output priority raw", output)
+            .base_chain("filter hook prerouting priority raw", &asking)
+            .base_chain("route hook output priority raw", output)
     };
     let rewriting = table(&replying);
-    let with_nat = table(&marking).chain(
-        "postrouting",
-        "nat hook postrouting priority 99",
-        translating,
-    );
+    let with_nat = table(&marking).base_chain("nat hook postrouting priority 99", translating);
     let needs_nat = match rewriting.is_intact()? {
         true => false,
         false if with_nat.is_intact()? => true,

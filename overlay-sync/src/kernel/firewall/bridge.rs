@@ -101,7 +101,7 @@ fn table_of(bridge: &HostBridge) -> Table {
             "filter hook output priority -110",
             refuse.as_slice(),
         )
-        .chain("output", "nat hook output priority -100", all)
+        .base_chain("nat hook output priority -100", all)
         .chain("forward", filter, forward)
         .chain_if_used(INTERNAL, filter, &internal)
         .chain(

@@ -88,13 +88,11 @@ fn table_of(gateways: &[IpNet]) -> Table {
     });
     Table::new(INET, TABLE, "")
         .chain("guard", "", bridge::guard(DOCKER_GATEWAY, true))
-        .chain(
-            "forward",
+        .base_chain(
             "filter hook forward priority filter",
             enters.chain([returns]),
         )
-        .chain(
-            "postrouting",
+        .base_chain(
             "nat hook postrouting priority srcnat",
             hairpins.chain(leaving),
         )

@@ -64,8 +64,7 @@ fn table_of(subnets: &[IpNet]) -> Table {
     Table::new(INET, TABLE, "")
         .chain("tracked", "", tracked)
         .chain("bridged", "", enters)
-        .chain(
-            "prerouting",
+        .base_chain(
             "filter hook prerouting priority -99",
             ["meta iifkind \"bridge\" goto bridged"],
         )

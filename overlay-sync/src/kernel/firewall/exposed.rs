@@ -43,15 +43,13 @@ pub(super) fn reconcile(socket: &mut Socket) -> Result<(), RequestError> {
         .filter(|_| can_rewrite_headers());
     Table::new(INET, TABLE, searching)
         .chain("begin", "", begin)
-        .chain(
-            "input",
+        .base_chain(
             "filter hook input priority filter",
             [format!("iifname {link} jump begin")],
         )
-        .chain("forward", "filter hook forward priority filter", forward)
+        .base_chain("filter hook forward priority filter", forward)
         .chain("own", "", [search].into_iter().chain(trusted))
-        .chain(
-            "output",
+        .base_chain(
             "filter hook output priority filter",
             [format!("oifname {link} jump own")],
         )
@@ -97,15 +95,13 @@ pub(in crate::kernel) fn guard_network(
         "set asking { type inet_service; flags dynamic, timeout; timeout 3m; size 65536; }";
     Table::new(BRIDGE, TABLE, asking)
         .chain("from-host", "", from_host)
-        .chain(
-            "prerouting",
+        .base_chain(
             "filter hook prerouting priority -400",
             [format!("iifname \"{port}\" jump from-host")],
         )
         .chain("replies", "", replies)
         .chain("to-host", "", to_host)
-        .chain(
-            "postrouting",
+        .base_chain(
             "filter hook postrouting priority 400",
             [format!("oifname \"{port}\" jump to-host")],
         )

@@ -191,14 +191,10 @@ impl Ingress {
                 "filter hook postrouting priority filter",
                 [translated],
             )
-            .chain(
-                "postrouting",
-                "nat hook postrouting priority srcnat",
-                sources,
-            )
+            .base_chain("nat hook postrouting priority srcnat", sources)
             .chain("begin", "", begin)
-            .chain("input", "filter hook input priority filter", input)
-            .chain("forward", "filter hook forward priority filter", forward))
+            .base_chain("filter hook input priority filter", input)
+            .base_chain("filter hook forward priority filter", forward))
     }
 }
 
@@ -268,12 +264,8 @@ fn with_translation(
     }
     Ok(table
         .chain("choose", "", choose)
-        .chain(
-            "prerouting",
-            "nat hook prerouting priority dstnat",
-            arriving,
-        )
-        .chain("output", "nat hook output priority -100", ["jump choose"]))
+        .base_chain("nat hook prerouting priority dstnat", arriving)
+        .base_chain("nat hook output priority -100", ["jump choose"]))
 }
 
 /// Returns the matches for packets that may reach a limited port: those that arrive at the interface with their destination, those of

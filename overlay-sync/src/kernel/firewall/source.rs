@@ -26,26 +26,13 @@ pub(super) fn write(
     let (ip, port, members) = (local.ip(), local.port(), set_of(misrouted.iter()));
     let header = header(ip);
     let packets = format!("udp sport {port} {header} daddr {members} {header} saddr");
-    let (table, hook) = (
-        Table::new(INET, TABLE, ""),
-        "route hook output priority raw",
-    );
+    let hook = "route hook output priority raw";
+    let output = |rule: String| Table::new(INET, TABLE, "").base_chain(hook, [rule]);
     if can_rewrite_headers() {
-        return table
-            .chain("output", hook, [format!("{packets} set {ip}")])
-            .set();
+        return output(format!("{packets} set {ip}")).set();
     }
     let translate = format!("{packets} != {ip} snat {header} to {local}");
-    table
-        .chain(
-            "output",
-            hook,
-            [format!("{packets} != {ip} ct zone set {ZONE}")],
-        )
-        .chain(
-            "postrouting",
-            "nat hook postrouting priority 99",
-            [translate],
-        )
+    output(format!("{packets} != {ip} ct zone set {ZONE}"))
+        .base_chain("nat hook postrouting priority 99", [translate])
         .set()
 }

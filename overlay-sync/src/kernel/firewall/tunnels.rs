@@ -381,13 +381,9 @@ impl Filter {
                 &each(&self.local, "jump arriving"),
             )
             .chain("untrusted", "", self.untrusted())
-            .chain("output", "filter hook output priority filter + 20", output)
+            .base_chain("filter hook output priority filter + 20", output)
             .chain("passing", "", self.passing())
-            .chain(
-                "forward",
-                "filter hook forward priority filter + 20",
-                forward,
-            )
+            .base_chain("filter hook forward priority filter + 20", forward)
     }
 }
 

@@ -55,6 +55,16 @@ impl Table {
         self
     }
 
+    /// Adds a chain that is named after its hook: `input` for `filter hook input priority 0`.
+    pub(in crate::kernel) fn base_chain(
+        self,
+        hook: &str,
+        rules: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Self {
+        let name = hook.split(' ').nth(2).expect("a type and a hook");
+        self.chain(name, hook, rules)
+    }
+
     /// Adds a chain unless it has no rules. Even an empty one takes time for each packet.
     pub(in crate::kernel) fn chain_if_used(self, name: &str, hook: &str, rules: &[String]) -> Self {
         match rules {

@@ -70,7 +70,7 @@ fn table() -> Table {
         "meta mark set ip6 daddr map @marks6",
     ];
     // IPVS uses a later priority of the same hook (`ip_vs_ops4` in net/netfilter/ipvs/ip_vs_core.c).
-    Table::new(INET, TABLE, MAPS).chain("input", "filter hook input priority mangle", rules)
+    Table::new(INET, TABLE, MAPS).base_chain("filter hook input priority mangle", rules)
 }
 
 #[cfg(test)]

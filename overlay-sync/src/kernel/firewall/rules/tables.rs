@@ -124,8 +124,7 @@ pub(super) fn tables(subnets: &[IpNet], drops: bool) -> [Table; 2] {
         "meta protocol != arp drop",
     ];
     let hook = |name| format!("filter hook {name} priority -350");
-    let mut bridge = with_chains(BRIDGE, &judge, drops).chain(
-        "forward",
+    let mut bridge = with_chains(BRIDGE, &judge, drops).base_chain(
         "filter hook forward priority 0",
         forward.into_iter().chain(others),
     );
@@ -156,8 +155,7 @@ ct direction reply oifname \"br*\" IP daddr {net} goto repliesV",
         if drops { "drop" } else { "PASS" }
     );
     let inet = with_chains(INET, &judge, drops);
-    let inet = with_versions(inet, &[("streamsV", STREAMS), ("repliesV", &replies)]).chain(
-        "postrouting",
+    let inet = with_versions(inet, &[("streamsV", STREAMS), ("repliesV", &replies)]).base_chain(
         "filter hook postrouting priority 98",
         first.map(str::to_owned).into_iter().chain(routed),
     );
