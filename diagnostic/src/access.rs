@@ -10,7 +10,6 @@
 //!   when the browser reports another site as its origin (`Sec-Fetch-Site`, `Origin`; Fetch Metadata, W3C). Clients other
 //!   than browsers send neither header.
 
-use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -80,7 +79,8 @@ pub(crate) enum Remote {
 }
 
 /// Accepted bearer tokens, stored as hashes.
-#[derive(Clone, Eq, PartialEq)]
+#[derive(Clone, Eq, PartialEq, derive_more::Debug)]
+#[debug("Tokens({})", _0.len())]
 pub struct Tokens(Vec<[u8; 32]>);
 
 /// A token file is invalid.
@@ -388,12 +388,6 @@ impl Tokens {
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "))
             .map(|(_, token)| token.trim_ascii());
         token.is_some_and(|token| self.0.contains(&hash(token)))
-    }
-}
-
-impl fmt::Debug for Tokens {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Tokens({})", self.0.len())
     }
 }
 

@@ -12,7 +12,8 @@ use tokio_rustls::rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, ServerConfig};
 
 /// TLS settings of a server.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Tls {{ .. }}")]
 pub struct Tls {
     pub(crate) acceptor: TlsAcceptor,
     /// Every client must present a valid certificate.
@@ -101,12 +102,6 @@ impl Tls {
             acceptor,
             requires_certificate: files.client_roots.is_some(),
         })
-    }
-}
-
-impl std::fmt::Debug for Tls {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Tls").finish_non_exhaustive()
     }
 }
 

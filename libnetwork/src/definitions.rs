@@ -57,7 +57,9 @@ const NAME_MAX: usize = 128;
 const VNI_MIN: u32 = 1 << 20;
 
 /// Name of a network or a service: letters, digits, `_`, `.` and `-`. As in Docker, it begins with a letter or digit.
-#[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[derive(
+    Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, derive_more::Into,
+)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
@@ -99,12 +101,6 @@ impl TryFrom<String> for Name {
         let begins = text.starts_with(|char: char| char.is_ascii_alphanumeric());
         let is_valid = begins && text.len() <= NAME_MAX && text.bytes().all(is_valid);
         is_valid.then_some(Self(text)).ok_or(NameError)
-    }
-}
-
-impl From<Name> for String {
-    fn from(name: Name) -> Self {
-        name.0
     }
 }
 

@@ -134,7 +134,8 @@ pub struct Conflict {
 }
 
 /// A record that claims a row.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq, derive_more::Display)]
+#[display("endpoint {key} on host {vtep} (node {})", owner.name())]
 pub struct Claimant {
     /// Its key.
     pub key: Key,

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::record::{cidr, unusable_reason};
 use crate::scheduler::{Forwarding, Scheduler};
@@ -53,7 +53,7 @@ pub struct NetworkConfig {
     #[serde(default, skip_serializing_if = "ServicesConfig::is_default")]
     pub services: ServicesConfig,
     /// Opens the published ports in the records of its services on every host.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ingress: bool,
 }
 
@@ -75,10 +75,6 @@ impl ServicesConfig {
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
-}
-
-fn is_false(flag: &bool) -> bool {
-    !flag
 }
 
 /// One segment of an overlay network.
@@ -143,12 +139,6 @@ pub enum NetworkConfigError {
         /// The maximum.
         max: u32,
     },
-}
-
-impl Serialize for Vni {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u32(self.number())
-    }
 }
 
 impl<'de> Deserialize<'de> for Vni {

@@ -1,7 +1,8 @@
 //! Identifiers of VXLAN segments.
 
 /// VXLAN network identifier: 24 bits (RFC 7348, section 5), at least 4,096 as in Docker.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, serde::Serialize)]
+#[serde(transparent)]
 pub struct Vni(u32);
 
 impl Vni {

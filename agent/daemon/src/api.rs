@@ -277,17 +277,11 @@ impl fmt::Display for Kind {
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            kind,
-            text,
-            value,
-            remedy,
-        } = self;
-        write!(f, "{kind}: {text}")?;
-        if let Some(value) = value {
+        write!(f, "{}: {}", self.kind, self.text)?;
+        if let Some(value) = &self.value {
             write!(f, " {value}")?;
         }
-        write!(f, "; {remedy}")
+        write!(f, "; {}", self.remedy)
     }
 }
 

@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
-use std::{fmt, fs, io};
+use std::{fs, io};
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
@@ -20,7 +20,8 @@ use crate::private_file::{read_secret, write_private_with};
 /// Name of the file with the invitations, in the state directory.
 pub const LEDGER: &str = "invitations.json";
 
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("{}", _0.display())]
 struct File(PathBuf);
 
 #[async_trait]
@@ -55,12 +56,6 @@ impl LedgerFile for File {
 
     fn origin(&self) -> String {
         origin(&self.0)
-    }
-}
-
-impl fmt::Display for File {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.display().fmt(f)
     }
 }
 

@@ -1,6 +1,5 @@
 //! Output and exit codes that the commands for definitions share.
 
-use std::fmt;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
@@ -13,16 +12,9 @@ use serde::Serialize;
 const EXIT_NO_ANSWER: u8 = 3;
 
 /// A request that the agent would accept without doing what the user wants. Nothing has changed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub(super) struct Refused(pub(super) String);
-
-impl fmt::Display for Refused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Refused {}
 
 /// Prints why a command has failed, if so, and returns its exit code.
 pub(super) fn exit_code(client: &Client, done: Result<()>) -> ExitCode {

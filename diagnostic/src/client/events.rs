@@ -1,7 +1,5 @@
 //! Reads the server-sent events of a watch.
 
-use std::fmt;
-
 use bytes::{Bytes, BytesMut};
 use hyper::body::Incoming;
 
@@ -12,6 +10,8 @@ use crate::v1::Problem;
 const EVENT_BYTES_MAX: usize = 4 << 20;
 
 /// An open watch. Ends when dropped.
+#[derive(derive_more::Debug)]
+#[debug("Events {{ .. }}")]
 pub struct Events {
     client: Client,
     body: Incoming,
@@ -65,12 +65,6 @@ impl Events {
             return Err(ClientError::Unexpected { target, reason });
         }
         Ok(Some(events))
-    }
-}
-
-impl fmt::Debug for Events {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Events").finish_non_exhaustive()
     }
 }
 

@@ -29,10 +29,12 @@ pub struct CutOff {
 }
 
 /// Why an endpoint would lose its connections.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq, derive_more::Display)]
 enum Cause {
     Rejected(Rejection),
+    #[display("VNI {} becomes {}", _0.number(), _1.number())]
     Vni(Vni, Vni),
+    #[display("gateway {_0} is removed")]
     Gateway(IpNet),
 }
 
@@ -48,18 +50,6 @@ impl fmt::Display for CutOff {
         match self.count - self.named.len() {
             0 => Ok(()),
             more => write!(f, "; and {more} more"),
-        }
-    }
-}
-
-impl fmt::Display for Cause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Rejected(rejection) => rejection.fmt(f),
-            Self::Vni(from, to) => {
-                write!(f, "VNI {} becomes {}", from.number(), to.number())
-            }
-            Self::Gateway(gateway) => write!(f, "gateway {gateway} is removed"),
         }
     }
 }

@@ -1,6 +1,5 @@
 //! Checks an endpoint of this host before its record is written, so that a mistake takes no packet of another container.
 
-use std::fmt;
 use std::net::IpAddr;
 
 use networkdb::{Key, NodeName};
@@ -55,13 +54,6 @@ pub enum Refusal {
 
 /// The way to register an endpoint in spite of another one.
 const TAKEOVER: &str = "if the container has moved to this host or replaces the other one, repeat the request with ?move=true";
-
-impl fmt::Display for Claimant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { key, owner, vtep } = self;
-        write!(f, "endpoint {key} on host {vtep} (node {})", owner.name())
-    }
-}
 
 /// A record with an address of a new endpoint.
 struct Rival {

@@ -41,7 +41,6 @@ mod sys;
 pub mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -152,25 +151,18 @@ pub enum DeviceFault {
 }
 
 /// Defect of an existing namespace that can be repaired in place.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, derive_more::Display)]
 #[non_exhaustive]
 pub enum NamespaceFault {
     /// The namespace is in use, but not mounted on its file, where other programs find it.
+    #[display("mount")]
     Unmounted,
     /// The loopback device is down.
+    #[display("link lo")]
     LoopbackDown,
     /// The setting with this path below `/proc/sys/net` has a wrong value.
+    #[display("setting {}", setting_name(_0))]
     Setting(&'static str),
-}
-
-impl fmt::Display for NamespaceFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unmounted => f.write_str("mount"),
-            Self::LoopbackDown => f.write_str("link lo"),
-            Self::Setting(key) => write!(f, "setting {}", setting_name(key)),
-        }
-    }
 }
 
 /// Returns the name of a setting as in `sysctl NAME`.

@@ -10,21 +10,27 @@ use crate::vni::Vni;
 
 /// Change of the kernel's state. Operations are idempotent: creating an existing object or removing a missing one
 /// succeeds.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq, derive_more::Display)]
 pub enum Op {
     /// Creates the network's namespace and brings its loopback device up.
+    #[display("create namespace")]
     CreateNamespace,
     /// Repairs defects of the namespace.
+    #[display("repair namespace: {}", Vec::from_iter(_0.iter().map(ToString::to_string)).join(", "))]
     RepairNamespace(BTreeSet<NamespaceFault>),
     /// Removes the network's namespace with everything in it.
+    #[display("remove namespace")]
     RemoveNamespace,
     /// Creates the VXLAN device and the bridge of a segment, or repairs them in place. MTU, link state, bridge port,
     /// and the addresses of the bridge can change while packets flow. A device with another port, local address or
     /// flavour is created again and loses its rows.
+    #[display("set device vni {} port {} local {} mtu {}", _0.vni.number(), _0.port, _0.local, _0.mtu)]
     SetDevice(Device),
     /// Removes the VXLAN device and the bridge of a segment.
+    #[display("remove device vni {}", _0.number())]
     RemoveDevice(Vni),
     /// Makes an interface of another program a port of a segment's bridge. Same as `ip link set NAME master BRIDGE`.
+    #[display("set port {name} vni {}", vni.number())]
     SetPort {
         /// Segment of the bridge.
         vni: Vni,
@@ -35,6 +41,7 @@ pub enum Op {
     },
     /// Creates or atomically replaces a forwarding row.
     /// Same as `bridge fdb replace MAC dev VXLAN dst VTEP self permanent`.
+    #[display("set fdb vni {} {mac} dst {vtep}", vni.number())]
     SetFdb {
         /// Segment of the row.
         vni: Vni,
@@ -44,6 +51,7 @@ pub enum Op {
         vtep: IpAddr,
     },
     /// Removes a forwarding row, whatever its destination. Same as `bridge fdb del MAC dev VXLAN self`.
+    #[display("remove fdb vni {} {mac}", vni.number())]
     RemoveFdb {
         /// Segment of the row.
         vni: Vni,
@@ -52,6 +60,7 @@ pub enum Op {
     },
     /// Creates or atomically replaces a neighbour row.
     /// Same as `ip neigh replace IP lladdr MAC dev VXLAN nud permanent`.
+    #[display("set neighbour vni {} {ip} lladdr {mac}", vni.number())]
     SetNeighbour {
         /// Segment of the row.
         vni: Vni,
@@ -61,6 +70,7 @@ pub enum Op {
         mac: Mac,
     },
     /// Removes a neighbour row. Same as `ip neigh del IP dev VXLAN`.
+    #[display("remove neighbour vni {} {ip}", vni.number())]
     RemoveNeighbour {
         /// Segment of the row.
         vni: Vni,
@@ -69,6 +79,7 @@ pub enum Op {
     },
     /// Removes an address that the bridge has learned on the port of the VXLAN device.
     /// Same as `bridge fdb del MAC dev VXLAN master`.
+    #[display("unlearn vni {} {mac}", vni.number())]
     Unlearn {
         /// Segment of the bridge.
         vni: Vni,
@@ -121,42 +132,6 @@ impl Op {
             | Self::SetDevice(_)
             | Self::SetPort { .. }
             | Self::RemoveDevice(_) => None,
-        }
-    }
-}
-
-impl fmt::Display for Op {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::CreateNamespace => f.write_str("create namespace"),
-            Self::RepairNamespace(faults) => {
-                let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
-                write!(f, "repair namespace: {}", faults.join(", "))
-            }
-            Self::RemoveNamespace => f.write_str("remove namespace"),
-            Self::SetDevice(device) => {
-                let (vni, port) = (device.vni.number(), device.port);
-                let (local, mtu) = (device.local, device.mtu);
-                write!(
-                    f,
-                    "set device vni {vni} port {port} local {local} mtu {mtu}"
-                )
-            }
-            Self::RemoveDevice(vni) => write!(f, "remove device vni {}", vni.number()),
-            Self::SetPort { vni, name, .. } => {
-                write!(f, "set port {name} vni {}", vni.number())
-            }
-            Self::SetFdb { vni, mac, vtep } => {
-                write!(f, "set fdb vni {} {mac} dst {vtep}", vni.number())
-            }
-            Self::RemoveFdb { vni, mac } => write!(f, "remove fdb vni {} {mac}", vni.number()),
-            Self::SetNeighbour { vni, ip, mac } => {
-                write!(f, "set neighbour vni {} {ip} lladdr {mac}", vni.number())
-            }
-            Self::RemoveNeighbour { vni, ip } => {
-                write!(f, "remove neighbour vni {} {ip}", vni.number())
-            }
-            Self::Unlearn { vni, mac } => write!(f, "unlearn vni {} {mac}", vni.number()),
         }
     }
 }

@@ -23,7 +23,9 @@ const PREFIX_V6: [u16; 2] = [0xfd6e, 0x6462];
 const ROUTER_MTU: u32 = 1_492;
 
 /// The number of a host, from 1 to [`Number::MAX`].
-#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[derive(
+    Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, derive_more::Into,
+)]
 #[serde(try_from = "u16", into = "u16")]
 pub struct Number(u16);
 
@@ -136,12 +138,6 @@ impl TryFrom<u16> for Number {
         is_valid
             .then_some(Self(number))
             .ok_or("not the number of a host")
-    }
-}
-
-impl From<Number> for u16 {
-    fn from(number: Number) -> Self {
-        number.0
     }
 }
 

@@ -19,7 +19,7 @@ pub mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 
@@ -62,7 +62,8 @@ pub enum Frontend {
 }
 
 /// Port of the host that is forwarded to a service.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, derive_more::Display)]
+#[display("{}:{port}/{}", if *is_v6 { "[::]" } else { "0.0.0.0" }, protocol.name())]
 pub struct Published {
     /// Applies to the IPv6 addresses of the host; otherwise to the IPv4 addresses.
     pub is_v6: bool,
@@ -160,19 +161,11 @@ impl fmt::Display for Frontend {
     }
 }
 
-impl fmt::Display for Published {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let any = if self.is_v6 { "[::]" } else { "0.0.0.0" };
-        write!(f, "{any}:{}/{}", self.port, self.protocol.name())
-    }
-}
-
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.ip, self.port) {
             (ip, 0) => write!(f, "{ip}"),
-            (IpAddr::V4(ip), port) => write!(f, "{ip}:{port}"),
-            (IpAddr::V6(ip), port) => write!(f, "[{ip}]:{port}"),
+            (ip, port) => write!(f, "{}", SocketAddr::new(ip, port)),
         }
     }
 }

@@ -95,14 +95,8 @@ struct EntryData {
 }
 
 /// A connection that carries messages.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(super) struct Connection(OwnedFd);
-
-impl From<OwnedFd> for Connection {
-    fn from(socket: OwnedFd) -> Self {
-        Self(socket)
-    }
-}
 
 impl AsFd for Connection {
     fn as_fd(&self) -> BorrowedFd<'_> {

@@ -2,7 +2,6 @@
 //!
 //! A cgroup may allow the agent less than the machine has. All cgroups above it apply, so the lowest limit counts.
 
-use std::fmt;
 use std::fs;
 use std::path::Path;
 use std::str::FromStr;
@@ -20,10 +19,11 @@ const BYTES_MIN: u64 = 16 << 20;
 const CGROUPS: &str = "/sys/fs/cgroup";
 
 /// A limit as it is configured.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq, derive_more::Display)]
 pub(crate) enum MemoryMax {
     Bytes(u64),
     /// Percent of the memory of the machine, or of the cgroup if that is less.
+    #[display("{_0}%")]
     Percent(u8),
 }
 
@@ -61,15 +61,6 @@ impl FromStr for MemoryMax {
             Some(bytes) if bytes >= BYTES_MIN => Ok(Self::Bytes(bytes)),
             Some(_) => Err("the lowest limit is 16M".to_owned()),
             None => Err(wrong()),
-        }
-    }
-}
-
-impl fmt::Display for MemoryMax {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Bytes(bytes) => bytes.fmt(f),
-            Self::Percent(percent) => write!(f, "{percent}%"),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The part of `networkdb join` that exchanges an invitation for a token.
 
 use std::cell::OnceCell;
+use std::fs;
 use std::net::SocketAddr;
-use std::{fmt, fs};
 
 use anyhow::{Result, anyhow, ensure};
 use daemon::address::read_stored;
@@ -28,16 +28,9 @@ pub(super) const EXIT_NO_ISSUER: u8 = 3;
 const ANOTHER: &str = "`networkdb invite` on a host of the cluster prints a new one";
 
 /// The issuer does not answer.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub(super) struct NoIssuer(String);
-
-impl fmt::Display for NoIssuer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for NoIssuer {}
 
 /// Returns the token with which the command continues; `None` for a member that needs none.
 pub(super) async fn token(

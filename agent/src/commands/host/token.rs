@@ -18,7 +18,7 @@ use super::spelling;
 const VERSION: char = '1';
 
 /// A text with which a host joins.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq, derive_more::Display)]
 pub(super) enum Pass {
     Token(JoinToken),
     Invitation(Invitation),
@@ -63,10 +63,17 @@ struct Data {
 }
 
 /// A token that cannot be used.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum TokenError {
+    #[error(
+        "the token is not complete: copy it again from the output of `networkdb token` on a host of the cluster"
+    )]
     Incomplete,
+    #[error(
+        "the invitation is not complete: copy the whole line again, or run `networkdb invite` on a host of the cluster"
+    )]
     IncompleteInvitation,
+    #[error("the token is from a newer version of networkdb: install that version on this host")]
     NewerVersion,
 }
 
@@ -134,22 +141,6 @@ impl JoinToken {
     }
 }
 
-impl std::error::Error for TokenError {}
-
-impl fmt::Display for TokenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Incomplete => {
-                "the token is not complete: copy it again from the output of `networkdb token` on a host of the cluster"
-            }
-            Self::IncompleteInvitation => "the invitation is not complete: copy the whole line again, or run `networkdb invite` on a host of the cluster",
-Self::NewerVersion => {
-                "the token is from a newer version of networkdb: install that version on this host"
-            }
-        })
-    }
-}
-
 /// Shows no keys.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -174,15 +165,6 @@ impl fmt::Display for JoinToken {
             },
         };
         f.write_str(&spelling::write(VERSION, data.encode_to_vec()))
-    }
-}
-
-impl fmt::Display for Pass {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Token(it) => it.fmt(f),
-            Self::Invitation(it) => it.fmt(f),
-        }
     }
 }
 

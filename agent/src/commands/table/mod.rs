@@ -26,7 +26,7 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_UNKNOWN: u8 = 3;
 
 /// Why a command has ended early.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 enum Failure {
     /// The entry does not exist, or the change is not allowed.
     Refused(String),
@@ -35,8 +35,10 @@ enum Failure {
     /// The node cannot know the answer.
     Unknown(String),
     /// A request has failed.
+    #[from]
     Agent(ClientError),
     /// Standard output cannot be written.
+    #[from]
     Output(io::Error),
 }
 
@@ -114,18 +116,6 @@ impl Failure {
             Self::Agent(error) => agent::describe(client, &error.into()),
             Self::Output(error) => format!("cannot write to stdout: {error}"),
         }
-    }
-}
-
-impl From<ClientError> for Failure {
-    fn from(error: ClientError) -> Self {
-        Self::Agent(error)
-    }
-}
-
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Self {
-        Self::Output(error)
     }
 }
 

@@ -53,7 +53,13 @@ enum Protocol {
 }
 
 /// Value in `overlay_peer_table`: the host of a container.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, Message, PartialEq, derive_more::Display)]
+#[display(
+    "{{EndpointIP:{} EndpointMAC:{} TunnelEndpointIP:{}}}",
+    address(endpoint_ip),
+    address(endpoint_mac),
+    address(tunnel_endpoint_ip)
+)]
 pub(crate) struct PeerRecord {
     #[prost(string, tag = "1")]
     endpoint_ip: String,
@@ -100,18 +106,6 @@ impl fmt::Display for PortConfig {
         }
         let (target, published) = (self.target_port, self.published_port);
         write!(f, ",TargetPort:{target},PublishedPort:{published},}}")
-    }
-}
-
-impl fmt::Display for PeerRecord {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{{EndpointIP:{} EndpointMAC:{} TunnelEndpointIP:{}}}",
-            address(&self.endpoint_ip),
-            address(&self.endpoint_mac),
-            address(&self.tunnel_endpoint_ip),
-        )
     }
 }
 

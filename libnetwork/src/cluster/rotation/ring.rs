@@ -57,9 +57,13 @@ pub enum TokenFit {
 }
 
 /// Why a step is refused.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq, derive_more::Display)]
 pub(super) enum Refusal {
+    #[display("another rotation has changed its keys")]
     Overtaken,
+    #[display(
+        "its key file has {KEYS_MAX} keys; remove those that are not the first one on any host"
+    )]
     Full,
 }
 
@@ -238,18 +242,6 @@ impl fmt::Display for Ring {
         match former.is_empty() {
             true => Ok(()),
             false => writeln!(f, "{FORMER}{}", former.join(" ")),
-        }
-    }
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Overtaken => f.write_str("another rotation has changed its keys"),
-            Self::Full => write!(
-                f,
-                "its key file has {KEYS_MAX} keys; remove those that are not the first one on any host"
-            ),
         }
     }
 }

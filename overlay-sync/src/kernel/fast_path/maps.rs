@@ -1,6 +1,5 @@
 //! The maps of the programs, and the bytes of their keys and values. The structs in `bpf/` have the same layouts.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use aya::maps::{Map, MapData, MapError, PerCpuArray};
@@ -26,6 +25,8 @@ pub(super) struct Table<const K: usize, const V: usize>(
 );
 
 /// The counters of an object.
+#[derive(derive_more::Debug)]
+#[debug("Counts")]
 pub(super) struct Counts(PerCpuArray<MapData, u64>);
 
 impl<const K: usize, const V: usize> Table<K, V> {
@@ -75,12 +76,6 @@ impl Counts {
     /// Returns the sum of all cores. An element of an array can always be read.
     pub(super) fn get(&self, counter: u32) -> u64 {
         self.0.get(&counter, 0).map_or(0, |it| it.iter().sum())
-    }
-}
-
-impl fmt::Debug for Counts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Counts")
     }
 }
 

@@ -1,7 +1,5 @@
 //! Checks at startup that this process and this kernel support the data path.
 
-use std::error::Error;
-use std::fmt;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
@@ -23,16 +21,9 @@ use crate::vni::Vni;
 pub use crate::compat::Missing;
 
 /// Missing requirements, worded for an operator.
-#[derive(Debug, Eq, PartialEq)]
+#[derive(Debug, Eq, PartialEq, thiserror::Error)]
+#[error("data path unavailable: {}", .0.join("; "))]
 pub struct MissingRequirements(Vec<String>);
-
-impl fmt::Display for MissingRequirements {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "data path unavailable: {}", self.0.join("; "))
-    }
-}
-
-impl Error for MissingRequirements {}
 
 /// Tries all kernel features that the data path uses, in a temporary namespace, and reports what is missing. `dir` is
 /// the directory for namespaces. The network of the host is not changed.

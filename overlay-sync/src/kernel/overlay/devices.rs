@@ -57,18 +57,12 @@ pub(in crate::kernel) enum Carrier {
 }
 
 /// Error of setting up a device.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(in crate::kernel) enum DeviceError {
     /// Another device of this host uses the same VNI and port.
     Taken,
     /// The kernel rejected the request.
     Refused(RequestError),
-}
-
-impl From<RequestError> for DeviceError {
-    fn from(error: RequestError) -> Self {
-        Self::Refused(error)
-    }
 }
 
 impl OpenNamespace {
