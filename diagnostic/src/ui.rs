@@ -114,11 +114,7 @@ fn file(
 /// Returns the entity tag of a text, in quotes.
 fn etag(text: &str) -> HeaderValue {
     let hash = Sha256::digest(text.as_bytes());
-    let digits: String = hash
-        .iter()
-        .take(16)
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let digits = hex::encode(&hash[..16]);
     HeaderValue::from_str(&format!("\"{digits}\"")).expect("quotes and hex digits")
 }
 

@@ -37,9 +37,7 @@ pub fn file(name: &str) -> String {
     // The escaped name is ASCII, so it can be cut anywhere.
     let mut cut = escaped[..FILE_BYTES_MAX - 17].to_owned();
     cut.push('-');
-    for byte in &Sha256::digest(name)[..8] {
-        push(&mut cut, format_args!("{byte:02x}"));
-    }
+    cut += &hex::encode(&Sha256::digest(name)[..8]);
     cut
 }
 

@@ -68,16 +68,8 @@ struct Cursor(Vec<u8>);
 impl<'de> Deserialize<'de> for Cursor {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let pairs = text.as_bytes().chunks(2);
-        let byte = |pair: &[u8]| {
-            let is_hex = pair.len() == 2
-                && pair
-                    .iter()
-                    .all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
-            let pair = str::from_utf8(pair).ok().filter(|_| is_hex)?;
-            u8::from_str_radix(pair, 16).ok()
-        };
-        let bytes: Option<Vec<u8>> = pairs.map(byte).collect();
+        let is_lowercase = !text.bytes().any(|it| it.is_ascii_uppercase());
+        let bytes = hex::decode(text).ok().filter(|_| is_lowercase);
         let bytes = bytes.filter(|bytes| (1..=255).contains(&bytes.len()));
         let no_cursor =
             || serde::de::Error::custom("invalid cursor: use `next` of the previous page");
@@ -87,7 +79,7 @@ impl<'de> Deserialize<'de> for Cursor {
 
 /// Returns the cursor for the page after a key.
 fn cursor(key: &str) -> String {
-    key.bytes().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(key)
 }
 
 /// Collects the smallest keys that have a prefix and follow a given key.

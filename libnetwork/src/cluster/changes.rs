@@ -153,7 +153,7 @@ impl Definitions {
             self.node.unix_time()
         ));
         Change {
-            id: hash[..6].iter().map(|byte| format!("{byte:02x}")).collect(),
+            id: hex::encode(&hash[..6]),
             time: 0,
             host: self.node.id().name().to_string(),
             is_creation: after.is_some() && held.merged().is_none_or(|it| it.is_implicit()),

@@ -332,7 +332,5 @@ fn is_own_id(id: &str) -> bool {
 
 /// Returns the first bytes of the hash of a text, in hexadecimal.
 fn digits(text: &str, bytes: usize) -> String {
-    let hash = Sha256::digest(text);
-    let digits = hash.iter().take(bytes).map(|byte| format!("{byte:02x}"));
-    digits.collect()
+    hex::encode(&Sha256::digest(text)[..bytes])
 }

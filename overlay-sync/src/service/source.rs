@@ -55,9 +55,7 @@ pub fn is_balancer(node: &NodeName, key: &str) -> bool {
 
 fn key_prefix(node: &NodeName) -> String {
     let mut prefix = PREFIX.to_owned();
-    for byte in &Sha256::digest(node.as_str())[..6] {
-        prefix.push_str(&format!("{byte:02x}"));
-    }
+    prefix += &hex::encode(&Sha256::digest(node.as_str())[..6]);
     prefix.push('-');
     prefix
 }

@@ -243,7 +243,7 @@ impl Node {
                     .flat_map(|line| [line, "\n"])
                     .collect::<String>(),
             );
-            self.hash = Some(hash.iter().map(|byte| format!("{byte:02x}")).collect());
+            self.hash = Some(hex::encode(hash));
         }
         self.hash.is_some() || self.lines.contains(UNATTACHED)
     }

@@ -46,7 +46,7 @@ impl PreparedKey {
 
     fn hash(&self) -> String {
         let hash = Sha256::digest(format!("networkdb first key\0{}", self.0.lines().concat()));
-        hash.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(hash)
     }
 
     /// Returns a token with the key and no members.

@@ -29,7 +29,7 @@ impl Scrubber {
         if secret.len() < 8 {
             return;
         }
-        let hex: String = secret.bytes().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(secret);
         self.known.extend([
             secret.to_owned(),
             hex.to_uppercase(),

@@ -464,21 +464,13 @@ fn remove_file(path: &Path) -> io::Result<()> {
 /// Returns the file name of a network's namespace. It must never change, because a restarted process finds namespaces
 /// by it.
 fn file_name(network: &NetworkId) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"_-".contains(byte);
-    let plain = |byte: u8| {
-        if is_plain(&byte) {
-            char::from(byte)
-        } else {
-            '_'
-        }
+    let plain = |byte: u8| match byte.is_ascii_alphanumeric() || b"_-".contains(&byte) {
+        true => char::from(byte),
+        false => '_',
     };
     let bytes = network.as_str().bytes().take(NAME_PREFIX_MAX);
-    let mut name: String = bytes.map(plain).collect();
-    name.push('-');
-    for byte in &Sha256::digest(network.as_str())[..6] {
-        name.push_str(&format!("{byte:02x}"));
-    }
-    name
+    let hash = hex::encode(&Sha256::digest(network.as_str())[..6]);
+    format!("{}-{hash}", String::from_iter(bytes.map(plain)))
 }
 
 /// Returns the name of WireGuard's namespace among those of the networks.

@@ -2,7 +2,6 @@
 //!
 //! The process outlives the agent, and ends with its device. The texts contain the private key: never log one.
 
-use std::fmt::Write as _;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -115,10 +114,10 @@ pub(super) fn write(name: &str, changes: &Changes) -> Result<(), RequestError> {
     lines.extend(
         changes
             .secret
-            .map(|secret| format!("private_key={}", hex(&secret))),
+            .map(|secret| format!("private_key={}", hex::encode(secret))),
     );
     for (key, change) in &changes.peers {
-        lines.push(format!("public_key={}", hex(key)));
+        lines.push(format!("public_key={}", hex::encode(key)));
         let PeerChange::Set(settings) = change else {
             lines.push("remove=true".to_owned());
             continue;
@@ -142,14 +141,6 @@ pub(super) fn write(name: &str, changes: &Changes) -> Result<(), RequestError> {
         .port
         .map(|port| request(name, &format!("set=1\nlisten_port={port}\n")));
     port.transpose().map(drop)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for byte in bytes {
-        write!(text, "{byte:02x}").expect("writing to a string cannot fail");
-    }
-    text
 }
 
 fn connect(name: &str) -> io::Result<UnixStream> {
