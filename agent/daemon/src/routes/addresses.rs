@@ -2,8 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::middleware::from_fn;
-use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::cluster::ChangeError;
 use libnetwork::cluster::leases::AssignError;
 use libnetwork::pool::FixedAddressError;
@@ -16,6 +15,7 @@ use utoipa_axum::routes;
 use crate::api::addresses::{AddressRequest, Addresses, Assigned};
 use crate::parts::Parts;
 use crate::routes::definitions::change_problem;
+use crate::rpc::Rpc;
 
 /// Path parameters of an endpoint.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -30,12 +30,10 @@ pub(crate) struct EndpointPath {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
+pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(assign, release))
-        .route_layer(from_fn(no_query))
-        .with_state(parts.clone())
 }
 
 /// Lists the endpoints of this host that have addresses.
@@ -57,8 +55,6 @@ async fn list(State(parts): State<Parts>) -> Result<Json<Addresses>, Problem> {
     (status = 200, description = "The addresses of the endpoint.", body = Assigned),
     (status = 404, description = "The network is not defined, or this node is not attached to it.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Another endpoint has the address, no address is free, hosts need an upgrade for it, another network has the VNI, or this node has no state directory.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "No endpoint of the network can have the address.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]

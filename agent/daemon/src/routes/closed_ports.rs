@@ -1,8 +1,7 @@
 //! `/v1/ports/closed`: asks all hosts whether ports of services are closed.
 
 use axum::extract::State;
-use axum::middleware::from_fn;
-use diagnostic::api::{Json, JsonBody, OpenApiRouter, Problem, no_query};
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, Problem};
 use futures_util::future::join_all;
 use libnetwork::hosts::Host;
 use libnetwork::services::{Ports, checked_ports};
@@ -14,11 +13,8 @@ use crate::rpc::published::CLOSING_MAX;
 use crate::rpc::{Request, Rpc, no_answer};
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
-    OpenApiRouter::new()
-        .routes(routes!(confirm))
-        .route_layer(from_fn(no_query))
-        .with_state(rpc.clone())
+pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
+    OpenApiRouter::new().routes(routes!(confirm))
 }
 
 /// Names the hosts that have not confirmed that ports are closed.
@@ -27,8 +23,6 @@ pub(crate) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
 #[utoipa::path(post, path = "/v1/ports/closed", tag = "definitions", operation_id = "confirmClosedPorts",
     request_body = ClosedPorts, responses(
     (status = 200, description = "The hosts on which a port is open, or may be.", body = Confirmation),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A port is invalid.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn confirm(

@@ -64,8 +64,6 @@ async fn cluster(
 #[utoipa::path(post, path = "/v1/check", tag = "node", operation_id = "check", request_body = CheckRequest, responses(
     (status = 200, description = "The steps, up to the first one that fails.", body = CheckReport),
     (status = 400, description = "A name or the port is malformed, a host or network is unknown, or `from` means several containers.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn check(
@@ -79,8 +77,6 @@ async fn check(
 #[utoipa::path(post, path = "/v1/check/port", tag = "node", operation_id = "checkPort", request_body = PortCheckRequest, responses(
     (status = 200, description = "The steps, up to the first one that fails.", body = CheckReport),
     (status = 400, description = "The port is malformed, or the host is unknown.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn check_port(

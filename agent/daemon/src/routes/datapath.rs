@@ -162,8 +162,6 @@ async fn repair(
     (status = 204, description = "Accepted by this node; the others receive it by gossip."),
     (status = 404, description = "This node is not attached to the network.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "The id, the IP address or the MAC address belongs to another endpoint, or the IP address to a service or a load balancer; the network has no data path on this node; or a configured limit is reached.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The IP address or the MAC address is invalid, or no endpoint of the network can have the IP address.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn put(

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
-use axum::middleware::from_fn;
-use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::cluster::{self, ChangeError, CreateError, Created, Definitions, EncryptionError};
 use libnetwork::definitions::{NetworkDefinition, NetworkOptions};
 use libnetwork::hosts::Capability;
@@ -51,8 +50,8 @@ impl FromRef<Rpc> for Parts {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
-    let networks = OpenApiRouter::new()
+pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
+    OpenApiRouter::new()
         .routes(routes!(list_networks, create_network))
         .routes(routes!(check_network))
         .routes(routes!(
@@ -61,13 +60,7 @@ pub(crate) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
             edit_network,
             remove_network
         ))
-        .route_layer(from_fn(no_query))
-        .with_state(rpc.clone());
-    let hosts = OpenApiRouter::new()
         .routes(routes!(list_hosts))
-        .route_layer(from_fn(no_query))
-        .with_state(rpc.parts.definitions.clone());
-    networks.merge(hosts)
 }
 
 /// Lists the hosts of the cluster, with their versions and capabilities.
@@ -99,8 +92,6 @@ async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, 
     (status = 200, description = "The network exists.", body = NetworkDetails),
     (status = 201, description = "The network was created.", body = NetworkDetails),
     (status = 409, description = "Another network has the name, the VNI or some of the addresses; older hosts would ignore the address options, `swarm`, `encrypted`, `multicast`, `discovery` or `isolated`; or this host does not know whether the cluster encrypts.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -181,8 +172,6 @@ async fn create_network(
     request_body = NetworkRequest, responses(
     (status = 204, description = "They allow it."),
     (status = 409, description = "This host or its swarm has a network with the name, or the hosts cannot follow its address options or its encryption.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn check_network(
@@ -386,8 +375,6 @@ async fn get_network(
     params(NetworkPath), request_body = NetworkSettings, responses(
     (status = 200, description = "The changed network.", body = NetworkDetails),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -409,8 +396,6 @@ async fn change_network(
     (status = 400, description = "The body is not valid JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Older hosts would ignore `multicast`, `discovery` or `isolated`, or a host cannot isolate its containers.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]

@@ -30,14 +30,13 @@ pub(crate) struct EncryptQuery {
 }
 
 /// Returns the endpoints with their part of the document.
-pub(super) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
+pub(super) fn endpoints() -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
         .routes(routes!(get_encryption, put_encryption))
         .routes(routes!(rotate))
         .routes(routes!(get_contacts))
         .route_layer(from_fn(no_query))
         .routes(routes!(encrypt_network))
-        .with_state(rpc.clone())
 }
 
 /// Returns whether new networks are encrypted, and how this host encrypts.
@@ -98,8 +97,6 @@ async fn get_contacts(State(rpc): State<Rpc>) -> Result<Json<Contacts>, Problem>
     request_body = EncryptionSettings, responses(
     (status = 200, description = "The state.", body = Encryption),
     (status = 409, description = "Members are old, or gossip has no key.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn put_encryption(
@@ -141,8 +138,6 @@ async fn encrypt_network(
     (status = 400, description = "Several hosts have a name.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "A host to remove is not known.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Nothing has changed: members are down or old, the request removes this host, or it has no key file.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn rotate(

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::middleware::from_fn;
-use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::Name;
-use libnetwork::controller::{self, AttachError, CreateError, DetachError, NewEndpoint};
+use libnetwork::controller::{
+    self, AttachError, Controller, CreateError, DetachError, NewEndpoint,
+};
 use libnetwork::drivers::Remote;
 use overlay_sync::driver::RegisterError;
 use serde::Deserialize;
@@ -23,6 +24,7 @@ use crate::names::shown;
 use crate::parts::Parts;
 use crate::routes::addresses::assign_problem;
 use crate::routes::definitions::change_problem;
+use crate::rpc::Rpc;
 
 /// Path parameters of an endpoint.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -113,13 +115,11 @@ impl Parts {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
+pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(attach, detach))
         .routes(routes!(join_service))
-        .route_layer(from_fn(no_query))
-        .with_state(parts.clone())
 }
 
 /// Lists the containers of this host that are attached to networks.
@@ -144,8 +144,6 @@ async fn list(State(parts): State<Parts>) -> Result<Json<AttachedEndpoints>, Pro
     (status = 200, description = "The endpoint.", body = AttachedEndpoint),
     (status = 404, description = "The network is not defined.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Another endpoint has the name or the address, no address is free, another network of the container has common addresses, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The file is not a network namespace, or no endpoint can have the name or the address.", body = Problem, content_type = "application/problem+json"),
     (status = 500, description = "The kernel rejected the interface.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
@@ -196,8 +194,6 @@ async fn detach(
     (status = 204, description = "The endpoint is in the service."),
     (status = 404, description = "There is no such service, or no such endpoint on this host.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The name is invalid, or the container belongs to an engine.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn join_service(
@@ -210,16 +206,7 @@ async fn join_service(
         .definitions
         .service(&of.network, wanted.service.as_str());
     let service = service.await.map_err(change_problem)?;
-    let mut endpoints = controller.endpoints().into_iter();
-    let found =
-        endpoints.find(|it| it.network == service.network && it.name.as_str() == of.endpoint);
-    let missing = || {
-        format!(
-            "this host has no endpoint {} in that network",
-            shown(&of.endpoint)
-        )
-    };
-    let endpoint = found.ok_or_else(|| Problem::unknown_endpoint(missing()))?;
+    let endpoint = find_endpoint(&controller, service.network.as_str(), &of.endpoint)?;
     if endpoint.engine().is_some() {
         return Err(Problem::shape(
             "a container of an engine joins with the label networkdb.service",
@@ -228,6 +215,18 @@ async fn join_service(
     let joined = controller.join_service(&endpoint, service.name).await;
     joined.map_err(attach_problem)?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Returns the endpoint with a name in the network with an id.
+pub(super) fn find_endpoint(
+    controller: &Controller,
+    network: &str,
+    name: &str,
+) -> Result<controller::Endpoint, Problem> {
+    let mut endpoints = controller.endpoints().into_iter();
+    let found = endpoints.find(|it| it.network.as_str() == network && it.name.as_str() == name);
+    let missing = || format!("this host has no endpoint {} in that network", shown(name));
+    found.ok_or_else(|| Problem::unknown_endpoint(missing()))
 }
 
 pub(super) fn attach_problem(error: AttachError) -> Problem {

@@ -2,8 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::middleware::from_fn;
-use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem, no_query};
+use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
@@ -11,6 +10,7 @@ use utoipa_axum::routes;
 use crate::api::engines::Engines;
 use crate::api::plugins::PluginEngine;
 use crate::parts::Parts;
+use crate::rpc::Rpc;
 
 /// Name of an engine.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, ToSchema)]
@@ -31,12 +31,10 @@ struct EnginePath {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
+pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
         .routes(routes!(list, connect, remove))
         .routes(routes!(remove_one))
-        .route_layer(from_fn(no_query))
-        .with_state(parts.clone())
 }
 
 /// Lists the container engines that run on this host.

@@ -2,21 +2,18 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::middleware::from_fn;
-use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem, no_query};
+use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem};
 use utoipa_axum::routes;
 
 use super::definitions::{NetworkPath, change_problem};
 use super::endpoints::{attach_problem, detach_problem};
 use crate::api::exposed::ExposedNetwork;
 use crate::parts::Parts;
+use crate::rpc::Rpc;
 
 /// Returns the endpoints with their part of the document.
-pub(super) fn endpoints(parts: &Parts) -> OpenApiRouter {
-    let router = OpenApiRouter::new().routes(routes!(expose, unexpose));
-    router
-        .route_layer(from_fn(no_query))
-        .with_state(parts.clone())
+pub(super) fn endpoints() -> OpenApiRouter<Rpc> {
+    OpenApiRouter::new().routes(routes!(expose, unexpose))
 }
 
 /// Lets the programs of this host reach the containers of a network.

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use axum::extract::State;
-use axum::middleware::from_fn;
-use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::cluster::invitations::{End, Issued, Record, show};
 use libnetwork::hosts::Capability;
 use libnetwork::membership::HostEntry;
@@ -31,12 +30,10 @@ struct InvitationPath {
 }
 
 /// Returns the endpoints with their part of the document.
-pub(super) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
+pub(super) fn endpoints() -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
         .routes(routes!(list, create))
         .routes(routes!(revoke))
-        .route_layer(from_fn(no_query))
-        .with_state(rpc.clone())
 }
 
 /// Lists the invitations of all hosts.
@@ -71,8 +68,6 @@ async fn list(State(rpc): State<Rpc>) -> Result<Json<Invitations>, Problem> {
 #[utoipa::path(post, path = "/v1/invitations", tag = "node", operation_id = "createInvitation", request_body = InvitationRequest, responses(
     (status = 200, description = "The invitation, without its secret.", body = IssuedInvitation),
     (status = 409, description = "A limit is exceeded, or the issuer cannot store it.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn create(

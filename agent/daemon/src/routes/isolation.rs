@@ -2,8 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::middleware::from_fn;
-use diagnostic::api::{JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use diagnostic::api::{JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::NetworkDefinition;
 use libnetwork::hosts::Capability;
 use libnetwork::services::access::Claimed;
@@ -11,19 +10,15 @@ use overlay_sync::Isolation;
 use utoipa_axum::routes;
 
 use super::encryption::refusals;
-use super::endpoints::{EndpointPath, attach_problem};
+use super::endpoints::{EndpointPath, attach_problem, find_endpoint};
 use crate::api::endpoints::EndpointAccess;
 use crate::encryption::Question;
-use crate::names::shown;
 use crate::parts::Parts;
 use crate::rpc::Rpc;
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
-    let router = OpenApiRouter::new().routes(routes!(set_access));
-    router
-        .route_layer(from_fn(no_query))
-        .with_state(parts.clone())
+pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
+    OpenApiRouter::new().routes(routes!(set_access))
 }
 
 /// Refuses to isolate an open network unless each of its hosts says that it can.
@@ -67,8 +62,6 @@ pub(super) async fn confirm(rpc: &Rpc, network: &NetworkDefinition) -> Result<()
     (status = 204, description = "The rules of this host have it."),
     (status = 404, description = "There is no such endpoint on this host.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A member is malformed, or the container belongs to an engine.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn set_access(
@@ -82,16 +75,7 @@ async fn set_access(
     let network = network
         .as_ref()
         .map_or(of.network.as_str(), |it| it.as_str());
-    let mut endpoints = controller.endpoints().into_iter();
-    let found =
-        endpoints.find(|it| it.network.as_str() == network && it.name.as_str() == of.endpoint);
-    let missing = || {
-        format!(
-            "this host has no endpoint {} in that network",
-            shown(&of.endpoint)
-        )
-    };
-    let endpoint = found.ok_or_else(|| Problem::unknown_endpoint(missing()))?;
+    let endpoint = find_endpoint(&controller, network, &of.endpoint)?;
     if endpoint.engine().is_some() {
         return Err(Problem::shape(
             "a container of an engine has the labels networkdb.identity and networkdb.allow",

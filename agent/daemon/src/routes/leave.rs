@@ -24,6 +24,7 @@ use utoipa_axum::routes;
 use crate::directory;
 use crate::names::shown;
 use crate::parts::Parts;
+use crate::rpc::Rpc;
 
 /// Endpoints that a refusal names.
 const NAMED_MAX: usize = 5;
@@ -66,11 +67,10 @@ pub(crate) struct RemoveQuery {
 }
 
 /// Returns the endpoints with their part of the document.
-pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
+pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
         .routes(routes!(leave))
         .routes(routes!(remove))
-        .with_state(parts.clone())
 }
 
 /// Removes this node from the cluster for good, and ends the agent.

@@ -2,8 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::middleware::from_fn;
-use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::Name;
 use libnetwork::controller::PlugRequest;
 use libnetwork::engine::RequestError;
@@ -18,6 +17,7 @@ use crate::api::plugins::{
     AnnouncedNetwork, NewPluggedEndpoint, PluggedEndpoint, PluggedEndpoints, PluginEngine,
 };
 use crate::parts::Parts;
+use crate::rpc::Rpc;
 
 /// Path parameters of an engine.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -53,13 +53,11 @@ struct NetworkPath {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
+pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(plug, unplug))
         .routes(routes!(announce))
-        .route_layer(from_fn(no_query))
-        .with_state(parts.clone())
 }
 
 /// Lists the endpoints that the plugin of an engine has requested.
@@ -88,8 +86,6 @@ async fn list(
     (status = 200, description = "The endpoint.", body = AttachedEndpoint),
     (status = 404, description = "There is no such engine or network.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Another endpoint has the address or a port, no address is free, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The file is not a network namespace, or no endpoint can have the interface, the address or the labels.", body = Problem, content_type = "application/problem+json"),
     (status = 500, description = "The kernel rejected the interface.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::extract::State;
-use axum::middleware::from_fn;
-use diagnostic::api::{Json, JsonBody, OpenApiRouter, Problem, no_query};
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, Problem};
 use libnetwork::services::{Ports, Selection};
 use libnetwork::{NetworkDefinition, Subnets};
 use overlay_sync::Vni;
@@ -21,20 +20,16 @@ use crate::rpc::Rpc;
 const UNCHOSEN: &str = "203.0.113.248/29";
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
+pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
         .routes(routes!(preview_network))
         .routes(routes!(preview_service))
-        .route_layer(from_fn(no_query))
-        .with_state(rpc.clone())
 }
 
 /// Returns the warnings that a network with these settings would get. Changes nothing.
 #[utoipa::path(post, path = "/v1/definitions/preview-network", tag = "definitions", operation_id = "previewNetworkDefinition",
     request_body = NetworkRequest, responses(
     (status = 200, description = "The warnings.", body = Preview),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn preview_network(
@@ -70,8 +65,6 @@ async fn preview_network(
 #[utoipa::path(post, path = "/v1/definitions/preview-service", tag = "definitions", operation_id = "previewServiceDefinition",
     request_body = ServiceRequest, responses(
     (status = 200, description = "The warnings.", body = Preview),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn preview_service(

@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
+use crate::rpc::Rpc;
+
 /// Port of the diagnostic server that `networkdb up` chooses.
 const PORT: u16 = 2_000;
 
@@ -38,10 +40,8 @@ struct PrometheusTarget {
 }
 
 /// Returns the endpoint with its part of the document.
-pub(super) fn endpoints(definitions: &Definitions) -> OpenApiRouter {
-    OpenApiRouter::new()
-        .routes(routes!(targets))
-        .with_state(definitions.clone())
+pub(super) fn endpoints() -> OpenApiRouter<Rpc> {
+    OpenApiRouter::new().routes(routes!(targets))
 }
 
 /// Lists the agents of all hosts for Prometheus.

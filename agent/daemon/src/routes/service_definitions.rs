@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
-use axum::middleware::from_fn;
 use diagnostic::Families;
-use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use futures_util::future::join_all;
 use libnetwork::cluster::{self, Definitions, ServiceRecord, VipRequest};
 use libnetwork::hosts::{Capability, Host};
@@ -54,12 +53,10 @@ impl FromRef<Rpc> for Definitions {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
+pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
         .routes(routes!(list_services, create_service))
         .routes(routes!(get_service, change_service, remove_service))
-        .route_layer(from_fn(no_query))
-        .with_state(rpc.clone())
 }
 
 /// Lists the services of the cluster.
@@ -83,8 +80,6 @@ async fn list_services(State(rpc): State<Rpc>) -> Result<Json<ServiceList>, Prob
     (status = 201, description = "The service was created.", body = ServiceDetails),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Another service has the name, the VIP or a port, an endpoint has the VIP, or hosts need an upgrade for it.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid, or the address cannot be a VIP of the network.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -150,8 +145,6 @@ async fn get_service(
     (status = 200, description = "The changed service.", body = ServiceDetails),
     (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Another service has a port, or hosts need an upgrade for it.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
