@@ -74,7 +74,6 @@ pub struct CodedStatus {
     pub findings: Vec<CodedFinding>,
     /// What is worth knowing and no fault; absent if there is nothing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub notes: Vec<Note>,
 }
 
@@ -88,15 +87,12 @@ pub struct Note {
     pub text: String,
     /// Its description alone. Agents before 0.1.5 send none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schema(required = false)]
     pub summary: String,
     /// The steps of its remedy, the likely one first. Agents before 0.1.5 send none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub steps: Vec<RemedyStep>,
     /// In `/v1/cluster`, the ids of the nodes that have it; absent if it follows from a comparison of the hosts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub nodes: Vec<String>,
 }
 
@@ -113,7 +109,6 @@ pub struct CodedFinding {
     pub code: Option<String>,
     /// The steps of its remedy, the likely one first. Agents before 0.1.5 send none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub steps: Vec<RemedyStep>,
 }
 

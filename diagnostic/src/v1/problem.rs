@@ -47,7 +47,6 @@ pub struct Problem {
     detail: String,
     /// For a failed join: the reason for each member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     failures: Vec<FailedMember>,
 }
 

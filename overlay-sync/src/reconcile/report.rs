@@ -160,7 +160,6 @@ pub struct NetworkReport {
     pub reason: Option<String>,
     /// True if the config file of this host has another layout than the definition of the cluster, which takes precedence.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
     pub is_overridden: bool,
     /// Its segments.
     pub segments: Vec<SegmentReport>,

@@ -31,7 +31,6 @@ pub struct Cluster {
     pub findings: Vec<ClusterFinding>,
     /// The notes of all hosts, and those that follow from a comparison of them; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub notes: Vec<Note>,
 }
 
@@ -101,7 +100,6 @@ pub struct ClusterHost {
     pub fast_path: Option<bool>,
     /// The parts of its fast path that do not work, each with its reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub fast_path_problems: Vec<String>,
     /// The tunnels that it has a finding about.
     pub broken_tunnels: Vec<BrokenTunnel>,
@@ -148,7 +146,6 @@ pub struct ClusterNetwork {
     pub subnets: Vec<IpNet>,
     /// True if its traffic between hosts is encrypted.
     #[serde(default)]
-    #[schema(required = false)]
     pub encrypted: bool,
     /// The id of its node, if it is a network of one host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -169,11 +166,9 @@ pub struct ClusterNetwork {
     pub isolated: Isolation,
     /// The connections that it has refused lately, or would refuse, and that no label admits by now; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub refused: Vec<RefusedConnection>,
     /// For the identity of each of their servers, the complete label `networkdb.allow` that admits them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schema(required = false)]
     pub suggested_labels: BTreeMap<String, String>,
 }
 
@@ -234,7 +229,6 @@ pub struct ClusterContainer {
     pub allow: Option<String>,
     /// The clients that it admits there, such as `shop/*` or `edge/proxy:80`; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub admits: Vec<String>,
 }
 
@@ -272,7 +266,6 @@ pub struct ClusterFinding {
     pub code: Option<String>,
     /// The steps of its remedy, the likely one first. Each that needs a certain host names it. Agents before 0.1.5 send none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub steps: Vec<RemedyStep>,
     /// The ids of the nodes that report it.
     pub nodes: Vec<String>,

@@ -12,7 +12,6 @@ pub struct Encryption {
     pub new_networks: bool,
     /// True while this host does not know that, because it has not reached a member. It then refuses to create plain networks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
     pub unknown: bool,
     /// UDP port of WireGuard on this host; absent without a data path.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -70,23 +70,18 @@ pub struct NetworkDetails {
     pub aux_addresses: BTreeMap<String, IpAddr>,
     /// Driver options that are passed on to the container engines; absent if there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schema(required = false)]
     pub driver_options: BTreeMap<String, String>,
     /// True if its traffic between hosts is encrypted.
     #[serde(default)]
-    #[schema(required = false)]
     pub encrypted: bool,
     /// True if multicast and broadcast reach the containers of all hosts; else absent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
     pub multicast: bool,
     /// True if all hosts list its containers with their labels; else absent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
     pub discovery: bool,
     /// With `discovery`: the prefixes of these labels.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub discovery_prefixes: Vec<String>,
     /// Its isolation; absent if it is open.
     #[serde(default, skip_serializing_if = "Isolation::is_off")]
@@ -106,7 +101,6 @@ pub struct NetworkDetails {
     pub local_name: Option<String>,
     /// Problems of a network that was just created or changed; absent if there are none, and in other answers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub warnings: Vec<String>,
 }
 

@@ -45,11 +45,9 @@ pub struct ServiceDetails {
     pub scheduler: Option<Scheduler>,
     /// True if the nearest containers take turns. `scheduler` is absent then.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
     pub near: bool,
     /// True if the labels of a container have defined it. It then ends with its last container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
     pub from_labels: bool,
     /// Its containers on live hosts, sorted by host and name; absent if this host is not in its network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -57,7 +55,6 @@ pub struct ServiceDetails {
     pub containers: Option<Vec<ServiceContainer>>,
     /// Problems of a service that was just created or changed, or the reason why its containers lack `used`; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
     pub warnings: Vec<String>,
 }
 
@@ -119,11 +116,9 @@ pub struct ServiceRequest {
     pub port_rules: Vec<PortRule>,
     /// Selects the container of a connection: `rr` or `sh`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(required = false)]
     pub scheduler: Option<Scheduler>,
     /// Lets the nearest containers take turns. It excludes the scheduler `sh`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
     pub near: bool,
 }
 
@@ -151,7 +146,6 @@ pub struct ServiceChange {
     pub scheduler: Option<Scheduler>,
     /// True lets the nearest containers take turns. A `scheduler` without it ends that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[schema(required = false)]
     pub near: bool,
     /// The aliases and ports that the client has read. If they are given, only the differences from them are applied, so
     /// concurrent changes stay.
