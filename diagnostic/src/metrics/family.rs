@@ -18,12 +18,7 @@ pub type Labels<'a> = [(&'a str, &'a str)];
 impl Families {
     /// Adds a counter. `name` has no prefix and ends with `_total`.
     pub fn counter(&mut self, name: &str, help: &str, count: u64) {
-        self.add(
-            name,
-            help,
-            MetricType::COUNTER,
-            vec![counter_metric(&[], number(count))],
-        );
+        self.labelled_counters(name, help, [(&[][..], count)]);
     }
 
     /// Adds counters that differ in one label.
@@ -35,10 +30,9 @@ impl Families {
         samples: impl IntoIterator<Item = (&'a str, u64)>,
     ) {
         let samples = samples.into_iter();
-        let metrics = samples
-            .map(|(value, count)| counter_metric(&[(label, value)], number(count)))
-            .collect();
-        self.add(name, help, MetricType::COUNTER, metrics);
+        let metrics =
+            samples.map(|(value, count)| counter_metric(&[(label, value)], number(count)));
+        self.add(name, help, MetricType::COUNTER, metrics.collect());
     }
 
     /// Adds counters with several labels.
@@ -49,20 +43,13 @@ impl Families {
         samples: impl IntoIterator<Item = (&'a Labels<'a>, u64)>,
     ) {
         let samples = samples.into_iter();
-        let metrics = samples
-            .map(|(labels, count)| counter_metric(labels, number(count)))
-            .collect();
-        self.add(name, help, MetricType::COUNTER, metrics);
+        let metrics = samples.map(|(labels, count)| counter_metric(labels, number(count)));
+        self.add(name, help, MetricType::COUNTER, metrics.collect());
     }
 
     /// Adds a gauge.
     pub fn gauge(&mut self, name: &str, help: &str, value: f64) {
-        self.add(
-            name,
-            help,
-            MetricType::GAUGE,
-            vec![gauge_metric(&[], value)],
-        );
+        self.labelled_gauges(name, help, [(&[][..], value)]);
     }
 
     /// Adds gauges with several labels.
@@ -73,10 +60,8 @@ impl Families {
         samples: impl IntoIterator<Item = (&'a Labels<'a>, f64)>,
     ) {
         let samples = samples.into_iter();
-        let metrics = samples
-            .map(|(labels, level)| gauge_metric(labels, level))
-            .collect();
-        self.add(name, help, MetricType::GAUGE, metrics);
+        let metrics = samples.map(|(labels, level)| gauge_metric(labels, level));
+        self.add(name, help, MetricType::GAUGE, metrics.collect());
     }
 
     /// Adds gauges that differ in one label.
@@ -88,20 +73,13 @@ impl Families {
         samples: impl IntoIterator<Item = (&'a str, f64)>,
     ) {
         let samples = samples.into_iter();
-        let metrics = samples
-            .map(|(value, level)| gauge_metric(&[(label, value)], level))
-            .collect();
-        self.add(name, help, MetricType::GAUGE, metrics);
+        let metrics = samples.map(|(value, level)| gauge_metric(&[(label, value)], level));
+        self.add(name, help, MetricType::GAUGE, metrics.collect());
     }
 
     /// Adds an info metric: a gauge with the value 1 whose labels hold the information.
     pub fn info(&mut self, name: &str, help: &str, labels: &Labels<'_>) {
-        self.add(
-            name,
-            help,
-            MetricType::GAUGE,
-            vec![gauge_metric(labels, 1.0)],
-        );
+        self.labelled_gauges(name, help, [(labels, 1.0)]);
     }
 
     /// Adds a histogram of durations in seconds.
@@ -122,11 +100,11 @@ impl Families {
     }
 
     /// Adds a metric of the process, with the prefix `process_`.
-    pub(super) fn process(&mut self, name: &str, help: &str, kind: MetricType, value: f64) {
-        let metric = if kind == MetricType::COUNTER {
-            counter_metric(&[], value)
-        } else {
-            gauge_metric(&[], value)
+    pub(super) fn process(&mut self, name: &str, help: &str, value: f64) {
+        // By the convention of Prometheus, only a counter has this suffix.
+        let (kind, metric) = match name.ends_with("_total") {
+            true => (MetricType::COUNTER, counter_metric(&[], value)),
+            false => (MetricType::GAUGE, gauge_metric(&[], value)),
         };
         self.push(format!("process_{name}"), help, kind, vec![metric]);
     }

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use prometheus::proto::MetricType;
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
 
@@ -22,9 +21,9 @@ struct Stat {
 
 /// Adds the metrics of this process. Leaves out what the system does not report.
 pub(super) fn add(families: &mut Families) {
-    let mut add = |name: &str, help: &str, kind, value: Option<f64>| {
+    let mut add = |name: &str, help: &str, value: Option<f64>| {
         if let Some(value) = value {
-            families.process(name, help, kind, value);
+            families.process(name, help, value);
         }
     };
     let stat = fs::read_to_string("/proc/self/stat").ok();
@@ -37,13 +36,11 @@ pub(super) fn add(families: &mut Families) {
     add(
         "cpu_seconds_total",
         "Total user and system CPU time spent in seconds.",
-        MetricType::COUNTER,
         value(|stat| stat.cpu).map(|cpu| cpu / ticks),
     );
     add(
         "open_fds",
         "Number of open file descriptors.",
-        MetricType::GAUGE,
         fs::read_dir("/proc/self/fd")
             .ok()
             .map(|fds| number(fds.count() as u64)),
@@ -51,32 +48,27 @@ pub(super) fn add(families: &mut Families) {
     add(
         "max_fds",
         "Maximum number of open file descriptors.",
-        MetricType::GAUGE,
         getrlimit(Resource::Nofile).current.map(number),
     );
     add(
         "virtual_memory_bytes",
         "Virtual memory size in bytes.",
-        MetricType::GAUGE,
         value(|stat| stat.virtual_bytes),
     );
     add(
         "resident_memory_bytes",
         "Resident memory size in bytes.",
-        MetricType::GAUGE,
         value(|stat| stat.resident_pages).map(|pages| pages * page),
     );
     add(
         "start_time_seconds",
         "Start time of the process since unix epoch in seconds.",
-        MetricType::GAUGE,
         boot.zip(value(|stat| stat.start))
             .map(|(boot, start)| number(boot) + start / ticks),
     );
     add(
         "threads",
         "Number of OS threads in the process.",
-        MetricType::GAUGE,
         value(|stat| stat.threads),
     );
 }

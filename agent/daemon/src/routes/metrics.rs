@@ -129,9 +129,7 @@ fn services(families: &mut Families, reports: &[ServicesReport]) {
     families.labelled_gauges(
         "service_members",
         "Backends of services, by state.",
-        members
-            .iter()
-            .map(|(labels, level)| (&labels[..] as &Labels<'_>, *level)),
+        samples(&members),
     );
     services_work(families, reports);
 }
@@ -160,22 +158,12 @@ fn services_work(families: &mut Families, reports: &[ServicesReport]) {
         "network",
         each(|report| report.syncs.operations),
     );
-    let mut seconds: Vec<([(&str, &str); 2], f64)> = Vec::new();
-    for report in reports {
-        let network = ("network", report.network.as_str());
-        let syncs = &report.syncs;
-        seconds.push(([network, ("kind", "full")], syncs.full_took_seconds));
-        seconds.push((
-            [network, ("kind", "increment")],
-            syncs.increment_took_seconds,
-        ));
-    }
+    let all = reports.iter();
+    let seconds = Vec::from_iter(all.flat_map(|it| durations(&it.network, &it.syncs)));
     families.labelled_gauges(
         "services_sync_seconds",
         "Duration of the last full comparison of all services and of the last incremental change.",
-        seconds
-            .iter()
-            .map(|(labels, level)| (&labels[..] as &Labels<'_>, *level)),
+        samples(&seconds),
     );
     families.gauges(
         "services_full_sync_age_seconds",
@@ -183,7 +171,7 @@ fn services_work(families: &mut Families, reports: &[ServicesReport]) {
         "network",
         reports
             .iter()
-            .filter_map(|report| Some((report.network.as_str(), age(&report.syncs)?))),
+            .filter_map(|report| Some((report.network.as_str(), report.syncs.full_seconds_ago?))),
     );
 }
 
@@ -225,23 +213,17 @@ fn tunnels(families: &mut Families, reports: &[NetworkReport]) {
     families.labelled_gauges(
         "datapath_tunnel_hosts",
         "Other hosts, by the result of tunnel probes.",
-        hosts
-            .iter()
-            .map(|(labels, level)| (&labels[..] as &Labels<'_>, *level)),
+        samples(&hosts),
     );
     families.labelled_gauges(
         "datapath_tunnel_round_trip_seconds",
         "Round-trip time to other hosts through the tunnel.",
-        times
-            .iter()
-            .map(|(labels, level)| (&labels[..] as &Labels<'_>, *level)),
+        samples(&times),
     );
     families.labelled_counters(
         "datapath_tunnel_probes_total",
         "Small tunnel probes, sent and lost. Hosts that have left are not included.",
-        probes
-            .iter()
-            .map(|(labels, count)| (&labels[..] as &Labels<'_>, *count)),
+        samples(&probes),
     );
 }
 
@@ -290,7 +272,7 @@ fn rows(families: &mut Families, reports: &[NetworkReport]) {
     families.labelled_gauges(
         "datapath_rows",
         "Desired forwarding, bridge and neighbour rows, rows with pending changes, conflicting claims and rejected records, by kind.",
-        levels.iter().map(|(labels, level)| (&labels[..] as &Labels<'_>, *level)),
+        samples(&levels),
     );
 }
 
@@ -311,18 +293,14 @@ fn drift(families: &mut Families, reports: &[NetworkReport]) {
     families.labelled_counters(
         "datapath_drift_repaired_total",
         "External changes of the kernel state that were repaired.",
-        counts
-            .iter()
-            .map(|(labels, count)| (&labels[..] as &Labels<'_>, *count)),
+        samples(&counts),
     );
 }
 
 fn syncs(families: &mut Families, reports: &[NetworkReport]) {
-    let network = |report: &NetworkReport| report.network.clone();
-    let names: Vec<String> = reports.iter().map(network).collect();
     let each = |read: fn(&NetworkReport) -> u64| {
-        let counts = names.iter().zip(reports);
-        counts.map(move |(name, report)| (name.as_str(), read(report)))
+        let counts = reports.iter();
+        counts.map(move |report| (report.network.as_str(), read(report)))
     };
     families.counters(
         "datapath_failures_total",
@@ -336,26 +314,19 @@ fn syncs(families: &mut Families, reports: &[NetworkReport]) {
         "network",
         each(|report| report.syncs.as_ref().map_or(0, |syncs| syncs.operations)),
     );
-    let mut seconds: Vec<([(&str, &str); 2], f64)> = Vec::new();
+    let mut seconds = Vec::new();
     let mut ages = Vec::new();
     for report in reports {
         let Some(syncs) = &report.syncs else {
             continue;
         };
-        let network = ("network", report.network.as_str());
-        seconds.push(([network, ("kind", "full")], syncs.full_took_seconds));
-        seconds.push((
-            [network, ("kind", "increment")],
-            syncs.increment_took_seconds,
-        ));
-        ages.extend(age(syncs).map(|age| (report.network.as_str(), age)));
+        seconds.extend(durations(&report.network, syncs));
+        ages.extend(Some(report.network.as_str()).zip(syncs.full_seconds_ago));
     }
     families.labelled_gauges(
         "datapath_sync_seconds",
         "Duration of the last full comparison and of the last incremental change.",
-        seconds
-            .iter()
-            .map(|(labels, level)| (&labels[..] as &Labels<'_>, *level)),
+        samples(&seconds),
     );
     families.gauges(
         "datapath_full_sync_age_seconds",
@@ -365,8 +336,16 @@ fn syncs(families: &mut Families, reports: &[NetworkReport]) {
     );
 }
 
-fn age(syncs: &SyncReport) -> Option<f64> {
-    syncs.full_seconds_ago
+/// Returns the durations of the last full sync and of the last increment.
+fn durations<'a>(network: &'a str, syncs: &SyncReport) -> [([(&'a str, &'a str); 2], f64); 2] {
+    let full = ("full", syncs.full_took_seconds);
+    let increment = ("increment", syncs.increment_took_seconds);
+    [full, increment].map(|(kind, seconds)| ([("network", network), ("kind", kind)], seconds))
+}
+
+/// Borrows the labels of rows.
+fn samples<'a, T: Copy>(rows: &'a [([(&str, &str); 2], T)]) -> Vec<(&'a Labels<'a>, T)> {
+    Vec::from_iter(rows.iter().map(|(labels, value)| (&labels[..], *value)))
 }
 
 #[cfg(test)]
