@@ -54,7 +54,7 @@ impl FromStr for Position {
 }
 
 /// Numbers and records the events sent to watchers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct History {
     run: u64,
     /// Number of the last event.
@@ -71,11 +71,7 @@ impl History {
     pub(crate) fn new(run: u64) -> Self {
         Self {
             run,
-            last: 0,
-            is_recording: false,
-            unwatched: 0,
-            events: VecDeque::new(),
-            bytes: 0,
+            ..Self::default()
         }
     }
 

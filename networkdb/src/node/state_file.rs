@@ -91,7 +91,7 @@ impl Times {
 }
 
 /// The file, which is created at the first write.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct StateFile {
     path: PathBuf,
     /// `None` until the next write if there is no file, or after an error.
@@ -109,10 +109,7 @@ impl StateFile {
     pub(super) fn open(dir: &StateDir) -> Result<(Self, Option<Persistent>), StateDirError> {
         let mut file = Self {
             path: dir.path(DATABASE_FILE),
-            db: None,
-            ran: 0,
-            written: 0,
-            tombstones: 0,
+            ..Self::default()
         };
         let loaded = file.load();
         let state = loaded.map_err(|error| file.failed(error))?;

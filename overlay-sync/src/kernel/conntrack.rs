@@ -69,7 +69,7 @@ pub(super) struct Connections {
 }
 
 /// Tracked connection, with the fields used here.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Connection {
     family: u8,
     original: Tuple,
@@ -302,11 +302,8 @@ impl Connection {
         let family = *payload.first()?;
         let mut connection = Self {
             family,
-            original: Tuple::default(),
-            reply: Tuple::default(),
-            delete_attributes: Vec::new(),
             is_open: true,
-            is_answered: false,
+            ..Self::default()
         };
         for (kind, value) in Attributes(payload.get(4..)?) {
             match kind {

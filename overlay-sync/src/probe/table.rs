@@ -25,7 +25,7 @@ const SILENCED_MAX: u32 = 3;
 const OLD_RTT_WEIGHT: u32 = 7;
 
 /// Probed hosts of one network.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ProbeTable {
     mtu: u32,
     hosts: BTreeMap<IpAddr, Host>,
@@ -103,14 +103,8 @@ impl ProbeTable {
     pub(crate) fn new(mtu: u32) -> Self {
         Self {
             mtu,
-            hosts: BTreeMap::new(),
-            active: BTreeSet::new(),
-            faulty: BTreeSet::new(),
-            is_paused: false,
             slowdown: 1,
-            news: Vec::new(),
-            changed: BTreeSet::new(),
-            silenced: 0,
+            ..Self::default()
         }
     }
 

@@ -26,7 +26,7 @@ const RETRY_MTU_EVERY: usize = 10;
 const REPORT_TIME: Duration = Duration::from_secs(10);
 
 /// The probes of this host.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Probes {
     tables: BTreeMap<NetworkId, ProbeTable>,
     budget: Budget,
@@ -44,12 +44,9 @@ impl Probes {
     /// Returns probes without networks. The seed decides the order of the hosts.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
-            tables: BTreeMap::new(),
             budget: Budget::new(seed),
-            next_beat: None,
-            bursts: 0,
             slowdown: 1,
-            skipped: 0,
+            ..Self::default()
         }
     }
 

@@ -282,10 +282,6 @@ impl NetworkReport {
         let segments = overlay.desired().segments.iter();
         let conflicts = overlay.conflicts().into_iter();
         Self {
-            network: network.to_string(),
-            state: State::Synced,
-            reason: None,
-            is_overridden: false,
             segments: segments
                 .map(|(vni, segment)| (vni, segment, overlay.bridge_rows(*vni)))
                 .map(|(vni, segment, bridges)| SegmentReport {
@@ -305,11 +301,9 @@ impl NetworkReport {
                     reason: reason.to_string(),
                 })
                 .collect(),
-            faults: Vec::new(),
             syncs: Some(syncs),
             counts,
-            tunnels: None,
-            tcp_limit: None,
+            ..Self::without(network, State::Synced, None)
         }
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct GossipCheck {
 }
 
 /// Result for one node.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct NodeCheck {
     pub(crate) id: String,
     pub(crate) hash: Option<String>,
@@ -45,9 +45,7 @@ impl GossipCheck {
             id: me.to_owned(),
             reason: missing_hash_reason(found.hash.as_ref()),
             hash: found.hash.clone(),
-            differs: false,
-            differences: Vec::new(),
-            is_cut: false,
+            ..NodeCheck::default()
         };
         let hash = found.hash.as_deref();
         let peers = found.peers.into_iter();

@@ -54,10 +54,7 @@ impl PreparedKey {
         JoinToken {
             keys: self.0.lines(),
             former: self.0.former.clone(),
-            members: Vec::new(),
-            others: Vec::new(),
-            further: Vec::new(),
-            settings: serde_json::Map::new(),
+            ..JoinToken::default()
         }
     }
 

@@ -25,7 +25,7 @@ pub(super) enum Pass {
 }
 
 /// Gossip keys and members of a cluster.
-#[derive(Clone, Eq, PartialEq)]
+#[derive(Clone, Default, Eq, PartialEq)]
 pub(crate) struct JoinToken {
     /// Keys in base64, as in a key file. The first one encrypts.
     pub(crate) keys: Vec<String>,

@@ -62,7 +62,7 @@ pub(in crate::kernel) const DEFAULTS: [(&str, &str); 5] = [
 ];
 
 /// Namespaces in one directory.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::kernel) struct Namespaces {
     dir: PathBuf,
     /// Holds the namespaces, too; see [`Namespaces::restore`].

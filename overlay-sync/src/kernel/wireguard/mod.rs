@@ -133,7 +133,7 @@ pub struct PeerState {
 #[derive(Clone, Debug)]
 pub struct WireGuard(Arc<Shared>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Shared {
     namespaces: Namespaces,
     is_translated: bool,
@@ -168,16 +168,7 @@ impl WireGuard {
         Self(Arc::new(Shared {
             namespaces,
             is_translated,
-            namespace: Mutex::default(),
-            wanted: Mutex::default(),
-            changed: Notify::new(),
-            device: Mutex::default(),
-            state: Mutex::default(),
-            paths: Mutex::default(),
-            paths_due: Notify::new(),
-            active: watch::Sender::default(),
-            chosen: watch::Sender::default(),
-            observed: watch::Sender::default(),
+            ..Shared::default()
         }))
     }
 

@@ -40,7 +40,7 @@ pub(super) fn apply(
 }
 
 /// Changes in a namespace. If several operations concern one frontend, the last one counts.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Changes<'a> {
     /// Wanted service of each frontend, or `None` to remove it, with the position of the operation.
     pub(super) ops: BTreeMap<Frontend, (usize, Option<&'a VirtualService>)>,
@@ -66,9 +66,7 @@ impl<'a> Changes<'a> {
         });
         Self {
             ops: selected.collect(),
-            uplink: UplinkNumber::default(),
-            requests: Vec::new(),
-            refused: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
