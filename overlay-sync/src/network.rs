@@ -210,10 +210,8 @@ impl NetworkConfig {
                 check_subnet(subnet, &subnets)?;
                 subnets.push(*subnet);
             }
-            if let Some(gateways) = &segment.gateways {
-                gateways
-                    .iter()
-                    .try_for_each(|gateway| segment.check_gateway(gateway))?;
+            for gateway in segment.gateways.iter().flatten() {
+                segment.check_gateway(gateway)?;
             }
         }
         self.check_mtu()
@@ -243,8 +241,7 @@ impl NetworkConfig {
 
     /// Returns the smallest allowed MTU, in bytes.
     pub(crate) fn mtu_min(&self) -> u32 {
-        let mut subnets = self.segments.iter().flat_map(|segment| &segment.subnets);
-        if subnets.any(|subnet| subnet.addr().is_ipv6()) {
+        if self.subnets().any(|subnet| subnet.addr().is_ipv6()) {
             MTU_MIN_V6
         } else {
             MTU_MIN
@@ -368,23 +365,14 @@ pub fn overlay_mtu(underlay_mtu: u32, is_v6: bool, encryption: u32) -> u32 {
 
 /// Shortens a JSON error to one line of printable characters.
 fn shorten_error(error: &serde_json::Error) -> String {
-    let text: Vec<char> = error.to_string().chars().collect();
-    let is_cut = text.len() > JSON_ERROR_MAX;
-    let mut shown: String = text
-        .into_iter()
-        .take(JSON_ERROR_MAX)
-        .flat_map(|char| {
-            // Quotes and backslashes stay as they are; invisible characters are escaped.
-            let is_plain = matches!(char, '"' | '\'' | '\\');
-            let escaped = (!is_plain).then(|| char.escape_debug());
-            let plain = is_plain.then_some(char);
-            escaped.into_iter().flatten().chain(plain)
-        })
-        .collect();
-    if is_cut {
-        shown.push_str("...");
-    }
-    shown
+    let text = error.to_string();
+    let mut chars = text.chars();
+    // Quotes and backslashes stay as they are; invisible characters are escaped.
+    let shown = chars.by_ref().take(JSON_ERROR_MAX).map(|char| match char {
+        '"' | '\'' | '\\' => char.to_string(),
+        _ => char.escape_debug().to_string(),
+    });
+    shown.collect::<String>() + chars.next().map_or("", |_| "...")
 }
 
 #[cfg(test)]

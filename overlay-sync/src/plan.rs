@@ -20,11 +20,7 @@ pub use crate::compat::{loses_rows, plan_places};
 #[must_use]
 pub fn plan(desired: Option<&Desired>, actual: &Actual) -> Vec<Op> {
     let Some(desired) = desired else {
-        let is_there = actual.has_namespace;
-        return is_there
-            .then_some(Op::RemoveNamespace)
-            .into_iter()
-            .collect();
+        return Vec::from_iter(actual.has_namespace.then_some(Op::RemoveNamespace));
     };
     let mut ops = Vec::new();
     if !actual.has_namespace && !desired.segments.is_empty() {

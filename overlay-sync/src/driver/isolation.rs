@@ -20,22 +20,15 @@ impl DataPath {
     /// Sets the mode of some networks. The others keep theirs.
     #[doc(hidden)]
     pub async fn set_isolation(&self, modes: BTreeMap<NetworkId, Isolation>) -> Result<(), Ended> {
-        let sent = self.requests.send(Request::SetIsolation(modes)).await;
-        sent.map_err(|_| Ended)
+        self.send(Request::SetIsolation(modes)).await
     }
 
     /// Waits until the kernel has the rules of a network in a mode, with all records that this host knows.
     #[doc(hidden)]
     pub async fn await_rules(&self, network: &NetworkId, mode: Isolation) -> Result<(), String> {
         for _ in 0..LOOKS {
-            let synced = self
-                .request(|to| Request::SyncRules(network.clone(), to))
-                .await;
-            if synced
-                .map_err(|it| it.to_string())?
-                .map_err(|it| it.to_string())?
-                == mode
-            {
+            let synced = self.query(network, Request::SyncRules).await;
+            if synced.map_err(|it| it.to_string())? == mode {
                 return Ok(());
             }
             sleep(PAUSE).await;

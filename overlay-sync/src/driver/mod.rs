@@ -120,28 +120,21 @@ pub enum DataPathError {
     Query(#[from] QueryError),
 }
 
+/// Channel for the answer to a query about a network.
+type QueryReply<T> = oneshot::Sender<Result<T, QueryError>>;
+
 /// A request to the thread.
 #[derive(Debug)]
 pub(crate) enum Request {
     Reports(oneshot::Sender<Vec<NetworkReport>>),
-    Plan(NetworkId, oneshot::Sender<Result<PlanReport, QueryError>>),
-    Rows(
-        NetworkId,
-        (String, usize),
-        oneshot::Sender<Result<RowsReport, QueryError>>,
-    ),
-    Repair(NetworkId, oneshot::Sender<Result<Vec<Op>, QueryError>>),
+    Plan(NetworkId, QueryReply<PlanReport>),
+    Rows(NetworkId, (String, usize), QueryReply<RowsReport>),
+    Repair(NetworkId, QueryReply<Vec<Op>>),
     Services(oneshot::Sender<Vec<ServicesReport>>),
-    PlanServices(
-        NetworkId,
-        oneshot::Sender<Result<Box<Balanced>, QueryError>>,
-    ),
-    RepairServices(
-        NetworkId,
-        oneshot::Sender<Result<Vec<ServiceOp>, QueryError>>,
-    ),
+    PlanServices(NetworkId, QueryReply<Balanced>),
+    RepairServices(NetworkId, QueryReply<Vec<ServiceOp>>),
     Leftovers(oneshot::Sender<Result<BTreeSet<NetworkId>, KernelError>>),
-    Namespace(NetworkId, oneshot::Sender<Result<PathBuf, QueryError>>),
+    Namespace(NetworkId, QueryReply<PathBuf>),
     /// Removes the rows of an earlier run that lead to a host.
     ForgetHost(NetworkId, IpAddr),
     Adopted(NetworkId, oneshot::Sender<Option<BTreeSet<IpAddr>>>),
@@ -154,7 +147,7 @@ pub(crate) enum Request {
     SetDiscovery(BTreeSet<NetworkId>),
     SetPresentHosts(BTreeSet<NodeId>),
     SetIsolation(BTreeMap<NetworkId, Isolation>),
-    SyncRules(NetworkId, oneshot::Sender<Result<Isolation, QueryError>>),
+    SyncRules(NetworkId, QueryReply<Isolation>),
     Refusals(oneshot::Sender<isolation::Refusals>),
     SetEndedHosts(BTreeSet<NodeTag>),
     DefineServices(DefinedServices),
@@ -195,12 +188,6 @@ impl DataPath {
         configs: BTreeMap<NetworkId, NetworkConfig>,
         settings: Settings,
     ) -> io::Result<(Self, DataPathThread)> {
-        let KernelAccess {
-            kernel,
-            notices,
-            balancer,
-            balancing,
-        } = access;
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let changed = InterfaceChanges::default();
         let (needs, source_needs) = watch::channel(SourceNeeds::new());
@@ -211,7 +198,7 @@ impl DataPath {
             targets: SharedTargets::default(),
             tunnels: None,
             losses: broadcast::Sender::new(LOSSES_MAX),
-            balancing: balancing.clone(),
+            balancing: access.balancing.clone(),
             interfaces: changed.count.subscribe(),
             networks_of_interfaces: changed.subscribe(),
             source_needs,
@@ -220,8 +207,8 @@ impl DataPath {
         let db = db.clone();
         let runtime = Builder::new_current_thread().enable_time().build()?;
         let thread = spawn_thread("data-path", move || {
-            let mut reconciler = Reconciler::new(kernel, settings, clock());
-            reconciler.set_balancer(balancer, balancing);
+            let mut reconciler = Reconciler::new(access.kernel, settings, clock());
+            reconciler.set_balancer(access.balancer, access.balancing);
             let detection = reconciler.settings().timing.detection;
             let driver = Driver {
                 watcher: TableWatcher::new(db.clone(), configs, detection),
@@ -232,7 +219,7 @@ impl DataPath {
                 changed,
                 needs,
             };
-            runtime.block_on(driver.run(received, notices));
+            runtime.block_on(driver.run(received, access.notices));
         })?;
         Ok((path, DataPathThread(thread)))
     }
@@ -273,8 +260,7 @@ impl DataPath {
 
     /// Compares desired and actual state of a network without changing anything.
     pub async fn plan(&self, network: &NetworkId) -> Result<PlanReport, DataPathError> {
-        let network = network.clone();
-        Ok(self.request(|to| Request::Plan(network, to)).await??)
+        self.query(network, Request::Plan).await
     }
 
     /// Lists up to `limit` rows of a network, desired and actual, that sort after the cursor `after`.
@@ -284,10 +270,8 @@ impl DataPath {
         after: String,
         limit: usize,
     ) -> Result<RowsReport, DataPathError> {
-        let network = network.clone();
-        Ok(self
-            .request(|to| Request::Rows(network, (after, limit), to))
-            .await??)
+        let request = |network, to| Request::Rows(network, (after, limit), to);
+        self.query(network, request).await
     }
 
     /// Returns a row, or `None` if it is neither desired nor in the kernel.
@@ -303,8 +287,7 @@ impl DataPath {
 
     /// Repairs all differences of a network and returns the operations. If one fails, the others are still done.
     pub async fn repair(&self, network: &NetworkId) -> Result<Vec<Op>, DataPathError> {
-        let network = network.clone();
-        Ok(self.request(|to| Request::Repair(network, to)).await??)
+        self.query(network, Request::Repair).await
     }
 
     /// Returns the networks that have a namespace on this host, made by an agent, but no running data path.
@@ -323,8 +306,7 @@ impl DataPath {
 
     /// Returns the file of a network's namespace. Its bridges exist when this returns.
     pub async fn namespace(&self, network: &NetworkId) -> Result<PathBuf, DataPathError> {
-        let network = network.clone();
-        Ok(self.request(|to| Request::Namespace(network, to)).await??)
+        self.query(network, Request::Namespace).await
     }
 
     /// Returns a counter that changes when the interface of a container is added, changed or removed.
@@ -354,37 +336,32 @@ impl DataPath {
         &self,
         configs: BTreeMap<NetworkId, NetworkConfig>,
     ) -> Result<(), Ended> {
-        let request = Request::SetDefinitions(configs);
-        self.requests.send(request).await.map_err(|_| Ended)
+        self.send(Request::SetDefinitions(configs)).await
     }
 
     /// Replaces the networks whose multicast and broadcast reach all their hosts.
     #[doc(hidden)]
     pub async fn set_multicast(&self, networks: BTreeSet<NetworkId>) -> Result<(), Ended> {
-        let sent = self.requests.send(Request::SetMulticast(networks)).await;
-        sent.map_err(|_| Ended)
+        self.send(Request::SetMulticast(networks)).await
     }
 
     /// Replaces the networks with discovery. The balancer has an address in them also without services, because the checks of containers
     /// come from it.
     #[doc(hidden)]
     pub async fn set_discovery(&self, networks: BTreeSet<NetworkId>) -> Result<(), Ended> {
-        let sent = self.requests.send(Request::SetDiscovery(networks)).await;
-        sent.map_err(|_| Ended)
+        self.send(Request::SetDiscovery(networks)).await
     }
 
     /// Replaces the hosts that are up, or whose containers answer. Only they get multicast, although rows also lead to others.
     #[doc(hidden)]
     pub async fn set_present_hosts(&self, hosts: BTreeSet<NodeId>) -> Result<(), Ended> {
-        let sent = self.requests.send(Request::SetPresentHosts(hosts)).await;
-        sent.map_err(|_| Ended)
+        self.send(Request::SetPresentHosts(hosts)).await
     }
 
     /// Replaces the hosts that are removed or replaced. No rows lead to their containers.
     #[doc(hidden)]
     pub async fn set_ended_hosts(&self, hosts: BTreeSet<NodeTag>) -> Result<(), Ended> {
-        let sent = self.requests.send(Request::SetEndedHosts(hosts)).await;
-        sent.map_err(|_| Ended)
+        self.send(Request::SetEndedHosts(hosts)).await
     }
 
     /// Returns the networks in which the tunnel to a node is broken, now and after each change. The balancer avoids exactly these. Returns
@@ -398,8 +375,7 @@ impl DataPath {
     /// Replaces the services that are defined for the cluster.
     #[doc(hidden)]
     pub async fn define_services(&self, defined: DefinedServices) -> Result<(), Ended> {
-        let sent = self.requests.send(Request::DefineServices(defined)).await;
-        sent.map_err(|_| Ended)
+        self.send(Request::DefineServices(defined)).await
     }
 
     /// Does the same as [`DataPath::services`], but leaves out the services that lack nothing.
@@ -417,8 +393,7 @@ impl DataPath {
     /// Tries the refused configurations again, for example because the interfaces of containers have got a larger MTU.
     #[doc(hidden)]
     pub async fn retry_layouts(&self) -> Result<(), Ended> {
-        let sent = self.requests.send(Request::RetryLayouts).await;
-        sent.map_err(|_| Ended)
+        self.send(Request::RetryLayouts).await
     }
 
     /// Returns the subnets in which the balancer needs an address, now and after each change.
@@ -429,8 +404,7 @@ impl DataPath {
 
     /// Replaces the leased addresses of the balancer. Until the first call, it selects all addresses itself.
     pub async fn set_source_leases(&self, leases: SourceLeases) -> Result<(), Ended> {
-        let request = Request::SetSourceLeases(leases);
-        self.requests.send(request).await.map_err(|_| Ended)
+        self.send(Request::SetSourceLeases(leases)).await
     }
 
     /// Returns the services of all networks without calling the kernel.
@@ -440,11 +414,7 @@ impl DataPath {
 
     /// Compares desired and actual services of a network without changing anything.
     pub async fn plan_services(&self, network: &NetworkId) -> Result<Balanced, DataPathError> {
-        let network = network.clone();
-        let balanced = self
-            .request(|to| Request::PlanServices(network, to))
-            .await??;
-        Ok(*balanced)
+        self.query(network, Request::PlanServices).await
     }
 
     /// Repairs all differences of a network's services and returns the operations. If one fails, the others are still
@@ -453,10 +423,7 @@ impl DataPath {
         &self,
         network: &NetworkId,
     ) -> Result<Vec<ServiceOp>, DataPathError> {
-        let network = network.clone();
-        Ok(self
-            .request(|to| Request::RepairServices(network, to))
-            .await??)
+        self.query(network, Request::RepairServices).await
     }
 
     /// Returns the id of this node.
@@ -487,12 +454,26 @@ impl DataPath {
         }
     }
 
+    /// Queues a request for the thread.
+    async fn send(&self, request: Request) -> Result<(), Ended> {
+        self.requests.send(request).await.map_err(|_| Ended)
+    }
+
+    /// Asks the thread about a network.
+    async fn query<T>(
+        &self,
+        network: &NetworkId,
+        request: impl FnOnce(NetworkId, QueryReply<T>) -> Request,
+    ) -> Result<T, DataPathError> {
+        Ok(self.request(|to| request(network.clone(), to)).await??)
+    }
+
     pub(crate) async fn request<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> Request,
     ) -> Result<T, Ended> {
         let (to, answer) = oneshot::channel();
-        self.requests.send(request(to)).await.map_err(|_| Ended)?;
+        self.send(request(to)).await?;
         answer.await.map_err(|_| Ended)
     }
 }

@@ -34,7 +34,6 @@ use crate::kernel::traffic::TrafficReader;
 use crate::pace::{Pace, Turn};
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
 use crate::probe::report::{Coverage, TunnelReport, TunnelState};
-use crate::probe::table::DueProbe;
 use crate::probe::targets::ProbeTargets;
 use crate::probe::turns::Probes;
 use crate::reconcile::Clock;
@@ -379,14 +378,10 @@ impl Prober {
             self.reports.0.lock().coverage = self.probes.coverage(now);
         }
         for (network, probe) in &due {
-            let DueProbe {
-                host,
-                number,
-                bytes,
-            } = *probe;
             if let Some(tunnel) = self.tunnels.get_mut(network) {
-                let bytes = usize::try_from(bytes).unwrap_or(PAYLOAD_MIN);
-                tunnel.send((PacketKind::Request, number), [self.local, host], bytes);
+                let bytes = usize::try_from(probe.bytes).unwrap_or(PAYLOAD_MIN);
+                let request = (PacketKind::Request, probe.number);
+                tunnel.send(request, [self.local, probe.host], bytes);
             }
         }
         !due.is_empty()

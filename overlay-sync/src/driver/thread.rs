@@ -167,8 +167,7 @@ impl<K: Kernel> Driver<K> {
             Request::Vteps(to) => drop(to.send(self.reconciler.vteps())),
             Request::Services(to) => drop(to.send(self.reconciler.services())),
             Request::PlanServices(network, to) => {
-                let balanced = self.reconciler.plan_services(&network);
-                drop(to.send(balanced.map(Box::new)));
+                drop(to.send(self.reconciler.plan_services(&network)));
             }
             Request::RepairServices(network, to) => {
                 drop(to.send(self.reconciler.repair_services(&network)));

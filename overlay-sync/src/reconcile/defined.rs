@@ -8,7 +8,7 @@ use networkdb::{NetworkId, NodeId};
 
 use super::network::Network;
 use super::services::ServicesReport;
-use super::{AttachedNetwork, Reconciler};
+use super::{Reconciler, running_mut};
 use crate::kernel::Kernel;
 use crate::mac::Mac;
 use crate::service::source::record_key;
@@ -28,10 +28,8 @@ impl<K: Kernel> Reconciler<K> {
                 service.fold_ranges();
             }
         }
-        for (id, entry) in &mut self.networks {
-            if let AttachedNetwork::Running(network) = entry
-                && defined.get(id) != self.defined.get(id)
-            {
+        for (id, network) in running_mut(&mut self.networks) {
+            if defined.get(id) != self.defined.get(id) {
                 network.define_services(defined.get(id), now);
             }
         }
@@ -41,10 +39,8 @@ impl<K: Kernel> Reconciler<K> {
     /// Replaces the networks whose multicast crosses hosts.
     pub(crate) fn set_multicast(&mut self, networks: BTreeSet<NetworkId>) {
         let now = self.clock.now();
-        for (id, entry) in &mut self.networks {
-            if let AttachedNetwork::Running(network) = entry {
-                network.set_multicast(networks.contains(id), now);
-            }
+        for (id, network) in running_mut(&mut self.networks) {
+            network.set_multicast(networks.contains(id), now);
         }
         self.multicast = networks;
     }
@@ -65,10 +61,8 @@ impl<K: Kernel> Reconciler<K> {
     pub(crate) fn set_present_hosts(&mut self, hosts: BTreeSet<NodeId>) {
         let now = self.clock.now();
         self.present_hosts = Arc::new(hosts);
-        for entry in self.networks.values_mut() {
-            if let AttachedNetwork::Running(network) = entry {
-                network.set_present_hosts(&self.present_hosts, now);
-            }
+        for (_, network) in running_mut(&mut self.networks) {
+            network.set_present_hosts(&self.present_hosts, now);
         }
     }
 

@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use super::backoff::Backoff;
 use super::network::Network;
-use super::{AttachedNetwork, Clock, Reconciler, Timing};
+use super::{Clock, Reconciler, Timing, running_mut};
 use crate::fast_path::{
     Container, FastOp, FastPathReport, Inside, NetworkView, Obstacles, State, desired, plan,
 };
@@ -323,10 +323,7 @@ impl<K: Kernel> Reconciler<K> {
         let path = self.kernel.fast_path()?;
         self.fast.full_due?;
         let turn = Turn::default().one_of(self.networks.len());
-        let running = self.networks.values_mut().filter_map(|entry| match entry {
-            AttachedNetwork::Running(network) => Some(&mut **network),
-            AttachedNetwork::Unconfigured | AttachedNetwork::Refused { .. } => None,
-        });
+        let running = running_mut(&mut self.networks).map(|(_, network)| network);
         let (mut running, timing): (Vec<_>, _) = (running.collect(), &self.settings.timing);
         self.fast
             .sync(path, &mut running, (timing, turn), &self.clock)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use networkdb::{Key, NetworkId};
 
-use super::{AttachedNetwork, QueryError, Reconciler, require_running};
+use super::{QueryError, Reconciler, require_running, running_mut};
 use crate::kernel::Kernel;
 use crate::rules::{Access, Isolation, RefusedConnection};
 
@@ -43,10 +43,8 @@ impl<K: Kernel> Reconciler<K> {
     /// Returns the isolated networks, each with its mode and the connections that it has refused.
     pub(crate) fn refusals(&mut self) -> BTreeMap<NetworkId, (Isolation, Vec<RefusedConnection>)> {
         let mut all = BTreeMap::new();
-        for (id, entry) in &mut self.networks {
-            if let AttachedNetwork::Running(network) = entry
-                && let Some(mode) = network.rules.mode.filter(|it| !it.is_off())
-            {
+        for (id, network) in running_mut(&mut self.networks) {
+            if let Some(mode) = network.rules.mode.filter(|it| !it.is_off()) {
                 network.read_refused(&mut self.kernel, self.clock.now());
                 let refused = network.rules.refused.keys().cloned();
                 all.insert(id.clone(), (mode, refused.collect()));

@@ -305,13 +305,9 @@ impl<K: Kernel> Reconciler<K> {
     #[must_use]
     pub fn pending_records(&mut self) -> Vec<(NetworkId, Key, Option<PeerRecord>)> {
         let mut all = Vec::new();
-        for (id, entry) in &mut self.networks {
-            if let AttachedNetwork::Running(network) = entry {
-                let pending_records = std::mem::take(&mut network.pending_records).into_iter();
-                all.extend(pending_records.map(|select_addresses| {
-                    (id.clone(), select_addresses.key, select_addresses.record)
-                }));
-            }
+        for (id, network) in running_mut(&mut self.networks) {
+            let pending_records = std::mem::take(&mut network.pending_records).into_iter();
+            all.extend(pending_records.map(|it| (id.clone(), it.key, it.record)));
         }
         all
     }
@@ -350,10 +346,8 @@ impl<K: Kernel> Reconciler<K> {
     /// Schedules a full sync of a network's services. After a change on the host, it does so where ports are published.
     fn schedule_service_sync(&mut self, only: Option<&NetworkId>) {
         let now = self.clock.now();
-        for (id, entry) in &mut self.networks {
-            if let AttachedNetwork::Running(network) = entry
-                && let Some(sync) = &mut network.service_sync
-            {
+        for (id, network) in running_mut(&mut self.networks) {
+            if let Some(sync) = &mut network.service_sync {
                 let has_ports = || network.config.ingress || sync.services.has_defined_ports();
                 if only.map_or_else(has_ports, |only| only == id) {
                     sync.schedule_full_sync(now);
@@ -376,10 +370,7 @@ impl<K: Kernel> Reconciler<K> {
         let mut next: Option<Instant> = None;
         let count = self.networks.len();
         let mut now = self.clock.now();
-        for entry in self.networks.values_mut() {
-            let AttachedNetwork::Running(network) = entry else {
-                continue;
-            };
+        for (_, network) in running_mut(&mut self.networks) {
             network.set_counts(count, self.hosts);
             let mut at = network.deadline();
             if at <= now {
@@ -578,6 +569,16 @@ fn not_balanced(network: &NetworkId, balancing: &Balancing) -> QueryError {
         }
         Balancing::On | Balancing::Off => QueryError::NotBalanced(network.clone()),
     }
+}
+
+/// Returns the networks that have a data path.
+fn running_mut(
+    networks: &mut BTreeMap<NetworkId, AttachedNetwork>,
+) -> impl Iterator<Item = (&NetworkId, &mut Network)> {
+    networks.iter_mut().filter_map(|(id, entry)| match entry {
+        AttachedNetwork::Running(network) => Some((id, &mut **network)),
+        AttachedNetwork::Unconfigured | AttachedNetwork::Refused { .. } => None,
+    })
 }
 
 fn require_running<'a>(

@@ -115,20 +115,14 @@ pub(super) struct Setup {
 impl Network {
     /// Creates a network. Nothing is removed until [`Network::allow_removals`], or until the hold has passed.
     pub(super) fn new(id: NetworkId, setup: Setup, now: Instant) -> Result<Self, OverlayError> {
-        let Setup {
-            config,
-            underlay,
-            timing,
-            node,
-            is_balanced,
-        } = setup;
+        let Setup { config, timing, .. } = setup;
         let service_sync = || ServiceSync::new(id.clone(), config.clone(), timing, now);
         Ok(Self {
-            overlay: Overlay::new(config.clone(), underlay.clone())?,
+            overlay: Overlay::new(config.clone(), setup.underlay.clone())?,
             refused: None,
             is_encrypted: config.encrypted,
-            service_sync: is_balanced.then(service_sync),
-            node,
+            service_sync: setup.is_balanced.then(service_sync),
+            node: setup.node,
             pending_records: Vec::new(),
             exhausted_subnets: BTreeSet::new(),
             has_discovery: false,
@@ -138,7 +132,7 @@ impl Network {
             selection_from: now + timing.detection / 2,
             id,
             config,
-            underlay,
+            underlay: setup.underlay,
             last_known: Actual::default(),
             ports: Ports::default(),
             flooding: Flooding::default(),

@@ -36,11 +36,9 @@ impl<K: Kernel> Reconciler<K> {
     /// Returns the subnets in which the balancer needs an address.
     pub(crate) fn source_needs(&self) -> SourceNeeds {
         let mut needs = SourceNeeds::new();
-        for (id, entry) in &self.networks {
-            if let AttachedNetwork::Running(network) = entry {
-                let of_network = network.source_needs.iter();
-                needs.extend(of_network.map(|(subnet, ip)| ((id.clone(), *subnet), *ip)));
-            }
+        for (id, network) in self.running_networks() {
+            let of_network = network.source_needs.iter();
+            needs.extend(of_network.map(|(subnet, ip)| ((id.clone(), *subnet), *ip)));
         }
         needs
     }
