@@ -128,17 +128,11 @@ fn resolvectl(args: [&str; 3]) -> io::Result<()> {
     let path = program::find("resolvectl")
         .ok_or_else(|| io::Error::other("resolvectl is not installed"))?;
     let output = program::output(program::command(&path).args(args), "")?;
-    let error = || {
-        format!(
-            "resolvectl: {}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        )
-    };
-    output
-        .status
-        .success()
-        .then_some(())
-        .ok_or_else(|| io::Error::other(error()))
+    let error = String::from_utf8_lossy(&output.stderr);
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("resolvectl: {}", error.trim()))),
+    }
 }
 
 #[cfg(test)]

@@ -62,13 +62,8 @@ impl Ranges {
             if !all.is_empty() {
                 for ((first, ip), weight) in held_elements(TABLE, "targets", parse_element)? {
                     if let Some(range) = all.get_mut(&first) {
-                        range.service.targets.insert(
-                            Target {
-                                ip,
-                                port: first.port,
-                            },
-                            weight,
-                        );
+                        let port = first.port;
+                        range.service.targets.insert(Target { ip, port }, weight);
                     }
                 }
             }
@@ -360,13 +355,8 @@ fn parse_chain(name: &str) -> Option<(Published, Range)> {
         scheduler: Scheduler::from_name(scheduler)?,
         ..VirtualService::default()
     };
-    Some((
-        first,
-        Range {
-            last: last.parse().ok()?,
-            service,
-        },
-    ))
+    let last = last.parse().ok()?;
+    Some((first, Range { last, service }))
 }
 
 /// Parses an element. Each part of its key takes a multiple of four bytes.

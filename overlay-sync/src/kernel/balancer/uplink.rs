@@ -4,7 +4,7 @@
 //! The rules are in [`firewall::ingress`](crate::kernel::firewall::ingress).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 
 use ipnet::IpNet;
@@ -201,10 +201,7 @@ impl Uplinks {
             }
             Some(_) | None => drop(self.reserved.remove(&port)),
         }
-        let any: IpAddr = match port.is_v6 {
-            false => Ipv4Addr::UNSPECIFIED.into(),
-            true => Ipv6Addr::UNSPECIFIED.into(),
-        };
+        let any = addresses::unspecified(port.is_v6);
         if scope.spared.contains(&any) {
             return Err(reserved::in_use(port.protocol, port.port));
         }

@@ -16,10 +16,10 @@ use tracing::info;
 
 use super::namespace::Namespace;
 use super::redirect::{self, Redirect, redirect};
-use crate::kernel::KernelError;
 use crate::kernel::conntrack::delete_udp;
 use crate::kernel::sys::netns;
 use crate::kernel::sys::socket::kernel_error;
+use crate::kernel::{KernelError, nft};
 
 /// Port of name servers.
 const PORT: u16 = 53;
@@ -125,10 +125,9 @@ impl Namespace {
             })
         });
         let redirects: Vec<_> = redirects.collect();
-        let set = netns::inside(self.file(), || {
-            Ok(redirect(FURTHER_TABLE, server, &redirects))
+        let set = nft::inside(Some(self.file()), || {
+            redirect(FURTHER_TABLE, server, &redirects)
         });
-        let set = set.unwrap_or_else(|error| Err(error.into()));
         set.map_err(|error| {
             kernel_error(format!("set table {FURTHER_TABLE} in a container"), error)
         })
@@ -144,10 +143,9 @@ impl Namespace {
 
     /// Lets the queries to `server` reach the name server that the namespace had before.
     pub fn release_queries(&self, server: Ipv4Addr) -> Result<(), KernelError> {
-        let removed = netns::inside(self.file(), || {
-            Ok(redirect::remove(TABLE).and_then(|()| redirect::remove(FURTHER_TABLE)))
+        let removed = nft::inside(Some(self.file()), || {
+            redirect::remove(TABLE).and_then(|()| redirect::remove(FURTHER_TABLE))
         });
-        let removed = removed.unwrap_or_else(|error| Err(error.into()));
         removed.map_err(|error| {
             kernel_error(format!("remove table {TABLE} from a container"), error)
         })?;

@@ -1,10 +1,11 @@
 //! Ports of this host that are forwarded to containers.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::relay::Relay;
 use super::reserved::ReservedPort;
 use crate::kernel::KernelError;
+use crate::kernel::sys::addresses;
 use crate::kernel::sys::socket::{RequestError, kernel_error};
 use crate::record::Protocol;
 
@@ -64,10 +65,7 @@ impl ForwardedPort {
     }
 
     fn host_addr(&self) -> SocketAddr {
-        let any = match self.to {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
+        let any = addresses::unspecified(self.to.is_ipv6());
         (self.host_ip.unwrap_or(any), self.host_port).into()
     }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::reserved::bind;
+use crate::kernel::sys::addresses;
 use crate::kernel::sys::socket::RequestError;
 use crate::record::Protocol;
 
@@ -111,10 +112,7 @@ async fn datagrams(port: UdpSocket, to: SocketAddr) {
 }
 
 async fn connect(to: SocketAddr) -> io::Result<Arc<UdpSocket>> {
-    let socket = match to {
-        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
-        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
-    };
+    let socket = UdpSocket::bind((addresses::unspecified(to.is_ipv6()), 0)).await?;
     socket.connect(to).await?;
     Ok(Arc::new(socket))
 }

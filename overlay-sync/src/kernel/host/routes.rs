@@ -1,5 +1,6 @@
 //! Reads the routes of this host, and the MTU of the path to an address.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -90,19 +91,13 @@ impl Routes {
         })?;
         let (mut names, mut routes) = (BTreeMap::from([(0, String::new())]), Vec::new());
         for (net, link, is_local) in found {
-            let interface = match names.get(&link) {
-                Some(name) => name.clone(),
-                None => {
-                    let name = links::get_index(&mut self.0, link)?.map(|link| link.name);
-                    names
-                        .entry(link)
-                        .or_insert(name.unwrap_or_default())
-                        .clone()
-                }
-            };
+            if let Entry::Vacant(entry) = names.entry(link) {
+                let name = links::get_index(&mut self.0, link)?.map(|link| link.name);
+                entry.insert(name.unwrap_or_default());
+            }
             routes.push(Route {
                 net,
-                interface,
+                interface: names[&link].clone(),
                 is_local,
             });
         }

@@ -44,6 +44,15 @@ impl Set {
         })
     }
 
+    /// Returns a set of a table in the family `inet`.
+    fn inet(table: &str, name: &str) -> Self {
+        Self {
+            family: INET,
+            table: table.to_owned(),
+            name: name.to_owned(),
+        }
+    }
+
     /// Returns true if it has more elements than `limit`. It reads few more than these. A range counts twice.
     pub(in crate::kernel) fn exceeds(&self, limit: usize) -> Result<bool, RequestError> {
         let mut count = 0;
@@ -105,12 +114,7 @@ pub(in crate::kernel) fn change_addresses<'a>(
     added: impl Iterator<Item = &'a IpAddr>,
 ) -> Result<(), RequestError> {
     let request = |kind, ip: &IpAddr| {
-        let set = Set {
-            family: INET,
-            table: table.to_owned(),
-            name: set_for(name, *ip),
-        };
-        set.request_with(kind, &octets(*ip), &[])
+        Set::inet(table, &set_for(name, *ip)).request_with(kind, &octets(*ip), &[])
     };
     let deleted = deleted.map(|ip| (request(DELETE_ELEMENTS, ip), 0));
     let added = added.map(|ip| (request(NEW_ELEMENTS, ip), NLM_F_CREATE));
@@ -128,12 +132,7 @@ pub(in crate::kernel) fn change_maps(
 ) -> Result<(), RequestError> {
     let elements = |maps: &AddressMaps| {
         let element = |((name, key), value): (&(&str, IpAddr), &IpAddr)| {
-            let map = Set {
-                family: INET,
-                table: table.to_owned(),
-                name: (*name).to_owned(),
-            };
-            ((map, octets(*key)), octets(*value))
+            ((Set::inet(table, name), octets(*key)), octets(*value))
         };
         maps.iter().map(element).collect()
     };

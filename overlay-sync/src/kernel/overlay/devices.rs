@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 
 use ipnet::IpNet;
@@ -16,6 +16,7 @@ use super::announcements::Unusual;
 use crate::kernel::Device;
 use crate::kernel::firewall::rules::{Held, Rules};
 use crate::kernel::sys::addresses;
+use crate::kernel::sys::addresses::unspecified;
 use crate::kernel::sys::gro;
 use crate::kernel::sys::links::{self, LOOPBACK, Link, bridge_name, vxlan_name};
 use crate::kernel::sys::netns::{self, NamespaceId, Namespaces};
@@ -332,11 +333,9 @@ impl OpenNamespace {
         let mut device = device.clone();
         let mut isolated = None;
         match carrier {
-            Carrier::Host { translated } => match translated {
-                Some(IpAddr::V4(_)) => device.local = Ipv4Addr::UNSPECIFIED.into(),
-                Some(IpAddr::V6(_)) => device.local = Ipv6Addr::UNSPECIFIED.into(),
-                None => {}
-            },
+            Carrier::Host { translated } => {
+                device.local = translated.map_or(device.local, |it| unspecified(it.is_ipv6()));
+            }
             Carrier::WireGuard(file) => {
                 isolated = Some(netns::inside(file, Socket::open).map_err(RequestError::from)?);
             }

@@ -392,12 +392,10 @@ impl Watch {
     ) -> Result<(), Closed> {
         for is_about_rules in [false, true] {
             loop {
-                let socket = match is_about_rules {
-                    false => &self.sockets.links,
-                    true => match &self.sockets.rules {
-                        Some(socket) => socket,
-                        None => break,
-                    },
+                let socket = match (is_about_rules, &self.sockets.rules) {
+                    (false, _) => &self.sockets.links,
+                    (true, Some(socket)) => socket,
+                    (true, None) => break,
                 };
                 let flags = RecvFlags::DONTWAIT | RecvFlags::TRUNC;
                 match recv(socket, &mut *buffer, flags) {

@@ -1,6 +1,6 @@
 //! Parses addresses and routes, and builds the requests that change them.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
@@ -177,6 +177,14 @@ fn address(index: u32, net: IpNet) -> AddressMessage {
 pub(crate) fn link_local(address: &[u8]) -> Option<IpNet> {
     let own = mac::link_local(address.try_into().ok()?);
     IpNet::new(own.into(), 64).ok()
+}
+
+/// Returns the address that stands for all addresses of an IP version.
+pub(crate) fn unspecified(is_v6: bool) -> IpAddr {
+    match is_v6 {
+        false => Ipv4Addr::UNSPECIFIED.into(),
+        true => Ipv6Addr::UNSPECIFIED.into(),
+    }
 }
 
 /// Adds a default route. Same as `ip route add default via GATEWAY dev DEV`.

@@ -143,11 +143,7 @@ impl Namespaces {
 
     /// Opens the namespace of a network; returns `None` if it does not exist.
     pub(in crate::kernel) fn open(&self, network: &NetworkId) -> io::Result<Option<File>> {
-        match File::open(self.path(network)) {
-            Ok(file) if is_namespace(&file)? => Ok(Some(file)),
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            Ok(_) | Err(_) => Ok(None),
-        }
+        open(&self.path(network))
     }
 
     /// Creates the namespace of a network unless it exists. Reuses a plain file that was left by a crash.
@@ -230,7 +226,7 @@ pub(in crate::kernel) fn with_new<T: Send>(
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
     on_thread(|| {
-        unshare_network()?;
+        enter_new(CloneFlags::CLONE_NEWNET)?;
         work()
     })
 }
@@ -281,7 +277,7 @@ pub(in crate::kernel) fn inside_each<T: Send>(
 /// Call it before the process has a second thread.
 pub fn enter_user_namespace() -> io::Result<()> {
     let (user, group) = (getuid().as_raw(), getgid().as_raw());
-    unshare_user()?;
+    enter_new(CloneFlags::CLONE_NEWUSER)?;
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("0 {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("0 {group} 1"))?;
@@ -292,8 +288,8 @@ pub fn enter_user_namespace() -> io::Result<()> {
 ///
 /// Call it before the process has a second thread.
 pub fn enter_namespaces() -> io::Result<()> {
-    unshare_network()?;
-    unshare_host_view()?;
+    enter_new(CloneFlags::CLONE_NEWNET)?;
+    enter_new(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;
     mount_change(
         "/",
         MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
@@ -307,7 +303,7 @@ pub fn enter_namespaces() -> io::Result<()> {
 /// it ends with this process if it calls `prctl(PR_SET_PDEATHSIG)`.
 pub fn run_as_first_process(command: &mut Command) -> io::Result<ExitStatus> {
     on_thread(|| {
-        unshare_processes()?;
+        enter_new(CloneFlags::CLONE_NEWPID)?;
         command.status()
     })
 }
@@ -331,7 +327,7 @@ pub(in crate::kernel) fn spawn(
 ) -> io::Result<Child> {
     on_thread(|| {
         enter_network(namespace)?;
-        unshare_host_view()?;
+        enter_new(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;
         // No mount of this thread may reach the host.
         mount_change(
             "/",
@@ -383,40 +379,13 @@ fn enter_network(namespace: &File) -> io::Result<()> {
     Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
 }
 
-/// Moves the calling thread to a new network namespace.
+/// Moves this thread into new namespaces.
 #[expect(
     clippy::disallowed_methods,
-    reason = "called on short-lived threads only"
+    reason = "called on short-lived threads, or before the process has a second one"
 )]
-fn unshare_network() -> io::Result<()> {
-    Ok(unshare(CloneFlags::CLONE_NEWNET)?)
-}
-
-/// Moves the process to a new user namespace.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "called before the process has a second thread"
-)]
-fn unshare_user() -> io::Result<()> {
-    Ok(unshare(CloneFlags::CLONE_NEWUSER)?)
-}
-
-/// Puts the child processes of the calling thread into a new process namespace.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "called on short-lived threads only"
-)]
-fn unshare_processes() -> io::Result<()> {
-    Ok(unshare(CloneFlags::CLONE_NEWPID)?)
-}
-
-/// Gives the calling thread its own mounts and host name.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "called on short-lived threads only"
-)]
-fn unshare_host_view() -> io::Result<()> {
-    Ok(unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?)
+fn enter_new(kinds: CloneFlags) -> io::Result<()> {
+    Ok(unshare(kinds)?)
 }
 
 fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
@@ -429,13 +398,15 @@ fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result
 
 /// Returns the id of the namespace that is mounted on a file; `None` if the file is missing or plain.
 fn id(path: &Path) -> io::Result<Option<NamespaceId>> {
-    let file = match File::open(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        file => file?,
-    };
-    match is_namespace(&file)? {
-        true => id_of(&file).map(Some),
-        false => Ok(None),
+    open(path)?.as_ref().map(id_of).transpose()
+}
+
+/// Opens the namespace that is mounted at a path, if there is one.
+fn open(path: &Path) -> io::Result<Option<File>> {
+    match File::open(path) {
+        Ok(file) if is_namespace(&file)? => Ok(Some(file)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        Ok(_) | Err(_) => Ok(None),
     }
 }
 

@@ -23,10 +23,7 @@ pub(super) fn apply(
     (namespace, uplink): Place<'_>,
     ops: &[ServiceOp],
 ) -> Vec<(usize, RequestError)> {
-    let mut changes = Changes {
-        uplink,
-        ..Changes::new(ops)
-    };
+    let mut changes = Changes::new(ops, uplink);
     if changes.ops.is_empty() {
         return Vec::new();
     }
@@ -53,7 +50,7 @@ pub(super) struct Changes<'a> {
 
 impl<'a> Changes<'a> {
     /// Selects the operations on services.
-    pub(super) fn new(ops: &'a [ServiceOp]) -> Self {
+    pub(super) fn new(ops: &'a [ServiceOp], uplink: UplinkNumber) -> Self {
         let ops = ops.iter().enumerate();
         let selected = ops.filter_map(|(at, op)| match op {
             ServiceOp::Set(frontend, service) => Some((*frontend, (at, Some(service)))),
@@ -66,6 +63,7 @@ impl<'a> Changes<'a> {
         });
         Self {
             ops: selected.collect(),
+            uplink,
             ..Self::default()
         }
     }

@@ -207,7 +207,7 @@ pub(super) fn read_service(
 ) -> Option<(Key, ServiceSettings)> {
     let mut attributes = family.attributes(kind, payload)?;
     let (_, value) = attributes.find(|(kind, _)| *kind == SERVICE)?;
-    let is_v6 = is_v6(read_u16(value, service::FAMILY)?)?;
+    let is_v6 = read_u16(value, service::FAMILY).filter(|it| [V4, V6].contains(it))? == V6;
     let key = match read_u32(value, service::MARK) {
         Some(mark) => Key::Mark { is_v6, mark },
         None => Key::Port {
@@ -325,12 +325,6 @@ fn parse_ip(bytes: &[u8], is_v6: bool) -> Option<IpAddr> {
         false => bytes.first_chunk::<4>().map(|bytes| (*bytes).into()),
         true => bytes.first_chunk::<16>().map(|bytes| (*bytes).into()),
     }
-}
-
-fn is_v6(family: u16) -> Option<bool> {
-    [(V4, false), (V6, true)]
-        .into_iter()
-        .find_map(|(number, is_v6)| (number == family).then_some(is_v6))
 }
 
 fn read_u16(attributes: &[u8], kind: u16) -> Option<u16> {

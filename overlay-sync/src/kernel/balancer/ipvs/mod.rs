@@ -136,20 +136,13 @@ impl TargetSelector for Ipvs {
         let known = ipvs.frontends((namespace, uplink))?;
         let mut counts = BTreeMap::new();
         for (frontend, (key, _)) in known {
-            let is_of_datagrams = matches!(
-                frontend,
-                Frontend::Published(Published {
-                    protocol: Protocol::Udp,
-                    ..
-                })
-            );
+            let is_of_datagrams =
+                matches!(frontend, Frontend::Published(port) if port.protocol == Protocol::Udp);
             for destination in ipvs.destinations(key)? {
-                let inactive = if is_of_datagrams {
-                    destination.inactive
-                } else {
-                    0
-                };
-                let count = u64::from(destination.active) + u64::from(inactive);
+                let mut count = u64::from(destination.active);
+                if is_of_datagrams {
+                    count += u64::from(destination.inactive);
+                }
                 counts.insert((frontend, destination.target), count);
             }
         }
@@ -343,10 +336,10 @@ fn published(key: Key, uplink: UplinkNumber) -> Option<Published> {
     let Key::Port { protocol, ip, port } = key else {
         return None;
     };
-    let all = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
+
     let published = Published {
         is_v6: ip.is_ipv6(),
-        protocol: all.into_iter().find(|known| known.number() == protocol)?,
+        protocol: Protocol::from_number(protocol)?,
         port,
     };
     (port_key(published, uplink) == key).then_some(published)

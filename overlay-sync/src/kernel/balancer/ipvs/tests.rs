@@ -146,7 +146,7 @@ fn last_operation_on_a_frontend_counts() {
         ServiceOp::EndConnections(frontend, target("10.0.0.9")),
         ServiceOp::Remove(frontend),
     ];
-    let changes = Changes::new(&ops);
+    let changes = Changes::new(&ops, UplinkNumber::default());
     assert_eq!(changes.ops[&frontend], (2, None));
     assert_eq!(changes.ops.len(), 1);
 }
