@@ -57,21 +57,15 @@ async fn write(
     action: WriteAction,
     failure: fn(&WriteError) -> Failure,
 ) -> Result<Reply, Failure> {
-    let EntryAddress {
-        network,
-        table,
-        key,
-    } = EntryAddress::from_params(params)?;
+    let address = EntryAddress::from_params(params)?;
     let write = Write {
-        network,
-        table,
-        key,
+        network: address.network,
+        table: address.table,
+        key: address.key,
         action,
     };
-    let written = db.perform(write).await;
-    written
-        .map(|_| Reply::done())
-        .map_err(|error| failure(&error))
+    db.perform(write).await.map_err(|error| failure(&error))?;
+    Ok(Reply::done())
 }
 
 /// Handles `/getentry`.

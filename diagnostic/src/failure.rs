@@ -30,56 +30,47 @@ impl Failure {
 
     /// Returns the error of a refused create.
     pub(crate) fn create(error: &WriteError) -> Self {
-        Self(
-            if let WriteError::Exists {
-                network,
-                table,
-                key,
-            } = error
-            {
-                format!(
-                    "cannot create entry in table {table} with network id {network} and key {key}, already exists"
-                )
-            } else {
-                write_refused(error)
-            },
-        )
+        let WriteError::Exists {
+            network,
+            table,
+            key,
+        } = error
+        else {
+            return Self(write_refused(error));
+        };
+        Self(format!(
+            "cannot create entry in table {table} with network id {network} and key {key}, already exists"
+        ))
     }
 
     /// Returns the error of a refused update.
     pub(crate) fn update(error: &WriteError) -> Self {
-        Self(
-            if let WriteError::Missing {
-                network,
-                table,
-                key,
-            } = error
-            {
-                format!(
-                    "cannot update entry as the entry in table {table} with network id {network} and key {key} does not exist"
-                )
-            } else {
-                write_refused(error)
-            },
-        )
+        let WriteError::Missing {
+            network,
+            table,
+            key,
+        } = error
+        else {
+            return Self(write_refused(error));
+        };
+        Self(format!(
+            "cannot update entry as the entry in table {table} with network id {network} and key {key} does not exist"
+        ))
     }
 
     /// Returns the error of a refused delete.
     pub(crate) fn delete(error: &WriteError) -> Self {
-        Self(
-            if let WriteError::Missing {
-                network,
-                table,
-                key,
-            } = error
-            {
-                format!(
-                    "cannot delete entry {table} with network id {network} and key {key} does not exist or is already being deleted"
-                )
-            } else {
-                write_refused(error)
-            },
-        )
+        let WriteError::Missing {
+            network,
+            table,
+            key,
+        } = error
+        else {
+            return Self(write_refused(error));
+        };
+        Self(format!(
+            "cannot delete entry {table} with network id {network} and key {key} does not exist or is already being deleted"
+        ))
     }
 
     /// Returns the value of a visible entry, or the error of a get without one.

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use agent::api::encryption::{RotatedHost, Rotation, RotationRequest};
+use agent::api::encryption::{Rotation, RotationRequest};
 use anyhow::Result;
 use daemon::process::print_line;
 use daemon::process::sudo::for_reader;
@@ -32,17 +32,10 @@ fn print(rotation: &Rotation) {
         (&rotation.removed, "removed"),
     ];
     let rows = groups.into_iter().flat_map(|(hosts, result)| {
-        hosts.iter().map(
-            move |RotatedHost {
-                      node,
-                      name,
-                      address,
-                      ..
-                  }| {
-                let address = address.map_or("-".to_owned(), |it| it.to_string());
-                [name.clone(), address, node.clone(), result.to_owned()]
-            },
-        )
+        hosts.iter().map(move |host| {
+            let address = host.address.map_or("-".to_owned(), |it| it.to_string());
+            [&*host.name, &address, &host.node, result].map(str::to_owned)
+        })
     });
     print_table(["NAME", "ADDRESS", "ID", "RESULT"], rows);
     print_line(&for_reader(

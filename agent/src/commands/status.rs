@@ -96,18 +96,9 @@ fn lines(status: &CodedStatus) -> Vec<String> {
 
 /// Formats a finding. Only its remedy gets `sudo`. An agent before 0.1.5 puts no quotes around the foreign parts of its text.
 fn finding(start: &str, found: &Finding, steps: &[RemedyStep]) -> Vec<String> {
-    let Finding {
-        kind,
-        text,
-        value,
-        remedy,
-    } = found;
-    let value = value.as_ref().map_or(String::new(), |it| format!(" {it}"));
-    with_remedy(
-        format!("{start}{kind}: {}{value}", phrase(text)),
-        remedy,
-        steps,
-    )
+    let value = found.value.as_ref().map(|it| format!(" {it}"));
+    let head = format!("{start}{}: {}", found.kind, phrase(&found.text));
+    with_remedy(head + &value.unwrap_or_default(), &found.remedy, steps)
 }
 
 /// Formats a note in the same way, and names its hosts unless this one is among them.

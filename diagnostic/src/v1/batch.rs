@@ -105,16 +105,10 @@ impl ToSchema for Version {}
 impl BatchWrite {
     /// Returns the key and the action, or a problem if the members do not fit together.
     fn action(self) -> Result<(Key, WriteAction), Problem> {
-        let Self {
-            op,
-            key,
-            value,
-            version,
-        } = self;
-        let key = Key::new(key).map_err(Problem::name)?;
-        let value = value.map(|value| value.0);
-        let versions = version.map(|version| vec![version.0]);
-        let action = match (op, value, versions) {
+        let key = Key::new(self.key).map_err(Problem::name)?;
+        let value = self.value.map(|value| value.0);
+        let versions = self.version.map(|version| vec![version.0]);
+        let action = match (self.op, value, versions) {
             (Op::Create, Some(value), None) => WriteAction::Create(value),
             (Op::Put, Some(value), None) => WriteAction::Put(value),
             (Op::Update, Some(value), None) => WriteAction::Update(value),

@@ -163,13 +163,8 @@ impl From<Difference> for KeyDifference {
 
 impl From<PeerCheck> for CheckedPeer {
     fn from(check: PeerCheck) -> Self {
-        let PeerCheck {
-            peer,
-            outcome,
-            hash,
-        } = check;
         let mut tables = BTreeSet::new();
-        let (name, reason, differences, is_cut) = match outcome {
+        let (name, reason, differences, is_cut) = match check.outcome {
             CheckOutcome::Equal => (OutcomeName::Equal, None, Vec::new(), false),
             CheckOutcome::Failed { reason } => {
                 (OutcomeName::Failed, Some(reason), Vec::new(), false)
@@ -185,11 +180,11 @@ impl From<PeerCheck> for CheckedPeer {
         };
         tables.extend(differences.iter().map(|it| it.table.clone()));
         Self {
-            id: peer.id.name().clone(),
-            addr: peer.addr.to_string(),
+            id: check.peer.id.name().clone(),
+            addr: check.peer.addr.to_string(),
             outcome: name,
             reason,
-            hash: hash.map(|hash| hash.to_string()),
+            hash: check.hash.map(|hash| hash.to_string()),
             tables,
             differences: differences.into_iter().map(KeyDifference::from).collect(),
             is_cut,

@@ -51,18 +51,13 @@ pub(crate) struct Replica {
 }
 
 impl From<ServiceRecord> for Replica {
-    fn from(
-        ServiceRecord {
-            record,
-            is_visible,
-            host,
-        }: ServiceRecord,
-    ) -> Self {
+    fn from(found: ServiceRecord) -> Self {
+        let record = found.record;
         Self {
             name: record.name,
-            host: host.tag(),
+            host: found.host.tag(),
             address: record.endpoint_ip,
-            is_visible,
+            is_visible: found.is_visible,
             is_ready: !record.is_service_disabled,
             labels: Labels::of_record(record.ingress_ports),
         }

@@ -70,18 +70,14 @@ impl NewNetwork {
             Subnets::new([IpNet::V4(subnet)]).ok()
         };
         let subnets = self.subnets.or_else(default_subnets);
-        let NetworkSettings {
-            mtu,
-            internal,
-            labels,
-        } = self.settings.clone();
+
         let definition = NetworkDefinition {
             name: self.name.clone(),
             vni: vni.ok_or(CreateError::Exhausted("VNI"))?,
             subnets: subnets.ok_or(CreateError::Exhausted("default subnet"))?,
-            mtu,
-            internal,
-            labels,
+            mtu: self.settings.mtu,
+            internal: self.settings.internal,
+            labels: self.settings.labels.clone(),
             unknown: BTreeMap::new(),
         };
         let definition = definition.with_options(options)?.with_swarm(swarm);
@@ -326,15 +322,11 @@ impl Definitions {
                 labels: definition.labels.clone(),
             };
             edit(&mut settings);
-            let NetworkSettings {
-                mtu,
-                internal,
-                labels,
-            } = settings;
+
             let changed = NetworkDefinition {
-                mtu,
-                internal,
-                labels,
+                mtu: settings.mtu,
+                internal: settings.internal,
+                labels: settings.labels,
                 ..definition
             };
             let changed = with_default_mtu(changed, &hosts);

@@ -174,17 +174,14 @@ impl Namespaces for OfKernel {
     }
 
     async fn route_multicast(&self, sender: &Sender) -> Result<bool, AttachError> {
-        let Sender {
-            endpoint,
-            is_preferred,
-            gateway,
-        } = sender.clone();
+        let sender = sender.clone();
         blocking(move || {
+            let endpoint = sender.endpoint;
             let mut container = open_container(&endpoint)?;
-            let is_ours = is_preferred
+            let is_ours = sender.is_preferred
                 || container
                     .way_out()
-                    .is_none_or(|it| it.is_some() && it == gateway)
+                    .is_none_or(|it| it.is_some() && it == sender.gateway)
                 || Namespace::host()?
                     .port_to(DOCKER_GATEWAY, &mut container)?
                     .is_some();

@@ -94,12 +94,8 @@ impl PortRule {
 
     /// Returns its ports of the hosts, such as `8000-8002/tcp`.
     pub(crate) fn host_ports(&self) -> String {
-        let PortConfig {
-            published_port,
-            protocol,
-            ..
-        } = self.first.config;
-        format!("{}/{}", self.range(published_port), protocol.name())
+        let ports = self.range(self.first.config.published_port);
+        format!("{ports}/{}", self.first.config.protocol.name())
     }
 
     fn range(&self, first: u16) -> String {

@@ -363,13 +363,8 @@ impl<C: Codec> Table<C> {
     #[doc(hidden)]
     #[must_use]
     pub fn unsynced(&self) -> Self {
-        let Inner {
-            node,
-            network,
-            name,
-            ..
-        } = &*self.inner;
-        node.unsynced().typed_table(network, name)
+        let it = &self.inner;
+        it.node.unsynced().typed_table(&it.network, &it.name)
     }
 
     /// Creates an entry if all live nodes of the network accept it. Returns their answers. Only for `libnetwork`, like
@@ -445,24 +440,14 @@ impl<C: Codec> Table<C> {
                 Err(error) => Decision::Reject(error.to_string()),
             }
         });
-        let Inner {
-            node,
-            network,
-            name,
-            ..
-        } = &*self.inner;
-        node.set_consent_rule(network, name, rule).await
+        let it = &self.inner;
+        it.node.set_consent_rule(&it.network, &it.name, rule).await
     }
 
     /// Watches the entries whose keys begin with `prefix`: reports the existing ones, then every change.
     pub async fn watch(&self, prefix: &str) -> Result<Watch<C>, Closed> {
-        let Inner {
-            node,
-            network,
-            name,
-            ..
-        } = &*self.inner;
-        let feed = Feed::start(node, (network, name), prefix).await?;
+        let it = &self.inner;
+        let feed = Feed::start(&it.node, (&it.network, &it.name), prefix).await?;
         Ok(Watch::new(feed))
     }
 

@@ -108,24 +108,14 @@ impl DataPath {
 
 impl<K: Kernel> Driver<K> {
     /// Checks an endpoint and writes its record.
-    pub(super) async fn register(
-        &mut self,
-        registration: Registration,
-    ) -> Result<(), RegisterError> {
-        let Registration {
-            network,
-            endpoint,
-            record,
-            access,
-            is_move,
-        } = registration;
+    pub(super) async fn register(&mut self, new: Registration) -> Result<(), RegisterError> {
+        let (network, endpoint) = (new.network, new.endpoint);
         let (watcher, reconciler) = (&mut self.watcher, &mut self.reconciler);
         watcher.follow(&network, reconciler).await;
-        let record = reconciler.check_endpoint(&network, &endpoint, record, is_move)?;
+        let record = reconciler.check_endpoint(&network, &endpoint, new.record, new.is_move)?;
         let peers = peers(&self.db, &network);
-        peers
-            .put(endpoint.as_str(), &record.encode_with(access.as_ref()))
-            .await?;
+        let value = record.encode_with(new.access.as_ref());
+        peers.put(endpoint.as_str(), &value).await?;
         // The next registration must see this one.
         let key = RecordKey::Peer(endpoint);
         watcher.refresh_record(&network, key, reconciler);

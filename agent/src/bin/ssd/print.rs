@@ -232,15 +232,9 @@ fn node_difference(node: &NodeCheck, from: &str) -> Vec<String> {
 }
 
 fn version(held: Option<&HeldVersion>) -> String {
-    let Some(HeldVersion {
-        time,
-        owner,
-        is_deleted,
-        ..
-    }) = held
-    else {
+    let Some(held) = held else {
         return "nothing".to_owned();
     };
-    let deleted = if *is_deleted { " deleted" } else { "" };
-    format!("{owner} time {time}{deleted}")
+    let deleted = if held.is_deleted { " deleted" } else { "" };
+    format!("{} time {}{deleted}", held.owner, held.time)
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use agent::api::networks::NetworkDetails;
 use agent::api::services::{ServiceChange, ServiceDetails};
 use libnetwork::services::{PortRule, Selection, ports_text};
 use overlay_sync::record::PortConfig;
@@ -20,24 +19,21 @@ pub(super) fn lines(step: &Step, present: &Present) -> Vec<String> {
         | Step::AddToSwarm(_)
         | Step::ReleasePorts(..) => None,
         Step::Encrypt(_) => Some(vec![change("encrypted", [false], [true])]),
-        Step::UpdateNetwork(name, new) => present.network(name).map(
-            |NetworkDetails {
-                 definition: old, ..
-             }| {
-                let labels = BTreeSet::from_iter(old.labels.keys().chain(new.labels.keys()));
-                let labels = labels.into_iter().map(|it| {
-                    change(
-                        &format!("label {it}"),
-                        old.labels.get(it),
-                        new.labels.get(it),
-                    )
-                });
-                [change("mtu", old.mtu, new.mtu)]
-                    .into_iter()
-                    .chain(labels)
-                    .collect()
-            },
-        ),
+        Step::UpdateNetwork(name, new) => present.network(name).map(|old| {
+            let old = &old.definition;
+            let labels = BTreeSet::from_iter(old.labels.keys().chain(new.labels.keys()));
+            let labels = labels.into_iter().map(|it| {
+                change(
+                    &format!("label {it}"),
+                    old.labels.get(it),
+                    new.labels.get(it),
+                )
+            });
+            [change("mtu", old.mtu, new.mtu)]
+                .into_iter()
+                .chain(labels)
+                .collect()
+        }),
         Step::SetFeatures(name, new) => present.network(name).map(|old| {
             vec![
                 change("isolated", new.isolated.map(|_| old.isolated), new.isolated),

@@ -161,6 +161,11 @@ pub(super) enum Action {
 type Steps = BTreeMap<String, Action>;
 
 impl Action {
+    /// Returns the step that reports a fault at once.
+    fn report(fault: Fault) -> Self {
+        Self::Report(fault, Duration::ZERO)
+    }
+
     /// Returns true if a later plan can have the same step again although it has had its effect.
     pub(super) fn is_periodic(&self) -> bool {
         matches!(
@@ -204,7 +209,7 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
     let mut steps = Steps::new();
     if facts.has_left {
         let fault = codes::controller_left().of(Subject::Program("agent".to_owned()));
-        return [("left".to_owned(), Action::Report(fault, Duration::ZERO))].into();
+        return [("left".to_owned(), Action::report(fault))].into();
     }
     for network in &memory.uninspected {
         steps.insert(
@@ -281,10 +286,7 @@ fn plan_containers(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
             let fault = inherited
                 .cause(name.as_str())
                 .of(Subject::Service(name.to_string()));
-            steps.insert(
-                format!("image/{name}"),
-                Action::Report(fault, Duration::ZERO),
-            );
+            steps.insert(format!("image/{name}"), Action::report(fault));
         }
     }
 }
@@ -321,10 +323,7 @@ fn plan_access(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
             _ => continue,
         };
         let fault = cause.of(Subject::Container(name.to_string()));
-        steps.insert(
-            format!("allow/{name}"),
-            Action::Report(fault, Duration::ZERO),
-        );
+        steps.insert(format!("allow/{name}"), Action::report(fault));
     }
 }
 
@@ -341,20 +340,12 @@ fn plan_groups(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
                 Action::FindGroup(Box::new(sender.clone())),
             );
         }
-        let Endpoint {
-            name,
-            network,
-            addresses,
-            ..
-        } = &sender.endpoint;
-        if let Some((group, own)) = group.zip(addresses.first()) {
+        let Endpoint { name, network, .. } = &sender.endpoint;
+        if let Some((group, own)) = group.zip(sender.endpoint.addresses.first()) {
             let network = services::network_name(facts.networks, network);
             let fault = codes::group_on_gateway(name, group, network, own.addr())
                 .of(Subject::Container(name.to_string()));
-            steps.insert(
-                format!("group/{}", id.number()),
-                Action::Report(fault, Duration::ZERO),
-            );
+            steps.insert(format!("group/{}", id.number()), Action::report(fault));
         }
     }
 }
@@ -430,12 +421,10 @@ fn plan_troubles(
             );
         }
     }
-    steps.extend(ended.into_iter().map(|id| {
-        (
-            format!("trouble/{id}"),
-            Action::SetTrouble(id.to_owned(), None),
-        )
-    }));
+    for id in ended {
+        let action = Action::SetTrouble(id.to_owned(), None);
+        steps.insert(format!("trouble/{id}"), action);
+    }
     if services.has_absent_hosts
         && memory
             .observed
