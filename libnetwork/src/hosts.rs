@@ -16,6 +16,7 @@ use ipnet::IpNet;
 use networkdb::NodeId;
 use networkdb::internal::Epoch;
 use networkdb::internal::engine::{MemberState, MemberStatus};
+use networkdb::internal::input::abridged;
 use serde::{Deserialize, Serialize};
 
 use crate::encryption_default::Bootstrap;
@@ -298,12 +299,7 @@ impl UpgradeNeeded {
     /// Returns the hosts as a list for the operator, such as `n2 at 192.0.2.2, n3 (down)`.
     #[must_use]
     pub fn host_list(&self) -> String {
-        let named = self.hosts.iter().take(NAMED_MAX).map(Host::to_string);
-        let named = named.collect::<Vec<_>>().join(", ");
-        match self.hosts.len().saturating_sub(NAMED_MAX) {
-            0 => named,
-            more => format!("{named} and {more} more"),
-        }
+        abridged(&self.hosts, NAMED_MAX)
     }
 }
 

@@ -10,6 +10,7 @@ use diagnostic::Client;
 use libnetwork::Networks;
 use libnetwork::fault::mask_quoted;
 use networkdb::NodeId;
+use networkdb::internal::input::abridged;
 use parking_lot::RwLock;
 
 use crate::api::hosts::Hosts;
@@ -217,14 +218,10 @@ fn unique(names: Vec<(String, String)>) -> BTreeMap<String, String> {
 /// Names hosts with a reason each; `None` if there are none.
 pub(crate) fn list_hosts(hosts: &[(&NodeId, String)]) -> Option<String> {
     let directory = current();
-    let named = hosts.iter().take(NAMED_MAX);
+    let named = hosts.iter();
     let named = named
         .map(|(node, reason)| format!("{} ({reason})", foreign(directory.host(node.as_str()))));
-    let named = named.collect::<Vec<_>>().join(", ");
-    match hosts.len().saturating_sub(NAMED_MAX) {
-        0 => (!hosts.is_empty()).then_some(named),
-        more => Some(format!("{named} and {more} more")),
-    }
+    (!hosts.is_empty()).then(|| abridged(named, NAMED_MAX))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use daemon::directory;
 use daemon::names::{foreign, line, phrase};
 use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
+use networkdb::internal::input::abridged;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -131,12 +132,7 @@ fn with_remedy(head: String, remedy: &str, steps: &[RemedyStep]) -> Vec<String> 
 
 /// Lists some hosts.
 fn named(nodes: &[String], name_of: impl Fn(&str) -> String) -> String {
-    let named = nodes.iter().take(NAMED_MAX).map(|it| foreign(&name_of(it)));
-    let named = Vec::from_iter(named).join(", ");
-    match nodes.len().saturating_sub(NAMED_MAX) {
-        0 => named,
-        more => format!("{named} and {more} more"),
-    }
+    abridged(nodes.iter().map(|it| foreign(&name_of(it))), NAMED_MAX)
 }
 
 /// Returns the verdict about all hosts, its lines, and its JSON.

@@ -10,4 +10,4 @@ pub use decode::{decode, decode_lossy};
 #[cfg(feature = "node")]
 pub use file::{FILE_BYTES_MAX, SmallFile};
 pub use secret::{HIDDEN, SECRET_REFUSED, has_secret, hide_secrets};
-pub use show::{is_plain, one_line, shell_word, shorten};
+pub use show::{abridged, is_plain, one_line, shell_word, shorten};

@@ -59,6 +59,16 @@ pub fn shorten(text: &str, bytes_max: usize) -> Cow<'_, str> {
     format!("{}[{omitted} more bytes]{}", &text[..head], &text[tail..]).into()
 }
 
+/// Joins the first `max` items with commas, and counts the others: `a, b and 3 more`.
+pub fn abridged(items: impl IntoIterator<Item = impl ToString>, max: usize) -> String {
+    let mut items = items.into_iter();
+    let named = Vec::from_iter(items.by_ref().take(max).map(|it| it.to_string())).join(", ");
+    match items.count() {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::process::Command;

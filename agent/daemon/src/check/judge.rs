@@ -10,6 +10,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use networkdb::internal::input::abridged;
 use overlay_sync::record::Protocol;
 
 use super::ends::Flow;
@@ -63,12 +64,7 @@ pub(super) fn failed(step: Step, text: String, host: Option<&str>, remedy: &str)
 
 /// Lists the first items, and counts the others.
 pub(super) fn listed(items: impl Iterator<Item = String>) -> String {
-    let items: Vec<String> = items.collect();
-    let named = items[..items.len().min(LISTED_MAX)].join(", ");
-    match items.len().saturating_sub(LISTED_MAX) {
-        0 => named,
-        more => format!("{named} and {more} more"),
-    }
+    abridged(items, LISTED_MAX)
 }
 
 fn ok(step: Step, text: &str) -> Judged {

@@ -11,6 +11,7 @@ use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
 use libnetwork::membership::life::RemoveError;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::RemovalError;
+use networkdb::internal::input::abridged;
 use networkdb::{Key, NodeName, TableName};
 use overlay_sync::DataPath;
 use overlay_sync::record::PEER_TABLE;
@@ -207,10 +208,7 @@ fn containers(db: &NetworkDb, attached: BTreeMap<Key, Option<String>>) -> Vec<St
 }
 
 fn refusal(used: &[String]) -> String {
-    let mut named = used[..used.len().min(NAMED_MAX)].join(", ");
-    if let Some(more @ 1..) = used.len().checked_sub(NAMED_MAX) {
-        named.push_str(&format!(" and {more} more"));
-    }
+    let named = abridged(used, NAMED_MAX);
     format!(
         "containers on this host use its networks: endpoint {named}. Stop the containers first, or use --force to cut them off. To \
          restart the agent, just stop it"

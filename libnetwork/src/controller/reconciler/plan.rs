@@ -5,6 +5,7 @@ use std::mem::discriminant;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use networkdb::internal::input::abridged;
 use networkdb::{Key, NetworkId};
 use overlay_sync::kernel::netns::NamespaceId;
 
@@ -492,11 +493,8 @@ fn plan_old_hosts(
         .zip(causes)
         .zip(looked.iter().flat_map(|(_, it)| it))
     {
-        if let Some((first, hosts)) = services.first().zip(hosts.as_ref()) {
-            let names = match services.len() - 1 {
-                0 => first.to_string(),
-                more => format!("{first} and {more} more"),
-            };
+        if let Some(hosts) = hosts.as_ref().filter(|_| !services.is_empty()) {
+            let names = abridged(services, 1);
             let fault = cause(names, hosts).of(Subject::Service(String::new()));
             steps.insert(
                 fault.code(),
