@@ -21,11 +21,9 @@ use libnetwork::{Name, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::report::print_json;
 use crate::commands::args::{Args, AttachArgs, DetachArgs, EndpointArgs, OutputFormat, RunArgs};
 use crate::commands::user::Account;
-
-/// Exit code if the agent did not answer.
-const EXIT_NO_ANSWER: u8 = 3;
 
 /// Exit codes of `run` for its own errors, as those of `docker run`: the sandbox cannot be created, the command cannot be
 /// executed, and it does not exist.
@@ -233,20 +231,12 @@ fn print_endpoint(endpoint: &AttachedEndpoint, output: OutputFormat) -> Result<E
             let addresses = endpoint.addresses.iter().map(|net| net.addr().to_string());
             print_line(&addresses.collect::<Vec<_>>().join(" "));
         }
-        OutputFormat::Json => {
-            let text = serde_json::to_string_pretty(endpoint);
-            print_line(&text.context("cannot format the result")?);
-        }
+        OutputFormat::Json => print_json(endpoint)?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints why a request failed, and returns the exit code.
 fn report(client: &Client, error: ClientError) -> ExitCode {
-    if let ClientError::Refused(problem) = error {
-        print_error(&problem.to_string());
-        return ExitCode::FAILURE;
-    }
-    print_error(&agent::describe(client, &error.into()));
-    ExitCode::from(EXIT_NO_ANSWER)
+    super::report::exit_code(client, Err(error.into()))
 }

@@ -19,10 +19,8 @@ use overlay_sync::reconcile::report::{NetworkReport, State};
 use overlay_sync::shim::Shim;
 use serde_json::{Value, json};
 
+use super::report::{EXIT_NO_ANSWER, no_answer};
 use crate::commands::args::{CleanupArgs, DatapathAction, RequestArgs};
-
-/// Exit code if the agent or a network could not be queried.
-const EXIT_NO_ANSWER: u8 = 3;
 
 /// Request for a network.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -59,8 +57,7 @@ async fn request(args: &RequestArgs, request: Request) -> Result<ExitCode> {
         anyhow::Ok(())
     };
     if let Err(error) = asked.await {
-        daemon::process::print_error(&agent::describe(&client, &error));
-        return Ok(ExitCode::from(EXIT_NO_ANSWER));
+        return Ok(no_answer(&client, &error));
     }
     if args.json {
         print_line(&serde_json::to_string_pretty(&all.json).context("cannot format the results")?);

@@ -13,10 +13,7 @@ use networkdb::NodeName;
 
 use crate::commands::args::{LeaveArgs, PruneArgs, RemoveArgs};
 use crate::commands::host;
-use crate::commands::report::{Refused, exit_code};
-
-/// Exit code if the agent did not answer.
-const EXIT_NO_ANSWER: u8 = 3;
+use crate::commands::report::{Refused, exit_code, no_answer};
 
 /// Runs the command.
 pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
@@ -47,10 +44,7 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Err(ClientError::Refused(problem)) => bail!("{problem}"),
-        Err(error) => {
-            print_error(&agent::describe(&client, &error.into()));
-            Ok(ExitCode::from(EXIT_NO_ANSWER))
-        }
+        Err(error) => Ok(no_answer(&client, &error.into())),
     }
 }
 

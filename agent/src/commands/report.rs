@@ -9,7 +9,7 @@ use diagnostic::{Client, ClientError};
 use serde::Serialize;
 
 /// Exit code if the agent did not answer.
-const EXIT_NO_ANSWER: u8 = 3;
+pub(crate) const EXIT_NO_ANSWER: u8 = 3;
 
 /// A request that the agent would accept without doing what the user wants. Nothing has changed.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +29,12 @@ pub(super) fn exit_code(client: &Client, done: Result<()>) -> ExitCode {
         print_error(&problem.to_string());
         return ExitCode::FAILURE;
     }
-    print_error(&agent::describe(client, &error));
+    no_answer(client, &error)
+}
+
+/// Prints why the agent has not answered, and returns the exit code for that.
+pub(crate) fn no_answer(client: &Client, error: &anyhow::Error) -> ExitCode {
+    print_error(&agent::describe(client, error));
     ExitCode::from(EXIT_NO_ANSWER)
 }
 

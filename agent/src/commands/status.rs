@@ -8,21 +8,18 @@ use agent::api::{CodedStatus, Finding, Note, RemedyStep};
 use anyhow::{Result, anyhow};
 use daemon::directory;
 use daemon::names::{foreign, line, phrase};
+use daemon::process::print_line;
 use daemon::process::sudo::for_reader;
-use daemon::process::{print_error, print_line};
 use networkdb::internal::input::abridged;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::report::print_json;
+use super::report::{no_answer, print_json};
 use super::{cluster, remedy};
 use crate::commands::args::{OutputFormat, StatusArgs};
 
 /// Time after which an agent counts as one that does not answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Exit code if the agent does not answer.
-const EXIT_NO_ANSWER: u8 = 3;
 
 /// Largest number of hosts that a line names.
 const NAMED_MAX: usize = 5;
@@ -63,10 +60,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
         .unwrap_or_else(|_| Err(late()))
     {
         Ok(answer) => answer,
-        Err(error) => {
-            print_error(&agent::describe(&client, &error));
-            return Ok(ExitCode::from(EXIT_NO_ANSWER));
-        }
+        Err(error) => return Ok(no_answer(&client, &error)),
     };
     if args.json || args.output == OutputFormat::Json {
         print_json(&json)?;

@@ -22,6 +22,7 @@ use agent::api::definitions::NetworkDefinition;
 use agent::api::{Services, Status, balanced, repair_services};
 use agent::{SHARED_SOCKET, swarm_overlays};
 use anyhow::{Context as _, Result, anyhow, bail};
+use daemon::process::print_line;
 use diagnostic::api::{Consistency, Node};
 use diagnostic::{Client, ClientError, ServerAddr};
 use serde_json::json;
@@ -279,10 +280,4 @@ async fn compare_nodes(agent: &Client, network: &str, as_json: bool) -> Result<V
 fn print_error(line: &str) {
     // Without a reader of stderr, the exit code remains.
     drop(writeln!(std::io::stderr(), "ssd: {line}"));
-}
-
-/// Prints a line on stdout.
-fn print_line(line: &str) {
-    // Without a reader of stdout, the exit code remains.
-    drop(writeln!(std::io::stdout(), "{line}"));
 }

@@ -288,31 +288,19 @@ async fn preview(client: &Client, step: &Step, file: &File) -> Result<Vec<String
 
 /// Performs a step, and returns the warnings of the agent.
 async fn perform(client: &Client, step: &Step) -> Result<Vec<String>> {
-    let network = async |call| agent::call::<NetworkDetails>(client, &call).await;
-    Ok(match step {
-        Step::CreateNetwork(new) | Step::AddToSwarm(new) => network(new.create()).await?.warnings,
-        Step::Encrypt(name) => {
-            network(NetworkDetails::encrypt(name.as_str(), false))
-                .await?
-                .warnings
-        }
-        Step::UpdateNetwork(name, settings) => {
-            network(NetworkDetails::put(name.as_str(), settings))
-                .await?
-                .warnings
-        }
-        Step::SetFeatures(name, change) => {
-            network(NetworkDetails::patch(name.as_str(), change))
-                .await?
-                .warnings
-        }
-        Step::CreateService(new) => agent::call(client, &new.create()).await?.warnings,
+    let call = match step {
+        Step::CreateNetwork(new) | Step::AddToSwarm(new) => new.create(),
+        Step::Encrypt(name) => NetworkDetails::encrypt(name.as_str(), false),
+        Step::UpdateNetwork(name, settings) => NetworkDetails::put(name.as_str(), settings),
+        Step::SetFeatures(name, change) => NetworkDetails::patch(name.as_str(), change),
+        Step::CreateService(new) => return Ok(agent::call(client, &new.create()).await?.warnings),
         Step::ReleasePorts(network, name, change) | Step::UpdateService(network, name, change) => {
             let (network, name) = (network.as_str(), name.as_str());
             let before = agent::call(client, &ServiceDetails::get(network, name)).await?;
             let after = agent::call(client, &change.put(network, name)).await?;
             let open = closing::warnings(client, &before.all_ports(), &after.all_ports()).await;
-            [after.warnings, open].concat()
+            return Ok([after.warnings, open].concat());
         }
-    })
+    };
+    Ok(agent::call(client, &call).await?.warnings)
 }

@@ -303,13 +303,9 @@ fn remove_written() -> Result<()> {
     names.retain(|name| Path::new(DIR).join(name).exists());
     // A template cannot be stopped.
     let units = names.iter().copied().filter(|it| !it.contains('@'));
-    run(
-        "systemctl",
-        &["disable", "--now"]
-            .into_iter()
-            .chain(units)
-            .collect::<Vec<_>>(),
-    )?;
+    let mut disable = vec!["disable", "--now"];
+    disable.extend(units);
+    run("systemctl", &disable)?;
     for name in names {
         remove_file(&Path::new(DIR).join(name))?;
     }

@@ -197,15 +197,10 @@ pub(super) async fn go_back(
     error: anyhow::Error,
 ) -> Result<anyhow::Error> {
     service::stop(home)?;
-    let stored = read_stored(home.dir());
-    write_stored(
-        home.dir(),
-        &Stored {
-            address: last.address,
-            named: last.named,
-            ..stored
-        },
-    )?;
+    let mut stored = read_stored(home.dir());
+    stored.address = last.address;
+    stored.named = last.named;
+    write_stored(home.dir(), &stored)?;
     home.write_config(earlier)?;
     Ok(match start_agent(home).await {
         Ok(()) => error.context("the settings are unchanged, and the agent runs again"),
@@ -234,18 +229,16 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
             .collect();
         config.insert("join".to_owned(), json!(peers));
     }
-    if let Some(wanted) = &args.flags.advertise_addr {
-        config.insert("advertise-addr".to_owned(), json!(wanted));
-    }
-    if let Some(port) = args.flags.data_path_port {
-        config.insert("data-path-port".to_owned(), json!(port));
-    }
-    if let Some(port) = args.flags.wireguard_port {
-        config.insert("wireguard-port".to_owned(), json!(port));
-    }
-    if let Some(relays) = args.flags.relay {
-        config.insert("relay".to_owned(), json!(relays));
-    }
+    let flags = [
+        ("advertise-addr", json!(args.flags.advertise_addr)),
+        ("data-path-port", json!(args.flags.data_path_port)),
+        ("wireguard-port", json!(args.flags.wireguard_port)),
+        ("relay", json!(args.flags.relay)),
+        ("ephemeral", json!(args.flags.ephemeral)),
+        ("diagnostic-changes", json!(args.flags.diagnostic_changes)),
+    ];
+    let given = flags.into_iter().filter(|(_, value)| !value.is_null());
+    config.extend(given.map(|(key, value)| (key.to_owned(), value)));
     for (key, flag, default) in [
         ("fast-path", args.flags.fast_path, false),
         ("image-labels", args.flags.image_labels, true),
@@ -267,12 +260,7 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
     if args.form == Form::Init {
         config.insert("print-token".to_owned(), json!(false));
     }
-    if let Some(is_ephemeral) = args.flags.ephemeral {
-        config.insert("ephemeral".to_owned(), json!(is_ephemeral));
-    }
-    if let Some(changes) = args.flags.diagnostic_changes {
-        config.insert("diagnostic-changes".to_owned(), json!(changes));
-    }
+
     config
 }
 

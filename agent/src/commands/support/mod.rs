@@ -14,17 +14,18 @@ mod summary;
 use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use archive::{Archive, Piece};
 use collect::Collector;
 use command::{CommandResult, Outcome, Spec};
 use daemon::names;
-use daemon::process::print_line;
 use daemon::process::signals::Signals;
+use daemon::process::{print_line, unix_time};
 use daemon::routes::info::PublicSettings;
 use daemon::settings::{read_config, system_hostname};
+use futures_util::future::join_all;
 use networkdb::internal::input::SmallFile;
 use networkdb::internal::tasks::now;
 use scrub::Scrubber;
@@ -51,7 +52,7 @@ pub(crate) async fn run(args: &SupportArgs) -> Result<ExitCode> {
 
 async fn collect(args: &SupportArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
-    let (host, time) = (system_hostname(), unix_time());
+    let (host, time) = (system_hostname(), unix_time().as_secs());
     let stamp = stamp(time);
     let name = format!("networkdb-support-{}-{stamp}", names::file(&host));
     let output = args.output.clone();
@@ -181,13 +182,8 @@ async fn add_commands(
     facts: &mut Facts,
 ) -> Result<()> {
     for some in specs.chunks(COMMANDS) {
-        let mut running = tokio::task::JoinSet::new();
-        for (index, spec) in some.iter().cloned().enumerate() {
-            running.spawn(async move { (index, spec.run(command::TIMEOUT).await) });
-        }
-        let mut results = running.join_all().await;
-        results.sort_by_key(|(index, _)| *index);
-        for (spec, (_, result)) in some.iter().zip(results) {
+        let results = join_all(some.iter().map(|spec| spec.run(command::TIMEOUT))).await;
+        for (spec, result) in some.iter().zip(results) {
             add_facts(spec, &result, facts);
             archive.add(&Piece {
                 path: format!("{dir}/{}.txt", spec.name),
@@ -239,16 +235,6 @@ fn stamp(seconds: u64) -> String {
 fn progress(line: &str) {
     // The archive is also useful without a reader of stderr.
     drop(writeln!(std::io::stderr(), "{line}"));
-}
-
-/// Returns the Unix time in seconds.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the archive contains the time of its creation"
-)]
-fn unix_time() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
 }
 
 #[cfg(test)]

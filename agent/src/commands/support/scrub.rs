@@ -76,10 +76,7 @@ fn push_clean(clean: &mut String, line: &str, is_xfrm: bool) {
     let is_boot = name.to_ascii_lowercase().ends_with("command line");
     match separator {
         Some(at) if is_sysctl || is_wireguard || is_boot => {
-            clean.push_str(&line[..=at]);
-            clean.push(' ');
-            clean.push_str(REMOVED);
-            clean.push('\n');
+            clean.extend([&line[..=at], " ", REMOVED, "\n"]);
         }
         Some(_) | None => clean.push_str(line),
     }
