@@ -371,11 +371,9 @@ fn unknown(cluster: &Cluster, named: &Named, what: &str) -> Unresolved {
                 "run: networkdb status --all",
             );
             // Containers go on without their agent.
-            step.result = if host.state == HostState::Down {
-                Outcome::Failed
-            } else {
-                Outcome::Unknown
-            };
+            if host.state != HostState::Down {
+                step.result = Outcome::Unknown;
+            }
             step
         }
         (None, _) => failed(
@@ -465,13 +463,11 @@ impl<'a> Flow<'a> {
     /// Returns the port to try in a service if none was given: a published one, or one that the container has opened.
     pub(super) fn default_port(&self, side: &Side) -> Option<(Protocol, u16)> {
         let published = self.published().next().map(|(_, target)| target);
-        let mut open = side
+        let open = side
             .servers()
-            .map(|(protocol, addr)| (addr.ip().is_loopback(), *protocol, addr.port()))
-            .collect::<Vec<_>>();
-        open.sort();
+            .map(|(protocol, addr)| (addr.ip().is_loopback(), *protocol, addr.port()));
         self.service
-            .and(published.or(open.first().map(|(_, protocol, port)| (*protocol, *port))))
+            .and(published.or(open.min().map(|(_, protocol, port)| (protocol, port))))
     }
 
     /// Returns the published ports of the target, each with the port of the container.

@@ -62,6 +62,13 @@ pub(super) fn failed(step: Step, text: String, host: Option<&str>, remedy: &str)
     failed
 }
 
+/// Returns a step whose result is not known, because a host has not answered.
+fn undecided(step: Step, text: String, host: &str, remedy: &str) -> Box<CheckStep> {
+    let mut undecided = failed(step, text, Some(host), remedy);
+    undecided.result = Outcome::Unknown;
+    Box::new(undecided)
+}
+
 /// Lists the first items, and counts the others.
 pub(super) fn listed(items: impl Iterator<Item = String>) -> String {
     abridged(items, LISTED_MAX)
@@ -158,14 +165,8 @@ impl<'a> Observed<'a> {
         made.as_ref().map_err(|reason| {
             let (name, host) = (&by.name, self.host(by));
             let text = format!("{host} has not probed {name}: {reason}");
-            let mut step = failed(
-                step,
-                text,
-                Some(host),
-                "try again; if this lasts, run: networkdb status --all",
-            );
-            step.result = Outcome::Unknown;
-            Box::new(step)
+            let remedy = "try again; if this lasts, run: networkdb status --all";
+            undecided(step, text, host, remedy)
         })
     }
 
@@ -366,14 +367,8 @@ impl<'a> Observed<'a> {
                 "{text}, which may be on {}; that host does not answer",
                 silent.name
             );
-            let mut unknown = failed(
-                step,
-                text,
-                Some(&silent.name),
-                "run: networkdb status --all",
-            );
-            unknown.result = Outcome::Unknown;
-            return Err(Box::new(unknown));
+            let remedy = "run: networkdb status --all";
+            return Err(undecided(step, text, &silent.name, remedy));
         }
         Ok(())
     }
