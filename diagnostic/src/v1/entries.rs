@@ -110,10 +110,7 @@ pub(crate) struct NewValue {
 
 impl RawQuery {
     fn is_raw(&self) -> bool {
-        match self.raw {
-            Flag::Off => false,
-            Flag::Bare | Flag::On => true,
-        }
+        !matches!(self.raw, Flag::Off)
     }
 }
 

@@ -215,7 +215,7 @@ impl Driver for Bridge {
     }
 }
 
-fn gateways(subnets: Option<Subnets>) -> impl Iterator<Item = IpNet> {
+pub(super) fn gateways(subnets: Option<Subnets>) -> impl Iterator<Item = IpNet> {
     let subnets = subnets.into_iter();
     subnets.flat_map(|subnets| subnets.addresses(GATEWAY).collect::<Vec<_>>())
 }

@@ -48,9 +48,6 @@ const ANSWER_MAX: Duration = Duration::from_secs(30);
 /// Largest answer.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// Offset of the gateway in each subnet.
-const GATEWAY: u32 = 1;
-
 /// Connects containers through a network plugin for Docker.
 #[derive(Debug)]
 pub struct Remote {
@@ -287,9 +284,7 @@ impl Driver for Remote {
             let internal = "com.docker.network.internal".to_owned();
             create.options.insert(internal, true.into());
         }
-        let subnets = network.subnets.into_iter();
-        let gateways = subnets.flat_map(|subnets| subnets.addresses(GATEWAY).collect::<Vec<_>>());
-        for gateway in gateways {
+        for gateway in super::bridge::gateways(network.subnets) {
             let pools = match gateway {
                 IpNet::V4(_) => &mut create.ipv4_data,
                 IpNet::V6(_) => &mut create.ipv6_data,

@@ -170,9 +170,8 @@ impl NetworkDb {
 impl Inspected {
     /// Drops differences that the previous comparison did not find.
     fn retain_repeated(self, before: Option<&Self>) -> Self {
-        let is_repeated = |difference: &Difference| match before {
-            Some(before) => before.differences.contains(difference) || before.is_cut,
-            None => true,
+        let is_repeated = |difference: &Difference| {
+            before.is_none_or(|before| before.differences.contains(difference) || before.is_cut)
         };
         let differences = self.differences.into_iter().filter(is_repeated);
         Self {

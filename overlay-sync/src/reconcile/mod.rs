@@ -513,12 +513,10 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Returns the keys of all records in use of a network.
     pub(crate) fn record_keys(&self, network: &NetworkId) -> Vec<RecordKey> {
-        match self.networks.get(network) {
-            Some(AttachedNetwork::Running(network)) => network.record_keys(),
-            Some(AttachedNetwork::Unconfigured | AttachedNetwork::Refused { .. }) | None => {
-                Vec::new()
-            }
-        }
+        let Some(AttachedNetwork::Running(network)) = self.networks.get(network) else {
+            return Vec::new();
+        };
+        network.record_keys()
     }
 
     /// Checks the record of an endpoint of this host, and returns the one to write. `is_move` allows the endpoint to take

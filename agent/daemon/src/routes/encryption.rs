@@ -75,21 +75,16 @@ async fn get_encryption(State(rpc): State<Rpc>) -> Result<Json<Encryption>, Prob
 ))]
 async fn get_contacts(State(rpc): State<Rpc>) -> Result<Json<Contacts>, Problem> {
     let membership = &rpc.parts.definitions.membership;
-    let mut contacts = Contacts {
-        inner_address: membership.is_inner(),
-        ..Contacts::default()
-    };
-    contacts.addresses = membership
-        .map()
-        .join_addresses()
-        .iter()
-        .map(ToString::to_string)
-        .collect();
+    let inner_address = membership.is_inner();
+    let addresses = membership.map().join_addresses();
     let of_token = membership.token_addresses();
-    contacts.members = of_token.members.iter().map(ToString::to_string).collect();
-    contacts.further = of_token.further;
-    contacts.never_joined = !membership.has_cluster().await?;
-    Ok(Json(contacts))
+    Ok(Json(Contacts {
+        inner_address,
+        addresses: addresses.iter().map(ToString::to_string).collect(),
+        members: of_token.members.iter().map(ToString::to_string).collect(),
+        further: of_token.further,
+        never_joined: !membership.has_cluster().await?,
+    }))
 }
 
 /// Selects whether every new network of the cluster is encrypted.

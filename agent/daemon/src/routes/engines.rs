@@ -21,6 +21,8 @@ enum EngineName {
     Cni,
 }
 
+const ALL: [EngineName; 3] = [EngineName::Docker, EngineName::Podman, EngineName::Cni];
+
 /// Path parameters of an engine.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
@@ -75,11 +77,7 @@ async fn connect(State(parts): State<Parts>) -> Result<StatusCode, Problem> {
     (status = 409, description = "Containers use the networks, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn remove(State(parts): State<Parts>) -> Result<StatusCode, Problem> {
-    remove_from(
-        &parts,
-        &[EngineName::Docker, EngineName::Podman, EngineName::Cni],
-    )
-    .await
+    remove_from(&parts, &ALL).await
 }
 
 /// Removes the networks of the cluster from one engine of this host.
@@ -98,8 +96,7 @@ async fn remove_one(
 /// Removes the networks from all of some engines, or gives them back.
 async fn remove_from(parts: &Parts, engines: &[EngineName]) -> Result<StatusCode, Problem> {
     let (docker, plugged) = (parts.docker()?, parts.plugged()?);
-    let [of_docker, of_podman, of_cni] =
-        [EngineName::Docker, EngineName::Podman, EngineName::Cni].map(|it| engines.contains(&it));
+    let [of_docker, of_podman, of_cni] = ALL.map(|it| engines.contains(&it));
     if let Some(user) = plugged
         .endpoints(PluginEngine::Cni)
         .first()

@@ -88,19 +88,15 @@ async fn create(
             uses: asked.uses,
         };
         match change::<Issued>(&rpc, node, request).await? {
-            Ok(Issued {
-                record,
-                addresses,
-                fingerprint,
-            }) => {
-                let mut issued = IssuedInvitation::default();
-                (issued.invitation, issued.addresses) = (describe(node, &record), addresses);
-                (issued.issuer_tag, issued.key_id) =
-                    (node.tag().to_string(), format!("{:08x}", record.key));
-                issued.issuer_fingerprint =
-                    fingerprint.map(|it| format!("{:032x}", u128::from_be_bytes(it.0)));
-                issued.behind_nat = behind_nat && node == own;
-                return Ok(Json(issued));
+            Ok(issued) => {
+                return Ok(Json(IssuedInvitation {
+                    invitation: describe(node, &issued.record),
+                    issuer_tag: node.tag().to_string(),
+                    issuer_fingerprint: issued.fingerprint.map(|it| hex::encode(it.0)),
+                    key_id: format!("{:08x}", issued.record.key),
+                    addresses: issued.addresses,
+                    behind_nat: behind_nat && node == own,
+                }));
             }
             Err(reason) => failures.push((node, reason)),
         }
@@ -184,25 +180,21 @@ async fn issuers(rpc: &Rpc) -> Result<Vec<NodeId>, Problem> {
 }
 
 fn describe(issuer: &NodeId, record: &Record) -> Invitation {
-    let mut invitation = Invitation {
-        id: show(record.number),
-        ..Invitation::default()
-    };
-    invitation.issuer = directory::current().host(issuer.as_str()).to_owned();
-    invitation.state = match record.end() {
+    let state = match record.end() {
         None => "open",
         Some(End::Used) => "used",
         Some(End::Expired) => "expired",
         Some(End::Revoked) => "revoked",
         Some(End::Rotated) => "rotated",
+    };
+    let host = |(ip, name): &(_, String)| format!("{ip} {}", shown(name));
+    Invitation {
+        id: show(record.number),
+        issuer: directory::current().host(issuer.as_str()).to_owned(),
+        state: state.to_owned(),
+        expires: record.expires,
+        uses: record.uses,
+        used: record.used,
+        used_by: record.hosts.iter().map(host).collect(),
     }
-    .to_owned();
-    (invitation.expires, invitation.uses, invitation.used) =
-        (record.expires, record.uses, record.used);
-    invitation.used_by = record
-        .hosts
-        .iter()
-        .map(|(ip, name)| format!("{ip} {}", shown(name)))
-        .collect();
-    invitation
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use diagnostic::{Access, Extras, Running, Server, Tls, TlsFiles, Tokens, UnixSocketError};
+use futures_util::future::OptionFuture;
 use networkdb::internal::node::NetworkDb;
 use tracing::{info, warn};
 
@@ -308,18 +309,9 @@ impl DiagnosticServer {
         if running.is_some() {
             info!("Disabling the diagnostic server");
         }
-        tokio::join!(
-            async {
-                if let Some(running) = running {
-                    running.stop().await
-                }
-            },
-            async {
-                if let Some(socket) = socket {
-                    socket.stop().await
-                }
-            },
-        );
+        let running = OptionFuture::from(running.map(Running::stop));
+        let socket = OptionFuture::from(socket.map(Running::stop));
+        tokio::join!(running, socket);
     }
 }
 

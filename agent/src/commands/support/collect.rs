@@ -107,17 +107,11 @@ impl<'a> Collector<'a> {
 
     async fn network(&mut self, name: &str) -> Result<()> {
         let dir = format!("networks/{}", names::file(name));
-        let network = self
-            .resource(&format!("{dir}/network"), &Network::get(name))
-            .await?;
-        let peers = self
-            .resource(&format!("{dir}/peers"), &Peers::get(name))
-            .await?;
-        self.resource(&format!("{dir}/digest"), &Digest::get(name))
-            .await?;
-        let tables = self
-            .resource(&format!("{dir}/tables"), &Tables::get(name))
-            .await?;
+        let file = |name: &str| format!("{dir}/{name}");
+        let network = self.resource(&file("network"), &Network::get(name)).await?;
+        let peers = self.resource(&file("peers"), &Peers::get(name)).await?;
+        self.resource(&file("digest"), &Digest::get(name)).await?;
+        let tables = self.resource(&file("tables"), &Tables::get(name)).await?;
         let tables = tables.map_or(Vec::new(), |tables| tables.tables);
         let nid = utf8_percent_encode(name, UNRESERVED);
         for path in ["networkpeers", "networkstats"] {
@@ -126,8 +120,7 @@ impl<'a> Collector<'a> {
         }
         for table in &tables {
             let (table, entries) = (table.table.as_str(), table.entries);
-            self.table(&format!("{dir}/tables"), name, table, entries)
-                .await?;
+            self.table(&file("tables"), name, table, entries).await?;
         }
         let check = Consistency::get(name, None);
         let consistency = if self.start.elapsed() > CHECKS_TIMEOUT {
@@ -137,7 +130,7 @@ impl<'a> Collector<'a> {
             );
             None
         } else {
-            self.resource(&format!("{dir}/consistency"), &check).await?
+            self.resource(&file("consistency"), &check).await?
         };
         self.facts.networks.push(NetworkFacts {
             name: name.to_owned(),

@@ -94,8 +94,7 @@ async fn check_overlays(archive: &mut Archive, facts: &mut Facts, redact: bool) 
             let service = it
                 .service
                 .as_ref()
-                .map(|name| format!("service {name}: "))
-                .unwrap_or_default();
+                .map_or(String::new(), |name| format!("service {name}: "));
             findings.push(format!(
                 "{subject}: {service}{}; run: {}",
                 it.text, it.repair

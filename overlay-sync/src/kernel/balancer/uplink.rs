@@ -111,10 +111,7 @@ impl Uplinks {
         if closed.is_empty() && self.ports_of(number).next().is_none() {
             return failures;
         }
-        let subnets = self.scopes.get(network).map(|it| it.subnets.clone());
-        self.rules
-            .subnets
-            .insert(number, subnets.unwrap_or_default());
+        self.pass_subnets(network, number);
         let reserved = self
             .reserved
             .iter()
@@ -151,10 +148,7 @@ impl Uplinks {
         if taken.is_empty() {
             return Ok(());
         }
-        let subnets = self.scopes.get(network).map(|it| it.subnets.clone());
-        self.rules
-            .subnets
-            .insert(number, subnets.unwrap_or_default());
+        self.pass_subnets(network, number);
         create_link(
             host,
             namespace,
@@ -166,6 +160,12 @@ impl Uplinks {
             self.reserved.entry(port).and_modify(|it| it.0 = forward);
         }
         Ok(())
+    }
+
+    /// Gives the rules the subnets behind an uplink.
+    fn pass_subnets(&mut self, network: &NetworkId, uplink: UplinkNumber) {
+        let subnets = self.scopes.get(network).map(|it| it.subnets.clone());
+        *self.rules.subnets.entry(uplink).or_default() = subnets.unwrap_or_default();
     }
 
     fn is_elsewhere(&self, port: Published, number: UplinkNumber) -> bool {

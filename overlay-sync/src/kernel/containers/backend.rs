@@ -205,18 +205,12 @@ fn udp_listeners(family: u8) -> io::Result<Vec<SocketAddr>> {
     };
     let parse = |line: &str| {
         let mut words = line.split_whitespace().skip(1);
-        let ((ip, port), _) = (
-            words.next()?.split_once(':')?,
-            words.next().filter(|it| it.ends_with(":0000"))?,
-        );
-        let words = (0..ip.len())
-            .step_by(8)
-            .map(|at| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok());
-        let bytes: Vec<u8> = words
-            .collect::<Option<Vec<_>>>()?
-            .into_iter()
-            .flat_map(u32::to_ne_bytes)
-            .collect();
+        let (ip, port) = words.next()?.split_once(':')?;
+        words.next().filter(|it| it.ends_with(":0000"))?;
+        // The kernel prints each word of the address as a number.
+        let printed = hex::decode(ip).ok()?;
+        let words = printed.as_chunks().0.iter();
+        let bytes = Vec::from_iter(words.flat_map(|it| u32::from_be_bytes(*it).to_ne_bytes()));
         let (ip, port) = (
             parse_ip(&bytes)?.to_canonical(),
             u16::from_str_radix(port, 16).ok()?,

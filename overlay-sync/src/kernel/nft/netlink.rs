@@ -98,13 +98,9 @@ pub(super) fn content(table: (u8, &str), ignored: &str) -> Result<Vec<u8>, Reque
             name.filter(|name| name == b"counter\0")
                 .unwrap_or(expression)
         });
-        Some(
-            [find_attribute(rule, RULE_CHAIN)?]
-                .into_iter()
-                .chain(expressions)
-                .collect::<Vec<_>>()
-                .concat(),
-        )
+        let mut bytes = find_attribute(rule, RULE_CHAIN)?.to_vec();
+        bytes.extend(expressions.flatten());
+        Some(bytes)
     };
     let objects = [
         dump(GET_TABLE, table, |it| select(it, &TABLE_CONTENT))?,
@@ -179,15 +175,10 @@ fn dump<T>(
     };
     let request = request(kind, family, &[(TABLE, table)]);
     let socket = Socket::open_netfilter().map_err(RequestError::from);
+    let absent = [Errno::PROTONOSUPPORT, Errno::INVAL, Errno::NOENT];
     match socket.and_then(|mut socket| socket.dump(request, parse)) {
         // The kernel has no nftables, or the table is missing.
-        Err(error)
-            if [Errno::PROTONOSUPPORT, Errno::INVAL, Errno::NOENT]
-                .iter()
-                .any(|it| error.is(*it)) =>
-        {
-            Ok(Vec::new())
-        }
+        Err(error) if absent.iter().any(|it| error.is(*it)) => Ok(Vec::new()),
         found => found,
     }
 }

@@ -227,7 +227,8 @@ impl OpenNamespace {
         if bridge.has_wrong_options {
             requests.extend(links::restore_bridge_options(bridge.index));
         }
-        let mut repair = |link: &Link, name: String, mut changes: Vec<LinkAttribute>| {
+        let mut repair = |link: &Link, name: String, change: Option<LinkAttribute>| {
+            let mut changes = Vec::from_iter(change);
             if link.name != name {
                 changes.push(LinkAttribute::IfName(name));
             }
@@ -243,18 +244,10 @@ impl OpenNamespace {
         };
         let is_moved = !bridge.has_derived_address(device);
         let address = is_moved.then(|| links::bridge_address(device));
-        repair(
-            &bridge,
-            bridge_name(device.vni),
-            address.into_iter().collect(),
-        );
+        repair(&bridge, bridge_name(device.vni), address);
         let is_port = vxlan.master == bridge.index;
         let enslave = (!is_port).then_some(LinkAttribute::Controller(bridge.index));
-        repair(
-            &vxlan,
-            vxlan_name(device.vni),
-            enslave.into_iter().collect(),
-        );
+        repair(&vxlan, vxlan_name(device.vni), enslave);
         requests.extend(self.update_link_local(&bridge, device)?);
         requests.extend(self.update_gateways(&bridge, device)?);
         self.socket.request_all(requests)?;

@@ -372,24 +372,16 @@ impl Kernel for NetlinkKernel {
         let mut first = 0;
         // Consecutive operations on rows are sent together.
         for run in ops.chunk_by(|a, b| is_row(a) && is_row(b)) {
-            match run {
-                [op] if !is_row(op) => {
-                    let error = self.apply_single(network, op).err();
-                    failures.extend(error.map(|error| OpFailure {
-                        index: first,
-                        error,
-                    }));
-                }
-                rows => match self.apply_rows(network, rows, first) {
-                    Ok(found) => failures.extend(found),
-                    Err(error) => {
-                        let all = (first..).zip(rows);
-                        failures.extend(all.map(|(index, _)| OpFailure {
-                            index,
-                            error: error.clone(),
-                        }));
-                    }
-                },
+            let applied = match run {
+                [op] if !is_row(op) => self.apply_single(network, op).map(|()| Vec::new()),
+                rows => self.apply_rows(network, rows, first),
+            };
+            match applied {
+                Ok(found) => failures.extend(found),
+                Err(error) => failures.extend((first..first + run.len()).map(|index| OpFailure {
+                    index,
+                    error: error.clone(),
+                })),
             }
             first += run.len();
         }
@@ -528,29 +520,24 @@ fn read_segments(
 
 /// Returns the defects of a segment's devices.
 fn faults(vxlan: &Link, bridge: Option<&Link>, device: &Device) -> BTreeSet<DeviceFault> {
-    let mut faults = BTreeSet::new();
-    let mut add_if = |is_present: bool, fault| {
-        if is_present {
-            faults.insert(fault);
-        }
-    };
-    add_if(!vxlan.is_up, DeviceFault::VxlanDown);
-    add_if(vxlan.name != vxlan_name(device.vni), DeviceFault::Renamed);
-    match bridge {
-        None => add_if(true, DeviceFault::NoBridge),
-        Some(bridge) => {
-            add_if(!bridge.is_up, DeviceFault::BridgeDown);
-            add_if(vxlan.master != bridge.index, DeviceFault::NotEnslaved);
-            add_if(vxlan.mtu != bridge.mtu, DeviceFault::MtuMismatch);
-            add_if(
-                !bridge.has_derived_address(device),
-                DeviceFault::AddressMismatch,
-            );
-            add_if(bridge.has_wrong_options, DeviceFault::WrongOptions);
-            add_if(bridge.settings.are_wrong(), DeviceFault::WrongSettings);
-        }
+    let mut checks = vec![
+        (!vxlan.is_up, DeviceFault::VxlanDown),
+        (vxlan.name != vxlan_name(device.vni), DeviceFault::Renamed),
+        (bridge.is_none(), DeviceFault::NoBridge),
+    ];
+    if let Some(bridge) = bridge {
+        let has_address = bridge.has_derived_address(device);
+        checks.extend([
+            (!bridge.is_up, DeviceFault::BridgeDown),
+            (vxlan.master != bridge.index, DeviceFault::NotEnslaved),
+            (vxlan.mtu != bridge.mtu, DeviceFault::MtuMismatch),
+            (!has_address, DeviceFault::AddressMismatch),
+            (bridge.has_wrong_options, DeviceFault::WrongOptions),
+            (bridge.settings.are_wrong(), DeviceFault::WrongSettings),
+        ]);
     }
-    faults
+    let present = checks.into_iter().filter(|(is_present, _)| *is_present);
+    present.map(|(_, fault)| fault).collect()
 }
 
 /// Removes a device that blocks this VNI and port if it belongs to a network that is unused in this run. Returns true
