@@ -5,13 +5,12 @@
 
 mod events;
 
-use std::fmt;
-use std::io;
 use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Full};

@@ -16,9 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::definitions::Name;
 use crate::ports::PublishedPort;
-use crate::services::Labels;
-use crate::services::Member;
 use crate::services::access::Claimed;
+use crate::services::{Labels, Member};
 
 /// Network namespace of this host.
 pub(crate) const HOST: &str = "/proc/self/ns/net";

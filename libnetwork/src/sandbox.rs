@@ -1,12 +1,11 @@
 //! Sandboxes: network namespaces for programs, with their own host name and files in `/etc`.
 
 use std::fmt::Write as _;
-use std::fs;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::{fs, io};
 
 use networkdb::internal::input::SmallFile;
 use overlay_sync::kernel::container::Namespace;

@@ -5,9 +5,8 @@
 //! default MTU is the one that fits all hosts.
 
 use ipnet::IpNet;
-use overlay_sync::kernel::exposed;
 use overlay_sync::kernel::routes::Route;
-use overlay_sync::kernel::wireguard;
+use overlay_sync::kernel::{exposed, wireguard};
 use overlay_sync::relay::is_inner;
 
 use crate::addresses::{Subnets, overlap};

@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use diagnostic::Families;
 use libnetwork::dns::NameServer;
-use networkdb::internal::NetworkDb;
-use networkdb::internal::tasks;
 use networkdb::internal::tasks::now;
+use networkdb::internal::{NetworkDb, tasks};
 use overlay_sync::pace::Pace;
 use overlay_sync::shim::Shim;
 use tokio::sync::watch;

@@ -14,8 +14,7 @@ use daemon::directory;
 use daemon::names::{argument, line, shown};
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
-use libnetwork::services::Selection;
-use libnetwork::services::{Port, Ports};
+use libnetwork::services::{Port, Ports, Selection};
 use networkdb::NetworkId;
 
 use super::args::{CreateServiceArgs, Mode, OutputFormat, Scope, ServiceAction, UpdateServiceArgs};

@@ -2,9 +2,8 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use networkdb::NetworkError;
 use networkdb::internal::node::{JoinProgress, NetworkDb};
-use networkdb::{NetworkId, NodeName, TableName};
+use networkdb::{NetworkError, NetworkId, NodeName, TableName};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -5,24 +5,21 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use networkdb::internal::tasks::blocking;
-use networkdb::internal::tasks::now;
+use networkdb::internal::tasks::{blocking, now};
 use networkdb::{NetworkId, WriteError};
 use overlay_sync::driver::{BrokenTunnels, Ended};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
 use overlay_sync::kernel::{KernelError, wireguard};
 use overlay_sync::network::overlay_mtu;
 use overlay_sync::pace::{Pace, Turn, thread_time};
-use overlay_sync::relay;
-use overlay_sync::{DataPath, NetworkConfig};
+use overlay_sync::{DataPath, NetworkConfig, relay};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use super::Definitions;
 use crate::definitions::{NetworkDefinition, Networks};
-use crate::fault::report;
-use crate::fault::{Fault, Subject, codes};
+use crate::fault::{Fault, Subject, codes, report};
 use crate::life::Life;
 use crate::membership::HostEntry;
 use crate::network::Network;

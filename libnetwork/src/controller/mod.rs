@@ -28,8 +28,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use networkdb::internal::NetworkDb;
-use networkdb::internal::tasks;
+use networkdb::internal::{NetworkDb, tasks};
 use networkdb::{Codec, Db, Key, NetworkId, Table};
 use parking_lot::RwLock;
 use sha2::{Digest as _, Sha256};

@@ -2,15 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
-use networkdb::internal::tasks;
+use networkdb::internal::{NetworkDb, tasks};
 use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch};
 use overlay_sync::driver::{Balancing, DataPathError, InterfaceWatch, RegisterError};
 use overlay_sync::kernel::container::{Interface, Namespace};
@@ -19,17 +17,15 @@ use overlay_sync::kernel::{bridge_name, exposed};
 use overlay_sync::reconcile::QueryError;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
 use overlay_sync::rules::Access;
-use overlay_sync::service::source::is_balancer;
-use overlay_sync::service::source::record_key;
+use overlay_sync::service::source::{is_balancer, record_key};
 use overlay_sync::{DataPath, Mac, PeerRecord};
 use tokio::net::TcpSocket;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::Knock;
 use super::macs::{self, Macs};
 use super::records::{further_keys, publish_names, record_keys};
-use super::{Change, Driver, Gateway, Network, RefusedPorts, blocking, open, port_name};
+use super::{Change, Driver, Gateway, Knock, Network, RefusedPorts, blocking, open, port_name};
 use crate::attach_error::{AttachError, DetachError};
 use crate::cluster::leases::{Addresses, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};

@@ -21,8 +21,7 @@ use super::{Closed, NetworkDb, Peer};
 use crate::engine::StreamId;
 use crate::id::NodeTag;
 use crate::keyring::KeyId;
-use crate::wire::frame::FRAME_BYTES_MAX;
-use crate::wire::frame::SealError;
+use crate::wire::frame::{FRAME_BYTES_MAX, SealError};
 
 /// A gossip message of type 140 without data. Earlier versions skip it, and never respond.
 pub(super) const OPENING: &[u8] = &[8, 140, 1];

@@ -19,10 +19,9 @@ use super::member_signal::MemberSignal;
 use super::report::{Report, log_progress};
 use super::shared::SharedEngine;
 use super::table_limits::TableLimits;
-use super::tcp;
 use super::udp::SealedSocket;
 use super::watch::{WatchEvent, Watcher};
-use super::{NodeStatus, Refusals, StopReason, Timings};
+use super::{NodeStatus, Refusals, StopReason, Timings, tcp};
 use crate::engine::{
     Accepted, Answers, ConsentError, ConsentRule, Engine, Input, Inspected, JoinProgress,
     MemberStatus, NetworkError, NetworkStats, Output, Question, RecordName, RemovalError,

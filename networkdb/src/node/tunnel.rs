@@ -3,10 +3,9 @@
 //! A program can give its node a [`Tunnel`]: another network stack in which the node has the same address. The node then has its ports
 //! in both, and the tunnel selects the one for each destination. Messages, seals and limits are the same.
 
-use std::fmt;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite};

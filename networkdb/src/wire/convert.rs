@@ -6,13 +6,11 @@ use bytes::{BufMut as _, BytesMut};
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, int32};
 
-use super::batch;
 use super::cluster::{
     answer, answer_of, attachment, attachment_of, attachments, attachments_of, call, call_of, node,
     node_of, push_pull, push_pull_of,
 };
 use super::confirm::{self, release_of, request_of, response_of};
-use super::consent;
 use super::proto::{self, MessageType};
 use super::refusal::{refusal, refusal_of};
 use super::sync::{narrow, narrow_of, offer, offer_of, ranges, ranges_of};
@@ -20,6 +18,7 @@ use super::{
     Body, Bytes, Digest, Digests, DigestsKind, Key, LamportTime, Message, NetworkId, NodeId, Stamp,
     TableName, TableRecord, WireError, WriteKind,
 };
+use super::{batch, consent};
 use crate::id::{NodeName, NodeTag, Version};
 use crate::record::{EXPIRED, EXTRA_BYTES_MAX, value_hash};
 

@@ -6,8 +6,7 @@ use std::net::IpAddr;
 
 use diagnostic::{Call, Method};
 use libnetwork::Name;
-use libnetwork::services::Selection;
-use libnetwork::services::{Check, PortRule, Ports};
+use libnetwork::services::{Check, PortRule, Ports, Selection};
 use overlay_sync::record::PortConfig;
 use overlay_sync::service::Scheduler;
 use serde::{Deserialize, Deserializer, Serialize};

@@ -29,8 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
-use networkdb::internal::tasks;
+use networkdb::internal::{NetworkDb, tasks};
 use networkdb::{Closed, Key, NetworkError, NetworkId, NodeName, Raw, Table, Watch, WriteError};
 use overlay_sync::service::source::is_balancer;
 use tokio::sync::{Mutex, mpsc};

@@ -4,10 +4,9 @@
 //! with any number. It answers with an ACK (RFC 5961, section 4), and whoever gets that instead of the target resets the connection.
 
 use std::fs::File;
-use std::io;
 use std::net::SocketAddr;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::warn;

@@ -2,9 +2,8 @@
 //!
 //! The limits are shared by all network namespaces, and only a process in the first one can change them.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour_table::NeighbourTableMessage;

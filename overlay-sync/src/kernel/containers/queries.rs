@@ -6,10 +6,9 @@
 //! Docker does the same for its own name server, with later rules. Our rules let the packets of one source address pass, so that
 //! these reach Docker's name server at whichever ports it has.
 
-use std::fs;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
+use std::{fs, io};
 
 use socket2::{Domain, Socket, Type};
 use tracing::info;

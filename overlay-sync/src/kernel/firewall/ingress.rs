@@ -12,14 +12,13 @@ pub(in crate::kernel) use self::elements::{Forward, Ports};
 use super::paths::HostPaths;
 use super::ports::TRANSLATED;
 use super::{LARGEST_HOP_LIMIT, can_rewrite_headers, flows, forwarding, host};
-use crate::kernel::KernelError;
 use crate::kernel::host::ports::ForwardedPort;
 use crate::kernel::host::uplink::{UPLINK_PREFIX, UPLINK_RANGES, UplinkNumber};
-use crate::kernel::nft;
 use crate::kernel::nft::netlink::{INET, chains, held_elements};
 use crate::kernel::nft::table::{Table, element_changes, header, set_for};
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::kernel::sys::{addresses, links, settings};
+use crate::kernel::{KernelError, nft};
 use crate::record::Protocol;
 use crate::service::Published;
 

@@ -21,12 +21,11 @@ use super::can_rewrite_headers;
 use super::exposed::FROM_HOST;
 use super::paths::{HostPaths, Paths};
 use crate::kernel::host::uplink::UPLINK_PREFIX;
-use crate::kernel::nft;
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::sets;
 use crate::kernel::nft::table::{self, Table, set_of};
 use crate::kernel::sys::socket::RequestError;
-use crate::kernel::{ActualSegment, Op};
+use crate::kernel::{ActualSegment, Op, nft};
 use crate::mac::Mac;
 use crate::vni::Vni;
 

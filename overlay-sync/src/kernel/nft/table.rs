@@ -10,8 +10,7 @@ use std::net::IpAddr;
 use rustix::io::Errno;
 
 use super::generation::{self, TableWatch};
-use super::netlink;
-use super::{apply, keyword, removal};
+use super::{apply, keyword, netlink, removal};
 use crate::kernel::sys::socket::RequestError;
 
 /// Start of the name of the chain that has the checksum.

@@ -15,12 +15,11 @@ use tracing::info;
 use super::announcements::Unusual;
 use crate::kernel::Device;
 use crate::kernel::firewall::rules::{Held, Rules};
-use crate::kernel::sys::addresses;
 use crate::kernel::sys::addresses::unspecified;
-use crate::kernel::sys::gro;
 use crate::kernel::sys::links::{self, LOOPBACK, Link, bridge_name, vxlan_name};
 use crate::kernel::sys::netns::{self, NamespaceId, Namespaces};
 use crate::kernel::sys::socket::{Request, RequestError, Socket};
+use crate::kernel::sys::{addresses, gro};
 use crate::mac::Mac;
 use crate::vni::Vni;
 

@@ -5,9 +5,8 @@
 //! for an acknowledgement. Other requests are answered only if they fail; the sequence number identifies them.
 
 use std::cell::RefCell;
-use std::fmt;
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkHeader,

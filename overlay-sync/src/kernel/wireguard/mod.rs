@@ -17,12 +17,11 @@ mod relay;
 mod userspace;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::fs::File;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use networkdb::NetworkId;
 use networkdb::internal::identity::ExchangeKey;
