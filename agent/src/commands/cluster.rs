@@ -129,11 +129,8 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
         networks.extend(found);
     }
     let is_asked = |node: &String| nodes.is_empty() || nodes.contains(node);
-    for last in cluster
-        .hosts
-        .iter_mut()
-        .flat_map(|it| &mut it.last_containers)
-    {
+    let hosts = cluster.hosts.iter_mut();
+    for last in hosts.flat_map(|it| &mut it.last_containers) {
         last.retain(|it| networks.is_empty() || networks.contains(&it.network));
     }
     warn_of_silent(cluster.hosts.iter().filter(|it| is_asked(&it.node)));

@@ -182,11 +182,8 @@ impl Definitions {
         );
         rivals.update(found, published, self.node.status().await?.uptime);
         let mut missing: BTreeSet<&Listener> = rivals.0.keys().collect();
-        for entry in stored
-            .iter()
-            .filter(|it| !missing.remove(&it.value))
-            .collect::<Vec<_>>()
-        {
+        let stale = stored.iter().filter(|it| !missing.remove(&it.value));
+        for entry in stale.collect::<Vec<_>>() {
             error = error.or(delete(stored, entry.key.as_str())
                 .await
                 .err()

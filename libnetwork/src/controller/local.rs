@@ -154,11 +154,8 @@ impl LocalNetworks {
                     .min_by_key(|it| recent.contains(it))
             };
             let offset = wanted.or_else(free).ok_or(AssignError::Exhausted)?;
-            match self
-                .addresses
-                .create(&format!("{id}/{offset}"), endpoint)
-                .await
-            {
+            let key = format!("{id}/{offset}");
+            match self.addresses.create(&key, endpoint).await {
                 Ok(_) => return Ok(subnets.addresses(offset).collect()),
                 // Another call has taken the address in the meantime.
                 Err(WriteError::Exists { .. }) if ip.is_none() => {}

@@ -78,11 +78,8 @@ impl Claimed {
             let error = format!("label {IDENTITY} has no effect, because it is in a project");
             claimed.errors.push(error);
         }
-        if let Some(wrong) = of_engine
-            .as_ref()
-            .or(identity.as_ref())
-            .filter(|it| !is_identity(it))
-        {
+        let named = of_engine.as_ref().or(identity.as_ref());
+        if let Some(wrong) = named.filter(|it| !is_identity(it)) {
             let error = format!("its identity {:?} is not PROJECT/SERVICE", excerpt(wrong));
             claimed.errors.push(error);
         }

@@ -229,11 +229,8 @@ fn read_label(
     if name.is_some() && !services.iter().any(|(own, _)| is_meant(0, own)) {
         return Err(format!("{LABEL_PREFIX}service does not list that service"));
     }
-    for (_, (_, labels)) in services
-        .iter_mut()
-        .enumerate()
-        .filter(|(at, it)| is_meant(*at, &it.0))
-    {
+    let numbered = services.iter_mut().enumerate();
+    for (_, (_, labels)) in numbered.filter(|(at, it)| is_meant(*at, &it.0)) {
         let (held, added) = (labels.all_ports(), new.all_ports());
         labels.set_ports(
             Ports::of_rules([held.to_rules(), added.to_rules()].concat())

@@ -116,11 +116,8 @@ fn set_link(socket: &mut Socket, bridge: &HostBridge) -> Result<(), RequestError
         socket.request(links::set_up(index, vec![host::mark()]))?;
     }
     let held = addresses::list(socket, Some(index))?;
-    for net in bridge
-        .gateways
-        .iter()
-        .filter(|it| !held.contains(&(index, **it)))
-    {
+    let wanted = bridge.gateways.iter();
+    for net in wanted.filter(|it| !held.contains(&(index, **it))) {
         socket.request(addresses::add_address(index, *net))?;
     }
     // Packets that the host sends to a published port of its own 127.0.0.1 leave through the bridge.

@@ -255,10 +255,8 @@ impl NetworkDetails {
                 "network {name} exists and is not internal; remove it first"
             ));
         }
-        if let Some(mtu) = wanted
-            .mtu
-            .filter(|it| Some(*it) != own.mtu.or(self.default_mtu))
-        {
+        let in_effect = own.mtu.or(self.default_mtu);
+        if let Some(mtu) = wanted.mtu.filter(|it| Some(*it) != in_effect) {
             flags.push(format!("--mtu {mtu}"));
         }
         let mut labels = wanted.labels.iter();

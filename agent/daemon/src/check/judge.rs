@@ -207,14 +207,12 @@ impl<'a> Observed<'a> {
             Some(service) => format!("service {}", service.name),
             None => listed(to.iter().map(on)),
         };
-        ok(
-            Step::Network,
-            &format!(
-                "{} and {to} are in network {}",
-                on(from),
-                self.network_name()
-            ),
-        )
+        let text = format!(
+            "{} and {to} are in network {}",
+            on(from),
+            self.network_name()
+        );
+        ok(Step::Network, &text)
     }
 
     fn name(&self) -> Judged {
@@ -293,12 +291,8 @@ impl<'a> Observed<'a> {
                     "on {} remove \"load-balancer\" from /var/lib/networkdb/agent.json, and run: networkdb down && networkdb up",
                     shown(host)
                 );
-                return self.fail(
-                    step,
-                    from,
-                    format!("load balancing is turned off on {host}"),
-                    &remedy,
-                );
+                let text = format!("load balancing is turned off on {host}");
+                return self.fail(step, from, text, &remedy);
             }
             Frontend::Unavailable(reason) => {
                 let found = self.finding(from, |it| it.finding.kind == crate::api::Kind::Balancer);
@@ -323,14 +317,12 @@ impl<'a> Observed<'a> {
             return self.fail(step, from, text, &remedy);
         }
         let names = listed(ready.iter().map(|it| it.name.clone()));
-        ok(
-            step,
-            &format!(
-                "{vip} leads to {} of {} containers: {names}",
-                ready.len(),
-                self.flow.to.len()
-            ),
-        )
+        let text = format!(
+            "{vip} leads to {} of {} containers: {names}",
+            ready.len(),
+            self.flow.to.len()
+        );
+        ok(step, &text)
     }
 
     /// Fails unless the balancer has the containers that are ready, and no others.
@@ -356,12 +348,8 @@ impl<'a> Observed<'a> {
         if let Some(ip) = targets.iter().find(|ip| !is_known(ip)) {
             let text = format!("the kernel of {host} also leads {vip} to {ip}");
             let Some(silent) = self.cluster.hosts.iter().find(|it| it.reason.is_some()) else {
-                return self.fail(
-                    step,
-                    from,
-                    format!("{text}, which no container of the service has"),
-                    repair,
-                );
+                let text = format!("{text}, which no container of the service has");
+                return self.fail(step, from, text, repair);
             };
             let text = format!(
                 "{text}, which may be on {}; that host does not answer",
@@ -428,11 +416,7 @@ impl<'a> Observed<'a> {
                 ),
             ),
         };
-        self.fail(
-            step,
-            path.to,
-            format!("no container of service {name} is ready: {state}"),
-            &remedy,
-        )
+        let text = format!("no container of service {name} is ready: {state}");
+        self.fail(step, path.to, text, &remedy)
     }
 }

@@ -133,16 +133,13 @@ async fn path<'a>(
     let (addresses, marks) = (ends.map(|it| flow.address(it)), [mark, !mark]);
     let open = |at: usize| {
         let (own, peer, mark) = (addresses[at], addresses[1 - at], marks[at]);
-        ask::<Side>(
-            rpc,
-            ends[at],
-            Probe::Open {
-                end: end(ends[at]),
-                own,
-                peer,
-                mark,
-            },
-        )
+        let probe = Probe::Open {
+            end: end(ends[at]),
+            own,
+            peer,
+            mark,
+        };
+        ask::<Side>(rpc, ends[at], probe)
     };
     let (source, target) = tokio::join!(open(0), open(1));
     let isolation = cluster.isolation(&to.network);
@@ -171,19 +168,13 @@ async fn path<'a>(
         let (peer_port, peer_mtu) = (other.socket?, other.interface.as_ref()?.mtu);
         let (mark, peer_mark) = (marks[at], marks[1 - at]);
         sides[at].socket.filter(|_| !is_filtered)?;
-        Some(
-            ask(
-                rpc,
-                ends[at],
-                Probe::Exchange {
-                    mark,
-                    peer_mark,
-                    peer_port,
-                    peer_mtu,
-                },
-            )
-            .await,
-        )
+        let probe = Probe::Exchange {
+            mark,
+            peer_mark,
+            peer_port,
+            peer_mtu,
+        };
+        Some(ask(rpc, ends[at], probe).await)
     };
     // A refused connection would be listed like one of the container.
     let is_refused = isolation == Isolation::On && !admits(1, port);

@@ -126,10 +126,8 @@ impl Discovery {
                 it.discovery().is_some() && networks.find(it.name.as_str()) == Some(it)
             });
             let wanted: BTreeMap<_, _> = wanted.map(|it| (it.id(), it)).collect();
-            for (_, mut task) in served
-                .extract_if(.., |id, _| !wanted.contains_key(id))
-                .collect::<Vec<_>>()
-            {
+            let unwanted = served.extract_if(.., |id, _| !wanted.contains_key(id));
+            for (_, mut task) in unwanted.collect::<Vec<_>>() {
                 task.shutdown().await;
             }
             for (id, network) in &wanted {

@@ -72,11 +72,8 @@ async fn assign(
     if !parts.db.is_attached(&id) {
         return Err(Problem::network_not_attached(&id));
     }
-    if let Some(conflict) = parts
-        .definitions
-        .known_networks()
-        .attach_conflict(&network, &[])
-    {
+    let known = parts.definitions.known_networks();
+    if let Some(conflict) = known.attach_conflict(&network, &[]) {
         return Err(Problem::defined(format!(
             "{conflict}, because both were created during a partition; use that network, or create another one"
         )));

@@ -56,11 +56,8 @@ async fn get_encryption(State(rpc): State<Rpc>) -> Result<Json<Encryption>, Prob
     (state.new_networks, state.unknown) = (default == Some(true), default.is_none());
     if let Some(data_path) = &rpc.parts.data_path {
         state.port = Some(data_path.wireguard_port);
-        match data_path
-            .wireguard
-            .await_device(state.new_networks || has_networks)
-            .await
-        {
+        let is_needed = state.new_networks || has_networks;
+        match data_path.wireguard.await_device(is_needed).await {
             Some(Ok(implementation)) => state.wireguard = Some(implementation.to_string()),
             Some(Err(error)) => state.error = Some(error.to_string()),
             None => {}

@@ -97,11 +97,8 @@ async fn remove_one(
 async fn remove_from(parts: &Parts, engines: &[EngineName]) -> Result<StatusCode, Problem> {
     let (docker, plugged) = (parts.docker()?, parts.plugged()?);
     let [of_docker, of_podman, of_cni] = ALL.map(|it| engines.contains(&it));
-    if let Some(user) = plugged
-        .endpoints(PluginEngine::Cni)
-        .first()
-        .filter(|_| of_cni)
-    {
+    let users = plugged.endpoints(PluginEngine::Cni);
+    if let Some(user) = users.first().filter(|_| of_cni) {
         return Err(Problem::in_use(format!(
             "container {} of CNI uses a network",
             user.name

@@ -121,11 +121,8 @@ async fn plug(
         .map(|it| it.parse())
         .transpose()
         .map_err(|error| Problem::shape(format!("the MAC address is {error}")))?;
-    match parts
-        .plugged()?
-        .plug(&new.network, new.subnet, request)
-        .await
-    {
+    let plugged = parts.plugged()?;
+    match plugged.plug(&new.network, new.subnet, request).await {
         Ok(endpoint) => Ok(Json(AttachedEndpoint::new(endpoint, &parts.controller()?))),
         Err(RequestError::Attach(error)) => Err(attach_problem(error)),
         Err(error) => Err(Problem::undefined(error)),

@@ -386,10 +386,9 @@ pub(super) fn families(definitions: &Definitions) -> Families {
             service.definition.name.as_str(),
         );
         let network = networks.find(id).map_or(id, |it| it.name.as_str());
-        for (all, state) in service
-            .containers
-            .iter()
-            .flat_map(|all| ["ready", "failing", "not-ready"].map(|it| (all, it)))
+        let known = service.containers.iter();
+        for (all, state) in
+            known.flat_map(|all| ["ready", "failing", "not-ready"].map(|it| (all, it)))
         {
             let state_of = |it: &ServiceContainer| match (it.ready, &it.trouble) {
                 (true, None) => "ready",

@@ -277,10 +277,8 @@ impl Prober {
             .as_ref()
             .filter(|it| it.wireguard.carries(&endpoint.network));
         side.wireguard_port = carrier.map(|it| it.wireguard_port);
-        for (host, path) in carrier
-            .map(|it| it.wireguard.paths().borrow().clone())
-            .unwrap_or_default()
-        {
+        let paths = carrier.map(|it| it.wireguard.paths().borrow().clone());
+        for (host, path) in paths.unwrap_or_default() {
             if let Route::Via(relay) = path.route {
                 side.relays.insert(host, relay);
             }

@@ -317,11 +317,8 @@ impl Agent {
 
     /// Lets commands wait for the next agent.
     fn announce_restart(&self, within: Duration) {
-        if let Some(Err(error)) = self
-            .socket
-            .as_ref()
-            .map(|it| diagnostic::restart::announce(it, within))
-        {
+        let socket = self.socket.as_ref();
+        if let Some(Err(error)) = socket.map(|it| diagnostic::restart::announce(it, within)) {
             warn!(%error, "commands will not wait for the next start");
         }
     }

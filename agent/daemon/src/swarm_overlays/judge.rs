@@ -172,11 +172,8 @@ fn mac_of(ip: IpAddr) -> Option<Mac> {
 /// This node must know the running tasks, and no ended ones.
 fn names(view: &View, tasks: &Tasks, found: &mut Found) {
     let known: BTreeSet<&str> = view.tasks().map(|(_, task)| task.id()).collect();
-    for (id, service) in tasks
-        .running
-        .iter()
-        .filter(|(id, _)| !known.contains(id.as_str()))
-    {
+    let running = tasks.running.iter();
+    for (id, service) in running.filter(|(id, _)| !known.contains(id.as_str())) {
         let text = format!("task {id} runs, but its name is missing on this node");
         found.add(service, text, replace(service));
     }
@@ -206,11 +203,8 @@ fn holders(view: &View) -> BTreeMap<IpAddr, BTreeMap<&str, (&str, String)>> {
             .or_default()
             .insert(&it.endpoint, (service, it.name.clone()));
     }
-    for (name, vip) in view
-        .services
-        .iter()
-        .filter_map(|(name, it)| Some((name, it.vip?)))
-    {
+    let services = view.services.iter();
+    for (name, vip) in services.filter_map(|(name, it)| Some((name, it.vip?))) {
         holders
             .entry(vip)
             .or_default()

@@ -86,11 +86,8 @@ impl Kernel {
             // Without VIPs it does no harm that this fails.
             drop(kernel.read_balancer(view));
         }
-        for task in view
-            .containers
-            .iter()
-            .filter(|it| view.is_ingress && !it.is_balancer())
-        {
+        let containers = view.containers.iter();
+        for task in containers.filter(|it| view.is_ingress && !it.is_balancer()) {
             let read = read_task(docker, &task.id).await;
             let read = read.map(|rules| drop(kernel.tasks.insert(task.endpoint.clone(), rules)));
             note(&format!("the rules of task {}", task.name), read);

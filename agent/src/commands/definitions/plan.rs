@@ -227,14 +227,12 @@ fn update_network(
     }
     if (network.mtu, &network.labels) != (held.mtu, &held.labels) {
         let (mtu, internal, labels) = (network.mtu, network.internal, network.labels.clone());
-        steps.push(Step::UpdateNetwork(
-            held.name.clone(),
-            NetworkSettings {
-                mtu,
-                internal,
-                labels,
-            },
-        ));
+        let settings = NetworkSettings {
+            mtu,
+            internal,
+            labels,
+        };
+        steps.push(Step::UpdateNetwork(held.name.clone(), settings));
     }
     let mut features = features_of(network)?;
     features.isolated = network.isolated.unwrap_or(details.isolated);

@@ -29,11 +29,8 @@ impl<'a> Forecast<'a> {
     pub(super) fn new(present: &'a Present) -> Self {
         let (mut names, mut engine_names, mut subnets) =
             (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        for network in present
-            .networks
-            .iter()
-            .filter(|it| it.definition.driver == overlay())
-        {
+        let defined = present.networks.iter();
+        for network in defined.filter(|it| it.definition.driver == overlay()) {
             let (held, name) = (&network.definition, network.definition.name.to_string());
             names.insert(name.to_ascii_lowercase(), name.clone());
             let others = [

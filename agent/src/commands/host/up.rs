@@ -61,15 +61,11 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
         },
     };
     let token = token.map(JoinToken::for_this_host).transpose()?;
-    up_with(
-        home,
-        &UpArgs {
-            form,
-            ..args.clone()
-        },
-        token,
-    )
-    .await
+    let args = UpArgs {
+        form,
+        ..args.clone()
+    };
+    up_with(home, &args, token).await
 }
 
 async fn up_with(home: Home, args: &UpArgs, token: Option<JoinToken>) -> Result<ExitCode> {

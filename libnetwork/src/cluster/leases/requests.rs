@@ -284,10 +284,8 @@ impl Host {
         let (lives, offset) = (life::lives(&self.db).await?, place.subnets.offset_of(ip));
         let has_address =
             |it: &Lease| offset.is_some_and(|offset| it.block.offsets().contains(&offset));
-        for lease in leases_in(self.db.store(), place.network)
-            .into_iter()
-            .filter(has_address)
-        {
+        let leases = leases_in(self.db.store(), place.network);
+        for lease in leases.into_iter().filter(has_address) {
             if lives.has_ended(&lease.host) {
                 end_leases_of(&self.db, |owner| *owner == lease.host).await?;
             }

@@ -121,16 +121,13 @@ impl<'a> Reader<'a> {
                 .and_then(|it| Key::new(it).ok());
             match key.and_then(|key| Some((ciphers.open(&key, &entry.value)?.0, key))) {
                 Some((listing, key)) => {
-                    let (sealed, source) = (entry.value, Source::Answers);
-                    known.insert(
-                        key,
-                        Known {
-                            listing,
-                            sealed,
-                            source,
-                            is_inherited: true,
-                        },
-                    );
+                    let inherited = Known {
+                        listing,
+                        sealed: entry.value,
+                        source: Source::Answers,
+                        is_inherited: true,
+                    };
+                    known.insert(key, inherited);
                 }
                 // A rotation has ended its key. After an error, the next start finds the same.
                 None => drop(delete(&stored, entry.key.as_str()).await),
@@ -220,15 +217,13 @@ impl<'a> Reader<'a> {
             if is_new && let Some((listing, _)) = ciphers.open(key, &entry.value) {
                 // A full disk is a finding of its own, and must not take the list away.
                 drop(stored.put(&format!("{network}/{key}"), &entry.value).await);
-                self.known.insert(
-                    key.clone(),
-                    Known {
-                        listing,
-                        sealed: entry.value.clone(),
-                        source,
-                        is_inherited: false,
-                    },
-                );
+                let new = Known {
+                    listing,
+                    sealed: entry.value.clone(),
+                    source,
+                    is_inherited: false,
+                };
+                self.known.insert(key.clone(), new);
             } else if let Some(known) = self.known.get_mut(key) {
                 (known.source, known.is_inherited) = (source, false);
             } else {

@@ -140,11 +140,8 @@ impl Host {
         let driver = self.driver_of(&backend.network).await?;
         let inside = backend.prepare(&*self.namespaces).await?;
         let (mut memory, routed) = (shared.memory.lock(), Some(shared.now()));
-        if let Some(known) = memory
-            .backends
-            .get_mut(&id)
-            .filter(|it| it.backend == backend)
-        {
+        let earlier = memory.backends.get_mut(&id);
+        if let Some(known) = earlier.filter(|it| it.backend == backend) {
             known.routed = routed;
             return Ok(());
         }

@@ -213,10 +213,8 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
         return [("left".to_owned(), Action::report(fault))].into();
     }
     for network in &memory.uninspected {
-        steps.insert(
-            format!("network/{network}"),
-            Action::Inspect(network.clone()),
-        );
+        let action = Action::Inspect(network.clone());
+        steps.insert(format!("network/{network}"), action);
     }
     for key in &memory.suspects {
         steps.insert(format!("endpoint/{key}"), Action::Repair(key.clone()));
@@ -265,15 +263,10 @@ fn plan_containers(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
             .get(id)
             .is_some_and(|wanted| wanted.is_like(it))
     });
-    for (id, sender) in facts
-        .senders
-        .iter()
-        .filter(|(id, _)| !memory.senders.contains_key(id))
-    {
-        steps.insert(
-            format!("multicast/{}", id.number()),
-            Action::Route(Box::new(sender.clone())),
-        );
+    let senders = facts.senders.iter();
+    for (id, sender) in senders.filter(|(id, _)| !memory.senders.contains_key(id)) {
+        let action = Action::Route(Box::new(sender.clone()));
+        steps.insert(format!("multicast/{}", id.number()), action);
     }
     memory
         .unconfined
@@ -301,10 +294,8 @@ fn plan_access(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
     for endpoint in facts.endpoints.iter().filter(|it| !it.is_starting) {
         let (Endpoint { id, name, .. }, is_wanted) = (endpoint, is_isolated(endpoint));
         if is_wanted != memory.isolated.contains(id) {
-            steps.insert(
-                format!("access/{id}"),
-                Action::Isolate(id.clone(), is_wanted),
-            );
+            let action = Action::Isolate(id.clone(), is_wanted);
+            steps.insert(format!("access/{id}"), action);
         }
         let Some(claimed) = &endpoint.claimed else {
             continue;
@@ -336,10 +327,8 @@ fn plan_groups(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
     for (id, sender) in facts.senders.iter().filter(|(_, it)| it.is_preferred) {
         let (time, group) = *memory.groups.entry(*id).or_insert((facts.now, None));
         if facts.now >= time + GROUPS_PERIOD {
-            steps.insert(
-                format!("groups/{}", id.number()),
-                Action::FindGroup(Box::new(sender.clone())),
-            );
+            let action = Action::FindGroup(Box::new(sender.clone()));
+            steps.insert(format!("groups/{}", id.number()), action);
         }
         let Endpoint { name, network, .. } = &sender.endpoint;
         if let Some((group, own)) = group.zip(sender.endpoint.addresses.first()) {
@@ -371,10 +360,8 @@ fn plan_members(
                 .is_none_or(|it| !it.iter().map(Option::as_ref).eq(services.iter().copied()))
         {
             let services = services.iter().map(|it| it.cloned()).collect();
-            steps.insert(
-                format!("records/{id}"),
-                Action::Announce(id.clone(), services),
-            );
+            let action = Action::Announce(id.clone(), services);
+            steps.insert(format!("records/{id}"), action);
         }
         let network = facts.networks.get(&endpoint.network);
         let network = network.filter(|_| !memory.displaced.contains(id));
@@ -383,14 +370,12 @@ fn plan_members(
         };
         let prepared = memory.backends.get(id).filter(|it| it.backend == backend);
         backends.extend(prepared.map(|_| id));
-        if let Some(verdict) = prepared
-            .and_then(|it| Some(it.verdict.as_ref()?.is_serving))
-            .filter(|it| endpoint.member.is_some() && *it != endpoint.is_serving)
+        let serves = prepared.and_then(|it| Some(it.verdict.as_ref()?.is_serving));
+        if let Some(verdict) =
+            serves.filter(|it| endpoint.member.is_some() && *it != endpoint.is_serving)
         {
-            steps.insert(
-                format!("serving/{id}"),
-                Action::SetServing(id.clone(), verdict),
-            );
+            let action = Action::SetServing(id.clone(), verdict);
+            steps.insert(format!("serving/{id}"), action);
         }
         let is_old = |time| backend.has_ports() && facts.now >= time + ROUTES_PERIOD;
         if prepared.and_then(|it| it.routed).is_none_or(is_old) {
@@ -416,10 +401,8 @@ fn plan_troubles(
         let verdict = memory.backends.get(id).and_then(|it| it.verdict.as_ref());
         let reported = services.reported.get(id.as_str()).and_then(Option::as_ref);
         if let Some(verdict) = verdict.filter(|it| it.trouble.as_ref() != reported) {
-            steps.insert(
-                format!("trouble/{id}"),
-                Action::SetTrouble(id.to_string(), verdict.trouble.clone()),
-            );
+            let action = Action::SetTrouble(id.to_string(), verdict.trouble.clone());
+            steps.insert(format!("trouble/{id}"), action);
         }
     }
     for id in ended {
@@ -488,11 +471,8 @@ fn plan_old_hosts(
         codes::features_on_old_hosts,
         codes::service_options_on_old_hosts,
     ];
-    for ((services, cause), hosts) in concerned
-        .iter()
-        .zip(causes)
-        .zip(looked.iter().flat_map(|(_, it)| it))
-    {
+    let cases = concerned.iter().zip(causes);
+    for ((services, cause), hosts) in cases.zip(looked.iter().flat_map(|(_, it)| it)) {
         if let Some(hosts) = hosts.as_ref().filter(|_| !services.is_empty()) {
             let names = abridged(services, 1);
             let fault = cause(names, hosts).of(Subject::Service(String::new()));

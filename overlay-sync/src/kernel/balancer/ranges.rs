@@ -270,12 +270,8 @@ impl Change {
         for (first, range) in &self.before.0 {
             let kept = self.after.0.get(first).map(|it| it.last);
             let dropped = (first.port..=range.last).filter(|it| Some(*it) > kept);
-            for target in range
-                .service
-                .targets
-                .keys()
-                .filter(|_| kept < Some(range.last))
-            {
+            let targets = range.service.targets.keys();
+            for target in targets.filter(|_| kept < Some(range.last)) {
                 self.ended.extend(paths(*first, dropped.clone(), target.ip));
             }
         }

@@ -62,10 +62,8 @@ impl SourceNat {
             if let Some(set) = object.get("set") {
                 let ips = nft::elements(set).filter_map(|one| one.as_str()?.parse().ok());
                 let ips: Vec<IpAddr> = ips.collect();
-                match set["name"]
-                    .as_str()
-                    .is_some_and(|it| it.starts_with("guarded"))
-                {
+                let name = set["name"].as_str();
+                match name.is_some_and(|it| it.starts_with("guarded")) {
                     true => nat.guarded.extend(ips),
                     false => nat.frontends.extend(ips),
                 }

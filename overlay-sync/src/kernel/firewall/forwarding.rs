@@ -59,10 +59,8 @@ pub(super) fn check(own: &[OwnLink]) -> Result<(), RequestError> {
         .iter()
         .filter(|link| !link.is_internal)
         .flat_map(|link| &link.subnets);
-    match subnets
-        .map(|net| net.addr().is_ipv6())
-        .find(|is_v6| is_off(*is_v6))
-    {
+    let mut versions = subnets.map(|net| net.addr().is_ipv6());
+    match versions.find(|is_v6| is_off(*is_v6)) {
         Some(is_v6) => Err(RequestError::custom(&format!(
             "net.{}.conf.all.forwarding is 0, and the agent cannot change it",
             VERSIONS[usize::from(is_v6)]

@@ -144,11 +144,8 @@ impl Ingress {
     fn table(&self, ports: &Ports) -> Result<Table, RequestError> {
         let subnets = elements::subnets(ports);
         let mut table = Table::new(INET, TABLE, &elements::definitions(&subnets));
-        for (port, hook) in self
-            .tunnel_port
-            .iter()
-            .flat_map(|port| [(port, "prerouting"), (port, "output")])
-        {
+        let vxlan = self.tunnel_port.iter();
+        for (port, hook) in vxlan.flat_map(|port| [(port, "prerouting"), (port, "output")]) {
             // After a downgrade, release 9e4c7d8 looks for these names.
             let (name, rule) = (
                 format!("tunnels-{hook}-{port}"),

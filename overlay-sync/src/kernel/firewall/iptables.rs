@@ -181,12 +181,8 @@ fn plan(listed: &str, links: &[&str]) -> Vec<String> {
         }
     });
     // By its text, the first one is deleted. A number could meet a rule that another program has just inserted.
-    for (at, _) in forward
-        .iter()
-        .enumerate()
-        .rev()
-        .filter(|(_, it)| **it == jump)
-    {
+    let last_first = forward.iter().enumerate().rev();
+    for (at, _) in last_first.filter(|(_, it)| **it == jump) {
         match kept {
             Some(kept) if at == kept => {}
             Some(kept) if at > kept => commands.push(format!("-D FORWARD {}", at + 1)),

@@ -127,11 +127,8 @@ impl Table {
                 .iter()
                 .map(|chain| format!("delete chain {table} {chain}\n")),
         );
-        for counter in self
-            .objects
-            .lines()
-            .filter_map(|it| it.strip_prefix("counter ")?.split(' ').next())
-        {
+        let objects = self.objects.lines();
+        for counter in objects.filter_map(|it| it.strip_prefix("counter ")?.split(' ').next()) {
             script += &format!("add counter {table} {counter}\ndelete counter {table} {counter}\n");
         }
         Ok(Some(script))

@@ -190,14 +190,12 @@ impl Network {
                 earlier.map(|it| it.addresses).unwrap_or_default(),
             );
             addresses.insert(record.endpoint.addr());
-            endpoints.insert(
-                record.mac,
-                LocalEndpoint {
-                    key,
-                    vni,
-                    addresses,
-                },
-            );
+            let local = LocalEndpoint {
+                key,
+                vni,
+                addresses,
+            };
+            endpoints.insert(record.mac, local);
         }
         endpoints
     }

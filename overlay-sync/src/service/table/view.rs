@@ -266,12 +266,8 @@ impl Services {
             };
             let scope = defined.and_then(|it| it.scopes.get(&(port.protocol, port.published_port)));
             let has_version = |ip: &IpAddr| scope.is_none_or(|it| it.has_version(ip.is_ipv6()));
-            for ip in self
-                .config
-                .subnets()
-                .map(IpNet::addr)
-                .filter(|it| view.is_defined() && has_version(it))
-            {
+            let of_subnets = self.config.subnets().map(IpNet::addr);
+            for ip in of_subnets.filter(|it| view.is_defined() && has_version(it)) {
                 found.entry(frontend(ip)).or_default();
             }
             for (ip, backend) in view.backends.iter().filter(|(ip, _)| has_version(ip)) {

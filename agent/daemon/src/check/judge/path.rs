@@ -96,10 +96,8 @@ impl<'a> Observed<'a> {
             return self.fail(step, ends[at], text, &remedy);
         }
         let ([from, to], [own, peer]) = (ends, path.addresses);
-        ok(
-            step,
-            &format!("{} has {own} and {} has {peer}", from.name, to.name),
-        )
+        let text = format!("{} has {own} and {} has {peer}", from.name, to.name);
+        ok(step, &text)
     }
 
     pub(super) fn forwarding(&self, path: &Path<'a>) -> Judged {
@@ -149,13 +147,11 @@ impl<'a> Observed<'a> {
             return self.fail(step, ends[at], text, &remedy);
         }
         let [from, to] = ends.map(|it| self.host(it));
-        ok(
-            step,
-            &format!(
-                "{from} and {to} know where {} and {} are",
-                ends[1].name, ends[0].name
-            ),
-        )
+        let text = format!(
+            "{from} and {to} know where {} and {} are",
+            ends[1].name, ends[0].name
+        );
+        ok(step, &text)
     }
 
     pub(super) fn tunnel(&self, path: &Path<'a>) -> Judged {
@@ -194,13 +190,11 @@ impl<'a> Observed<'a> {
         let Some(&(sender, receiver)) = lost.iter().find(|it| !is_filtered(it)) else {
             // A server that may only reply is judged by its port.
             if lost == [(1, 0)] {
-                return ok(
-                    step,
-                    &format!(
-                        "packets reach {}; its firewall lets no probe out",
-                        ends[1].name
-                    ),
+                let text = format!(
+                    "packets reach {}; its firewall lets no probe out",
+                    ends[1].name
                 );
+                return ok(step, &text);
             }
             let error = received[0].send_error.as_deref().unwrap_or_default();
             let text = format!(
@@ -209,12 +203,8 @@ impl<'a> Observed<'a> {
                 path.addresses[1],
                 foreign(error)
             );
-            return self.fail(
-                step,
-                ends[0],
-                text,
-                "allow the address in the firewall of the container",
-            );
+            let remedy = "allow the address in the firewall of the container";
+            return self.fail(step, ends[0], text, remedy);
         };
         if is_local {
             let text = format!(
@@ -306,12 +296,8 @@ impl<'a> Observed<'a> {
                     hosts[at],
                     phrase(&finding.text)
                 );
-                return self.fail(
-                    step,
-                    ends[at],
-                    text,
-                    &format!("on {}, {}", shown(hosts[at]), finding.remedy),
-                );
+                let remedy = format!("on {}, {}", shown(hosts[at]), finding.remedy);
+                return self.fail(step, ends[at], text, &remedy);
             }
         }
         let place = if is_both {
@@ -340,13 +326,11 @@ impl<'a> Observed<'a> {
             .into_iter()
             .filter(|(from, to)| received[*to].largest < mtus[*from]);
         let Some((sender, receiver)) = lost.min_by_key(|(_, to)| received[*to].largest) else {
-            return ok(
-                step,
-                &format!(
-                    "packets of {} bytes, the MTU, pass in both directions",
-                    mtus[0].min(mtus[1])
-                ),
+            let text = format!(
+                "packets of {} bytes, the MTU, pass in both directions",
+                mtus[0].min(mtus[1])
             );
+            return ok(step, &text);
         };
         let (mtu, passes) = (mtus[sender], received[receiver].largest);
         let (from, to) = (&ends[sender].name, &ends[receiver].name);

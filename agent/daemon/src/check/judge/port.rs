@@ -103,12 +103,8 @@ impl<'a> Observed<'a> {
             "{} accepts no connections at its address in an exposed network",
             shown(self.host(path.to))
         );
-        self.fail(
-            Step::Port,
-            path.to,
-            text,
-            "use another address of that host",
-        )
+        let remedy = "use another address of that host";
+        self.fail(Step::Port, path.to, text, remedy)
     }
 
     /// Returns cause and remedy for a server that listens, but gets no connection.

@@ -168,11 +168,8 @@ fn read(name: &str, is_v6: bool) -> Result<Vec<Element>, RequestError> {
 /// Reads the ports.
 pub(super) fn held() -> Result<Ports, RequestError> {
     let (mut ports, chains) = (Ports::new(), chains(INET, TABLE)?);
-    for subnet in chains
-        .iter()
-        .filter_map(|it| subnet_of(it))
-        .chain([false, true].map(all))
-    {
+    let of_chains = chains.iter().filter_map(|it| subnet_of(it));
+    for subnet in of_chains.chain([false, true].map(all)) {
         for (port, [_, to]) in read(&map_of(subnet), subnet.addr().is_ipv6())? {
             if let Some(link) = parse_ip(&to).and_then(UplinkNumber::of_inner) {
                 let forward = ports.entry(port).or_default();
