@@ -193,10 +193,8 @@ impl Access {
             return Ok(());
         }
         let mut lists = self.tokens.iter().chain(&self.read_tokens).peekable();
-        let (has_lists, has_token) = (
-            lists.peek().is_some(),
-            lists.any(|it| it.accept(&head.headers)),
-        );
+        let has_lists = lists.peek().is_some();
+        let has_token = lists.any(|it| it.accept(&head.headers));
         // A web page that rebinds its name to this address has no token.
         if let Some(host) = host_of(head).filter(|host| !has_token && !self.allows_host(host)) {
             return Err(AccessDenied::forbidden(format!(

@@ -198,14 +198,12 @@ impl Allocation<'_> {
 
     /// Returns a lease that the host deletes, `None` if it needs all.
     pub(crate) fn next_release(&self) -> Option<Block> {
-        let (free, released) = (
-            Self {
-                freed: &[],
-                ..*self
-            }
-            .free_automatic(),
-            &self.history.released,
-        );
+        let free = Self {
+            freed: &[],
+            ..*self
+        }
+        .free_automatic();
+        let released = &self.history.released;
         self.pool.unneeded_lease(&free, released)
     }
 

@@ -115,10 +115,8 @@ impl Site {
             all.filter(|it| known.insert(*it)).take(MORE_MAX).collect()
         };
         let left = Vec::from_iter(last.outer().take(1).filter(|_| !last.has_inner_address()));
-        (self.further, self.former) = (
-            merged(&self.further, &last.further),
-            merged(&left, &last.former),
-        );
+        self.further = merged(&self.further, &last.further);
+        self.former = merged(&left, &last.former);
         self.observed.clone_from(&last.observed);
         if !self.is_inner {
             self.number = last.number;

@@ -54,10 +54,8 @@ pub(crate) async fn run(parts: Parts) {
 }
 
 async fn follow(definitions: &Definitions, data_path: &DataPathParts) -> Result<(), Closed> {
-    let (mut networks, mut hosts) = (
-        definitions.watch_networks().await?,
-        definitions.membership.watch(),
-    );
+    let mut networks = definitions.watch_networks().await?;
+    let mut hosts = definitions.membership.watch();
     let (mut members, mut start, mut has_waited) =
         (Members::default(), pin!(sleep(START_TIME)), false);
     set_networks(&mut members, definitions, data_path);

@@ -87,10 +87,8 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 pub fn read_secret(name: &str, path: &Path) -> Result<String> {
     let unreadable = || format!("cannot read {name}");
     let file = SmallFile::open(path).with_context(unreadable)?;
-    let (mode, kind) = (
-        file.metadata().permissions().mode(),
-        file.metadata().file_type(),
-    );
+    let mode = file.metadata().permissions().mode();
+    let kind = file.metadata().file_type();
     let text = file.text_lossy().with_context(unreadable)?;
     if mode & 0o077 != 0 {
         let (mode, path) = (mode & 0o777, shell_word(&path.to_string_lossy()));

@@ -69,10 +69,8 @@ pub(crate) async fn remove(args: &RemoveArgs) -> Result<ExitCode> {
 pub(crate) async fn prune(args: &PruneArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
     let pruned = async {
-        let (hosts, names) = (
-            client.call(&Hosts::get()).await?.hosts,
-            directory::load(&client).await,
-        );
+        let hosts = client.call(&Hosts::get()).await?.hosts;
+        let names = directory::load(&client).await;
         let down = hosts.into_iter().filter(|it| !it.up);
         let down: Vec<_> = down
             .map(|it| (it.node.clone(), names.host(it.node.as_str()).to_owned()))

@@ -201,15 +201,11 @@ fn updated_ports(service: &ServiceDetails, args: &UpdateServiceArgs) -> Result<P
     let names = |it: &Port| {
         [None, it.addresses].map(|at| (it.config.published_port, it.config.protocol, at))
     };
-    let (held, removed): (BTreeSet<_>, BTreeSet<_>) = (
-        ports.iter().flat_map(names).collect(),
-        all(&args.publish_rm).map(|it| names(&it)[1]).collect(),
-    );
+    let held: BTreeSet<_> = ports.iter().flat_map(names).collect();
+    let removed: BTreeSet<_> = all(&args.publish_rm).map(|it| names(&it)[1]).collect();
     if let Some((port, protocol, at)) = removed.difference(&held).next() {
-        let (name, at) = (
-            &service.definition.name,
-            at.map(|it| format!(" on {it}")).unwrap_or_default(),
-        );
+        let name = &service.definition.name;
+        let at = at.map(|it| format!(" on {it}")).unwrap_or_default();
         return Err(Refused(format!(
             "service {name} does not publish port {port}/{}{at}",
             protocol.name()

@@ -170,10 +170,8 @@ impl Definitions {
     /// Returns the records of ready containers on running hosts whose agents do not answer. Nobody keeps them up to date.
     pub(crate) fn unattended(&self, network: &NetworkId) -> Vec<EndpointRecord> {
         let map = self.membership.map();
-        let (name, mut found) = (
-            TableName::new(ENDPOINT_TABLE).expect("a short name"),
-            Vec::new(),
-        );
+        let name = TableName::new(ENDPOINT_TABLE).expect("a short name");
+        let mut found = Vec::new();
         self.node.walk(network, &name, |_, value, owner| {
             let record = (!map.is_up(owner)).then(|| EndpointRecord::decode(value).ok());
             found.extend(
@@ -214,10 +212,8 @@ impl Definitions {
         key: &str,
         is_held: bool,
     ) -> Result<(), WriteError> {
-        let (table, key) = (
-            self.holder_table(),
-            format!("{key}/{engine}/{}", self.node.id().tag()),
-        );
+        let table = self.holder_table();
+        let key = format!("{key}/{engine}/{}", self.node.id().tag());
         match is_held {
             true => table.put(&key, &()).await.map(drop),
             false => delete(&table, &key).await,

@@ -119,10 +119,8 @@ impl Definitions {
     }
 
     async fn follow_services(&self, path: DataPath) -> Result<(), Closed> {
-        let (mut mirror, mut troubles) = (
-            self.watch_services().await?,
-            self.trouble_table().mirror("").await?,
-        );
+        let mut mirror = self.watch_services().await?;
+        let mut troubles = self.trouble_table().mirror("").await?;
         let (mut observed, own) = (self.observed.subscribe(), self.node.advertised_addr().ip());
         let stored: Table<Listener> = self
             .node
@@ -216,11 +214,9 @@ fn for_balancer(
         .filter(|it| it.handover() != Handover::None)
         .collect();
     for service in services {
-        let (key, ports, mut defined) = (
-            service.key(),
-            service.all_ports(),
-            DefinedService::default(),
-        );
+        let key = service.key();
+        let ports = service.all_ports();
+        let mut defined = DefinedService::default();
         defined.name = service.name.to_string();
         (defined.vip, defined.scheduler) = (service.vip, service.options().scheduler);
         defined.aliases = service.aliases.iter().map(ToString::to_string).collect();
@@ -232,10 +228,8 @@ fn for_balancer(
             .collect();
         let numerous: BTreeSet<HostPort> =
             ports.numerous().map(|it| host_port(&it.config)).collect();
-        let (mut configs, has_standby) = (
-            BTreeMap::new(),
-            moving.iter().any(|it| it.stands_by_for(service)),
-        );
+        let mut configs = BTreeMap::new();
+        let has_standby = moving.iter().any(|it| it.stands_by_for(service));
         for port in ports.published() {
             let number = host_port(&port.config);
             let owner = owners.get(&number).copied();

@@ -97,10 +97,8 @@ impl Definitions {
                 ..change
             })
         });
-        let (changes, record): (Changes<T>, _) = (
-            changes.collect(),
-            table(&self.node, T::RECORDS).get(key).ok().flatten(),
-        );
+        let changes: Changes<T> = changes.collect();
+        let record = table(&self.node, T::RECORDS).get(key).ok().flatten();
         // An earlier agent lists nothing. Its write counts as a change that follows all those with a lower time.
         let included = match (&record, self.tombstone::<T>(key)) {
             (Some(record), _) => {
@@ -190,10 +188,8 @@ impl Definitions {
         key: &str,
         change: &Change<T>,
     ) -> Result<(), WriteError> {
-        let (key, changes) = (
-            format!("{key}/{}", change.id),
-            table(&self.node, T::CHANGES),
-        );
+        let key = format!("{key}/{}", change.id);
+        let changes = table(&self.node, T::CHANGES);
         let value = serde_json::to_vec(change).expect("texts and numbers are JSON");
         let record = change.after.as_ref().map(T::record);
         let value = wrapped(value, record.is_some_and(|it| unwrapped(&it).is_some()));

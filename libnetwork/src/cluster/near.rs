@@ -66,10 +66,8 @@ impl Surveyor {
             });
             if let Some(defined) = defined.get_mut(network).and_then(|it| it.get_mut(&key)) {
                 defined.near = Some(Arc::clone(distances));
-                let (distances, failing) = (
-                    Arc::clone(distances),
-                    defined.failing.keys().copied().collect(),
-                );
+                let distances = Arc::clone(distances);
+                let failing = defined.failing.keys().copied().collect();
                 all.insert(key, NearService { distances, failing });
             }
         }

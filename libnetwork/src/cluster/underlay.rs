@@ -359,10 +359,8 @@ async fn pass_layouts(
             .map(NetworkDefinition::id)
             .collect()
     };
-    let (multicast, discovery) = (
-        with(NetworkDefinition::has_multicast),
-        with(|it| it.discovery().is_some()),
-    );
+    let multicast = with(NetworkDefinition::has_multicast);
+    let discovery = with(|it| it.discovery().is_some());
     let modes = networks
         .iter()
         .filter_map(|it| Some((it.chosen_isolation()?, it)));

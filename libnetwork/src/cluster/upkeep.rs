@@ -49,10 +49,8 @@ impl Definitions {
         let mut checked = CheckedVips::default();
         let mut resumed: BTreeSet<NetworkId> = self.resumed.iter().cloned().collect();
         let (mut local, mut kept) = (self.local.subscribe(), None);
-        let (mut plain, mut merged) = (
-            BTreeSet::new(),
-            <(CheckedChanges, CheckedChanges)>::default(),
-        );
+        let mut plain = BTreeSet::new();
+        let mut merged = <(CheckedChanges, CheckedChanges)>::default();
         let (mut defined, mut changed_at) = (None, 0);
         let mut copies_due = now();
         for check in 1_u64.. {

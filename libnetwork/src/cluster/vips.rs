@@ -67,10 +67,8 @@ impl Definitions {
         else {
             return Ok(());
         };
-        let (table, value) = (
-            table(&self.node, FREED).unsynced(),
-            name.as_str().as_bytes().to_vec(),
-        );
+        let table = table(&self.node, FREED).unsynced();
+        let value = name.as_str().as_bytes().to_vec();
         table
             .put_for(&format!("{network}/{vip}"), &value, FREED_TIME)
             .await

@@ -104,10 +104,8 @@ impl Host {
             }
             None => {}
         }
-        let (new, host) = (
-            NewEndpoint::new(name, HOST.into()),
-            self.namespaces.open(HOST.as_ref())?,
-        );
+        let new = NewEndpoint::new(name, HOST.into());
+        let host = self.namespaces.open(HOST.as_ref())?;
         let mut endpoint = self.new_endpoint(&network, new, host, Owner::Caller);
         endpoint.is_starting = true;
         let created = async {

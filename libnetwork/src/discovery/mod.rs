@@ -134,10 +134,8 @@ impl Ciphers {
 
     /// Returns the value of a record. With this cipher, a constant nonce shows only that two values of one key are equal.
     pub(crate) fn seal(&self, key: &Key, listing: &Listing) -> Vec<u8> {
-        let (msg, aad) = (
-            &serde_json::to_vec(listing).expect("texts are JSON"),
-            key.as_str().as_bytes(),
-        );
+        let msg = &serde_json::to_vec(listing).expect("texts are JSON");
+        let aad = key.as_str().as_bytes();
         self.0[0]
             .encrypt(&Nonce::default(), Payload { msg, aad })
             .expect("far below 64 GiB")

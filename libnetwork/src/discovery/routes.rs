@@ -145,11 +145,9 @@ fn routers_to(container: &Listing, protocol: &str, service: &str) -> BTreeSet<St
 /// then reach exactly the containers that have it.
 pub(super) fn keep_apart(containers: &mut [Listing]) {
     for protocol in PROTOCOLS {
-        let (mut namesakes, mut defining, mut taken) = (
-            BTreeMap::<String, Vec<_>>::new(),
-            BTreeMap::<String, Vec<_>>::new(),
-            BTreeSet::new(),
-        );
+        let mut namesakes = BTreeMap::<String, Vec<_>>::new();
+        let mut defining = BTreeMap::<String, Vec<_>>::new();
+        let mut taken = BTreeSet::new();
         for container in containers.iter_mut() {
             let name = default_name(container);
             taken.extend(

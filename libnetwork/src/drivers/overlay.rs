@@ -186,10 +186,8 @@ impl Overlay {
         let Some(network) = known.get(id).filter(|it| it.is_isolated()) else {
             return Ok(());
         };
-        let (name, set) = (
-            &network.name,
-            self.path.await_rules(id, network.isolation()).await,
-        );
+        let name = &network.name;
+        let set = self.path.await_rules(id, network.isolation()).await;
         set.map_err(|it| {
             AttachError::Request(format!(
                 "this host cannot isolate the containers of network {name}: {it}"

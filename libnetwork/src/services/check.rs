@@ -27,10 +27,8 @@ impl Check {
         let (kind, rest) = text.split_once(':').unwrap_or(("tcp", text));
         // As in a URL.
         let hosts = ["//:", "//localhost:", "//127.0.0.1:", "//"].into_iter();
-        let (is_url, rest) = (
-            rest.starts_with("//"),
-            hosts.fold(rest, |rest, host| rest.strip_prefix(host).unwrap_or(rest)),
-        );
+        let is_url = rest.starts_with("//");
+        let rest = hosts.fold(rest, |rest, host| rest.strip_prefix(host).unwrap_or(rest));
         let (port, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let is_usual = is_url
             && kind.eq_ignore_ascii_case("http")

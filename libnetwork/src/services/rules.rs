@@ -183,10 +183,8 @@ impl Ports {
         let (open, mut rules): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|it| it.first.addresses.is_none());
         let plain: Vec<Port> = if count(&open) + rules.len() <= PORTS_MAX {
-            let (mut seen, given) = (
-                BTreeSet::new(),
-                given.into_iter().filter(|it| it.first.addresses.is_none()),
-            );
+            let mut seen = BTreeSet::new();
+            let given = given.into_iter().filter(|it| it.first.addresses.is_none());
             given
                 .flat_map(|it| it.ports())
                 .filter(|it| seen.insert(it.clone()))

@@ -357,10 +357,8 @@ impl Prober {
     /// Reports to the data path which nodes have a broken tunnel, whatever gossip says. Their containers would keep their places in
     /// services.
     pub(super) fn report_unreachable(&mut self) {
-        let (mut lost, mut found) = (
-            self.reports.unreachable(),
-            BTreeMap::<_, BTreeSet<_>>::new(),
-        );
+        let mut lost = self.reports.unreachable();
+        let mut found = BTreeMap::<_, BTreeSet<_>>::new();
         for (network, tunnel) in &self.tunnels {
             lost.extend(tunnel.hosts.one_way().map(|it| (network.clone(), it)));
         }

@@ -118,10 +118,8 @@ impl ProbeTable {
         if mtu != self.mtu {
             *self = Self::new(mtu);
         }
-        let (hosts, before) = (
-            BTreeSet::from_iter(hosts),
-            self.hosts.keys().copied().collect(),
-        );
+        let hosts = BTreeSet::from_iter(hosts);
+        let before = self.hosts.keys().copied().collect();
         for host in hosts.symmetric_difference(&before) {
             if self.hosts.remove(host).is_some() {
                 self.faulty.remove(host);

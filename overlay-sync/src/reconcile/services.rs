@@ -274,10 +274,8 @@ impl FrontendReport {
         (frontend, service): (&Frontend, &VirtualService),
         (held, scopes): (&BalancerState, &PortScopes),
     ) -> Vec<Self> {
-        let (index, all) = (
-            held.indices.get(frontend).copied(),
-            scopes.unfold(*frontend, service),
-        );
+        let index = held.indices.get(frontend).copied();
+        let all = scopes.unfold(*frontend, service);
         all.iter()
             .map(|(frontend, service)| Self::new(frontend, service, index))
             .collect()

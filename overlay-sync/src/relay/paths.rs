@@ -565,10 +565,8 @@ impl Link {
 
     /// Returns the next ones of some relays.
     fn next_relays(&mut self, all: Vec<IpAddr>) -> Vec<IpAddr> {
-        let (start, count) = (
-            self.next_relay % all.len().max(1),
-            all.len().min(RELAYS_MAX),
-        );
+        let start = self.next_relay % all.len().max(1);
+        let count = all.len().min(RELAYS_MAX);
         self.next_relay = start + count;
         all.into_iter().cycle().skip(start).take(count).collect()
     }

@@ -68,10 +68,8 @@ pub(super) fn parse(request: &CheckRequest) -> Result<Wanted, String> {
     let (mut to, mut port) = (request.to.trim(), None);
     for (scheme, default) in [("http://", 80), ("https://", 443)] {
         if let Some(rest) = to.strip_prefix(scheme) {
-            (to, port) = (
-                rest.split('/').next().unwrap_or(rest),
-                Some((Protocol::Tcp, default)),
-            );
+            to = rest.split('/').next().unwrap_or(rest);
+            port = Some((Protocol::Tcp, default));
         }
     }
     let is_address = named(to).is_ok_and(|it| it.name.parse::<IpAddr>().is_ok());
@@ -135,11 +133,9 @@ pub(super) fn flows<'a>(
             )));
         }
     }
-    let (address, mut flows, mut elsewhere) = (
-        wanted.to.name.parse::<IpAddr>().ok(),
-        Vec::new(),
-        Vec::new(),
-    );
+    let address = wanted.to.name.parse::<IpAddr>().ok();
+    let mut flows = Vec::new();
+    let mut elsewhere = Vec::new();
     for network in networks {
         let Some((service, to)) = targets(cluster, network, &wanted.to.name, nodes.as_ref()) else {
             continue;

@@ -134,10 +134,8 @@ impl Api {
         if path.first().is_some_and(is_version) {
             path.remove(0);
         }
-        let (network, mut parameters) = (
-            Arc::clone(&self.network),
-            Parameters::parse(uri).map_err(bad)?,
-        );
+        let network = Arc::clone(&self.network);
+        let mut parameters = Parameters::parse(uri).map_err(bad)?;
         let value = match path.as_slice() {
             ["_ping"] => return Ok(Response::new("OK".into())),
             ["version"] => {
@@ -264,10 +262,8 @@ impl Api {
     async fn events(mut self, mut parameters: Parameters) -> Answer {
         let mut filters =
             Filters::parse(parameters.take("filters"), Filters::OF_EVENTS).map_err(bad)?;
-        let (since, until) = (
-            parameters.time("since").map_err(bad)?,
-            parameters.time("until").map_err(bad)?,
-        );
+        let since = parameters.time("since").map_err(bad)?;
+        let until = parameters.time("until").map_err(bad)?;
         if since.zip(until).is_some_and(|(since, until)| since > until) {
             return Err(bad("since is later than until".to_owned()));
         }

@@ -70,10 +70,8 @@ impl Listed {
         };
         held.breaks += usize::from(events.is_empty() && containers.iter().any(differs));
         held.count += events.len();
-        let (history, kept) = (
-            Arc::make_mut(&mut held.history),
-            HISTORY_MAX.max(events.len()),
-        );
+        let history = Arc::make_mut(&mut held.history);
+        let kept = HISTORY_MAX.max(events.len());
         history.extend(events);
         for event in history.drain(..history.len().saturating_sub(kept)) {
             held.since = event.time + Duration::from_nanos(1);

@@ -52,10 +52,8 @@ async fn ask(rpc: &Rpc, host: &Host, ports: &Ports) -> Result<(), String> {
     if !host.is_up {
         return Err("its agent is down".to_owned());
     }
-    let (request, limit) = (
-        Request::Closed(ports.plain.clone(), ports.rules.clone()),
-        2 * CLOSING_MAX,
-    );
+    let request = Request::Closed(ports.plain.clone(), ports.rules.clone());
+    let limit = 2 * CLOSING_MAX;
     let answer = timeout(limit, rpc.ask(host.id.as_str(), request)).await;
     answer.unwrap_or_else(|_| Err(no_answer(limit)))
 }

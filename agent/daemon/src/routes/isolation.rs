@@ -32,10 +32,8 @@ pub(super) async fn check(
     }
     let upgraded = rpc.parts.definitions.require(Capability::Isolation).await?;
     upgraded.map_err(Problem::upgrade_needed)?;
-    let (name, unable) = (
-        &network.name,
-        refusals(rpc, &network.id(), Question::CanIsolate).await?,
-    );
+    let name = &network.name;
+    let unable = refusals(rpc, &network.id(), Question::CanIsolate).await?;
     unable.map_or(Ok(()), |hosts| {
         Err(Problem::no_data_path(format!(
             "network {name} stays open, because these hosts cannot isolate its containers: {hosts}. `networkdb node rm HOST` removes a host that will not return"

@@ -347,10 +347,8 @@ pub(super) async fn warnings_of(
         .iter()
         .filter(|it| !ports.is_empty() && is_able(it))
         .map(async |host| {
-            let (id, host) = (
-                &host.id,
-                foreign(host.name.as_deref().unwrap_or(host.id.as_str())),
-            );
+            let id = &host.id;
+            let host = foreign(host.name.as_deref().unwrap_or(host.id.as_str()));
             let request = Request::PortUsers(ports.plain.clone(), ports.rules.clone());
             let users = timeout(
                 USERS_MAX,
@@ -376,15 +374,11 @@ pub(super) async fn warnings_of(
 /// Returns the numbers of containers of the services whose networks this host is in.
 pub(super) fn families(definitions: &Definitions) -> Families {
     let (mut families, mut rows) = (Families::default(), Vec::new());
-    let (services, networks) = (
-        describe_all(definitions, definitions.known_services()),
-        definitions.known_networks(),
-    );
+    let services = describe_all(definitions, definitions.known_services());
+    let networks = definitions.known_networks();
     for service in &services {
-        let (id, name) = (
-            service.definition.network.as_str(),
-            service.definition.name.as_str(),
-        );
+        let id = service.definition.network.as_str();
+        let name = service.definition.name.as_str();
         let network = networks.find(id).map_or(id, |it| it.name.as_str());
         let known = service.containers.iter();
         for (all, state) in

@@ -288,10 +288,8 @@ impl Prober {
             Err(error) => side.no_rows = Some(format!("{error:#}")),
         }
         if let Some((opened, mtu)) = opened {
-            let (sockets, open) = (
-                Sockets::new(opened, peer, mark, mtu)?,
-                Arc::clone(&self.open),
-            );
+            let sockets = Sockets::new(opened, peer, mark, mtu)?;
+            let open = Arc::clone(&self.open);
             side.socket = Some(sockets.port()?);
             ensure!(open.lock().len() < OPEN_MAX, "too many checks run at once");
             open.lock().insert(mark, sockets);

@@ -93,10 +93,8 @@ pub(super) async fn await_closed(parts: &Parts, ports: &Ports) -> Result<(), Str
     if parts.data_path.is_none() {
         return Ok(());
     }
-    let (start, all) = (
-        super::now(),
-        [IpNet::from(Ipv4Net::default()), Ipv6Net::default().into()],
-    );
+    let start = super::now();
+    let all = [IpNet::from(Ipv4Net::default()), Ipv6Net::default().into()];
     loop {
         let open = tasks::blocking(open_ports)
             .await

@@ -67,14 +67,10 @@ impl Survey {
     /// Asks all hosts at once.
     pub(crate) async fn cluster(&self, depth: Depth) -> Result<Cluster, Closed> {
         let (db, definitions) = (&self.rpc.parts.db, &self.rpc.parts.definitions);
-        let (hosts, map) = (
-            definitions.hosts().await?,
-            definitions.membership.refresh().await?,
-        );
-        let (outages, now) = (
-            BTreeMap::from_iter(map.lives().outages()),
-            db.unix_time().as_secs(),
-        );
+        let hosts = definitions.hosts().await?;
+        let map = definitions.membership.refresh().await?;
+        let outages = BTreeMap::from_iter(map.lives().outages());
+        let now = db.unix_time().as_secs();
         let turns = Semaphore::new(CHECKS_MAX);
         let answers = join_all(hosts.iter().map(async |host| {
             let entry = map.get(&host.id);

@@ -120,10 +120,8 @@ pub async fn compare(docker: &Docker, network: &Overlay, image: &str) -> Result<
 
 async fn compare_once(docker: &Docker, network: &Overlay, image: &str) -> Result<Vec<Node>> {
     let mut nodes = list_nodes(docker).await?;
-    let (mut interrupt, mut terminate) = (
-        signal(SignalKind::interrupt())?,
-        signal(SignalKind::terminate())?,
-    );
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let service = json!({
         "Name": format!("ssd-{:08x}", SysRng.try_next_u32()?),
         "Mode": {"Global": {}},

@@ -203,10 +203,8 @@ impl Tasks {
     fn new(all: Vec<models::Task>, services: &BTreeMap<String, String>, network: &str) -> Self {
         let mut tasks = Self::default();
         for task in all {
-            let (id, state) = (
-                task.id.unwrap_or_default(),
-                task.status.and_then(|it| it.state),
-            );
+            let id = task.id.unwrap_or_default();
+            let state = task.status.and_then(|it| it.state);
             let mut networks = task.spec.and_then(|it| it.networks).into_iter().flatten();
             let is_wanted = task.desired_state == Some(TaskState::RUNNING)
                 && networks.any(|it| it.target.as_deref() == Some(network));

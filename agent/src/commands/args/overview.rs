@@ -104,10 +104,8 @@ fn grouped(command: Command) -> Command {
     let others: Vec<&str> = visible
         .filter(|name| GROUPS.iter().all(|it| !it.1.contains(name)))
         .collect();
-    let (header, literal) = (
-        command.get_styles().get_header(),
-        command.get_styles().get_literal(),
-    );
+    let header = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
     let mut list = String::new();
     for (title, names) in GROUPS.into_iter().chain([("Other", &others[..])]) {
         list += &format!("{header}{title} commands:{header:#}\n");

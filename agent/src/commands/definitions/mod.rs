@@ -260,10 +260,8 @@ async fn preview(client: &Client, step: &Step, file: &File) -> Result<Vec<String
         Step::CreateService(new) => Preview::service(new),
         Step::ReleasePorts(network, name, change) | Step::UpdateService(network, name, change) => {
             let mut new = ServiceRequest::new(network.to_string(), name.clone());
-            (new.ports, new.port_rules) = (
-                change.ports.clone(),
-                change.port_rules.clone().unwrap_or_default(),
-            );
+            new.ports = change.ports.clone();
+            new.port_rules = change.port_rules.clone().unwrap_or_default();
             (new.scheduler, new.near) = (change.scheduler, change.near);
             let before = ServiceDetails::get(network.as_str(), name.as_str());
             let before = agent::call(client, &before).await?.all_ports();

@@ -309,10 +309,8 @@ impl<'a> Services<'a> {
                 .get(&held.network)
                 .copied()
                 .unwrap_or(held.network.as_str());
-            let (key, owner) = (
-                key(network, &held.name),
-                format!("service {} of network {network}", held.name),
-            );
+            let key = key(network, &held.name);
+            let owner = format!("service {} of network {network}", held.name);
             if !listed.contains(&key) {
                 let (ports, owner) = (host_ports(&[details.all_ports()]), Rc::from(&*owner));
                 new.ports
@@ -326,10 +324,8 @@ impl<'a> Services<'a> {
     }
 
     fn plan(&mut self, service: &'a Service) -> Result<Vec<Step>, String> {
-        let (key, ports) = (
-            key(service.network.as_str(), &service.name),
-            service.ports()?,
-        );
+        let key = key(service.network.as_str(), &service.name);
+        let ports = service.ports()?;
         let mut named = self.held.get(&key).into_iter().flatten().copied();
         let held = named
             .clone()

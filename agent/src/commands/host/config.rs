@@ -230,10 +230,8 @@ async fn change(file: Option<&Path>, before: &Config, after: &Config) -> Result<
 /// Replaces the content of a file at once. Its owner, its mode and the links to it stay.
 fn replace(path: &Path, text: &str) -> Result<()> {
     let path = fs::canonicalize(path)?;
-    let (old, mut new) = (
-        path.metadata()?,
-        NamedTempFile::new_in(path.parent().context("it is no file")?)?,
-    );
+    let old = path.metadata()?;
+    let mut new = NamedTempFile::new_in(path.parent().context("it is no file")?)?;
     fchown(&new, Some(old.uid()), Some(old.gid()))?;
     new.as_file().set_permissions(old.permissions())?;
     new.write_all(text.as_bytes())?;

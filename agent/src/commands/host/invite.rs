@@ -156,10 +156,8 @@ async fn revoke_all(texts: &[String]) -> Result<ExitCode> {
     let ids = numbers.iter().map(|it| show(*it));
     let words = ["invite", "revoke"].map(str::to_owned).into_iter();
     super::root::require_for(&Vec::from_iter(words.chain(ids)))?;
-    let (home, logged) = (
-        super::own_home()?,
-        env::var("SUDO_COMMAND").unwrap_or_default(),
-    );
+    let home = super::own_home()?;
+    let logged = env::var("SUDO_COMMAND").unwrap_or_default();
     for id in numbers {
         if let Err(error) = revoke(&home, id).await {
             code = exit_code(&home.client(), Err(error));

@@ -78,10 +78,8 @@ pub(super) async fn check_peers(home: &Home, peers: &[IpAddr]) -> Result<()> {
     else {
         return Ok(());
     };
-    let (client, running) = (
-        home.client(),
-        "--peer needs a running agent: run `networkdb up` first",
-    );
+    let client = home.client();
+    let running = "--peer needs a running agent: run `networkdb up` first";
     let endpoints = agent::call(&client, &AttachedEndpoints::get())
         .await
         .context(running)?

@@ -67,10 +67,8 @@ pub(super) async fn token(
 
 /// Lets a host that has the keys repeat the command, also after the invitation has ended.
 async fn of_member(home: &Home, invitation: &Invitation) -> Result<Option<JoinToken>> {
-    let (is_member, own) = (
-        has_member(home, &[]).await,
-        read_stored(home.dir()).address.map(|it| it.ip),
-    );
+    let is_member = has_member(home, &[]).await;
+    let own = read_stored(home.dir()).address.map(|it| it.ip);
     let is_own = |it: &String| {
         it.parse::<SocketAddr>()
             .is_ok_and(|it| Some(it.ip()) == own)
@@ -133,10 +131,8 @@ async fn check_host(home: &Home, args: &UpArgs, invitation: &Invitation) -> Resu
 
 /// Requests the keys from the issuer. The claim is stored only when it is about to be sent, so an attempt that reaches no one leaves none.
 async fn redeem(home: &Home, invitation: &Invitation) -> Result<Grant> {
-    let (claims, stored) = (
-        Claims::read(home, invitation.guest.number)?,
-        OnceCell::new(),
-    );
+    let claims = Claims::read(home, invitation.guest.number)?;
+    let stored = OnceCell::new();
     let request = async |address: &str, body: &[u8]| {
         let store = || stored.get_or_init(|| claims.store(home)).is_ok();
         invitation.guest.request_if(address, body, store).await

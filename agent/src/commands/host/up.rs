@@ -200,13 +200,11 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
         true => "",
         false => " Without systemd, run `networkdb up` again after a reboot.",
     };
-    let (mut lines, mut changed) = (
-        vec![
-            format!("This host is up.{hint}"),
-            address::describe_address(home).await?,
-        ],
-        false,
-    );
+    let mut lines = vec![
+        format!("This host is up.{hint}"),
+        address::describe_address(home).await?,
+    ];
+    let mut changed = false;
     let mut fast_path = FastPathReport::default();
     if home::is_observer() {
         let port = home.settings().network_diagnostic_port.unwrap_or_default();
@@ -225,10 +223,8 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
         sleep(FINDING_END).await;
         findings = self::findings(home).await;
     }
-    let (node, (_, others)) = (
-        home.client().call(&Node::get()).await?,
-        super::members(home).await?,
-    );
+    let node = home.client().call(&Node::get()).await?;
+    let (_, others) = super::members(home).await?;
     Ok(Report {
         node: node.id.to_string(),
         address: node.advertised_addr,

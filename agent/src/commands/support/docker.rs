@@ -50,10 +50,8 @@ async fn store(
     archive: &mut Archive,
     facts: &mut Facts,
 ) -> Result<Option<Value>> {
-    let (client, source) = (
-        Client::new(ServerAddr::Unix(SOCKET.into())),
-        format!("Docker {target}"),
-    );
+    let client = Client::new(ServerAddr::Unix(SOCKET.into()));
+    let source = format!("Docker {target}");
     let answer = client.get(target).await.map_err(anyhow::Error::from);
     match answer.and_then(|it| Ok(serde_json::from_slice::<Value>(&it.body)?)) {
         Ok(value) => {

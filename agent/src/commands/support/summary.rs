@@ -114,10 +114,8 @@ fn differences(peer: &CheckedPeer) -> String {
     let keys: Vec<_> = keys
         .map(|it| format!("{}/{}", shown(it.table.as_str()), shown(it.key.as_str())))
         .collect();
-    let (count, more) = (
-        peer.differences.len(),
-        if peer.is_cut { " or more" } else { "" },
-    );
+    let count = peer.differences.len();
+    let more = if peer.is_cut { " or more" } else { "" };
     match count {
         0 => String::new(),
         count => format!(": {count} keys{more}, first {}", keys.join(", ")),

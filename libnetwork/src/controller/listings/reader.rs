@@ -153,14 +153,10 @@ impl<'a> Reader<'a> {
         report: impl Fn(Vec<Listing>),
     ) -> Result<Infallible, BoxError> {
         let (definitions, network) = (self.definitions, self.network);
-        let (mut hosts, mut observed) = (
-            definitions.membership.watch(),
-            definitions.observed.subscribe(),
-        );
-        let (mut troubles, mut keys) = (
-            definitions.trouble_table().mirror("").await?,
-            self.controller.node().keyring(),
-        );
+        let mut hosts = definitions.membership.watch();
+        let mut observed = definitions.observed.subscribe();
+        let mut troubles = definitions.trouble_table().mirror("").await?;
+        let mut keys = self.controller.node().keyring();
         for _ in 0..PAUSES_MAX {
             self.update().await?;
             let mut unattended = self.unattended(&definitions.membership.map());

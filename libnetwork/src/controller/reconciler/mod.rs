@@ -232,14 +232,10 @@ impl Reconciler {
                 known,
             });
         }
-        let (networks, now) = (
-            definitions.as_ref().map(Definitions::known_networks),
-            shared.now(),
-        );
-        let (networks, endpoints) = (
-            networks.unwrap_or_default(),
-            host.endpoints.filter(|_| true),
-        );
+        let networks = definitions.as_ref().map(Definitions::known_networks);
+        let now = shared.now();
+        let networks = networks.unwrap_or_default();
+        let endpoints = host.endpoints.filter(|_| true);
         let facts = Facts {
             has_left: host.has_left(),
             endpoints: &endpoints,
@@ -386,10 +382,8 @@ impl Controller {
 
     async fn follow_networks(&self, definitions: &Definitions) -> Result<(), Closed> {
         let shared = &self.0.reconciler;
-        let (mut networks, mut local) = (
-            definitions.watch_networks().await?,
-            definitions.local.subscribe(),
-        );
+        let mut networks = definitions.watch_networks().await?;
+        let mut local = definitions.local.subscribe();
         *shared.definitions.lock() = Some(definitions.clone());
         loop {
             shared.wake.notify_one();

@@ -227,10 +227,8 @@ pub(in crate::controller) fn plan(
         }
         if let Some(port) = known.lost.get(key) {
             let rival = &known.by_key[&known.owners[port]];
-            let (port, of) = (
-                host_port_text(*port),
-                network_name(networks, &rival.network),
-            );
+            let port = host_port_text(*port);
+            let of = network_name(networks, &rival.network);
             plan.report(
                 key,
                 "",
@@ -417,10 +415,8 @@ impl Asking<'_> {
                 true => format!("{by} for none"),
                 false => format!("{by} for {ports}"),
             };
-            let (network, container) = (
-                network_name(self.networks, &service.network),
-                &self.endpoint.name,
-            );
+            let network = network_name(self.networks, &service.network);
+            let container = &self.endpoint.name;
             plan.report(
                 &key,
                 container.as_str(),
@@ -448,10 +444,8 @@ impl Asking<'_> {
             .scheduler
             .filter(|it| *it != options.selection().unwrap_or_default())
         {
-            let (network, container) = (
-                network_name(self.networks, &service.network),
-                &self.endpoint.name,
-            );
+            let network = network_name(self.networks, &service.network);
+            let container = &self.endpoint.name;
             let cause = codes::label_scheduler_differs(container, own.name(), self.name, network);
             plan.report(&service.key(), container.as_str(), cause, Duration::ZERO);
         }

@@ -241,10 +241,8 @@ impl Roster {
     /// Adds a node to the live attached nodes of a network, or removes it.
     pub(super) fn set_attached(&self, network: &NetworkId, node: &NodeId, is_live: bool) {
         let mut inner = self.inner.write();
-        let (scope, addr) = (
-            Scope::Network(network.clone()),
-            inner.members.get(node).copied(),
-        );
+        let scope = Scope::Network(network.clone());
+        let addr = inner.members.get(node).copied();
         let nodes = inner.attached.entry(network.clone()).or_default();
         let is_changed = match is_live {
             true => nodes.insert(node.clone()),

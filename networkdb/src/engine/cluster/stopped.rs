@@ -30,10 +30,8 @@ impl ClusterState {
             io.stats.refused_malformed += 1;
             return;
         };
-        let (tag, epoch) = (
-            NodeTag(u64::from_be_bytes(*tag)),
-            Epoch(u64::from_be_bytes(*epoch)),
-        );
+        let tag = NodeTag(u64::from_be_bytes(*tag));
+        let epoch = Epoch(u64::from_be_bytes(*epoch));
         let known = self.nodes.with_tag(tag).filter(|_| tag != io.me.tag());
         if known.is_some_and(|it| it.status == Status::Up && it.member() == Member { tag, epoch }) {
             self.stopped.insert(tag, epoch);

@@ -207,10 +207,8 @@ impl KernelBalancer {
         held.config.addresses = addresses(namespace, network)?;
         let mut services = self.selector.read((namespace.file(), uplink))?;
         let ranges = Ranges::read(namespace.file())?;
-        let (are_intact, first_index) = (
-            ranges.are_intact(namespace.file())?,
-            services.values().map(|it| it.0 + 1).max(),
-        );
+        let are_intact = ranges.are_intact(namespace.file())?;
+        let first_index = services.values().map(|it| it.0 + 1).max();
         for ((first, range), index) in ranges.0.iter().zip(first_index.unwrap_or(INDEX_MIN)..) {
             let frontend = Frontend::Published(*first);
             let is_single_too = services

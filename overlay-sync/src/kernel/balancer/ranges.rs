@@ -140,10 +140,8 @@ impl Ranges {
         let (mut table, mut choose) = (Table::new(INET, TABLE, MAPS), Vec::new());
         for (first, range) in &self.0 {
             let (ip, version) = if first.is_v6 { ("ip6", 6) } else { ("ip", 4) };
-            let (protocol, ports) = (
-                first.protocol.name(),
-                format!("{}-{}", first.port, range.last),
-            );
+            let protocol = first.protocol.name();
+            let ports = format!("{}-{}", first.port, range.last);
             let name = format!(
                 "{}-{version}-{protocol}-{ports}",
                 range.service.scheduler.name()
@@ -286,10 +284,8 @@ impl Change {
             if self.after.0.is_empty() {
                 return table::remove(INET, TABLE);
             }
-            let (held, wanted) = (
-                held_elements(TABLE, "targets", parse_element)?,
-                self.after.elements(),
-            );
+            let held = held_elements(TABLE, "targets", parse_element)?;
+            let wanted = self.after.elements();
             let [changes, all] = [&held, &BTreeMap::new()].map(|held| {
                 element_changes(TABLE, held, &wanted, |(first, ip), weight| {
                     let key = format!("{} . {} . {ip}", first.protocol.name(), first.port);
@@ -312,10 +308,8 @@ impl Change {
         let opened = opened.flat_map(|(first, it)| {
             (first.port..=it.last).map(|port| Frontend::Published(Published { port, ..*first }))
         });
-        let (ended, opened) = (
-            Vec::from_iter(self.ended.iter().copied()),
-            BTreeSet::from_iter(opened),
-        );
+        let ended = Vec::from_iter(self.ended.iter().copied());
+        let opened = BTreeSet::from_iter(opened);
         match ended.is_empty() && opened.is_empty() {
             true => Ok(()),
             false => conntrack::inside(namespace, |it| it.delete_paths(&ended, &opened)),

@@ -211,10 +211,8 @@ fn udp_listeners(family: u8) -> io::Result<Vec<SocketAddr>> {
         let printed = hex::decode(ip).ok()?;
         let words = printed.as_chunks().0.iter();
         let bytes = Vec::from_iter(words.flat_map(|it| u32::from_be_bytes(*it).to_ne_bytes()));
-        let (ip, port) = (
-            parse_ip(&bytes)?.to_canonical(),
-            u16::from_str_radix(port, 16).ok()?,
-        );
+        let ip = parse_ip(&bytes)?.to_canonical();
+        let port = u16::from_str_radix(port, 16).ok()?;
         let ipv4 = ip.is_unspecified().then(|| IpAddr::from([0; 4]));
         Some(
             [ip].into_iter()

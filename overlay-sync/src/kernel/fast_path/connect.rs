@@ -155,10 +155,8 @@ impl Connect {
         vip: Place,
         backends: Option<&[IpAddr]>,
     ) -> Result<(), RequestError> {
-        let (services, key) = (
-            &mut self.loaded_mut().ok_or_else(not_loaded)?.services,
-            maps::place(vip),
-        );
+        let services = &mut self.loaded_mut().ok_or_else(not_loaded)?.services;
+        let key = maps::place(vip);
         // If each change began with the first backend, that would get more than its share.
         let turn = services
             .get(key)?

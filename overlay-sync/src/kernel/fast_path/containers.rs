@@ -128,11 +128,9 @@ fn cookie() -> io::Result<Option<u64>> {
     const SO_NETNS_COOKIE: i32 = 71;
     let socket = std::os::unix::net::UnixDatagram::unbound()?;
     let (mut cookie, mut size) = (0_u64, 8);
-    let (fd, level, value) = (
-        socket.as_raw_fd(),
-        nix::libc::SOL_SOCKET,
-        (&raw mut cookie).cast(),
-    );
+    let fd = socket.as_raw_fd();
+    let level = nix::libc::SOL_SOCKET;
+    let value = (&raw mut cookie).cast();
     // SAFETY: the kernel writes at most `size` bytes, which `cookie` has.
     if unsafe { nix::libc::getsockopt(fd, level, SO_NETNS_COOKIE, value, &raw mut size) } == 0 {
         return Ok(Some(cookie));

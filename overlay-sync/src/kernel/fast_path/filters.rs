@@ -54,10 +54,8 @@ pub(super) fn find(socket: &mut Socket, link: u32) -> Result<Option<Filter>, Req
     let found = socket.dump(
         message(GET_FILTER, [link, 0, INGRESS, 0], &[]),
         |_, answer| {
-            let (handle, options) = (
-                parse_u32(answer.get(8..)?)?,
-                find_attribute(answer.get(HEADER..)?, OPTIONS)?,
-            );
+            let handle = parse_u32(answer.get(8..)?)?;
+            let options = find_attribute(answer.get(HEADER..)?, OPTIONS)?;
             let is_ours = HANDLES.contains(&handle)
                 && parse_u32(&answer[16..]) == Some(PLACE)
                 && find_attribute(options, BPF_NAME)?.starts_with(PREFIX.as_bytes());

@@ -132,10 +132,8 @@ fn masquerading(bridge: &HostBridge) -> Vec<String> {
 
 /// Returns the rules of a forward chain that keep others out of a bridge. If it is isolating, its own containers are others, too.
 pub(super) fn guard(name: &str, is_isolating: bool) -> Vec<String> {
-    let (enters, returns) = (
-        format!("iifname != \"{name}\""),
-        format!("iifname \"{name}\""),
-    );
+    let enters = format!("iifname != \"{name}\"");
+    let returns = format!("iifname \"{name}\"");
     let mut rules = vec![
         format!("oifname != \"{name}\" accept"),
         format!("{enters} ct state established,related accept"),

@@ -235,10 +235,8 @@ impl Filter {
             return table::remove(INET, TABLE);
         }
         if let Some(Self { members, .. }) = written.filter(|it| it.has_rules_of(self)) {
-            let (gone, new) = (
-                members.difference(&self.members),
-                self.members.difference(members),
-            );
+            let gone = members.difference(&self.members);
+            let new = self.members.difference(members);
             // After an error, the whole table is written.
             if *members == self.members
                 || sets::change_addresses((TABLE, "members"), gone, new).is_ok()

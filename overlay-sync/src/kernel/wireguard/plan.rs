@@ -119,10 +119,8 @@ fn settings(
 ) -> Settings {
     let (ip, actual) = (tunnel.ip(), actual.cloned().unwrap_or_default());
     let topology = config.topology.as_ref().filter(|it| it.has_choices());
-    let (own, site) = (
-        topology.map(|it| &it.own),
-        topology.and_then(|it| it.peers.get(&ip)),
-    );
+    let own = topology.map(|it| &it.own);
+    let site = topology.and_then(|it| it.peers.get(&ip));
     let is_inner = own.is_some_and(|it| it.is_inner);
     let endpoint = config.endpoint(tunnel, tries.get(&ip).copied().or(actual.endpoint));
     let relay = own

@@ -185,10 +185,8 @@ impl Network {
             let earlier = endpoints
                 .remove(&record.mac)
                 .filter(|it: &LocalEndpoint| it.vni == vni);
-            let (key, mut addresses) = (
-                key.clone(),
-                earlier.map(|it| it.addresses).unwrap_or_default(),
-            );
+            let key = key.clone();
+            let mut addresses = earlier.map(|it| it.addresses).unwrap_or_default();
             addresses.insert(record.endpoint.addr());
             let local = LocalEndpoint {
                 key,

@@ -51,10 +51,8 @@ impl<'a> Observed<'a> {
             .connected
             .as_ref()
             .map(|it| self.made(step, self.flow.from, it));
-        let (connected, target) = (
-            connected.transpose()?,
-            format!("{port}/{}", protocol.name()),
-        );
+        let connected = connected.transpose()?;
+        let target = format!("{port}/{}", protocol.name());
         let bound = side
             .servers()
             .filter(|(kind, addr)| (*kind, addr.port()) == (protocol, port));

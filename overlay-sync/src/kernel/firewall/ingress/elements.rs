@@ -204,10 +204,8 @@ pub(super) fn script(known: &Ports, wanted: &Ports) -> String {
             .iter()
             .filter(|(port, it)| others.get(port) != Some(it))
         {
-            let (key, to) = (
-                format!("{} . {}", port.protocol.name(), port.port),
-                it.link.inner(port.is_v6),
-            );
+            let key = format!("{} . {}", port.protocol.name(), port.port);
+            let to = it.link.inner(port.is_v6);
             all.extend(
                 it.subnets
                     .iter()

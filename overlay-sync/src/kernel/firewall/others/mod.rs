@@ -163,10 +163,8 @@ impl OtherRules {
         let Owner::Iptables(program) = obstacle.owner else {
             return None;
         };
-        let (lines, start) = (
-            self.listings.get(program)?.lines(),
-            format!("-A {} ", obstacle.chain),
-        );
+        let lines = self.listings.get(program)?.lines();
+        let start = format!("-A {} ", obstacle.chain);
         lines
             .filter(|it| it.starts_with(&start))
             .nth(obstacle.rule? - 1)
@@ -224,10 +222,8 @@ impl OtherRules {
     /// Returns the tables. Their sets of addresses have those of the `packets` that the kernel finds there.
     fn with_addresses<'a>(&self, packets: impl Iterator<Item = &'a Packet>) -> Vec<Searched<'_>> {
         let addresses = packets.flat_map(|it| [it.source, it.destination]).flatten();
-        let (addresses, mut known) = (
-            BTreeSet::from_iter(addresses.chain(OUTSIDE)),
-            BTreeMap::new(),
-        );
+        let addresses = BTreeSet::from_iter(addresses.chain(OUTSIDE));
+        let mut known = BTreeMap::new();
         let mut search = |set: &Set| {
             let found = known
                 .entry(set.clone())
