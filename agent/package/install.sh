@@ -48,8 +48,13 @@ fetch() {
     chmod 644 "$work/$1"
 }
 
+# Succeeds on a host such as Fedora CoreOS.
+has_read_only_usr() {
+    has findmnt && findmnt --noheadings --output OPTIONS --target /usr/bin | tail -n 1 | grep -q '^ro\(,\|$\)'
+}
+
 native_format() {
-    if ! has systemctl; then
+    if ! has systemctl || has_read_only_usr; then
         echo tar
     elif [ -e /etc/debian_version ]; then
         echo deb
@@ -92,9 +97,9 @@ install_tar() {
     tar -xzf "$1" -C "$work" bin
     # On RHEL, sudo does not search /usr/local/bin. An earlier copy there would come first elsewhere.
     dir=/usr/bin
-    [ ! -e /usr/local/bin/networkdb ] || dir=/usr/local/bin
+    if [ -e /usr/local/bin/networkdb ] || has_read_only_usr; then dir=/usr/local/bin; fi
     for program in networkdb ssd diagnosticClient; do
-        as_root install -m 755 "$work/bin/$program" $dir/$program.new
+        as_root install -D -m 755 "$work/bin/$program" $dir/$program.new
         $dir/$program.new --help >/dev/null 2>"$work/error" || {
             as_root rm $dir/$program.new
             fail "this host cannot run $program: $(cat "$work/error")"
@@ -117,6 +122,11 @@ main() {
     'Linux aarch64') architecture=arm64 ;;
     *) fail "there is no package for $(uname -sm)" ;;
     esac
+    # A 32-bit system, such as that of Raspberry Pi OS, can have a 64-bit kernel.
+    if [ "$format" = deb ] && has dpkg; then
+        own=$(dpkg --print-architecture)
+        [ "$own" = $architecture ] || fail "there is no deb for $own, the architecture of this system; only its kernel is $architecture"
+    fi
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
     # apt reads the package as another user.

@@ -52,3 +52,13 @@ redirects_of() {
 @test "install.sh stays on HTTPS with wget" {
     redirects_of wget
 }
+
+@test "install.sh takes no deb for a 32-bit system with a 64-bit kernel" {
+    rm bin/uname
+    ln -s "$(command -v cp)" bin
+    printf '#!/bin/sh\necho Linux aarch64\n' | install /dev/stdin bin/uname
+    printf '#!/bin/sh\necho armhf\n' | install /dev/stdin bin/dpkg
+    fails_with 'there is no deb for armhf' install_from files
+    sed -i s/armhf/arm64/ bin/dpkg
+    install_from files | grep 'Installed .*_arm64.deb'
+}

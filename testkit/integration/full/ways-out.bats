@@ -262,6 +262,15 @@ docker_is_healthy() {
     docker_is_healthy
 }
 
+@test "the install script uses /usr/local if the rest of /usr is read-only" {
+    copy_dist
+    root sh -ec 'mount --bind /usr/local /usr/local; mount --rbind /usr /usr; mount -o remount,bind,ro /usr'
+    root sh /mnt/install.sh /mnt | grep 'Installed .*tar.gz'
+    root test -x /usr/local/bin/networkdb
+    join_with_containers
+    eventually root networkdb status
+}
+
 @test "invalid settings fail the reload and are a finding, but do not fail the package" {
     install_deb
     join_with_containers
