@@ -5,6 +5,7 @@
 if [ -n "${TESTKIT_DOCKER:-}" ]; then
     [ -x "$TESTKIT_DOCKER/dockerd" ] || { echo "TESTKIT_DOCKER: $TESTKIT_DOCKER has no dockerd" >&2; return 1; }
     PATH=$TESTKIT_DOCKER:$PATH
+    [ ! -e "$TESTKIT_DOCKER/dockerd-flags" ] || read -ra DOCKERD_FLAGS <"$TESTKIT_DOCKER/dockerd-flags"
 fi
 
 # Runs a command on a host with an engine: at HOST COMMAND...
@@ -43,7 +44,7 @@ start_engine() {
 
 # Starts the Docker daemon of a host: start_docker HOST [OPTION...]
 start_docker() {
-    at "$1" dockerd "${@:2}" >>"$BATS_FILE_TMPDIR/engine$1/log" 2>&1 3>&- &
+    at "$1" dockerd "${DOCKERD_FLAGS[@]}" "${@:2}" >>"$BATS_FILE_TMPDIR/engine$1/log" 2>&1 3>&- &
     eventually at "$1" docker version
 }
 

@@ -1,4 +1,4 @@
-# Docker on host 1, Podman 5 on host 2 and containerd on host 3. The last two run systemd.
+# Docker on host 1, Podman on host 2 and containerd on host 3. The last two run systemd.
 
 load helpers
 load engine
@@ -96,7 +96,7 @@ answers() {
     prints 'c1:cni d1:docker p1:podman' listed
     at 1 networkdb check p1 c1:80
     at 1 networkdb check c1 web:80
-    in_system 2 networkdb engine status | grep -x 'podman 5.*: connected; networks: 1, endpoints: 1'
+    in_system 2 networkdb engine status | grep -x 'podman [0-9].*: connected; networks: 1, endpoints: 1'
     in_system 3 networkdb engine status | grep -x 'cni 1.1.0: connected; networks: 1, endpoints: 1'
     eventually at 1 networkdb status --all
 

@@ -22,6 +22,7 @@ prepare_system() {
     # shellcheck disable=SC2016 # The inner shell expands it.
     [[ -z ${TESTKIT_DOCKER:-} || -n ${2:-} ]] || system_files "$1" sh -ec 'cp --remove-destination "$0"/* usr/bin/
         mv usr/bin/dockerd usr/bin/docker-proxy usr/sbin/
+        [ ! -e usr/bin/dockerd-flags ] || echo "DOCKER_OPTS=$(cat usr/bin/dockerd-flags)" >etc/default/docker
         rm -f usr/local/bin/docker' "$TESTKIT_DOCKER"
 }
 
@@ -35,7 +36,7 @@ system_files() {
         "$@"' "$dir" "$@"
 }
 
-# Starts systemd on a host, and waits until all services run: boot HOST
+# Starts systemd on a host, and waits until all services run. SYS_OPTIONS are those of its mount /sys: boot HOST
 boot() {
     local dir=$BATS_FILE_TMPDIR/system$1
     local group
@@ -49,6 +50,7 @@ boot() {
         mount -t overlay -o "lowerdir=$(cat "$0.root"),upperdir=changes,workdir=work" overlay root
         cd root
         mount -t sysfs sysfs sys
+        [ -z "${SYS_OPTIONS:-}" ] || mount -o "remount,bind,$SYS_OPTIONS" sys
         mount -t proc proc proc
         # Parameters of the kernel belong to the machine, except those of the network.
         mount --bind proc/sys proc/sys

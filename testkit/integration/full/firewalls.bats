@@ -1,4 +1,5 @@
 # Hosts with firewalls of other programs. Each remedy of `status` is run. Host 1 is 10.77.0.2.
+# TESTKIT_ROOT can name the files of another Debian, whose programs and settings host 1 then has.
 # shellcheck disable=SC2016 # Inner shells expand the commands.
 
 load ../helpers
@@ -13,7 +14,8 @@ setup() {
     nsenter --net="/run/netns/tk-$HOSTS-1" unshare --mount bash -ec 'mount --make-rprivate /
         for own in /run /var/lib /var/log; do mount -t tmpfs tmpfs $own; done
         mkdir /run/{changes,work,dbus}
-        mount -t overlay -o lowerdir=/etc,upperdir=/run/changes,workdir=/run/work overlay /etc
+        mount -t overlay -o "lowerdir=${TESTKIT_ROOT:-}/etc,upperdir=/run/changes,workdir=/run/work" overlay /etc
+        [ -z "${TESTKIT_ROOT:-}" ] || mount --bind -o ro "$TESTKIT_ROOT/usr" /usr
         echo $$ >"$0/pid"
         exec sleep infinity' "$dir" 3>&- &
     eventually test -s "$dir/pid"
