@@ -75,7 +75,7 @@ pub struct Endpoint {
     pub name: Name,
     /// Its other names.
     pub aliases: Vec<Name>,
-    /// One address of each subnet, with its prefix length.
+    /// One address of each subnet, with its prefix length. A container of Docker that has turned IPv6 off has only the first.
     pub addresses: Vec<IpNet>,
     /// The requested MAC address, or the one that it has got because the usual one was not free.
     #[serde(default)]

@@ -6,14 +6,14 @@ use std::path::Path;
 use std::{fs, io};
 
 /// Budgets of the README, the task pages and the guides.
-const PAGES: [(&str, usize); 24] = [
+const PAGES: [(&str, usize); 26] = [
     ("README.md", 720),
     ("docs/concepts.md", 830),
     ("docs/docker.md", 750),
     ("docs/firewall.md", 690),
     ("docs/hosts.md", 1_100),
     ("docs/install.md", 440),
-    ("docs/nat.md", 770),
+    ("docs/nat.md", 780),
     ("docs/networks.md", 1_020),
     ("docs/podman.md", 540),
     ("docs/security.md", 770),
@@ -26,19 +26,21 @@ const PAGES: [(&str, usize); 24] = [
     ("docs/guides/isolation.md", 400),
     ("docs/guides/monitoring.md", 350),
     ("docs/guides/provisioning.md", 390),
-    ("docs/guides/swarm.md", 1_170),
+    ("docs/guides/ssh-tunnel.md", 150),
+    ("docs/guides/swarm.md", 1_200),
     ("docs/guides/tables.md", 390),
     ("docs/guides/traefik.md", 430),
+    ("docs/guides/untrusted-server.md", 440),
     // Releases print these paths, so they stay as links to the reference.
     ("docs/OPERATORS.md", 20),
     ("docs/performance.md", 20),
 ];
 
 /// Limit of the sum of [`PAGES`].
-const PAGES_MAX: usize = 16_000;
+const PAGES_MAX: usize = 16_700;
 
 /// Budget of all pages in `docs/reference`.
-const REFERENCE_MAX: usize = 36_000;
+const REFERENCE_MAX: usize = 36_140;
 
 /// Returns the findings of a checkout.
 pub(crate) fn check(root: &Path) -> io::Result<Vec<String>> {
@@ -87,7 +89,7 @@ mod tests {
         };
         write("README.md", 720);
         write("docs/reference/a.md", 30_000);
-        write("docs/reference/b.md", 6_000);
+        write("docs/reference/b.md", 6_140);
         write("docs/internals/a.md", 50_000);
         assert_eq!(check(root.path()).unwrap(), [""; 0]);
         write("README.md", 721);
@@ -96,7 +98,7 @@ mod tests {
         let wanted = [
             "README.md: 721 words, the budget is 720",
             "docs/guides/new.md: no budget in xtask/src/manual.rs",
-            "docs/reference: 36001 words in all, the limit is 36000",
+            "docs/reference: 36141 words in all, the limit is 36140",
         ];
         assert_eq!(check(root.path()).unwrap(), wanted);
     }

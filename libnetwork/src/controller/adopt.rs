@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use networkdb::Key;
 use overlay_sync::Mac;
 
@@ -57,7 +58,14 @@ impl Controller {
     /// Changes an endpoint. Does nothing if it was removed.
     pub(crate) async fn identify(&self, id: &Key, identity: Identity) -> Result<(), AttachError> {
         let (host, id) = (Arc::clone(&self.0), id.clone());
-        run_to_end(async move { host.identify(&id, identity).await }).await
+        run_to_end(async move { host.identify(&id, identity, None).await }).await
+    }
+
+    /// Leaves an endpoint only its first address. No other one gets the second, because both have one offset.
+    pub(super) async fn withdraw_ipv6(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
+        let (host, id) = (Arc::clone(&self.0), endpoint.id.clone());
+        let ipv6 = endpoint.addresses.get(1).copied();
+        run_to_end(async move { host.identify(&id, Identity::default(), ipv6).await }).await
     }
 
     /// Follows a start of the engine that runs the container of an endpoint. Does nothing if queries reach its name server already.
@@ -69,7 +77,12 @@ impl Controller {
 }
 
 impl Host {
-    async fn identify(&self, id: &Key, identity: Identity) -> Result<(), AttachError> {
+    async fn identify(
+        &self,
+        id: &Key,
+        identity: Identity,
+        withdrawn: Option<IpNet>,
+    ) -> Result<(), AttachError> {
         let (endpoint, new, _locks) = loop {
             let Some(endpoint) = self.endpoints.with_id(id) else {
                 return Ok(());
@@ -87,7 +100,8 @@ impl Host {
         };
         let (network, driver) = self.network(endpoint.network.as_str()).await?;
         let has_mac = identity.mac.is_some();
-        let changed = self.changed(endpoint.clone(), identity)?;
+        let mut changed = self.changed(endpoint.clone(), identity)?;
+        changed.addresses.retain(|it| Some(*it) != withdrawn);
         if has_mac {
             driver.keep_mac(&changed).await?;
         }

@@ -70,9 +70,17 @@ impl Controller {
         run_to_end(async move { host.attach(network.as_str(), new, owner).await }).await
     }
 
-    /// Sets the routes and the filters of an endpoint's container again.
-    pub(crate) fn revisit(&self, endpoint: &Endpoint) {
+    /// Sets the routes and the filters of an endpoint's container again. Withdraws an IPv6 address that the container has turned off.
+    pub(crate) async fn revisit(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
         self.0.reroute(endpoint);
+        if let [ipv4, ipv6] = &endpoint.addresses[..]
+            && let Some(held) = self.0.namespaces.addresses(endpoint).await?
+            && held.contains(ipv4)
+            && !held.contains(ipv6)
+        {
+            self.withdraw_ipv6(endpoint).await?;
+        }
+        Ok(())
     }
 
     /// Routes the multicast of the container of an endpoint. Returns false if its interface is not up yet.

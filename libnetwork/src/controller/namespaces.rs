@@ -73,6 +73,11 @@ pub trait Namespaces: fmt::Debug + Send + Sync {
         Ok(None)
     }
 
+    /// Returns the addresses that the interface of an endpoint has, `None` unless it is up. A simulated one has those of the endpoint.
+    async fn addresses(&self, endpoint: &Endpoint) -> Result<Option<Vec<IpNet>>, AttachError> {
+        Ok(Some(endpoint.addresses.clone()))
+    }
+
     /// Returns the routes of the host. A simulated one has none.
     async fn host_routes(&self) -> Result<Vec<Route>, AttachError> {
         Ok(Vec::new())
@@ -212,6 +217,11 @@ impl Namespaces for OfKernel {
             Ok(is_gateway.then_some(group))
         })
         .await
+    }
+
+    async fn addresses(&self, endpoint: &Endpoint) -> Result<Option<Vec<IpNet>>, AttachError> {
+        let endpoint = endpoint.clone();
+        blocking(move || Ok(open_container(&endpoint)?.addresses_with(endpoint.mac())?)).await
     }
 
     async fn host_routes(&self) -> Result<Vec<Route>, AttachError> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use ipnet::IpNet;
 use networkdb::internal::{NetworkDb, tasks};
-use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch};
+use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch, WriteError};
 use overlay_sync::driver::{Balancing, DataPathError, InterfaceWatch, RegisterError};
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
@@ -170,6 +170,16 @@ impl Overlay {
         }
         self.publish_names(endpoint).await?;
         self.await_rules(&endpoint.network).await
+    }
+
+    /// Deletes the records of one address of an endpoint.
+    async fn withdraw(&self, network: &NetworkId, key: &Key) -> Result<(), WriteError> {
+        let names = self.names(network);
+        for key in further_keys(&names, key) {
+            delete(&names, key.as_str()).await?;
+        }
+        delete(&self.peers(network), key.as_str()).await?;
+        delete(&names, key.as_str()).await
     }
 
     /// Returns the further fields of an endpoint's records.
@@ -345,6 +355,11 @@ impl Driver for Overlay {
         if self.addresses.is_disconnected(network, id) {
             return Ok(false);
         }
+        for key in record_keys(id).iter().skip(endpoint.addresses.len()) {
+            if let Ok(Some(_)) = self.names(network).get(key.as_str()) {
+                self.withdraw(network, key).await?;
+            }
+        }
         let published = self.peers(network).get(id.as_str());
         let is_elsewhere = |record: PeerRecord| record.vtep != self.path.local();
         let access = self.access(endpoint);
@@ -381,13 +396,7 @@ impl Driver for Overlay {
         }
         delete(&discovery::table(&self.db, network), endpoint.as_str()).await?;
         for key in record_keys(endpoint) {
-            let names = self.names(network);
-            for key in further_keys(&names, &key) {
-                delete(&names, key.as_str()).await?;
-            }
-            for table in [self.peers(network), self.names(network)] {
-                delete(&table, key.as_str()).await?;
-            }
+            self.withdraw(network, &key).await?;
         }
         // Without a namespace there is no interface either.
         let Ok(path) = self.path.namespace(network).await else {

@@ -66,7 +66,7 @@ impl Reconciler {
                 self.set_view(&endpoint, instance, view).await
             }
             Action::Revisit(endpoint, stage) => {
-                controller.revisit(&endpoint);
+                controller.revisit(&endpoint).await?;
                 self.state().memory.revisited.insert(endpoint.id, stage);
             }
             Action::List(id, listing) => controller.set_listing(&id, listing.as_deref()).await?,

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `snapshot` | what an engine reports |
 //! | `plan` | decides the steps, without I/O |
+//! | `notes` | finds settings and labels that lack their usual effect, without I/O |
 //! | `schedule` | decides when a step runs, without I/O |
 //! | `apply` | performs a step |
 //! | `reconciler` | the loop |
@@ -17,6 +18,7 @@
 //! the other methods of the reconciler: [`Reconciler::reserve`] if it configures interfaces itself, else [`Reconciler::plug`].
 
 mod apply;
+mod notes;
 mod plan;
 mod reconciler;
 mod requests;

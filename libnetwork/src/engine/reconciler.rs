@@ -232,6 +232,7 @@ impl Reconciler {
             with_ipv6: &with_ipv6.map(|it| it.id.clone()).collect(),
             memory: &state.memory,
         });
+        super::notes::add(&snapshot, &shared.definitions.known_networks(), &mut plan);
         let ids: BTreeSet<_> = endpoints.into_iter().map(|(it, _)| it.id).collect();
         state.memory.update(&plan, &ids, now);
         for (key, step) in state.schedule.update(plan.steps, now) {

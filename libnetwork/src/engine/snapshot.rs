@@ -69,6 +69,8 @@ pub struct SwarmService {
     pub labels: BTreeMap<String, String>,
     /// Ids of its networks.
     pub networks: Vec<String>,
+    /// The labels of the service itself.
+    pub outer_labels: BTreeMap<String, String>,
 }
 
 /// Role of an engine in a swarm.
@@ -116,6 +118,9 @@ pub struct Network {
     pub config_from: Option<String>,
     /// Containers on networks of the cluster reach the outside through it, so it must not overlap those.
     pub is_gateway: bool,
+    /// It is the gateway, and drops the connections of its containers to each other's published ports.
+    #[doc(hidden)]
+    pub drops_hairpins: bool,
     /// The engine refuses to remove it.
     pub is_permanent: bool,
     /// A tool creates it from a file, and does not compare an existing network with that file.
@@ -185,6 +190,9 @@ pub struct Container {
     pub health: Option<Health>,
     /// Its published ports, if the engine has a plugin.
     pub ports: Vec<PublishedPort>,
+    /// An engine without a plugin has published ports for it.
+    #[doc(hidden)]
+    pub has_host_ports: bool,
     /// The name servers that its user has chosen, if the engine has a plugin.
     pub name_servers: Vec<IpAddr>,
     /// Why the engine does not describe it.

@@ -279,7 +279,11 @@ crate::codes! {
     gateway_without_ipv6(network: Text, gateway: Word, engine: Word) in "note":
         "containers of {engine} in network {network} do not reach the outside over IPv6, because {gateway} has only IPv4",
         tell("set accept_ra to 2").when("if this host has its route from router advertisements"),
+        tell("set net.ipv6.conf.all.forwarding to 1").when("if Docker's firewall-backend is nftables"),
         tell("stop the containers in {gateway}").run("{engine} network rm {gateway}");
+    ports_need_userland_proxy(container: Text) in "note":
+        "Docker has userland-proxy off, so its containers in networks of the cluster do not reach each other's -p ports on this host, such as those of {container}",
+        tell("connect by name, or turn that setting on and restart Docker and its containers");
     container_not_started(container: Text, error: Text, engine: Word, target: Word) in "endpoint" after 1:
         "container {container} has a restart policy, but does not start: {error}",
         RETRIED,
@@ -317,6 +321,10 @@ crate::codes! {
     swarm_name_in_use(network: Text, local: Text) in "definition" after 1:
         "network {network} for swarm is missing on this host: containers use an earlier, local network with that name",
         tell("create these containers again, in network {local}");
+    swarm_api_without_address(service: Text, label: Text, network: Word) in "note":
+        "the swarm service {service} has the label {label}, but a program that reads swarm's API finds no address of it in network {network}",
+        tell("move such labels to its containers").on(ANY).run("networkdb network update {network} --discovery"),
+        tell("let that program read the containers at /run/networkdb/discovery/{network}/docker.sock; other labels than traefik.* and prometheus.* need --discovery-prefix");
     swarm_without_manager(network: Text) in "definition" after 1:
         "network {network} for swarm is missing on this host: no manager has created it",
         tell("add the managers to the cluster"),

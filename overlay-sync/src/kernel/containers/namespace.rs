@@ -198,6 +198,19 @@ impl Namespace {
         Some(found.name)
     }
 
+    /// Returns the addresses of the interface with a MAC address, `None` unless it is up.
+    #[doc(hidden)]
+    pub fn addresses_with(&mut self, mac: Mac) -> Result<Option<Vec<IpNet>>, KernelError> {
+        let mut read = || {
+            let mut links = links::list(&mut self.socket, InfoKind::Veth)?.into_iter();
+            let link = links.find(|it| it.is_up && it.mac() == Some(mac));
+            link.map(|it| addresses::list(&mut self.socket, Some(it.index)))
+                .transpose()
+        };
+        let held = read().map_err(|error| kernel_error("read the addresses".to_owned(), error))?;
+        Ok(held.map(|all| all.into_iter().map(|(_, net)| net).collect()))
+    }
+
     /// Brings an interface of this namespace up, with its addresses and default routes.
     pub(in crate::kernel) fn configure(
         &mut self,

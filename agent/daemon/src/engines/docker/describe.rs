@@ -30,6 +30,9 @@ const REFUSALS: [&str; 4] = [
 /// The bridge that Docker adds to each container whose networks have no gateway.
 const GATEWAY: &str = "docker_gwbridge";
 
+/// Option of a bridge that lets its containers reach each other.
+const ICC: &str = "com.docker.network.bridge.enable_icc";
+
 /// Describes a network.
 pub(super) fn network(found: models::Network) -> Network {
     let mut network = Network::default();
@@ -59,6 +62,9 @@ pub(super) fn network(found: models::Network) -> Network {
         settings.options.reserved.extend(reserved);
     }
     let options: BTreeMap<String, String> = found.options.into_iter().flatten().collect();
+    network.drops_hairpins = network.is_gateway
+        && options.get(ICC).is_some_and(|it| it == "false")
+        && process::lacks_proxy(GATEWAY);
     network.copy_of = options::copy_of(&options);
     network.unsupported = options::read(options, &mut network.settings).err();
     network.is_declared = is_never_compared(&network.settings.labels);
@@ -182,7 +188,7 @@ pub(super) fn gateway(subnets: &[IpNet]) -> Value {
         "IPAM": {"Config": pools},
         "Options": {
             "com.docker.network.bridge.name": GATEWAY,
-            "com.docker.network.bridge.enable_icc": "false",
+            ICC: "false",
             "com.docker.network.bridge.enable_ip_masquerade": "true",
         },
     })
@@ -267,6 +273,9 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
     container.labels.retain(|key, _| is_own_label(key));
     container.is_refused =
         has_policy && state.running != Some(true) && REFUSALS.iter().any(|it| error.contains(it));
+    let mut ports = settings.ports.iter().flatten();
+    container.has_host_ports =
+        ports.any(|(_, bound)| bound.as_ref().is_some_and(|it| !it.is_empty()));
     container.attachments = attachments(settings.networks.into_iter().flatten());
     if container.is_running && container.details.shares.is_none() {
         let key = settings.sandbox_key.unwrap_or_default();

@@ -19,7 +19,7 @@ use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::firewall::needs_advertisements;
 use tokio::join;
 use tokio::time::{sleep, timeout};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::observer::Observer;
 use super::{DRIVER, Docker, describe, options, process};
@@ -90,7 +90,14 @@ impl Docker {
             }
         }
         let v6 = endpoint.addresses.iter().find(|net| net.addr().is_ipv6());
-        let v6 = v6.filter(|_| interface.address_ipv6.is_empty());
+        // In a network with that subnet, Docker requests no address if the container has turned IPv6 off.
+        let is_unknown_to_docker = |net: &&IpNet| {
+            let mut networks = self.reconciler.networks().into_iter();
+            networks.any(|(it, _)| {
+                it.id == request.network_id && !it.settings.subnets.contains(&net.trunc())
+            })
+        };
+        let v6 = v6.filter(|it| interface.address_ipv6.is_empty() && is_unknown_to_docker(it));
         answer.address_ipv6 = v6.map(ToString::to_string).unwrap_or_default();
         self.created
             .lock()
@@ -118,22 +125,34 @@ impl Docker {
             .iter()
             .any(|it| self.definitions.needs_ipv6_gateway(it))
             && !needs_advertisements();
-        if mtu.is_none() && !has_ipv6 && !exposed.concat().iter().any(is_in_pools) {
+        let fits_default = mtu.is_none() && !exposed.concat().iter().any(is_in_pools);
+        if fits_default && !has_ipv6 {
             return Ok(());
         }
         let _alone = self.gateway.lock().await;
         let snapshot = self.client.observe(false).await?.unwrap_or_default();
-        if !snapshot.networks.iter().any(|it| it.is_gateway) {
-            let mut subnets = vec![self.free_subnet(false, None).await?];
-            if has_ipv6 {
-                subnets.push(self.free_subnet(true, None).await?);
-            }
+        if snapshot.networks.iter().any(|it| it.is_gateway) {
+            return Ok(());
+        }
+        let create = async |subnets: Vec<IpNet>| {
             let mut request = describe::gateway(&subnets);
             if let Some(mtu) = mtu {
                 request["Options"]["com.docker.network.driver.mtu"] = mtu.to_string().into();
             }
-            self.client
-                .create(&request)
+            self.client.create(&request).await
+        };
+        let ipv4 = self.free_subnet(false, None).await?;
+        if has_ipv6 {
+            match create(vec![ipv4, self.free_subnet(true, None).await?]).await {
+                Ok(_) => return Ok(()),
+                // The plan has a note for a gateway that lacks IPv6.
+                Err(error) => {
+                    warn!(%error, "cannot create docker_gwbridge with IPv6; it gets only IPv4")
+                }
+            }
+        }
+        if !fits_default {
+            create(vec![ipv4])
                 .await
                 .context("cannot create docker_gwbridge")?;
         }

@@ -56,3 +56,13 @@ pub(super) fn namespace(process: &Path, key: &str) -> Option<PathBuf> {
     let mut paths = [key.into(), inside].into_iter();
     paths.find(|path: &PathBuf| device(path) == Some(of_namespaces))
 }
+
+/// Returns true if the ports of a bridge show that `userland-proxy` is off: only then does Docker give them the hairpin mode. Its API
+/// does not have the setting.
+pub(super) fn lacks_proxy(bridge: &str) -> bool {
+    let ports = fs::read_dir(format!("/sys/class/net/{bridge}/brif"));
+    let ports = ports.into_iter().flatten().flatten();
+    let modes = ports.filter_map(|it| fs::read_to_string(it.path().join("hairpin_mode")).ok());
+    let mut modes = modes.peekable();
+    modes.peek().is_some() && modes.all(|it| it.trim() == "1")
+}

@@ -152,6 +152,7 @@ fn service(spec: &ServiceSpec) -> Option<SwarmService> {
         .collect();
     let networks = task.networks.iter().chain(&spec.networks).flatten();
     service.networks = networks.filter_map(|it| it.target.clone()).collect();
+    service.outer_labels = spec.labels.clone().into_iter().flatten().collect();
     Some(service)
 }
 

@@ -1,0 +1,76 @@
+//! Finds the settings and labels of an engine that do not have their usual effect in the networks of the cluster.
+//!
+//! They are notes, because the agent does not see whether a program depends on them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::plan::{Action, Plan, Step};
+use super::{Container, Network, Snapshot, SwarmService};
+use crate::definitions::Networks;
+use crate::fault::{Fault, Subject, codes};
+
+/// Prefixes of the labels for programs that take the addresses of tasks from swarm's API.
+const READERS: [&str; 3] = ["traefik.", "caddy", "prometheus"];
+
+/// Labels with which a service selects the network for such a program.
+const SELECTORS: [&str; 3] = [
+    "traefik.swarm.network",
+    "traefik.docker.network",
+    "caddy_ingress_network",
+];
+
+/// Adds the notes to a plan.
+pub(super) fn add(snapshot: &Snapshot, definitions: &Networks, plan: &mut Plan) {
+    let of_services = snapshot.swarm.services.iter().filter_map(|service| {
+        let (label, network) = expected_address(snapshot, service)?;
+        let ours = definitions.get(plan.bound.get(&network.id)?)?;
+        let cause = codes::swarm_api_without_address(&service.name, label, &ours.name);
+        Some(cause.of(Subject::Service(service.name.clone())))
+    });
+    for (number, fault) in of_services.chain(hairpin(snapshot)).enumerate() {
+        let step = Step {
+            subject: fault.subject.clone(),
+            action: Action::Report(fault),
+            after: Duration::ZERO,
+        };
+        plan.steps.insert(format!("note/{number}"), step);
+    }
+}
+
+/// Returns a label of a service for a reader of swarm's API, and a network of ours in which that may look for its address.
+fn expected_address<'a>(
+    snapshot: &'a Snapshot,
+    service: &'a SwarmService,
+) -> Option<(&'a String, &'a Network)> {
+    let labels = &service.outer_labels;
+    let mut readers = READERS.iter().filter(|it| !is_disabled(labels, it));
+    readers.find_map(|prefix| {
+        let label = labels.keys().find(|it| it.starts_with(prefix))?;
+        let mut selectors = SELECTORS.iter().filter(|it| it.starts_with(prefix));
+        let selected = selectors.find_map(|it| labels.get(*it));
+        let network = snapshot.networks.iter().find(|it| {
+            let is_selected = selected.is_none_or(|name| *name == it.name);
+            it.is_ours && is_selected && service.networks.contains(&it.id)
+        })?;
+        Some((label, network))
+    })
+}
+
+fn is_disabled(labels: &BTreeMap<String, String>, prefix: &str) -> bool {
+    let value = labels.get(&format!("{prefix}enable"));
+    value.is_some_and(|it| it.eq_ignore_ascii_case("false"))
+}
+
+/// Reports a container whose published ports are closed to the others on the gateway bridge.
+fn hairpin(snapshot: &Snapshot) -> Option<Fault> {
+    let gateway = snapshot.networks.iter().find(|it| it.drops_hairpins)?;
+    let uses_gateway = |container: &&Container| {
+        let attachments = container.attachments.iter();
+        let mut networks = attachments.clone().filter_map(|it| snapshot.network_of(it));
+        networks.any(|it| it.is_ours) && !attachments.clone().any(|it| it.has_gateway)
+    };
+    let mut published = snapshot.containers.iter().filter(|it| it.has_host_ports);
+    let cause = codes::ports_need_userland_proxy(&published.find(uses_gateway)?.name);
+    Some(cause.of(Subject::Network(gateway.name.clone())))
+}
