@@ -10,6 +10,7 @@ load remedies
 load profiles
 load homes
 load pages
+load guides
 
 # The image nginx of the pages.
 NGINX='CMD ["/bin/sh", "-c", "mkdir -p /www; echo Welcome >/www/index.html; exec httpd -f -p 0.0.0.0:80 -h /www"]'
@@ -161,6 +162,78 @@ in_nat() {
         in_system $host sh -ec "hostname ${names[host]}; echo 10.77.0.2 server.example.com >>/etc/hosts; echo 127.0.1.1 ${names[host]} >>/etc/hosts"
     done
     follow "$DOCS/nat.md" in_nat
+}
+
+# Prints a file for WireGuard from the guide, with the keys of the hosts: hub_file NUMBER [SED-SCRIPT]
+hub_file() {
+    local name key script=${2:-}
+    for name in SERVER HOME1 OFFICE; do
+        key=$BATS_TEST_TMPDIR/$name.key
+        [ -e "$key" ] || (umask 077 && wg genkey >"$key")
+        script+=";s,$name-PRIVATE-KEY,$(<"$key"),;s,$name-PUBLIC-KEY,$(wg pubkey <"$key"),"
+    done
+    awk -v wanted="$1" '/^```/ { is_wanted = /ini$/ && ++count == wanted; next } is_wanted' "$GUIDES/untrusted-server.md" | sed "$script"
+}
+
+@test "the guide for a server that is not trusted" {
+    NAME_SERVER=10.77.0.1
+    routed_hosts 4
+    for host in 2 3; do profile_random-ports $host; done
+    for host in 1 2 3 4; do
+        start_host $host
+        in_system $host sh -c 'echo 10.77.0.2 server.example.com >>/etc/hosts'
+    done
+    for host in 2 3; do install_program $host; done
+    in_system 1 systemctl stop docker.socket docker
+    clear_kernel 1
+    image | in_system 3 docker import --change "${NGINX/-f/-vf}" - nginx
+    write=(install -D -m 600 /dev/stdin /etc/wireguard/wg0.conf)
+    hub_file 1 | in_system 1 "${write[@]}"
+    hub_file 2 | in_system 2 "${write[@]}"
+    hub_file 2 's/HOME1/OFFICE/; s/10.8.0.2/10.8.0.3/' | in_system 3 "${write[@]}"
+    follow "$GUIDES/untrusted-server.md"
+    in_system 3 sh -c 'docker ps -q | xargs docker logs 2>&1' | grep '^10.8.0.1:'
+    fails_with 'onnect' on_router 2 'curl -sS -m 3 192.168.1.10:8080'
+
+    # The hub sees the request of a public client, but not that of a container.
+    seen=$BATS_TEST_TMPDIR/seen
+    in_system 1 python3 -uc 'from socket import *
+wire = socket(AF_PACKET, SOCK_DGRAM)
+wire.bind(("wg0", 3))
+print("listening")
+while packet := wire.recv(65536):
+    print(inet_ntoa(packet[12:16]), inet_ntoa(packet[16:20]), int.from_bytes(packet[22:24], "big"), packet)' >"$seen" 2>&1 3>&- &
+    eventually grep listening "$seen"
+    as_reader 2 'docker run --rm --network app busybox wget -qO- web/?private-request' | grep Welcome
+    as_reader 4 'curl -s server.example.com/?public-request' | grep Welcome
+    eventually grep public-request "$seen"
+    grep -q '^10.8.0.2 10.8.0.3 4788 ' "$seen"
+    prints_no private-request cat "$seen"
+    as_reader 2 'docker run -d --name client --network app busybox sleep 1000'
+    eventually as_reader 2 'sudo networkdb check client web:80'
+
+    reboot 2
+    patiently as_reader 4 'curl -fm 3 server.example.com'
+    patiently as_reader 2 'sudo networkdb status --all'
+}
+
+@test "the guide for a database through SSH" {
+    use_debian
+    bare_hosts 3
+    for host in 1 2; do install_program $host; done
+    as_reader 1 'networkdb init'
+    as_reader 2 "$(as_reader 1 'sudo networkdb invite') && sudo networkdb network create app"
+    # shellcheck disable=SC2016 # The container expands it.
+    database='cd /dev/shm; echo $POSTGRES_PASSWORD >password; initdb -A scram-sha-256 --pwfile password -D db'
+    database+='; echo host all all all scram-sha-256 >>db/pg_hba.conf; exec postgres -D db -h 0.0.0.0 -k /dev/shm'
+    files_of in_system 2 /bin/sh /usr/lib/postgresql /usr/share/postgresql /usr/share/zoneinfo/UTC | in_system 2 docker import --change 'USER postgres' \
+        --change 'ENV PATH=/usr/lib/postgresql/17/bin' --change "CMD [\"/bin/sh\", \"-c\", \"$database\"]" - postgres:17
+    in_system 1 systemctl start ssh
+    in_system 3 sh -c 'echo 192.0.2.11 host1 >>/etc/hosts'
+    key=$(as_reader 3 'mkdir .ssh; cd .ssh; ssh-keyscan host1 >known_hosts; ssh-keygen -q -N "" -f id_ed25519; cat id_ed25519.pub')
+    as_reader 1 "mkdir .ssh; echo '$key' >.ssh/authorized_keys"
+    follow "$GUIDES/ssh-tunnel.md"
+    for host in 1 2; do fails_with refused as_reader 3 "psql -h 192.0.2.1$host"; done
 }
 
 in_networks() {

@@ -9,7 +9,7 @@ DOCS=$(realpath "${BASH_SOURCE[0]%/*}/../../docs")
 # shellcheck disable=SC2034 # The helpers start it, here in the subnet of the pages' hosts.
 NAME_SERVER=192.0.2.1
 # Commands that change nothing. A reader types them after the cluster has settled, so they are repeated until their output is right.
-QUERY=' (ls|ps|status|inspect|get|nslookup|wget|ping|cat)( |$)|^curl |networkdb check '
+QUERY=' (ls|ps|status|inspect|get|nslookup|wget|ping|cat|psql)( |$)|^curl |networkdb check '
 
 # Gives a host the address that the pages show: use_page_address HOST
 use_page_address() {
@@ -103,7 +103,7 @@ follow() {
     for file in "$dir"/*.command; do
         step=${file%.command} COMMAND=$(<"$file") host=$(<"$step.host")
         echo "$host\$ $COMMAND"
-        case $host in server) host=1 ;; home1) host=2 ;; office) host=3 ;; *) host=${host#host} ;; esac
+        case $host in server) host=1 ;; home1) host=2 ;; office) host=3 ;; laptop) host=${BOOTED[-1]} ;; *) host=${host#host} ;; esac
         "${2:-true}" "$COMMAND"
         # The reader copies the last invitation, and the id of the last open one.
         case $COMMAND in
