@@ -501,7 +501,8 @@ async fn follow(
         };
         lines.extend(earlier.iter().chain(&of_services).cloned());
         let current = records.as_ref().map(Mirror::current).unwrap_or_default();
-        is_published &= !text.set(current.values(), |it| dns::lines_of(&it.value), lines);
+        let (all, own) = (current.values(), host.db.id());
+        is_published &= !text.set(all, |it| dns::lines_at(&it.value, it.owner == *own), lines);
         drop(current);
         if !is_published {
             let fault = host

@@ -163,6 +163,19 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
     lines
 }
 
+/// Returns the lines of an endpoint on one host. If it `is_local`, its own name leads to it first, as on a bridge.
+pub(crate) fn lines_at(endpoint: &EndpointRecord, is_local: bool) -> BTreeSet<String> {
+    let mut lines = lines_of(endpoint);
+    let mut of_service = [&endpoint.service_name]
+        .into_iter()
+        .chain(&endpoint.aliases);
+    if is_local && !of_service.any(|it| it.eq_ignore_ascii_case(&endpoint.name)) {
+        let line = line_of(endpoint.endpoint_ip, [endpoint.name.clone()]);
+        lines.extend(line.map(|it| format!("{NEAR} {it}")));
+    }
+    lines
+}
+
 /// Gives the record of an endpoint in an isolated network its project, if that is known. No alias can pose as a name of another one.
 pub(crate) fn add_project(record: &mut EndpointRecord, access: &Access) {
     record.task_aliases.retain(|it| !it.contains('@'));
@@ -278,6 +291,17 @@ mod tests {
             assert_eq!(zone.port("_http._tcp.web"), Some(80));
         }
         assert_eq!(with_vip.name(vip), Some("web"));
+    }
+
+    #[test]
+    fn only_the_name_of_a_local_container_comes_first() {
+        for (name, is_local, count) in [("db", true, 1), ("db", false, 0), ("web", true, 0)] {
+            let mut record = record(5);
+            record.name = name.to_uppercase();
+            let lines = Vec::from_iter(lines_at(&record, is_local));
+            let zone = Zone::parse("app", &lines.join("\n"));
+            assert_eq!((zone.near(name).len(), zone.near.len()), (count, count));
+        }
     }
 
     #[test]
