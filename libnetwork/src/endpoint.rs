@@ -26,7 +26,7 @@ pub(crate) const HOST: &str = "/proc/self/ns/net";
 const DEFAULT_ENGINE: &str = "docker";
 
 /// The engine that reports no containers. Its plugin has their labels.
-const CNI: &str = "cni";
+pub(crate) const CNI: &str = "cni";
 
 /// An endpoint to create.
 #[derive(Clone, Debug)]

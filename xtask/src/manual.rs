@@ -6,7 +6,7 @@ use std::path::Path;
 use std::{fs, io};
 
 /// Budgets of the README, the task pages and the guides.
-const PAGES: [(&str, usize); 26] = [
+const PAGES: [(&str, usize); 28] = [
     ("README.md", 720),
     ("docs/concepts.md", 830),
     ("docs/docker.md", 750),
@@ -24,7 +24,9 @@ const PAGES: [(&str, usize); 26] = [
     ("docs/guides/compose.md", 390),
     ("docs/guides/fast-path.md", 510),
     ("docs/guides/isolation.md", 400),
+    ("docs/guides/kamal.md", 210),
     ("docs/guides/monitoring.md", 350),
+    ("docs/guides/nomad.md", 210),
     ("docs/guides/provisioning.md", 390),
     ("docs/guides/ssh-tunnel.md", 150),
     ("docs/guides/swarm.md", 1_200),
@@ -37,10 +39,10 @@ const PAGES: [(&str, usize); 26] = [
 ];
 
 /// Limit of the sum of [`PAGES`].
-const PAGES_MAX: usize = 16_700;
+const PAGES_MAX: usize = 16_980;
 
 /// Budget of all pages in `docs/reference`.
-const REFERENCE_MAX: usize = 36_140;
+const REFERENCE_MAX: usize = 36_520;
 
 /// Returns the findings of a checkout.
 pub(crate) fn check(root: &Path) -> io::Result<Vec<String>> {
@@ -89,7 +91,7 @@ mod tests {
         };
         write("README.md", 720);
         write("docs/reference/a.md", 30_000);
-        write("docs/reference/b.md", 6_140);
+        write("docs/reference/b.md", 6_520);
         write("docs/internals/a.md", 50_000);
         assert_eq!(check(root.path()).unwrap(), [""; 0]);
         write("README.md", 721);
@@ -98,7 +100,7 @@ mod tests {
         let wanted = [
             "README.md: 721 words, the budget is 720",
             "docs/guides/new.md: no budget in xtask/src/manual.rs",
-            "docs/reference: 36141 words in all, the limit is 36140",
+            "docs/reference: 36521 words in all, the limit is 36520",
         ];
         assert_eq!(check(root.path()).unwrap(), wanted);
     }

@@ -10,8 +10,10 @@ use daemon::engines::docker::leftovers;
 use daemon::engines::plugged::SOCKET;
 use daemon::engines::podman::service::{is_own_host, program};
 use daemon::engines::{cni, links};
+use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError, ServerAddr};
+use libnetwork::Name;
 
 use super::root;
 use crate::commands::args::{CniArgs, EngineAction, RemoveEngineArgs};
@@ -25,12 +27,15 @@ pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
         EngineAction::Status(server) | EngineAction::Remove(RemoveEngineArgs { server, .. }) => {
             server.client()?
         }
-        EngineAction::Cni(_) => Client::new(ServerAddr::Unix(SOCKET.into())),
+        EngineAction::Cni(_) | EngineAction::Move { .. } => {
+            Client::new(ServerAddr::Unix(SOCKET.into()))
+        }
         EngineAction::Clear => return clear().await,
     };
     let done = match action {
         EngineAction::Status(server) => status(&client, server.agent.is_none()).await,
         EngineAction::Remove(args) => remove(&client, args).await,
+        EngineAction::Move { network, dry_run } => move_to(&client, network, *dry_run).await,
         EngineAction::Cni(args) => configure_cni(&client, args).await,
         EngineAction::Clear => unreachable!("it needs no agent"),
     };
@@ -67,6 +72,16 @@ async fn status(client: &Client, is_local: bool) -> Result<()> {
     if is_local {
         cni_advice(&found).into_iter().for_each(print_line);
     }
+    Ok(())
+}
+
+async fn move_to(client: &Client, network: &Name, is_dry_run: bool) -> Result<()> {
+    root::require()?;
+    let moved = agent::call(client, &Engines::move_to(network.as_str(), is_dry_run)).await?;
+    let verb = if is_dry_run { "would move" } else { "moved" };
+    let names = moved.into_iter().reduce(|all, it| format!("{all}, {it}"));
+    let names = line(names.as_deref().unwrap_or("no containers"));
+    print_line(&format!("{verb} {names}"));
     Ok(())
 }
 

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use networkdb::{Key, NetworkId};
 use overlay_sync::Mac;
 
+use super::gateway::INTERFACE;
 use super::{AttachError, Controller, DetachError, Endpoint, HOST, NewEndpoint, Owner, run_to_end};
 use crate::definitions::Name;
-use crate::endpoint::Phase;
+use crate::endpoint::{CNI, Phase};
 use crate::tables::delete;
 
 impl Controller {
@@ -94,6 +95,13 @@ impl Controller {
     /// Returns the phase of an endpoint.
     pub(crate) fn phase(&self, endpoint: &Endpoint) -> Phase {
         self.0.phase(endpoint)
+    }
+
+    /// Returns the endpoints that CNI has made in a namespace, without the way out. The runtime and the engine can have different paths for it.
+    pub(crate) fn plugged(&self, namespace: &Path) -> Vec<Endpoint> {
+        let id = self.0.namespaces.id(namespace);
+        let is_inside = |it: &Endpoint| id == Some(it.namespace_id) && it.interface != INTERFACE;
+        self.0.endpoints.filter(|it| it.is_of(CNI) && is_inside(it))
     }
 
     /// Returns true if a namespace has an interface with a MAC address.

@@ -257,11 +257,7 @@ fn member_of(labels: &BTreeMap<String, String>) -> Result<Option<Member>, Attach
     if !errors.is_empty() {
         return Err(AttachError::Request(errors.join("; ")));
     }
-    Ok(found.map(|(service, labels)| Member {
-        service,
-        is_ready: true,
-        labels: Some(labels),
-    }))
+    Ok(found.map(|(service, labels)| Member::new(service, Some(labels), true)))
 }
 
 /// Refuses a name that the kernel would refuse or change, and that of the interface to the outside.

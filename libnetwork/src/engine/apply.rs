@@ -82,6 +82,7 @@ impl Reconciler {
                 );
             }
             Action::Reconnect(container, network) => engine.reconnect(&container, &network).await?,
+            Action::Disconnect(container, id) => engine.disconnect(&container, &id).await?,
             Action::KeepId(id, _) => engine.create_placeholder(&id).await?,
             Action::Report(_) => {}
         }
@@ -198,12 +199,12 @@ impl Reconciler {
 
     async fn identify(&self, endpoint: &Endpoint, identity: Identity) -> Result<(), BoxError> {
         let controller = &self.0.controller;
-        let namespace = identity.namespace.clone().unwrap_or_default();
-        controller.check_path(&namespace)?;
+        let namespace = identity.namespace.as_ref().unwrap_or(&endpoint.namespace);
+        controller.check_path(namespace)?;
         let mac = identity.mac.unwrap_or_else(|| endpoint.mac());
-        let has_interface = controller.has_interface(&namespace, mac);
+        let has_interface = controller.has_interface(namespace, mac);
         let is_inside =
-            controller.phase(endpoint) == Phase::Running && namespace == endpoint.namespace;
+            controller.phase(endpoint) == Phase::Running && *namespace == endpoint.namespace;
         if has_interface || is_inside {
             controller.identify(&endpoint.id, identity).await?;
         } else if !self.state().memory.starting.contains(&endpoint.id) {
@@ -237,7 +238,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
         Action::Define(id, ..) => {
             codes::engine_network_undefined(name, engine, error, argument(name, id))
         }
-        Action::RemoveNetwork(_) | Action::RemoveConfig(_) => {
+        Action::RemoveNetwork(_) | Action::RemoveConfig(_) | Action::Disconnect(..) => {
             codes::engine_network_not_removed(name, engine, error)
         }
         Action::HoldService(..) => codes::labels_not_applied(name, error),

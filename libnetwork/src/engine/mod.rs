@@ -28,6 +28,8 @@ use std::fmt;
 
 use async_trait::async_trait;
 
+#[doc(hidden)]
+pub use self::plan::{Move, copy_conflict};
 pub use self::reconciler::Reconciler;
 pub use self::requests::{NetworkRequest, RequestError};
 pub use self::snapshot::{
@@ -65,6 +67,12 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Connects a container to the network that has the name of one that was removed. Its settings stay. It is stopped, unless
     /// the engine has reported that it was disconnected for the removal.
     async fn reconnect(&self, container: &str, network_name: &str) -> Result<(), EngineError>;
+
+    /// Disconnects a running container from a network that [is movable](Network::is_movable).
+    #[doc(hidden)]
+    async fn disconnect(&self, _container: &str, _network: &str) -> Result<(), EngineError> {
+        Err(EngineError::Refused("it moves no containers".to_owned()))
+    }
 
     /// Creates a [`Placeholder`] whose name is the id of a removed network.
     #[doc(hidden)]

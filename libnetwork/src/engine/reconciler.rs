@@ -19,6 +19,7 @@ use super::plan::{Facts, Memory, Pool, Requested, Step, plan};
 use super::{Engine, Network, Snapshot, SwarmChange};
 use crate::cluster::Definitions;
 use crate::controller::{Controller, Endpoint, Locks};
+use crate::endpoint::CNI;
 use crate::fault::{Fault, Subject, codes};
 use crate::schedule::Schedule;
 
@@ -201,10 +202,9 @@ impl Reconciler {
         state.memory.observe(&snapshot, now);
         let requested = shared.requested.iter();
         // Only a container in several networks has a choice.
-        let has_choice = snapshot
-            .containers
-            .iter()
-            .any(|it| it.attachments.len() > 1 && !it.labels.is_empty());
+        let containers = snapshot.containers.iter();
+        let mut labelled = containers.clone().filter(|it| !it.labels.is_empty());
+        let has_choice = labelled.any(|it| it.attachments.len() > 1 || it.details.shares.is_some());
         let services = has_choice
             .then(|| shared.definitions.known_services())
             .into_iter()
@@ -217,11 +217,14 @@ impl Reconciler {
             .networks
             .iter()
             .filter(|it| shared.definitions.needs_ipv6_gateway(&it.settings.subnets));
+        let has_cni = endpoints.iter().any(|it| it.0.is_of(CNI));
+        let paths = containers.flat_map(|it| &it.namespace).filter(|_| has_cni);
         let mut plan = plan(Facts {
             engine,
             snapshot: &snapshot,
             definitions: &shared.definitions.known_networks(),
             endpoints: &endpoints,
+            plugged: &paths.map(|it| (it, controller.plugged(it))).collect(),
             held: &controller.held(engine),
             attached: &controller.attached(),
             requested: &requested.map(|it| (it.key.to_string(), it.value)).collect(),
@@ -251,7 +254,8 @@ impl Reconciler {
         }
         state.pools = Some(plan.pools);
         state.networks = snapshot.networks;
-        let containers = snapshot.containers.into_iter();
+        let groups = plan.groups.into_values();
+        let containers = snapshot.containers.into_iter().chain(groups);
         let health = containers.filter_map(|it| Some((it.name, it.health?)));
         state.health = health.collect();
     }

@@ -123,6 +123,8 @@ pub struct Network {
     pub drops_hairpins: bool,
     /// The engine refuses to remove it.
     pub is_permanent: bool,
+    /// It is a bridge whose containers can move to a network of the cluster.
+    pub is_movable: bool,
     /// A tool creates it from a file, and does not compare an existing network with that file.
     pub is_declared: bool,
     /// Its settings.
@@ -136,7 +138,7 @@ pub struct Network {
     pub placeholder: Option<Placeholder>,
 }
 
-/// A network of our driver that was removed from an engine, and that its containers still need.
+/// A network of our driver that was removed from an engine, or a bridge that gives way to one. Its containers still need it.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct Placeholder {
@@ -144,7 +146,7 @@ pub struct Placeholder {
     pub id: String,
     /// Its name, if it had running containers.
     pub name: String,
-    /// The ids of those. They were disconnected.
+    /// The ids of those, which were disconnected. For a bridge, the ids of all its containers.
     pub containers: BTreeSet<String>,
 }
 
@@ -193,6 +195,8 @@ pub struct Container {
     /// An engine without a plugin has published ports for it.
     #[doc(hidden)]
     pub has_host_ports: bool,
+    /// The engine has chosen one of its ports on the host, and chooses again when its networks change.
+    pub has_random_port: bool,
     /// The name servers that its user has chosen, if the engine has a plugin.
     pub name_servers: Vec<IpAddr>,
     /// Why the engine does not describe it.
@@ -223,7 +227,7 @@ pub struct Details {
     pub created: String,
     /// Time of its last start, in the same form.
     pub started: String,
-    /// It has its network, but the engine does not list it as running yet.
+    /// It has its network, but the engine does not list it as running yet, or has only said whose network it shares.
     pub is_entering: bool,
     /// Id or name of the container whose network namespace it uses.
     pub shares: Option<String>,
@@ -261,6 +265,8 @@ pub struct Attachment {
     pub address: Option<IpAddr>,
     /// Its IPv6 address in a network of an engine with a plugin.
     pub ipv6_address: Option<IpAddr>,
+    /// The addresses that its user has chosen, IPv4 first.
+    pub fixed: Vec<IpAddr>,
     /// Its MAC address.
     pub mac: Option<Mac>,
     /// The engine may use the network for the default route and the published ports of the container.

@@ -232,8 +232,9 @@ crate::codes! {
     engine_network_reserved(network: Text, engine: Word, reason: Phrase, ours: Word) in "definition" after 1:
         "network {network} is missing in {engine}: {reason}",
         run("networkdb network rm {ours}").when("to create it with another name").on(ANY);
-    engine_network_taken(network: Text, engine: Word, reason: Phrase, ours: Word, other: Word) in "definition" after 1:
+    engine_network_taken(network: Text, engine: Word, reason: Phrase, ours: Word, other: Word, is_bridge: Flag) in "definition" after 1:
         "network {network} is missing in {engine}: {reason}",
+        run("networkdb engine move {ours}").when("to move the containers of that bridge").only("is_bridge"),
         REMOVE_OTHER,
         REMOVE_OURS.when("to remove the network of the cluster instead");
     engine_gateway_overlaps(network: Text, subnet: Net, theirs: Net, other: Word, engine: Word) in "definition" after 1:

@@ -104,7 +104,7 @@ impl<T: AsRef<str>> Step<T> {
 }
 
 /// Writes steps in one line. The command of the last one follows `run: `, and the others stand in backquotes.
-pub(super) fn in_one_line(steps: &[Step<String>]) -> String {
+pub fn in_one_line(steps: &[Step<String>]) -> String {
     let parts = (1..).zip(steps).map(|(number, step)| {
         let (words, command) = (step.words(), &step.command);
         match command.is_empty() {

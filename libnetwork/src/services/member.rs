@@ -27,6 +27,9 @@ pub(crate) struct Member {
     pub(crate) is_ready: bool,
     /// `None` if a command has added it. With labels it defines the service, unless that exists.
     pub(crate) labels: Option<Labels>,
+    /// CNI has made the endpoint, but the labels are those of an engine's containers in its namespace, and end with them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_of_group: bool,
 }
 
 /// Settings in the labels of a container.
@@ -48,6 +51,16 @@ pub(crate) struct Labels {
 }
 
 impl Member {
+    /// Creates the place that the labels of an endpoint's own container, or a command, request.
+    pub(crate) fn new(service: Name, labels: Option<Labels>, is_ready: bool) -> Self {
+        Self {
+            service,
+            is_ready,
+            labels,
+            is_of_group: false,
+        }
+    }
+
     /// Returns all its services, each with its labels.
     pub(crate) fn services(&self) -> impl Iterator<Item = (&Name, Option<&Labels>)> {
         let further = self.labels.iter().flat_map(|it| &it.further);

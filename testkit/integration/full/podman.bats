@@ -112,7 +112,7 @@ teardown_file() {
 @test "the remedies work for names that Podman keeps for itself" {
     for name in podman private; do
         in_system 2 networkdb network create $name
-        follow 'engine-network-taken' in_system 2 "network $name is missing in podman"
+        follow 'engine-network-taken network rm' in_system 2 "network $name is missing in podman"
     done
     eventually in_system 2 networkdb status
 }

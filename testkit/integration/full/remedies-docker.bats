@@ -21,9 +21,9 @@ teardown() {
 @test "Docker has another network with the name" {
     at 2 docker network create taken
     at 1 networkdb network create taken
-    follow 'engine-network-taken' at 2
+    follow 'engine-network-taken network rm' at 2
     carries taken
-    # The second command removes the network of the cluster instead.
+    # The last command removes the network of the cluster instead.
     at 2 docker network create kept
     at 1 networkdb network create kept
     follow 'engine-network-taken networkdb network rm' at 2

@@ -55,7 +55,20 @@ impl Engines {
         Call::new(Method::DELETE, &["engines"])
     }
 
-    /// Requests to remove them from one engine.
+    /// Requests a warning for each network that an engine cannot have.
+    #[must_use]
+    pub fn warnings() -> Call<Vec<String>> {
+        Call::get(&["engine-warnings"])
+    }
+
+    /// Requests to move the containers of a bridge of Docker to the network with its name. The answer has their names.
+    #[must_use]
+    pub fn move_to(network: &str, is_dry_run: bool) -> Call<Vec<String>> {
+        let path = ["engines", "docker", "networks", network, "move"];
+        Call::new(Method::POST, &path).with_query("dry_run", is_dry_run)
+    }
+
+    /// Requests to remove the networks from one engine.
     #[must_use]
     pub fn remove_one(engine: &str) -> Call<()> {
         Call::new(Method::DELETE, &["engines", engine])

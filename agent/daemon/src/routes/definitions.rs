@@ -85,7 +85,7 @@ async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, 
 ///
 /// With the driver `overlay`, all live hosts have to accept it, and know it afterwards. If there is a network with the name, the
 /// driver, and the VNI, the subnets and the address options if they are given, that is returned as it is.
-/// `warnings` names settings that it lacks, routes of hosts that it hides, and hosts that are too small for it.
+/// `warnings` names settings that it lacks, routes of hosts that it hides, hosts that are too small for it, and engines that cannot have it.
 #[utoipa::path(post, path = "/v1/definitions/networks", tag = "definitions", operation_id = "createNetworkDefinition",
     request_body = NetworkRequest, responses(
     (status = 200, description = "The network exists.", body = NetworkDetails),
@@ -96,6 +96,7 @@ async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, 
 ))]
 async fn create_network(
     State(parts): State<Parts>,
+    State(rpc): State<Rpc>,
     JsonBody(request): JsonBody<NetworkRequest>,
 ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
     let (is_for_swarm, is_from_engine) = (request.swarm, request.from_engine);
@@ -155,11 +156,11 @@ async fn create_network(
     }
     let mut details = with_warnings(&parts.definitions, &created.definition, unstored).await?;
     details.warnings.extend(details.lacks(&wanted));
+    let warnings = &mut details.warnings;
     settle_podman(&parts, Some(new.name.as_str())).await;
+    warnings.extend(super::engines::warnings_of(&rpc, &created.definition).await?);
     if is_for_swarm && let Ok(docker) = parts.docker() {
-        details
-            .warnings
-            .extend(docker.await_swarm(&created.definition).await);
+        warnings.extend(docker.await_swarm(&created.definition).await);
     }
     Ok((reply::<_, NetworkDetails>(created).0, Json(details)))
 }

@@ -18,15 +18,15 @@ use crate::encryption::Question;
 use crate::rotation;
 use crate::rpc::{Request, Rpc};
 
-/// Query of the request to encrypt a network.
+/// Query of a change that has a dry run.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct EncryptQuery {
-    /// Change nothing, and return the network as it would be.
+pub(crate) struct DryRunQuery {
+    /// Change nothing, and return what the result would be.
     #[serde(default)]
     #[param(required = false)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
 }
 
 /// Returns the endpoints with their part of the document.
@@ -107,7 +107,7 @@ async fn put_encryption(
 ///
 /// Its MTU shrinks to what encryption leaves. A network never becomes plain again. The request can be repeated.
 #[utoipa::path(post, path = "/v1/definitions/networks/{network}/encrypt", tag = "definitions", operation_id = "encryptNetwork",
-    params(NetworkPath, EncryptQuery), responses(
+    params(NetworkPath, DryRunQuery), responses(
     (status = 200, description = "The encrypted network.", body = NetworkDetails),
     (status = 400, description = "The query is invalid.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
@@ -116,7 +116,7 @@ async fn put_encryption(
 async fn encrypt_network(
     State(rpc): State<Rpc>,
     PathParams(path): PathParams<NetworkPath>,
-    QueryParams(query): QueryParams<EncryptQuery>,
+    QueryParams(query): QueryParams<DryRunQuery>,
 ) -> Result<Json<NetworkDetails>, Problem> {
     let encrypted = encrypt(&rpc, &path.network, query.dry_run);
     Ok(Json(encrypted.await?.into()))

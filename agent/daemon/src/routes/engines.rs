@@ -2,15 +2,21 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem};
+use axum::middleware::from_fn;
+use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
+use futures_util::future::join_all;
+use libnetwork::NetworkDefinition;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
+use super::definitions::{NetworkPath, change_problem};
+use super::encryption::DryRunQuery;
 use crate::api::engines::Engines;
 use crate::api::plugins::PluginEngine;
 use crate::parts::Parts;
-use crate::rpc::Rpc;
+use crate::rpc::{Request, Rpc};
+use crate::survey::{Depth, Survey};
 
 /// Name of an engine.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, ToSchema)]
@@ -33,10 +39,66 @@ struct EnginePath {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
+pub(crate) fn endpoints(survey: &Survey) -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
         .routes(routes!(list, connect, remove))
         .routes(routes!(remove_one))
+        .routes(routes!(warnings))
+        .route_layer(from_fn(no_query))
+        .with_state(survey.rpc.clone())
+        .routes(routes!(move_containers))
+        .with_state(survey.clone())
+}
+
+/// Names the networks of the cluster that the engines of this host cannot have.
+#[utoipa::path(get, path = "/v1/engine-warnings", tag = "engines", operation_id = "listEngineWarnings", responses(
+    (status = 200, description = "The warnings.", body = Vec<String>),
+))]
+async fn warnings(State(rpc): State<Rpc>) -> Result<Json<Vec<String>>, Problem> {
+    let known = Vec::from_iter(rpc.parts.definitions.networks().await?.iter().cloned());
+    Ok(Json(rpc.engine_warnings(&known).await))
+}
+
+/// Names the hosts whose engines cannot have a network.
+pub(super) async fn warnings_of(rpc: &Rpc, of: &NetworkDefinition) -> Result<Vec<String>, Problem> {
+    let hosts = rpc.parts.definitions.hosts().await?;
+    let hosts = hosts.iter().filter(|it| it.is_up && it.underlay.is_some());
+    let asked = hosts.map(async |host| {
+        let request = Request::EngineWarnings(of.clone().into());
+        let (host, found) = rpc.ask_briefly::<Vec<String>>(host, request).await;
+        let found = found.unwrap_or_else(|it| vec![format!("the engines were not checked: {it}")]);
+        Vec::from_iter(found.iter().map(|it| format!("on host {host}, {it}")))
+    });
+    Ok(join_all(asked).await.concat())
+}
+
+/// Moves the containers of a bridge of Docker to the network of the cluster with that name, and removes the bridge.
+///
+/// The agent continues if the client disconnects, and after a restart.
+#[utoipa::path(post, path = "/v1/engines/docker/networks/{network}/move", tag = "engines", operation_id = "moveContainers",
+    params(NetworkPath, DryRunQuery), responses(
+    (status = 200, description = "The names of the containers.", body = Vec<String>),
+    (status = 400, description = "The query is invalid.", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "The cluster has no such network.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "A setting would be lost, Docker is not connected, the move has not ended, or a container has restarted during it.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn move_containers(
+    State(survey): State<Survey>,
+    PathParams(path): PathParams<NetworkPath>,
+    QueryParams(query): QueryParams<DryRunQuery>,
+) -> Result<Json<Vec<String>>, Problem> {
+    let (docker, definitions) = (survey.rpc.parts.docker()?, &survey.rpc.parts.definitions);
+    let target = definitions.network(&path.network).await;
+    let target = target.map_err(change_problem)?;
+    let cluster = survey.cluster(Depth::default()).await?;
+    let (id, containers) = (target.id(), cluster.containers.into_iter());
+    let inside = containers.filter(|it| it.network == id.as_str());
+    let mut used = Vec::from_iter(inside.flat_map(|it| it.addresses));
+    used.extend(cluster.services.iter().filter_map(|it| it.vip));
+    let is_complete = cluster.hosts.iter().all(|it| it.reason.is_none());
+    let moved = docker.move_to(&target, (&used, is_complete), query.dry_run);
+    let containers = moved.await.map_err(|it| Problem::in_use(it.to_string()))?;
+    Ok(Json(containers))
 }
 
 /// Lists the container engines that run on this host.

@@ -51,13 +51,13 @@ pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &S
         .merge(addresses::endpoints())
         .merge(endpoints::endpoints())
         .merge(exposed::endpoints())
-        .merge(engines::endpoints())
         .merge(plugins::endpoints())
         .merge(invitations::endpoints())
         .route_layer(from_fn(no_query));
     let named = without_query
         .merge(prometheus::endpoints())
         .merge(encryption::endpoints())
+        .merge(engines::endpoints(survey))
         .merge(leave::endpoints())
         .route_layer(map_response(problems::with_names))
         .with_state(survey.rpc.clone());

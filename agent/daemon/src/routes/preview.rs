@@ -57,7 +57,10 @@ async fn preview_network(
     };
     let network = network.with_options(&options).map_err(Problem::shape)?;
     let network = libnetwork::cluster::with_default_mtu(network, &cluster.hosts().await?);
-    let warnings = with_warnings(cluster, &network, None).await?.warnings;
+    let mut warnings = with_warnings(cluster, &network, None).await?.warnings;
+    if held.is_none() {
+        warnings.extend(super::engines::warnings_of(&rpc, &network).await?);
+    }
     Ok(Json(Preview { warnings }))
 }
 

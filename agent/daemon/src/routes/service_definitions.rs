@@ -25,11 +25,7 @@ use crate::api::definitions::EndpointMode;
 use crate::api::services::{
     ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
 };
-use crate::names::foreign;
-use crate::rpc::{Request, Rpc, no_answer};
-
-/// Time in which a host has to say which programs have the ports of a service.
-const USERS_MAX: Duration = Duration::from_secs(3);
+use crate::rpc::{Request, Rpc};
 
 /// Time in which the data path has to say which containers it uses.
 const DATA_PATH_MAX: Duration = Duration::from_secs(3);
@@ -347,15 +343,10 @@ pub(super) async fn warnings_of(
         .iter()
         .filter(|it| !ports.is_empty() && is_able(it))
         .map(async |host| {
-            let id = &host.id;
-            let host = foreign(host.name.as_deref().unwrap_or(host.id.as_str()));
             let request = Request::PortUsers(ports.plain.clone(), ports.rules.clone());
-            let users = timeout(
-                USERS_MAX,
-                rpc.ask::<Vec<(Protocol, SocketAddr)>>(id.as_str(), request),
-            )
-            .await;
-            match users.unwrap_or_else(|_| Err(no_answer(USERS_MAX))) {
+            let asked = rpc.ask_briefly::<Vec<(Protocol, SocketAddr)>>(host, request);
+            let (host, users) = asked.await;
+            match users {
                 Ok(users) => users.first().map(|(protocol, at)| {
                     format!(
                         "another program has {at}/{} on host {host}, and keeps it",

@@ -13,8 +13,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use libnetwork::cluster::rotation::Step;
-use libnetwork::membership;
+use libnetwork::engine::copy_conflict;
+use libnetwork::fault::remedy::in_one_line;
+use libnetwork::hosts::Host;
 use libnetwork::services::{PortRule, Ports};
+use libnetwork::{NetworkDefinition, membership};
 use networkdb::NodeId;
 use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, MemberStatus, NetworkDb, Peer};
@@ -41,6 +44,9 @@ pub(crate) const FULL_MAX: Duration = Duration::from_secs(15);
 /// Time for one step of a change. A client waits a minute for all steps.
 const STEP_MAX: Duration = Duration::from_secs(12);
 
+/// Time for the answer of a host from which only a warning follows.
+const BRIEF_MAX: Duration = Duration::from_secs(3);
+
 /// Round trip from which on lost packets can use up the time in which a connection must open.
 const FAR: Duration = Duration::from_millis(100);
 
@@ -63,6 +69,8 @@ pub(crate) enum Request {
     Published(Protocol, u16),
     /// Succeeds as soon as the kernel forwards none of these ports.
     Closed(Vec<PortConfig>, Vec<PortRule>),
+    /// Returns why the engines of the host cannot have a network.
+    EngineWarnings(Box<NetworkDefinition>),
     /// Issues an invitation.
     Invite {
         seconds: u64,
@@ -148,6 +156,7 @@ impl Rpc {
                 Ok(number) => self.parts.invitations.issue(number, seconds, uses).await,
                 Err(error) => Err(error.to_string()),
             }),
+            Request::EngineWarnings(it) => encode(&Ok(self.engine_warnings(&[*it]).await)),
             Request::Invitations => encode(&self.parts.invitations.list().await),
             Request::Revoke(number) => encode(&self.parts.invitations.revoke(number).await),
             Request::Membership(_) => encode::<()>(&Err("a host does not join itself".to_owned())),
@@ -155,6 +164,37 @@ impl Rpc {
                 encode(&published::observe(&self.parts, (protocol, port)).await)
             }
         }
+    }
+
+    /// Describes the networks that an engine of this host cannot have, each with the first step of its remedy.
+    pub(crate) async fn engine_warnings(&self, wanted: &[NetworkDefinition]) -> Vec<String> {
+        let of_docker = async { self.parts.docker().ok()?.networks().await };
+        let plugged = self.parts.plugged().ok();
+        let of_podman = plugged.and_then(|it| it.podman.networks());
+        let Ok(of_docker) = of_docker.await.transpose() else {
+            return vec!["docker does not answer, so it may lack networks".to_owned()];
+        };
+        let mut warnings = Vec::new();
+        for (engine, present) in [("docker", of_docker), ("podman", of_podman)] {
+            let others = || Some(present.as_ref()?.iter().filter(|it| !it.is_ours));
+            let conflict = |it| copy_conflict(engine, others()?, it);
+            for cause in wanted.iter().filter_map(conflict) {
+                let remedy = in_one_line(&cause.steps(&str::to_owned)[..1]);
+                warnings.push(format!("{}; {remedy}", cause.text()));
+            }
+        }
+        warnings
+    }
+
+    /// Sends a request whose answer leads only to a warning. Also returns the name of the host.
+    pub(crate) async fn ask_briefly<T: DeserializeOwned>(
+        &self,
+        host: &Host,
+        asked: Request,
+    ) -> (String, Result<T, String>) {
+        let found = timeout(BRIEF_MAX, self.ask(host.id.as_str(), asked)).await;
+        let name = foreign(host.name.as_deref().unwrap_or(host.id.as_str()));
+        (name, found.unwrap_or_else(|_| Err(no_answer(BRIEF_MAX))))
     }
 
     /// Sends a request to a host, which can be this one.

@@ -95,6 +95,17 @@ pub(crate) struct EngineArgs {
 pub(crate) enum EngineAction {
     /// Print the engines that run, and whether they have the networks of the cluster
     Status(ServerArgs),
+    /// Move the containers of a Docker bridge to the cluster's network of that name
+    ///
+    /// They keep running, with their aliases and ports, but their connections end. The bridge is removed.
+    Move {
+        /// Name of the network
+        #[arg(value_parser = name)]
+        network: Name,
+        /// Only check and list the containers
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Remove the networks of the cluster from the engines. The cluster keeps them
     ///
     /// Refused while containers of the engines use the networks. For CNI, removes the files that `engine cni` has written.

@@ -309,6 +309,10 @@ pub(super) async fn connect_engines(home: &Home) -> Vec<String> {
     let Ok(found) = found else {
         return Vec::new();
     };
+    let warnings = client.call(&Engines::warnings()).await;
+    for it in warnings.unwrap_or_else(|it| vec![format!("the engines were not checked: {it}")]) {
+        print_error(&format!("warning: {it}"));
+    }
     let connected = found
         .engines
         .iter()

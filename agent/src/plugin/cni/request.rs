@@ -244,6 +244,9 @@ impl Config {
             .push(name.unwrap_or_else(|| target.container.clone()));
         new.names
             .extend(target.args.get("NERDCTL_CNI_DHCP_HOSTNAME").cloned());
+        let [job, group] = ["NOMAD_JOB_ID", "NOMAD_GROUP_NAME"].map(|it| target.args.get(it));
+        let of_nomad = job.zip(group).map(|(job, group)| format!("{job}-{group}"));
+        new.names.extend(of_nomad);
         new.names.extend(match &runtime.aliases {
             Some(Aliases::All(all)) => all.clone(),
             Some(Aliases::ByNetwork(all)) => {

@@ -44,13 +44,8 @@ impl Controller {
         endpoint: &Endpoint,
         service: Name,
     ) -> Result<(), AttachError> {
-        let member = Member {
-            service,
-            is_ready: true,
-            labels: None,
-        };
         let identity = Identity {
-            member: Some(Some(member)),
+            member: Some(Some(Member::new(service, None, true))),
             ..Identity::default()
         };
         self.identify(&endpoint.id, identity).await

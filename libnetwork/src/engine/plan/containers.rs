@@ -36,6 +36,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
             continue;
         }
         super::labels::report(facts, container, plan);
+        super::groups::plan(facts, container, plan);
         report_way_out(facts, container, plan);
         for attachment in &container.attachments {
             let network = facts.snapshot.network_of(attachment);
@@ -217,7 +218,7 @@ impl Claim<'_> {
         views: &mut Views<'_>,
         plan: &mut Plan,
     ) {
-        let Some(namespace) = &self.container.namespace else {
+        let Some(namespace) = &plan.group(self.container).namespace.clone() else {
             return self.report_unknown(facts, plan);
         };
         if self.network.is_none() {

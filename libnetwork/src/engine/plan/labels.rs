@@ -9,9 +9,12 @@ use super::{Action, Facts, LATE, Plan, SHORTLY};
 use crate::controller::Endpoint;
 use crate::definitions::Name;
 use crate::engine::{Attachment, Container, Role, Task};
-use crate::fault::{Subject, codes};
+use crate::fault::{Subject, codes, foreign};
 use crate::services::access::Claimed;
 use crate::services::{LABEL_PREFIX, Labels, Member, Ports, is_for_containers, read_labels};
+
+/// Reason why the labels for access have no effect.
+const SHARED_ACCESS: &str = "it has its network from CNI or another container, so for access only the labels of that one count";
 
 /// Returns the place of a container in the services of one of its networks. It has one in each, but publishes ports only in one: a
 /// port belongs to one service.
@@ -21,6 +24,7 @@ pub(super) fn member(
     container: &Container,
     attachment: &Attachment,
 ) -> Option<Member> {
+    let container = plan.group(container);
     let (service, mut labels) = read(container).0?;
     let keep_ports = |name: &Name, labels: &mut Labels| {
         if publishing_network(facts, plan, container, Some(name)) != Some(attachment) {
@@ -32,11 +36,7 @@ pub(super) fn member(
         .further
         .iter_mut()
         .for_each(|(name, it)| keep_ports(name, it));
-    Some(Member {
-        service,
-        is_ready: container.is_ready,
-        labels: Some(labels),
-    })
+    Some(Member::new(service, Some(labels), container.is_ready))
 }
 
 /// Returns the access of a container to the network of an endpoint, if that needs it or the container has labels for it.
@@ -69,7 +69,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
             .attachments
             .iter()
             .filter_map(|it| plan.bound.get(&facts.snapshot.network_of(it)?.id));
-        wanted.extend(keys(container, networks));
+        wanted.extend(keys(plan.group(container), networks));
     }
     let swarm = &facts.snapshot.swarm;
     for service in &swarm.services {
@@ -146,7 +146,9 @@ fn lower_key(network: &NetworkId, name: &Name) -> String {
 
 /// Reports the labels of a running container that have no effect, or come from its image.
 pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
-    let is_in_cluster = publishing_network(facts, plan, container, None).is_some();
+    let group = plan.group(container);
+    let plugged = super::groups::plugged(facts, group).first();
+    let is_in_cluster = plugged.is_some() || publishing_network(facts, plan, group, None).is_some();
     let inherited = container.inherited.iter().enumerate();
     for (number, it) in inherited.filter(|_| is_in_cluster) {
         let fault = it
@@ -162,16 +164,22 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
     if container.labels.is_empty() && !has_access {
         return;
     }
-    let (member, mut errors) = read(container);
+    let group = plan.group(container);
+    let (member, mut errors) = read(group);
+    let given = plugged.and_then(|it| it.member.as_ref());
+    let mut labels = container.labels.iter();
+    if member.is_some() && given.is_some_and(|it| !it.is_of_group) {
+        errors.push("its labels have no effect, because CNI has given it a service".to_owned());
+    } else if let Some((key, _)) = labels.find(|it| group.labels.get(it.0) != Some(it.1)) {
+        let reason = "another container of its network namespace has it too";
+        errors.push(format!("label {} has no effect: {reason}", foreign(key)));
+    }
     let effect = member.map(|_| "it is in no service");
-    if has_access && container.details.shares.is_some() && !is_in_cluster {
-        errors.push(
-            "it uses the network of another container, so only the labels of that one count"
-                .to_owned(),
-        );
+    if has_access && (container.details.shares.is_some() || plugged.is_some()) {
+        errors.push(SHARED_ACCESS.to_owned());
     } else if let Some(effect) = effect.or(has_access.then_some("no rule protects it"))
         && !is_in_cluster
-        && !super::returns::is_waiting(facts.snapshot, container)
+        && !super::returns::is_waiting(facts.snapshot, group)
     {
         errors.push(format!("it is in no network of the cluster, so {effect}"));
     }

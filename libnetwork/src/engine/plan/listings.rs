@@ -62,27 +62,14 @@ fn with_sharers(
     owner: &Container,
     prefixes: &BTreeSet<String>,
 ) -> Listing {
-    let all = facts
-        .snapshot
-        .containers
-        .iter()
-        .filter(|it| it.is_running && !it.details.is_entering);
-    let mut rest: Vec<&Container> = all.filter(|it| it.details.shares.is_some()).collect();
-    let (mut found, mut owners) = (listing(endpoint, owner, prefixes), vec![owner]);
-    // A container can share the network of one that shares it itself.
-    while let Some(owner) = owners.pop() {
-        let shares = |it: &mut &Container| {
-            [&owner.id, &owner.name]
-                .map(Some)
-                .contains(&it.details.shares.as_ref())
-        };
-        for sharer in rest.extract_if(.., shares) {
-            let shares = Some(owner.id.clone());
-            found.sharers.push(Listing {
-                shares,
-                ..listing(endpoint, sharer, prefixes)
-            });
-            owners.push(sharer);
+    let (snapshot, mut found) = (facts.snapshot, listing(endpoint, owner, prefixes));
+    let running = snapshot.containers.iter().filter(|it| it.is_running);
+    for sharer in running.filter(|it| !it.details.is_entering) {
+        let chain = super::groups::chain(snapshot, sharer);
+        if chain.last() == Some(&owner) && chain.iter().all(|it| it.is_running) {
+            let shares = Some(chain[0].id.clone());
+            let own = listing(endpoint, sharer, prefixes);
+            found.sharers.push(Listing { shares, ..own });
         }
     }
     found.sharers.sort_by(|one, other| one.id.cmp(&other.id));

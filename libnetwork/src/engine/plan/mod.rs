@@ -3,8 +3,10 @@
 //! A snapshot can be late. So a step that destroys something has a delay, and runs only if every plan during that time has it.
 
 mod containers;
+mod groups;
 mod labels;
 mod listings;
+mod moves;
 mod names;
 mod networks;
 mod returns;
@@ -23,8 +25,9 @@ use networkdb::{Key, NetworkId};
 use overlay_sync::Mac;
 use serde::{Deserialize, Serialize};
 
-use super::Health;
-use super::{Settings, Snapshot, SwarmChange};
+pub use self::moves::Move;
+pub use self::networks::copy_conflict;
+use super::{Container, Health, Settings, Snapshot, SwarmChange};
 use crate::controller::{Endpoint, Identity, PlugRequest};
 use crate::definitions::{Name, NetworkDefinition, Networks};
 use crate::discovery::Listing;
@@ -53,6 +56,8 @@ pub(super) struct Facts<'a> {
     pub(super) definitions: &'a Networks,
     /// All endpoints of this host.
     pub(super) endpoints: &'a [(Endpoint, Phase)],
+    /// The endpoints that CNI has made in the namespaces of the engine's containers.
+    pub(super) plugged: &'a BTreeMap<&'a PathBuf, Vec<Endpoint>>,
     /// Networks that this host stays in for the engine.
     pub(super) held: &'a BTreeSet<NetworkId>,
     /// Networks that this host is attached to.
@@ -130,6 +135,8 @@ pub(super) struct Plan {
     pub(super) pools: BTreeMap<IpNet, Pool>,
     /// Endpoints whose container the engine reports.
     pub(super) started: BTreeSet<Key>,
+    /// Containers that share a namespace as one, by the id of each.
+    pub(super) groups: BTreeMap<String, Container>,
 }
 
 /// The answer to requests for addresses in a network of the engine.
@@ -182,7 +189,7 @@ pub(super) enum Action {
     Reclaim(NetworkId, (IpAddr, Option<Mac>), PathBuf),
     /// Do the same for an engine with a plugin.
     Replug(NetworkId, PlugRequest),
-    /// Give an endpoint the names and the namespace of its container.
+    /// Give an endpoint the names and the namespace of its container. One of CNI gets only its service.
     Identify(Endpoint, Box<Identity>),
     /// Tell the name server about the networks of a container, and about the instance of the engine.
     SetView(Endpoint, String, View),
@@ -195,6 +202,8 @@ pub(super) enum Action {
     RemoveEndpoint(Endpoint),
     /// Start a container.
     Start(String),
+    /// Disconnect a container from a bridge.
+    Disconnect(String, String),
     /// Connect a container to the network with a name.
     Reconnect(String, String),
     /// Create a placeholder for the id of the network with a name.
@@ -205,7 +214,11 @@ pub(super) enum Action {
 
 /// Returns the steps that bring the engine, the cluster and this host in line.
 pub(super) fn plan(facts: Facts<'_>) -> Plan {
-    let mut plan = Plan::default();
+    let mut plan = Plan {
+        groups: groups::merge(facts.snapshot),
+        ..Plan::default()
+    };
+    moves::plan(facts, &mut plan);
     networks::plan(facts, &mut plan);
     returns::plan(facts, &mut plan);
     containers::plan(facts, &mut plan);
@@ -228,6 +241,11 @@ impl crate::schedule::Step for Step {
 }
 
 impl Plan {
+    /// Returns a container together with those that share its namespace.
+    fn group<'a>(&'a self, container: &'a Container) -> &'a Container {
+        self.groups.get(&container.id).unwrap_or(container)
+    }
+
     /// Adds a step, unless there is one with the key.
     fn add(&mut self, key: String, subject: Subject, action: Action, after: Duration) {
         self.steps.entry(key).or_insert(Step {

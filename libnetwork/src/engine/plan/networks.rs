@@ -34,14 +34,15 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     let mut ours: Vec<Found<'_>> = ours.map(|network| Found::new(facts, network)).collect();
     // Of several networks with one name, the first one stays.
     ours.sort_by_key(|it| (!it.is_pinned, it.network.copy_of.is_some()));
-    let mut wanted = BTreeSet::new();
+    let can_join = |it: &&NetworkDefinition| facts.definitions.attach_conflict(it, &[]).is_none();
+    let awaited = super::moves::targets(facts).filter(can_join);
+    let mut wanted = BTreeSet::from_iter(awaited.map(NetworkDefinition::id));
     for found in ours {
         match found.definition(facts) {
             Some((id, _)) if leaving.contains(&id) => found.wait(plan),
             Some((id, definition)) => {
                 let is_bound = found.compare(facts, (&id, definition), plan);
-                let can_join = || facts.definitions.attach_conflict(definition, &[]).is_none();
-                if is_bound && found.is_used && can_join() {
+                if is_bound && found.is_used && can_join(&definition) {
                     wanted.insert(id);
                 }
             }
@@ -104,23 +105,10 @@ fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
 fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Plan) {
     let (engine, local_name, id) = (facts.engine, definition.local_name(), definition.id());
     let name = local_name.as_str();
-    let mut missing = |cause: Coded| plan.report(key(name), cause.of(subject(name)), SHORTLY);
-    let Some(pool) = Settings::from(definition).pool() else {
-        return missing(codes::engine_needs_ipv4(name, engine));
-    };
-    let mut networks = facts.snapshot.networks.iter();
-    let has_pool =
-        |it: &Network| it.is_ours && it.settings.pool() == Some(pool) && !is_for_swarm(facts, it);
-    if let Some(other) = networks.find(|it| it.name == name || has_pool(it)) {
-        let reason = match other.name == name {
-            true => format!("{engine} has another network with that name"),
-            false => format!("its network {:?} has the subnet {pool}", other.name),
-        };
-        let (ours, target) = (&definition.name, argument(&other.name, &other.id));
-        return missing(match other.is_permanent {
-            true => codes::engine_network_reserved(name, engine, reason, ours),
-            false => codes::engine_network_taken(name, engine, reason, ours, target),
-        });
+    let networks = facts.snapshot.networks.iter();
+    let others = networks.filter(|it| it.name == name || !is_for_swarm(facts, it));
+    if let Some(cause) = copy_conflict(engine, others, definition) {
+        return plan.report(key(name), cause.of(subject(name)), SHORTLY);
     }
     let memory = facts.memory;
     let mut earlier = memory
@@ -149,6 +137,29 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Pla
     };
     let action = Action::CreateNetwork(definition.clone());
     plan.add(key(name), subject(name), action, after);
+}
+
+/// Returns why an engine with some `others` cannot have a network.
+pub fn copy_conflict<'a>(
+    engine: &str,
+    mut others: impl Iterator<Item = &'a Network>,
+    definition: &NetworkDefinition,
+) -> Option<Coded> {
+    let name = definition.local_name();
+    let Some(pool) = Settings::from(definition).pool() else {
+        return Some(codes::engine_needs_ipv4(name, engine));
+    };
+    let has_pool = |it: &Network| it.is_ours && it.settings.pool() == Some(pool);
+    let other = others.find(|it| it.name == name || has_pool(it))?;
+    let reason = match other.name == name {
+        true => format!("{engine} has another network with that name"),
+        false => format!("its network {:?} has the subnet {pool}", other.name),
+    };
+    let (ours, target) = (&definition.name, argument(&other.name, &other.id));
+    Some(match other.is_permanent {
+        true => codes::engine_network_reserved(name, engine, reason, ours),
+        false => codes::engine_network_taken(name, engine, reason, ours, target, other.is_movable),
+    })
 }
 
 /// Reports the networks whose containers cannot have an interface in the engine's network to the outside as well.

@@ -12,7 +12,8 @@ use super::{Action, Facts, LATE, Plan, UNFINISHED, containers, networks};
 use crate::engine::{Container, Placeholder, Snapshot};
 use crate::fault::{Subject, codes};
 
-/// Reason why a running container lacks a network.
+/// Reasons why a running container lacks a network.
+const MOVING: &str = "its move has not ended; repeat `networkdb engine move`";
 const UNDEFINED: &str =
     "it was disconnected when networkdb left this host, and this cluster has no such network";
 
@@ -129,7 +130,9 @@ impl Known<'_> {
             };
             plan.add(key, subject, action, after);
         } else if let Some(kept) = kept.next().filter(|_| container.is_running) {
-            let fault = codes::container_lost_network(name, &kept.name, UNDEFINED).of(subject);
+            let is_moving = has_id(snapshot, &kept.id);
+            let reason = if is_moving { MOVING } else { UNDEFINED };
+            let fault = codes::container_lost_network(name, &kept.name, reason).of(subject);
             plan.report(key, fault, LATE);
         }
     }
@@ -142,7 +145,7 @@ pub(super) fn is_waiting(snapshot: &Snapshot, container: &Container) -> bool {
 }
 
 /// Returns true if a container still lacks the network of a placeholder. After a refusal, Docker lists that without an address.
-fn is_disconnected(container: &Container, kept: &Placeholder) -> bool {
+pub(super) fn is_disconnected(container: &Container, kept: &Placeholder) -> bool {
     let mut attachments = container.attachments.iter();
     kept.containers.contains(&container.id)
         && !attachments.any(|it| {

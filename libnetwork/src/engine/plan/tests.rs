@@ -7,6 +7,8 @@ use crate::dns::Origin;
 use crate::engine::{Attachment, Container, Network};
 use crate::services::read_labels;
 
+mod groups;
+mod moves;
 mod returns;
 mod swarm;
 
@@ -86,11 +88,14 @@ impl Host {
     }
 
     fn plan_of(&self, engine: &str) -> Plan {
+        let of_cni = self.endpoints.iter().filter(|it| it.0.is_of("cni"));
+        let plugged = of_cni.map(|(it, _)| (&it.namespace, vec![it.clone()]));
         plan(Facts {
             engine,
             snapshot: &self.snapshot,
             definitions: &[self.app.clone()].into_iter().collect(),
             endpoints: &self.endpoints,
+            plugged: &plugged.collect(),
             held: &self.held,
             attached: &self.attached,
             requested: &self.requested,

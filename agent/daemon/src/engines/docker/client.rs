@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bollard::errors::Error;
-use bollard::models::{EndpointSettings, NetworkConnectRequest, NetworkCreateRequest};
+use bollard::models::{
+    EndpointSettings, NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest,
+};
 use bollard::{API_DEFAULT_VERSION, body_full};
 use bytes::Bytes;
 use ipnet::IpNet;
@@ -195,6 +197,14 @@ impl Engine for Client {
         }
         daemon.container_changed(container);
         connected.map_err(failure)
+    }
+
+    async fn disconnect(&self, container: &str, network: &str) -> Result<(), EngineError> {
+        let (daemon, mut request) = (self.daemon()?, NetworkDisconnectRequest::default());
+        container.clone_into(&mut request.container);
+        let disconnected = daemon.api.disconnect_network(network, request).await;
+        daemon.container_changed(container);
+        disconnected.map_err(failure)
     }
 
     async fn create_placeholder(&self, id: &str) -> Result<(), EngineError> {

@@ -47,6 +47,8 @@ pub(super) fn network(found: models::Network) -> Network {
         .and_then(|it| it.network)
         .filter(|it| !it.is_empty());
     network.is_gateway = network.name == GATEWAY;
+    let is_of_docker = network.is_gateway || network.is_global || network.name == "bridge";
+    network.is_movable = found.driver.as_deref() == Some("bridge") && !is_of_docker;
     let settings = &mut network.settings;
     settings.internal = found.internal == Some(true);
     settings.labels = found.labels.into_iter().flatten().collect();
@@ -212,13 +214,10 @@ pub(super) fn listed(found: ContainerSummary) -> Container {
         found.state,
         Some(ContainerSummaryStateEnum::RUNNING | ContainerSummaryStateEnum::PAUSED)
     );
-    container.attachments = attachments(
-        found
-            .network_settings
-            .and_then(|it| it.networks)
-            .into_iter()
-            .flatten(),
-    );
+    let networks = found.network_settings.and_then(|it| it.networks);
+    container.attachments = attachments(networks.into_iter().flatten());
+    container.details.shares = shared(found.host_config.and_then(|it| it.network_mode));
+    container.details.is_entering = container.details.shares.is_some();
     container
 }
 
@@ -262,10 +261,12 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
         state.started_at.unwrap_or_default(),
     );
     let is_id = |it: &String| it.len() == 64 && it.bytes().all(|it| it.is_ascii_hexdigit());
+    let bindings = host.port_bindings.iter().flatten().flat_map(|it| it.1);
+    let mut ports = bindings.flatten().map(|it| it.host_port.as_deref());
+    let is_random = ports.any(|it| !matches!(it.map(str::parse::<u16>), Some(Ok(1..))));
+    container.has_random_port = is_random || host.publish_all_ports == Some(true);
     container.first_network = host.network_mode.clone().filter(is_id);
-    details.shares = host
-        .network_mode
-        .and_then(|it| Some(it.strip_prefix("container:")?.to_owned()));
+    details.shares = shared(host.network_mode);
     details.ports = config.exposed_ports.into_iter().flatten().collect();
     details.labels = config.labels.into_iter().flatten().collect();
     container.labels = details.labels.clone();
@@ -284,6 +285,11 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
         container.error = container.namespace.is_none().then(error);
     }
     (container, has_policy)
+}
+
+/// Returns the container that a network mode names.
+fn shared(mode: Option<String>) -> Option<String> {
+    Some(mode?.strip_prefix("container:")?.to_owned())
 }
 
 /// Returns `PROJECT/SERVICE` for a container of Compose that writes to a volume of its host.
@@ -316,6 +322,9 @@ fn attachments(networks: impl Iterator<Item = (String, EndpointSettings)>) -> Ve
         attachment.network = found.network_id.filter(|id| !id.is_empty() && *id != name);
         attachment.network_name = name;
         attachment.address = found.ip_address.as_deref().and_then(address);
+        let chosen = found.ipam_config.unwrap_or_default();
+        let fixed = chosen.ipv4_address.iter().chain(&chosen.ipv6_address);
+        attachment.fixed = fixed.filter_map(|it| address(it)).collect();
         attachment.mac = found.mac_address.and_then(|mac| mac.parse().ok());
         attachment.has_gateway = found.gateway.as_deref().and_then(address).is_some();
         // Since version 25, the aliases lack the names that Docker adds.

@@ -13,6 +13,7 @@
 //! | `images` | finds the labels that a container has from its image |
 //! | `leftovers` | takes our networks out of Docker without the agent |
 //! | `placeholders` | lets containers outlast the removal of a network |
+//! | `moves` | requests that the containers of a bridge move to our network |
 //! | `probe` | checks that the socket of a driver answers |
 //! | `process` | finds the daemon |
 //! | `swarm` | the plugin through which services of swarm use the networks |
@@ -27,6 +28,7 @@ mod driver;
 mod images;
 mod ipam;
 pub mod leftovers;
+mod moves;
 mod observer;
 mod options;
 mod placeholders;
@@ -48,7 +50,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::Endpoint;
-use libnetwork::engine::{Reconciler, SwarmChange};
+use libnetwork::engine::{Engine as _, Network, Reconciler, SwarmChange};
 use libnetwork::fault::codes;
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, Subject};
@@ -90,7 +92,7 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// Interval between two looks for a Docker that has started. It waits 15 s for a plugin.
 const SEARCH_PERIOD: Duration = Duration::from_secs(1);
 
-/// Longest wait for the version of Docker.
+/// Longest wait for the version or the networks of Docker.
 const VERSION_MAX: Duration = Duration::from_secs(2);
 
 /// Interval between two signs of life for the shim.
@@ -317,6 +319,13 @@ impl Docker {
             networks: ours.collect::<BTreeSet<_>>().len(),
             endpoints: self.reconciler.endpoints().len(),
         })
+    }
+
+    /// Returns the networks of Docker, `None` if it does not run or is not connected.
+    pub(crate) async fn networks(&self) -> Option<Result<Vec<Network>>> {
+        let client = self.is_connected.borrow().then_some(&self.client)?;
+        let read = async { Ok(timeout(VERSION_MAX, client.observe(false)).await??) };
+        Some(read.await.transpose()?.map(|it| it.networks))
     }
 
     /// Returns the running services of Compose that have a volume, each with the id of a network that it is in.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the id of the removed network | Docker looks up the network with which a container was created at each start and connection. Compose gives it as an id, and a name is found too. After `leave`, it also proves that the network was ours |
 //! | `networkdb-was-ID` | Docker forgets the aliases of a running container that is disconnected. The labels keep them, also while this host has no state directory |
+//! | `networkdb-move-TIME` | The same for the containers of a bridge. It requests their move |
 
 use std::collections::BTreeMap;
 

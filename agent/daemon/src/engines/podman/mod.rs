@@ -196,6 +196,12 @@ impl Podman {
         })
     }
 
+    /// Returns the networks when Podman was last read, `None` if it was not. It does not answer while it calls the plugin.
+    pub(crate) fn networks(&self) -> Option<Vec<libnetwork::engine::Network>> {
+        let networks = Vec::from_iter(self.reconciler.networks().into_iter().map(|it| it.0));
+        (!networks.is_empty()).then_some(networks)
+    }
+
     pub(crate) fn health(&self, container: &str) -> Option<Health> {
         self.reconciler.health(container)
     }

@@ -1,0 +1,94 @@
+//! Lets the containers of one network namespace count as one, like the members of a pod.
+//!
+//! The group has the name and the networks of the container that owns the namespace, and the labels of all. It is ready while that owner
+//! and the members that serve are. Those are the ones that add labels, or else all that run.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Action, Facts, Plan, containers};
+use crate::controller::{Endpoint, Identity};
+use crate::engine::{Container, Snapshot};
+use crate::fault::Subject;
+use crate::services::{Member, read_labels};
+
+/// Start of the name of the container that only holds the namespace of a group of Nomad.
+const NOMAD_HOLDER: &str = "nomad_init_";
+
+/// Returns each group as one container, by the ids of its owner and of its members.
+pub(super) fn merge(snapshot: &Snapshot) -> BTreeMap<String, Container> {
+    let mut by_owner = BTreeMap::new();
+    for member in &snapshot.containers {
+        if let Some(owner) = chain(snapshot, member).pop() {
+            let (_, members) = by_owner.entry(&owner.id).or_insert((owner, Vec::new()));
+            members.push(member);
+        }
+    }
+    let mut groups = BTreeMap::new();
+    for (owner, mut members) in by_owner.into_values() {
+        let mut group = owner.clone();
+        // A stopped one keeps its service, but must not hold up its successor.
+        let mut running = members.iter().filter(|it| it.is_running);
+        let has_labels = !owner.labels.is_empty() || running.any(|it| !it.labels.is_empty());
+        members.retain(|it| it.is_running || !has_labels && !it.labels.is_empty());
+        let all_serve = !owner.labels.is_empty() || members.iter().all(|it| it.labels.is_empty());
+        for member in &members {
+            // While the labels of a member may be unknown, the endpoints keep what they have.
+            group.namespace.take_if(|_| member.details.is_entering);
+            if !member.is_ready && (all_serve || !member.labels.is_empty()) {
+                (group.is_ready, group.health) = (false, member.health.or(group.health));
+            }
+            for (key, value) in member.labels.clone() {
+                group.labels.entry(key).or_insert(value);
+            }
+        }
+        members.push(owner);
+        groups.extend(members.iter().map(|it| (it.id.clone(), group.clone())));
+    }
+    groups
+}
+
+/// Lets the endpoints that CNI has made for a container follow its group. A service that the plugin has named stays.
+pub(super) fn plan(facts: Facts<'_>, owner: &Container, plan: &mut Plan) {
+    for endpoint in plugged(facts, plan.group(owner)) {
+        let group = plan.group(owner);
+        let size = plan.groups.values().filter(|it| it.id == owner.id).count();
+        // Nomad removes a task before it calls the plugin. The group must not get requests again in between.
+        let is_empty = size <= 1 && owner.name.starts_with(NOMAD_HOLDER);
+        let (labelled, _) = read_labels(&group.labels);
+        let member = match endpoint.member.clone().filter(|it| !it.is_of_group) {
+            Some(given) => Some(Member {
+                is_ready: group.is_ready && (given.is_ready || !is_empty),
+                ..given
+            }),
+            None => labelled.map(|(service, labels)| Member {
+                is_of_group: true,
+                ..Member::new(service, Some(labels), group.is_ready)
+            }),
+        };
+        if member != endpoint.member {
+            let mut identity = Box::<Identity>::default();
+            identity.member = Some(member);
+            let action = Action::Identify(endpoint.clone(), identity);
+            let (key, name) = (containers::key(&endpoint.id), owner.name.clone());
+            plan.add(key, Subject::Container(name), action, Duration::ZERO);
+        }
+    }
+}
+
+/// Returns the endpoints that CNI has made for a container.
+pub(super) fn plugged<'a>(facts: Facts<'a>, of: &Container) -> &'a [Endpoint] {
+    let found = of.namespace.as_ref().and_then(|it| facts.plugged.get(it));
+    found.map_or(&[], Vec::as_slice)
+}
+
+/// Returns the container whose network another one uses, then the one that this uses, and so on.
+pub(super) fn chain<'a>(snapshot: &'a Snapshot, member: &Container) -> Vec<&'a Container> {
+    let next = |of: &Container| {
+        let (shared, mut all) = (of.details.shares.as_ref()?, snapshot.containers.iter());
+        all.find(|it| it.id == *shared || it.name == *shared)
+    };
+    // Renamed containers can form a circle.
+    let chain = std::iter::successors(next(member), |it| next(it));
+    chain.take(snapshot.containers.len()).collect()
+}
