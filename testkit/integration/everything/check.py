@@ -81,6 +81,8 @@ def between_containers(n: int) -> Iterator[Probe]:
     yield Probe("service", n, pod, "turns 3 private", "web1 web2 web3")
     yield Probe("service by labels", n, client, "turns 3 site", SITE)
     yield Probe("isolated network", n, client, "turns 3 vault", "vault1 vault2 vault3")
+    yield Probe("shared namespace", n, client, "turns 3 shared", "task1 task2 task3")
+    yield Probe("own host first", n, client, "for it in 1 2 3 4; do get shop-api-1; done", f"api{n}")
     yield Probe("near", n, client, "get near; get near; get near", f"web{n}")
     answers = "ping -I 10.60.0.1%d -c 2 -W 1 224.0.0.1 | awk '/bytes from/ { seen[$4] } END { for (it in seen) n++; print n }'"
     yield Probe("multicast", n, client, answers % n, "3")
@@ -187,6 +189,8 @@ def main() -> int:
     traffic += from_outside(dict(enumerate(addresses, 1)))
     # What must stay closed gets no second chance.
     closed = [it for it in traffic if it.feature.startswith("closed")]
+    # After its own start, Docker may try a container before the one whose namespace it uses, and does not try again.
+    cluster.settle([Probe("start", n, "", f"docker start task{n}", f"task{n}") for n in HOSTS], time.monotonic() + seconds)
     # Waiting for the verdict is cheaper than repeating all probes.
     cluster.settle([next(verdicts(1))], time.monotonic() + seconds)
     failed = cluster.settle([it for it in traffic if it not in closed], time.monotonic() + seconds)

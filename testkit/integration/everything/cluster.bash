@@ -142,6 +142,8 @@ deploy() {
     serve_in "$n" "hidden$n" box --network inner --ip "10.62.0.2$n"
     serve_in "$n" "fixed$n" box --network app --ip "10.60.0.1$n" -l networkdb.identity=edge/proxy
     serve_in "$n" "vault$n" box --network apart --ip "10.64.0.2$n" -l networkdb.allow=edge/proxy:80 -l networkdb.service=vault
+    host "$n" "docker run -d --name base$n --restart always --network app box sleep 1000000"
+    serve_in "$n" "task$n" box --network "container:base$n" -l networkdb.service=shared
     host "$n" "docker network connect --ip 10.62.0.1$n inner fixed$n
         docker network connect --ip 10.64.0.1$n apart fixed$n
         [ $n = 3 ] || docker network connect --ip 10.61.0.1$n plain fixed$n

@@ -105,7 +105,7 @@ event_mtu() {
 
 # A host that has left has lost its state directory.
 event_rejoin() {
-    host "$1" 'docker ps -q >/srv/running; xargs docker stop </srv/running; podman stop --all; networkdb leave'
+    host "$1" 'docker ps -q | tac >/srv/running; xargs docker stop </srv/running; podman stop --all; networkdb leave'
     join_host "$1"
     host "$1" "cd /srv/shop; N=$1 docker compose up -d --no-deps api; xargs docker start </srv/running; podman start pod$1"
     configure_host "$1"
