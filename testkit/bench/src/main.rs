@@ -16,6 +16,7 @@
 //! | `fdb`, `services`, `datapath` | the data path in the kernel |
 //! | `traffic`, `fast_path`, `isolation`, `encrypted`, `cost` | TCP between containers |
 //! | `attach`, `docker`, `podman`, `names` | containers and their names |
+//! | `starts` | the agent's work for one container of Docker |
 //! | `crowd` | idle agents with many networks or containers |
 //! | `many_hosts` | idle hosts in a small and in a large cluster |
 //! | `scale` | large clusters, simulated |
@@ -86,6 +87,7 @@ mod repair;
 mod rows;
 mod scale;
 mod services;
+mod starts;
 mod traffic;
 
 #[cfg(feature = "peers")]

@@ -8,7 +8,7 @@ use crate::figure::Report;
 use crate::{
     addresses, attach, bulk, busy, crowd, datapath, detect, docker, encrypted, fast_path, fdb,
     floor, growth, idle, isolation, join, joins, many_hosts, many_services, memory, names, nat,
-    ops, podman, propagate, ps, rate, repair, scale, services, traffic,
+    ops, podman, propagate, ps, rate, repair, scale, services, starts, traffic,
 };
 
 /// Amount of work of a row.
@@ -116,6 +116,11 @@ pub(crate) const ROWS: &[Row] = &[
     Row::new("datapath", "from host to host (root)", datapath::run),
     Row::new("attach", "containers on a network (root)", attach::run),
     Row::new("docker", "docker run on three drivers (root)", docker::run),
+    Row::new(
+        "starts",
+        "the agent's work for docker run (root)",
+        starts::run,
+    ),
     Row::new("podman", "podman run on two drivers (root)", podman::run),
     Row::new("names", "names of containers (root)", names::run),
     Row::new(
@@ -160,7 +165,7 @@ pub(crate) const FLOOR_ROWS: [&str; 10] = [
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 22] = [
+pub(crate) const ROOT_ROWS: [&str; 23] = [
     "ps",
     "fdb",
     "services",
@@ -174,6 +179,7 @@ pub(crate) const ROOT_ROWS: [&str; 22] = [
     "datapath",
     "attach",
     "docker",
+    "starts",
     "podman",
     "names",
     "networks",
@@ -186,7 +192,8 @@ pub(crate) const ROOT_ROWS: [&str; 22] = [
 ];
 
 /// Rows that start many hosts or engines, and get more time than the others.
-pub(crate) const LONG_ROWS: [&str; 10] = [
+pub(crate) const LONG_ROWS: [&str; 11] = [
+    "starts",
     "docker",
     "wireguard",
     "wireguard-go",
