@@ -210,7 +210,7 @@ pub fn thread_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
-/// Returns the CPU time of this process, which includes the threads that enter namespaces.
+/// Returns the CPU time of this process, which includes the threads that work for the caller.
 fn cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }

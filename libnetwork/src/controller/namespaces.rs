@@ -123,7 +123,10 @@ impl Namespaces for OfKernel {
     }
 
     fn open(&self, path: &Path) -> Result<NamespaceId, AttachError> {
-        Ok(open(path)?.1)
+        Namespace::check(path).map_err(|error| AttachError::Namespace {
+            path: path.to_owned(),
+            error,
+        })
     }
 
     fn interface_with(&self, path: &Path, mac: Mac) -> Option<String> {

@@ -51,6 +51,17 @@ pub struct Interface {
 impl Namespace {
     /// Opens a namespace, for example `/run/netns/NAME` or `/proc/PID/ns/net`.
     pub fn open(path: &Path) -> io::Result<Self> {
+        netns::inside(&Self::open_file(path)?, Self::current)
+    }
+
+    /// Returns the id of the namespace at a path, and checks that this process can enter it. It opens no socket.
+    #[doc(hidden)]
+    pub fn check(path: &Path) -> io::Result<NamespaceId> {
+        let file = Self::open_file(path)?;
+        netns::inside(&file, || netns::id_of(&file))
+    }
+
+    fn open_file(path: &Path) -> io::Result<File> {
         let file = File::open(path)?;
         if !netns::is_namespace(&file)? {
             return Err(io::Error::new(
@@ -58,10 +69,10 @@ impl Namespace {
                 "not a network namespace; one that is mounted for other processes only is at /proc/PID/ns/net",
             ));
         }
-        netns::inside(&file, Self::current)
+        Ok(file)
     }
 
-    /// Opens the namespace of this process. That needs another thread only if the calling one has left it.
+    /// Opens the namespace of this process. The calling thread may be in another one.
     pub(in crate::kernel) fn of_process() -> io::Result<Self> {
         let file = File::open("/proc/self/ns/net")?;
         match netns::id_of(&file)? == netns::id_of(&netns::current()?)? {

@@ -6,14 +6,15 @@
 //! with a readable part of the id and ends with a part of its hash:
 //! `nsenter --net=/run/networkdb/netns/web-4b5e57f6eb2f ip -d link`.
 //!
-//! The namespace is a property of the thread and applies to everything that it opens. Namespaces are therefore created
-//! and entered only on short-lived threads.
+//! The namespace is a property of the thread and applies to everything that it opens. A thread that enters one therefore
+//! returns or ends before its caller continues. Only short-lived threads create namespaces.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::PermissionsExt as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command, ExitStatus};
 use std::thread;
@@ -23,10 +24,11 @@ use nix::sched::{CloneFlags, setns, unshare};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, unmount,
 };
-use rustix::process::{getgid, getuid};
+use rustix::process::{getgid, getpid, getuid};
 use rustix::system::sethostname;
+use rustix::thread::gettid;
 use sha2::{Digest as _, Sha256};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use super::links;
 use super::socket::Socket;
@@ -60,6 +62,11 @@ pub(in crate::kernel) const DEFAULTS: [(&str, &str); 5] = [
     ("ipv6/conf/default/accept_dad", "0"),
     ("ipv6/conf/default/dad_transmits", "0"),
 ];
+
+thread_local! {
+    /// True in the first thread, whose namespace `/proc/PID` shows as that of the whole process.
+    static IS_MAIN: bool = gettid() == getpid();
+}
 
 /// Namespaces in one directory.
 #[derive(Clone, Debug, Default)]
@@ -250,23 +257,23 @@ fn unmount_all(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs `work` in a namespace, on a thread of its own. Sockets that it opens stay in the namespace.
+/// Runs `work` in a namespace. Sockets that it opens stay in the namespace.
 pub(in crate::kernel) fn inside<T: Send>(
     namespace: &File,
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
-    on_thread(|| {
+    with_return(|| {
         enter_network(namespace)?;
         work()
     })
 }
 
-/// Runs `work` in the namespace at each path. All share one thread, which takes most of the time of [`inside`].
+/// Runs `work` in the namespace at each path.
 pub(in crate::kernel) fn inside_each<T: Send>(
     paths: &[PathBuf],
     work: impl Fn() -> io::Result<T> + Send,
 ) -> io::Result<Vec<io::Result<T>>> {
-    on_thread(move || {
+    with_return(move || {
         let run = |path| enter_network(&File::open(path)?).and_then(|()| work());
         Ok(paths.iter().map(run).collect())
     })
@@ -373,7 +380,7 @@ pub(in crate::kernel) fn set_sysctl(key: &str, value: &str) -> io::Result<()> {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "called on short-lived threads only"
+    reason = "the thread returns or ends afterwards"
 )]
 fn enter_network(namespace: &File) -> io::Result<()> {
     Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
@@ -388,11 +395,33 @@ fn enter_new(kinds: CloneFlags) -> io::Result<()> {
     Ok(unshare(kinds)?)
 }
 
+/// Runs `work`, which enters network namespaces. The calling thread is in its own one afterwards, even if `work` panics.
+fn with_return<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    if IS_MAIN.with(|it| *it) {
+        return on_thread(work);
+    }
+    // The root of a user namespace can leave the network namespace of the host, but cannot return.
+    let Ok(home) = current().and_then(|home| enter_network(&home).map(|()| home)) else {
+        return on_thread(work);
+    };
+    let result = catch_unwind(AssertUnwindSafe(work));
+    if let Err(error) = enter_network(&home) {
+        // The kernel is out of memory. After a mere panic, tokio would run other tasks in the wrong namespace.
+        error!(%error, "a thread cannot return to its network namespace; aborting");
+        process::abort();
+    }
+    result.unwrap_or_else(|_| Err(panicked()))
+}
+
+fn panicked() -> io::Error {
+    io::Error::other("a thread in a namespace panicked")
+}
+
 fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let builder = thread::Builder::new().name("netns".to_owned());
         let result = builder.spawn_scoped(scope, work)?.join();
-        result.unwrap_or_else(|_| Err(io::Error::other("a thread in a namespace panicked")))
+        result.unwrap_or_else(|_| Err(panicked()))
     })
 }
 

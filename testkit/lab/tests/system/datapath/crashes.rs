@@ -19,8 +19,12 @@ const STEP: usize = 11;
 /// Limit on the calls of one kind by one thread. With more, the change was not interrupted for another reason.
 const CALLS_MAX: usize = 400;
 
-/// Kinds of system calls: messages to the kernel and replies, writes to the disk, and started programs.
-const KINDS: [&str; 3] = ["sendto,sendmsg", "pwrite64,fdatasync", "clone,clone3,vfork"];
+/// Kinds of system calls: messages to the kernel and replies, writes to the disk, and started programs or entered namespaces.
+const KINDS: [&str; 3] = [
+    "sendto,sendmsg",
+    "pwrite64,fdatasync",
+    "clone,clone3,vfork,setns",
+];
 
 type Step<'a> = Box<dyn Fn(&Overlay) -> Result<()> + 'a>;
 
