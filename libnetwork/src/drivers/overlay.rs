@@ -100,9 +100,10 @@ impl Overlay {
         let find = async {
             loop {
                 match self.path.namespace(network).await {
+                    // This host can leave the network during an inspection, and then no bridge appears.
                     Err(DataPathError::Query(
                         QueryError::NoDataPath { .. } | QueryError::NotAttached(_),
-                    )) => sleep(BRIDGE_PAUSE).await,
+                    )) if self.db.is_attached(network) => sleep(BRIDGE_PAUSE).await,
                     found => return found,
                 }
             }
