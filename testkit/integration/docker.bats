@@ -2,6 +2,7 @@
 
 load helpers
 load engine
+load rules
 
 setup_file() {
     export HOSTS
@@ -128,6 +129,15 @@ finds() {
     ((stopped - begun < 15 && SECONDS - stopped < 15))
     eventually finds 2 db web
     eventually finds 2 db late
+}
+
+@test "an altered rule that guards the bridges of Docker is repaired" {
+    serve_in 1 web
+    for table in 'inet networkdb-'{docker,engines}; do
+        eventually rules_of "$table" at 1
+        alter "$table" at 1
+        eventually prints_no 7e57 rules_of "$table" at 1
+    done
 }
 
 @test "a container can have a certain MAC address" {

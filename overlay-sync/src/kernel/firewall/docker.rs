@@ -11,7 +11,7 @@ use netlink_packet_route::link::InfoKind;
 use super::ports::{self, DOCKER_GATEWAY};
 use super::{bridge, engines};
 use crate::kernel::nft::netlink::INET;
-use crate::kernel::nft::table::{self, Table, header};
+use crate::kernel::nft::table::{self, LastSet, Table, header};
 use crate::kernel::sys::links;
 use crate::kernel::sys::socket::{RequestError, Socket};
 
@@ -24,15 +24,19 @@ pub(super) struct Guard {
     pinned: Option<BTreeSet<u32>>,
     /// Another program may have removed filters.
     pub(super) is_doubtful: bool,
+    table: LastSet,
+    engines_table: LastSet,
 }
 
 impl Guard {
     /// Guards the bridges if this host has networks, and removes the guards otherwise.
     pub(super) fn reconcile(&mut self, is_needed: bool) -> Result<(), RequestError> {
         let socket = &mut Socket::open()?;
-        let guarded = self
-            .guard_docker(socket, is_needed)
-            .and(engines::reconcile(socket, is_needed));
+        let guarded = self.guard_docker(socket, is_needed).and(engines::reconcile(
+            socket,
+            &mut self.engines_table,
+            is_needed,
+        ));
         let restored = ports::restore(socket, self.is_doubtful);
         self.is_doubtful &= restored.is_err();
         guarded.and(restored)
@@ -53,7 +57,8 @@ impl Guard {
             self.pinned = Some(BTreeSet::new());
             return table::remove(INET, TABLE);
         }
-        let mut outcome = table_of(&ports::global_addresses(socket, gateway.index, None)?).set();
+        let gateways = ports::global_addresses(socket, gateway.index, None)?;
+        let mut outcome = self.table.set(&table_of(&gateways));
         let pinned = self.pinned.get_or_insert_default();
         pinned.retain(|index| all.iter().any(|port| port.index == *index));
         all.retain(|port| !pinned.contains(&port.index));

@@ -10,7 +10,7 @@ use netlink_packet_route::link::InfoKind;
 use super::host::is_own_bridge;
 use super::ports::{self, DOCKER_GATEWAY};
 use crate::kernel::nft::netlink::INET;
-use crate::kernel::nft::table::{self, Table, header};
+use crate::kernel::nft::table::{self, LastSet, Table, header};
 use crate::kernel::sys::links;
 use crate::kernel::sys::socket::{RequestError, Socket};
 
@@ -20,7 +20,11 @@ const TABLE: &str = "networkdb-engines";
 const TRACKED: u32 = 1 << 30;
 
 /// Sets the filters and the table while this host has networks, and removes them otherwise.
-pub(super) fn reconcile(socket: &mut Socket, is_needed: bool) -> Result<(), RequestError> {
+pub(super) fn reconcile(
+    socket: &mut Socket,
+    last: &mut LastSet,
+    is_needed: bool,
+) -> Result<(), RequestError> {
     let (mut bridges, mut guarded) = (links::list(socket, InfoKind::Bridge)?, Vec::new());
     for bridge in &bridges {
         if is_needed && (is_own_bridge(bridge) || bridge.name == DOCKER_GATEWAY) {
@@ -34,7 +38,7 @@ pub(super) fn reconcile(socket: &mut Socket, is_needed: bool) -> Result<(), Requ
         others.map(|(_, net)| *net).collect::<Vec<IpNet>>()
     };
     let mut outcome = match bridges.iter().any(|it| !others(it.index).is_empty()) {
-        true => table_of(&others(0)).set(),
+        true => last.set(&table_of(&others(0))),
         false => table::remove(INET, TABLE),
     };
     for bridge in &bridges {

@@ -74,25 +74,33 @@ pub(super) fn own_links(socket: &mut Socket) -> Result<Vec<OwnLink>, RequestErro
 
 /// Makes the forwarding of the host and our chain in iptables fit our links. Without links, nothing of them is left.
 pub(in crate::kernel) fn reconcile() -> Result<(), RequestError> {
+    reconcile_with(iptables::reconcile)
+}
+
+/// Does the part of [`reconcile`] that depends on the links and settings of other programs. It seldom runs a program.
+pub(in crate::kernel) fn reconcile_forwarding() -> Result<(), RequestError> {
+    reconcile_with(|_| Ok(()))
+}
+
+/// Does the same, or all of it `with_rules`. Returns an error if the host then does not forward although our links need it.
+pub(super) fn reconcile_and_check(with_rules: bool) -> Result<(), RequestError> {
+    reconcile_with(|own| {
+        if with_rules {
+            iptables::reconcile(own)?;
+        }
+        forwarding::check(own)
+    })
+}
+
+/// Sets the forwarding, and then calls `rest` with our links, also after an error.
+fn reconcile_with(
+    rest: impl FnOnce(&[OwnLink]) -> Result<(), RequestError>,
+) -> Result<(), RequestError> {
     let _shared = SHARED.lock();
     let mut socket = Socket::open()?;
     let own = own_links(&mut socket)?;
     let forwarded = forwarding::reconcile(&mut socket, &own);
     forwarded
         .and(exposed::reconcile(&mut socket))
-        .and(iptables::reconcile(&own))
-}
-
-/// Does the part of [`reconcile`] that depends on the links and settings of other programs. It seldom runs a program.
-pub(in crate::kernel) fn reconcile_forwarding() -> Result<(), RequestError> {
-    let _shared = SHARED.lock();
-    let mut socket = Socket::open()?;
-    let own = own_links(&mut socket)?;
-    forwarding::reconcile(&mut socket, &own).and(exposed::reconcile(&mut socket))
-}
-
-/// Returns an error if the host does not forward although our links need it.
-pub(super) fn check_forwarding() -> Result<(), RequestError> {
-    let _shared = SHARED.lock();
-    forwarding::check(&own_links(&mut Socket::open()?)?)
+        .and(rest(&own))
 }

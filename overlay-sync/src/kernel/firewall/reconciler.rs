@@ -240,13 +240,8 @@ impl Firewall {
                 self.state.is_doubtful.notify_one();
             }
             self.state.has_changed.notify_one();
-            let reconcile = match change.has_rules {
-                true => host::reconcile,
-                false => host::reconcile_forwarding,
-            };
             let reconcile = move || {
-                let forwarding = reconcile().and_then(|()| host::check_forwarding());
-                forwarding.and(ingress::follow_addresses())
+                host::reconcile_and_check(change.has_rules).and(ingress::follow_addresses())
             };
             let is_right = self
                 .attempt(2, "forward the packets of containers", reconcile)

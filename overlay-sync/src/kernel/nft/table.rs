@@ -11,7 +11,7 @@ use rustix::io::Errno;
 
 use super::generation::{self, TableWatch};
 use super::{apply, keyword, netlink, removal};
-use crate::kernel::sys::socket::RequestError;
+use crate::kernel::sys::socket::{RequestError, Socket};
 
 /// Start of the name of the chain that has the checksum.
 const CHECKSUM: &str = "checksum-";
@@ -25,6 +25,24 @@ pub(in crate::kernel) struct Table {
     objects: String,
     /// Names and bodies of the chains.
     chains: Vec<(String, String)>,
+}
+
+/// The generation of one namespace's rules at which a table was last set, and its definition.
+#[derive(Debug, Default)]
+pub(in crate::kernel) struct LastSet(Option<(u32, String)>);
+
+impl LastSet {
+    /// Same as [`Table::set`]. It reads no rules if neither the table nor the generation has changed since the last call.
+    pub(in crate::kernel) fn set(&mut self, table: &Table) -> Result<(), RequestError> {
+        // A write starts a new generation, so the next call checks its result.
+        let now = generation::generation(&mut Socket::open_netfilter()?);
+        let now = now.map(|it| (it, table.definition()));
+        if now.is_none() || now != self.0 {
+            table.set()?;
+            self.0 = now;
+        }
+        Ok(())
+    }
 }
 
 impl Table {

@@ -111,8 +111,8 @@ pub(in crate::kernel) struct Unreported {
 impl Unreported {
     /// Returns true if the namespace is mounted on its file.
     fn is_mounted(&self, network: &NetworkId) -> bool {
-        let mounted = self.namespaces.id(network);
-        mounted.is_ok_and(|id| id == Some(self.id))
+        let mounted = NamespaceId::of(&self.namespaces.path(network));
+        mounted.is_ok_and(|id| id == self.id)
     }
 }
 

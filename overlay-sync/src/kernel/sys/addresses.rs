@@ -83,7 +83,7 @@ pub(crate) fn route_to(
     ip: IpAddr,
 ) -> Result<Option<(u32, Option<IpAddr>)>, RequestError> {
     let message = RouteNetlinkMessage::GetRoute(route_query(ip));
-    socket.get(message, |kind, payload| {
+    socket.look_up(message, |kind, payload| {
         let attributes = payload.get(12..).filter(|_| kind == RTM_NEWROUTE)?;
         let find = |wanted| find_attribute(attributes, wanted);
         Some((

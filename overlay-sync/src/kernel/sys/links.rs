@@ -13,7 +13,7 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
     BridgeStpState, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind,
-    InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    InfoVeth, InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use networkdb::NetworkId;
@@ -303,13 +303,19 @@ pub(crate) fn list(socket: &mut Socket, kind: InfoKind) -> Result<Vec<Link>, Req
     let mut message = LinkMessage::default();
     // The kernel filters by kind; containers may have many links.
     message.attributes = vec![LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind)])];
-    socket.dump(RouteNetlinkMessage::GetLink(message), Link::parse)
+    socket.dump(without_counters(message), Link::parse)
 }
 
 /// Lists all links.
 pub(crate) fn list_all(socket: &mut Socket) -> Result<Vec<Link>, RequestError> {
-    let message = RouteNetlinkMessage::GetLink(LinkMessage::default());
-    socket.dump(message, Link::parse)
+    socket.dump(without_counters(LinkMessage::default()), Link::parse)
+}
+
+/// Returns a request for links. The kernel would otherwise add up the counters of all processors for each one.
+fn without_counters(mut message: LinkMessage) -> RouteNetlinkMessage {
+    let mask = vec![LinkExtentMask::SkipStats];
+    message.attributes.push(LinkAttribute::ExtMask(mask));
+    RouteNetlinkMessage::GetLink(message)
 }
 
 /// Returns the MAC address of the other end of a veth pair. Returns `None` for other links, and if the namespace of the
@@ -338,7 +344,7 @@ pub(crate) fn get_index(socket: &mut Socket, index: u32) -> Result<Option<Link>,
 }
 
 fn get(socket: &mut Socket, message: LinkMessage) -> Result<Option<Link>, RequestError> {
-    match socket.get(RouteNetlinkMessage::GetLink(message), Link::parse) {
+    match socket.look_up(without_counters(message), Link::parse) {
         Err(error) if error.is(Errno::NODEV) => Ok(None),
         outcome => outcome,
     }

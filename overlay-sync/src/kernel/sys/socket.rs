@@ -29,6 +29,9 @@ const RECEIVE_BYTES: usize = 64 * 1_024;
 /// Size of the socket buffers in bytes. They hold an error for every request of a batch.
 const BUFFER_BYTES: usize = 4 * 1_024 * 1_024;
 
+/// Largest batch in bytes that uses the default buffers of a socket. It has at most some 30 requests.
+const SMALL_BYTES: usize = 1_024;
+
 /// Timeout for answers, which are normally available at once.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
@@ -158,6 +161,7 @@ pub(crate) struct Socket {
     inner: netlink_sys::Socket,
     sequence: u32,
     send_buffer: Vec<u8>,
+    is_enlarged: bool,
 }
 
 impl Socket {
@@ -185,12 +189,12 @@ impl Socket {
         inner.set_cap_ack(true)?;
         // Without this option, the kernel ignores the device filter of a dump.
         inner.set_netlink_get_strict_chk(true)?;
-        enlarge(&inner)?;
         set_socket_timeout(&inner, Timeout::Recv, Some(ANSWER_MAX))?;
         Ok(Self {
             inner,
             sequence: 0,
             send_buffer: Vec::new(),
+            is_enlarged: false,
         })
     }
 
@@ -325,8 +329,26 @@ impl Socket {
         message: impl NetlinkSerializable,
         parse: impl Fn(u16, &[u8]) -> Option<T>,
     ) -> Result<Option<T>, RequestError> {
+        self.exchange(message, NLM_F_ACK, parse)
+    }
+
+    /// Does the same for a link or a route. The kernel always answers with one message, so this needs no acknowledgement.
+    pub(crate) fn look_up<T>(
+        &mut self,
+        message: RouteNetlinkMessage,
+        parse: impl Fn(u16, &[u8]) -> Option<T>,
+    ) -> Result<Option<T>, RequestError> {
+        self.exchange(message, 0, parse)
+    }
+
+    fn exchange<T>(
+        &mut self,
+        message: impl NetlinkSerializable,
+        flags: u16,
+        parse: impl Fn(u16, &[u8]) -> Option<T>,
+    ) -> Result<Option<T>, RequestError> {
         self.send_buffer.clear();
-        self.push_request(message, NLM_F_ACK);
+        self.push_request(message, flags);
         let sequence = self.sequence.wrapping_sub(1);
         self.send()?;
         let mut found = None;
@@ -336,6 +358,7 @@ impl Socket {
                 match frame.kind {
                     _ if frame.sequence != sequence => {}
                     NLMSG_ERROR => return parse_error(frame.payload).map_or(Ok(found), Err),
+                    kind if flags & NLM_F_ACK == 0 => return Ok(parse(kind, frame.payload)),
                     kind => found = found.or(parse(kind, frame.payload)),
                 }
             }
@@ -364,7 +387,11 @@ impl Socket {
         flags.copy_from_slice(&set.to_ne_bytes());
     }
 
-    fn send(&self) -> Result<(), RequestError> {
+    fn send(&mut self) -> Result<(), RequestError> {
+        if !self.is_enlarged && self.send_buffer.len() > SMALL_BYTES {
+            enlarge(&self.inner)?;
+            self.is_enlarged = true;
+        }
         // A datagram is sent as a whole or not at all.
         self.inner.send(&self.send_buffer, 0)?;
         Ok(())
