@@ -149,7 +149,7 @@ fn trace(agent: u32, work: &mut dyn FnMut() -> Result<()>) -> Result<[f64; COUNT
     strace.signal(Signal::TERM)?;
     strace.exit_code()?;
     let text = fs::read_to_string(file.path())?;
-    // A call has a second line if another thread makes one meanwhile.
+    // A call has a second line if another thread makes one before it ends.
     let calls = || text.lines().filter(|it| !it.contains(" resumed>"));
     Ok(COUNTS.map(|(_, marks)| {
         let is_marked = |line: &&str| marks.iter().any(|it| line.contains(it));

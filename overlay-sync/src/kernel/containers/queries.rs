@@ -6,17 +6,21 @@
 //! Docker does the same for its own name server, with later rules. Our rules let the packets of one source address pass, so that
 //! these reach Docker's name server at whichever ports it has.
 
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::{fs, io};
+use std::path::Path;
+use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
+use tokio::time::sleep;
 use tracing::info;
 
 use super::namespace::Namespace;
 use super::redirect::{self, Redirect, redirect};
 use crate::kernel::conntrack::delete_udp;
-use crate::kernel::sys::netns;
+use crate::kernel::sys::netns::{self, NamespaceId};
 use crate::kernel::sys::socket::kernel_error;
 use crate::kernel::{KernelError, nft};
 
@@ -34,6 +38,9 @@ pub const ALIASES: [u8; 3] = [127, 0, 11];
 
 /// Source address of the queries for the other name server. Those of programs come from 127.0.0.1.
 const RELAY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
+
+/// Lists the UDP sockets in the namespace of the thread that opens it.
+const UDP_LIST: &str = "/proc/thread-self/net/udp";
 
 // Numbers of protocols.
 const TCP: u8 = 6;
@@ -65,6 +72,26 @@ impl Namespace {
     pub fn has_name_server(&self, server: Ipv4Addr) -> bool {
         let found = netns::inside(self.file(), || has_socket(server, None));
         found.unwrap_or(false)
+    }
+
+    /// Does the same for the namespace at a path, after each `period` until it is true. Returns false when the path has lost that namespace.
+    #[doc(hidden)]
+    pub async fn await_name_server(
+        path: &Path,
+        server: Ipv4Addr,
+        period: Duration,
+    ) -> io::Result<bool> {
+        let namespace = File::open(path)?;
+        let id = netns::id_of(&namespace)?;
+        let mut list = netns::inside(&namespace, || File::open(UDP_LIST))?;
+        while NamespaceId::of(path).is_ok_and(|it| it == id) {
+            if is_listed(&list, server, None)? {
+                return Ok(true);
+            }
+            sleep(period).await;
+            list.rewind()?;
+        }
+        Ok(false)
     }
 
     /// Opens sockets for the queries that processes in this namespace send to `server`, an address of the loopback device. Another
@@ -231,7 +258,14 @@ fn bind(address: Ipv4Addr, port: u16) -> io::Result<(UdpSocket, TcpListener)> {
 
 /// Returns true if a UDP socket in the namespace of this thread has the address, except for one port.
 fn has_socket(address: Ipv4Addr, except: Option<u16>) -> io::Result<bool> {
-    let sockets = fs::read_to_string("/proc/thread-self/net/udp")?;
+    is_listed(&File::open(UDP_LIST)?, address, except)
+}
+
+/// Does the same with an open [`UDP_LIST`].
+fn is_listed(mut list: &File, address: Ipv4Addr, except: Option<u16>) -> io::Result<bool> {
+    // The file shows no size, so an empty buffer would be filled in many small reads.
+    let mut sockets = String::with_capacity(4_096);
+    list.read_to_string(&mut sockets)?;
     let address = format!("{:08X}:", u32::from_ne_bytes(address.octets()));
     let locals = sockets
         .lines()

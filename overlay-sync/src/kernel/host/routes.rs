@@ -2,18 +2,23 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
 
 use ipnet::IpNet;
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use parking_lot::Mutex;
+use rustix::io::Errno;
 use tokio::net::UnixDatagram;
 
-use super::watch::{self, Sockets};
+use super::watch;
 use crate::kernel::KernelError;
-use crate::kernel::sys::addresses;
-use crate::kernel::sys::links::{self, parse_ip, parse_u32};
+use crate::kernel::sys::addresses::{self, RTM_DELADDR, RTM_NEWADDR};
+use crate::kernel::sys::links::{self, Link, RTM_DELLINK, RTM_NEWLINK, parse_ip, parse_u32};
+use crate::kernel::sys::netns;
 use crate::kernel::sys::socket::{Attributes, RequestError, Socket, find_attribute, kernel_error};
 
 // Attributes and types of routes, from linux/rtnetlink.h.
@@ -57,7 +62,15 @@ pub struct Routes(Socket);
 
 /// Reports changes of routes, rules, addresses and links in the namespace of this process.
 #[derive(Debug)]
-pub struct RouteWatch(UnixDatagram);
+pub struct RouteWatch {
+    socket: UnixDatagram,
+    bare: Mutex<BareLinks>,
+}
+
+/// The veth links that have had no address or route since they appeared, except for the automatic ones of IPv6. No path of this host
+/// depends on them, and each container of an engine has some.
+#[derive(Debug, Default)]
+struct BareLinks(BTreeSet<u32>);
 
 /// The attributes of a route that are used here.
 #[derive(Debug, Default)]
@@ -146,38 +159,99 @@ impl Routes {
             message.attributes.push(source);
         }
         let message = RouteNetlinkMessage::GetRoute(message);
-        self.0.get(message, |_, payload| parse(payload)).ok()?
+        self.0.look_up(message, |_, payload| parse(payload)).ok()?
     }
 }
 
 impl RouteWatch {
     /// Reports the changes from now on.
     pub fn open() -> io::Result<Self> {
-        watch::asynchronous(&Sockets::join(&[&GROUPS[..], &RULE_GROUPS].concat())?.links).map(Self)
+        Self::new(&watch::subscribe(&[&GROUPS[..], &RULE_GROUPS].concat())?)
+    }
+
+    /// Reports only the changes of links, in the namespace at a path. That exists at least as long as the watch.
+    #[doc(hidden)]
+    pub fn of_links_in(path: &Path) -> io::Result<Self> {
+        let subscribe = || watch::subscribe(&[watch::LINKS]);
+        Self::new(&netns::inside(&File::open(path)?, subscribe)?)
+    }
+
+    fn new(socket: &netlink_sys::Socket) -> io::Result<Self> {
+        Ok(Self {
+            socket: watch::asynchronous(socket)?,
+            bare: Mutex::default(),
+        })
     }
 
     /// Waits for a change since the last call. Safe to cancel.
     pub async fn changed(&self) {
         // The content does not matter, and an error means that messages were lost.
-        let mut start = [0; 16];
-        drop(self.0.recv(&mut start).await);
-        while self.0.try_recv(&mut start).is_ok() {}
+        drop(self.socket.recv(&mut [0]).await);
+        self.discard();
     }
 
-    /// Does the same. Returns false if the changes are only of routes to subnets that do not have one of the `used` addresses.
+    /// Does the same, but ignores the links of containers. Returns false if the changes are only of routes to subnets that do not have one
+    /// of the `used` addresses.
     #[doc(hidden)]
     pub async fn changed_for(&self, used: &BTreeSet<IpAddr>) -> bool {
         let is_used = |net: IpNet| {
             used.range(net.network()..=net.broadcast()).next().is_some()
                 || OUTSIDE.iter().any(|it| net.contains(it))
         };
-        let mut matters = false;
-        let each = |kind, payload: &[u8]| matters |= destination(kind, payload).is_none_or(is_used);
-        // An error means that messages were lost.
-        matters |= !watch::read(&self.0, each).await.unwrap_or_default();
-        let mut start = [0; 16];
-        while matters && self.0.try_recv(&mut start).is_ok() {}
+        let (mut has_changed, mut matters) = (false, false);
+        while !has_changed {
+            let each = |kind, payload: &[u8]| {
+                if self.bare.lock().follow(kind, payload) != Some(true) {
+                    has_changed = true;
+                    matters |= destination(kind, payload).is_none_or(is_used);
+                }
+            };
+            // An error means that messages were lost.
+            if !watch::read(&self.socket, each).await.unwrap_or_default() {
+                self.discard();
+                return true;
+            }
+        }
         matters
+    }
+
+    /// Drops the waiting messages. They may have given any link an address.
+    fn discard(&self) {
+        let is_overflow = |it: io::Error| Errno::from_io_error(&it) == Some(Errno::NOBUFS);
+        while self.socket.try_recv(&mut [0]).err().is_none_or(is_overflow) {}
+        self.bare.lock().0.clear();
+    }
+}
+
+impl BareLinks {
+    /// Applies a notification. Returns `Some(true)` if it only concerns a bare link.
+    fn follow(&mut self, kind: u16, payload: &[u8]) -> Option<bool> {
+        let (index, net) = match kind {
+            RTM_NEWLINK | RTM_DELLINK => return self.follow_link(kind, payload),
+            RTM_NEWADDR | RTM_DELADDR => addresses::parse_address(payload).unzip(),
+            _ if ROUTE_CHANGES.contains(&kind) => parse(payload).map(|it| (it.link, it.net))?,
+            _ => return None,
+        };
+        let is_automatic = net.is_some_and(|it| it.addr().is_ipv6() && !is_routable(it.addr()));
+        match index {
+            Some(index) if is_automatic => return Some(self.0.contains(&index)),
+            Some(index) => drop(self.0.remove(&index)),
+            // A route can have several links.
+            None => self.0.clear(),
+        }
+        Some(false)
+    }
+
+    fn follow_link(&mut self, kind: u16, payload: &[u8]) -> Option<bool> {
+        let index = parse_u32(payload.get(4..)?)?;
+        // For a link that enters the namespace, all flags count as changed (`ifi_change`).
+        let is_new = parse_u32(payload.get(12..)?)? == u32::MAX;
+        match Link::parse(RTM_NEWLINK, payload) {
+            Some(_) if kind == RTM_DELLINK => return Some(self.0.remove(&index)),
+            Some(link) if is_new && link.kind.as_deref() == Some("veth") => self.0.extend([index]),
+            Some(_) | None => {}
+        }
+        Some(self.0.contains(&index))
     }
 }
 

@@ -23,7 +23,7 @@ use crate::kernel::sys::socket::{Frames, enlarge};
 use crate::kernel::sys::tc;
 
 /// Multicast group for links (`RTNLGRP_LINK` in linux/rtnetlink.h).
-const LINKS: u32 = 1;
+pub(super) const LINKS: u32 = 1;
 
 /// Multicast groups for the forwarding of IPv4 and IPv6 (`RTNLGRP_IPV4_NETCONF`, `RTNLGRP_IPV6_NETCONF`).
 const SETTINGS: [u32; 2] = [24, 25];
@@ -84,14 +84,8 @@ struct Seen {
 impl Sockets {
     /// Opens sockets in the calling thread's namespace and joins the groups.
     pub(in crate::kernel) fn join(groups: &[u32]) -> io::Result<Self> {
-        let mut links = netlink_sys::Socket::new(NETLINK_ROUTE)?;
-        links.bind_auto()?;
-        enlarge(&links)?;
-        for group in groups {
-            links.add_membership(*group)?;
-        }
         Ok(Self {
-            links,
+            links: subscribe(groups)?,
             rules: generation::join().ok(),
         })
     }
@@ -244,6 +238,17 @@ impl HostWatch {
         }
         Ok(())
     }
+}
+
+/// Opens a socket that receives the changes of some groups in the calling thread's namespace.
+pub(super) fn subscribe(groups: &[u32]) -> io::Result<netlink_sys::Socket> {
+    let mut socket = netlink_sys::Socket::new(NETLINK_ROUTE)?;
+    socket.bind_auto()?;
+    enlarge(&socket)?;
+    for group in groups {
+        socket.add_membership(*group)?;
+    }
+    Ok(socket)
 }
 
 /// Returns the same socket for tokio, which treats all sockets for datagrams alike.

@@ -6,6 +6,7 @@ mod datapath;
 mod findings;
 mod hosts;
 mod kernel;
+mod namespaces;
 mod scenarios;
 mod services;
 mod ssd;

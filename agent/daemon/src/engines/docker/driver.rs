@@ -1,6 +1,7 @@
 //! Docker's calls for networks and endpoints.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,8 +18,11 @@ use libnetwork::plugin::{
 use networkdb::internal::tasks;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::firewall::needs_advertisements;
+use overlay_sync::kernel::routes::RouteWatch;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::join;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::observer::Observer;
@@ -27,9 +31,14 @@ use super::{DRIVER, Docker, describe, options, process};
 /// Member of a request's options with those of `-o`.
 const GENERIC: &str = "com.docker.network.generic";
 
-/// Interval between two looks at the namespace of a container that Docker creates, and their number.
+/// Interval between two looks for Docker's name server in a new namespace. The kernel does not report a new socket.
 const ENTRY_PERIOD: Duration = Duration::from_millis(3);
-const ENTRIES_MAX: u32 = 3_000;
+
+/// Longest wait for a notification of the kernel. It sends none if Docker gives up a start.
+const NOTICE_MAX: Duration = Duration::from_millis(100);
+
+/// Longest wait for each step of Docker in a new namespace.
+const ENTRY_MAX: Duration = Duration::from_secs(15);
 
 /// Longest time for which a start waits until Docker has listed the labels of its container.
 const CLAIM_MAX: Duration = Duration::from_secs(2);
@@ -220,12 +229,16 @@ impl Docker {
     }
 
     /// Routes the multicast of a container as soon as Docker has moved the interface there. A program may join a group at once.
-    async fn route_multicast(self, endpoint: Endpoint) {
-        for _ in 0..ENTRIES_MAX {
-            if self.reconciler.route_multicast(&endpoint).await {
-                return;
+    async fn route_multicast(self, endpoint: Endpoint, namespace: PathBuf) {
+        let routed = timeout(ENTRY_MAX, async {
+            let links = RouteWatch::of_links_in(&namespace)?;
+            while !self.reconciler.route_multicast(&endpoint).await {
+                timeout(NOTICE_MAX, links.changed()).await.ok();
             }
-            sleep(ENTRY_PERIOD).await;
+            anyhow::Ok(())
+        });
+        if let Err(error) = routed.await.context("its interface is down").flatten() {
+            debug!(%error, "a container gets its routes for multicast after its start");
         }
     }
 
@@ -234,9 +247,13 @@ impl Docker {
     async fn enter(&self, endpoint: &Endpoint, request: &Join) -> Result<()> {
         let daemon = self.client.daemon()?;
         let entered = async {
-            let namespace = await_name_server(&daemon, &request.sandbox_key).await?;
+            let found = timeout(ENTRY_MAX, await_name_server(&daemon, &request.sandbox_key));
+            let namespace = found.await.context("the container has not started")??;
             self.reconciler.enter(endpoint, namespace.clone()).await?;
-            tasks::spawn_request(self.clone().route_multicast(endpoint.clone()));
+            tasks::spawn_request(
+                self.clone()
+                    .route_multicast(endpoint.clone(), namespace.clone()),
+            );
             anyhow::Ok(namespace)
         };
         let (name, namespace) = join!(name_of(&daemon, request), entered);
@@ -264,13 +281,19 @@ async fn name_of(daemon: &Observer, request: &Join) -> Result<String> {
 
 /// Waits until Docker has opened its name server in a namespace, and returns the path of that.
 async fn await_name_server(daemon: &Observer, key: &str) -> Result<PathBuf> {
-    let has_name_server =
-        |path: &PathBuf| Namespace::open(path).is_ok_and(|it| it.has_name_server(dns::SERVER));
-    for _ in 0..ENTRIES_MAX {
-        if let Some(path) = process::namespace(&daemon.process, key).filter(has_name_server) {
+    // The file becomes ready again with each mount (`mounts_poll` in fs/proc_namespace.c).
+    let mounts = File::open(daemon.process.join("mountinfo"))?;
+    #[expect(unsafe_code, reason = "tokio has no safe form")]
+    // SAFETY: a `File` keeps its descriptor until it is dropped.
+    let mounts = unsafe { AsyncFd::register_with_interest(mounts, Interest::READABLE) }?;
+    loop {
+        if let Some(path) = process::namespace(&daemon.process, key)
+            && Namespace::await_name_server(&path, dns::SERVER, ENTRY_PERIOD).await?
+        {
             return Ok(path);
         }
-        sleep(ENTRY_PERIOD).await;
+        if let Ok(ready) = timeout(NOTICE_MAX, mounts.readable()).await {
+            ready?.clear_ready();
+        }
     }
-    Err(anyhow!("the container has not started"))
 }
