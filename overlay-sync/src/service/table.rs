@@ -217,7 +217,10 @@ impl Services {
     pub(crate) fn keep_sources(&mut self, is_on: bool) -> bool {
         let before = self.desired.sources.len();
         self.keeps_sources = is_on;
-        self.update_addresses();
+        // With services it has them in any case. This runs after each batch of records, so it must not pass over all VIPs.
+        if self.desired.services.is_empty() {
+            self.update_addresses();
+        }
         self.desired.sources.len() != before
     }
 
