@@ -267,6 +267,8 @@ impl Sessions {
             sync.is_read_complete |= is_synced && read.needs_all;
             if is_synced && !read.equal.is_empty() {
                 sync.first_synced.get_or_insert(now);
+                // Its stream may have failed, and equal digests open no other.
+                sync.progress.end(now);
             } else if is_synced && sync.first_synced.is_none() {
                 // The peer of a first sync has failed, and there is no other.
                 sync.progress = Progress::default();
