@@ -198,7 +198,7 @@ impl Membership {
         }
         let has_version = address.is_ipv4() == request.address.is_ipv4();
         let is_tunnelled = map.site().is_some_and(|it| it.is_inner || site.is_inner);
-        if is_tunnelled && has_version {
+        if (is_tunnelled || was_hidden(&map, tag)) && has_version {
             self.introduce(
                 (tag, request.address.ip()),
                 request.attestation,
@@ -291,10 +291,8 @@ impl Membership {
             });
         let (verified, map): (Vec<_>, _) = (verified.collect(), self.map());
         let member = verified.first().filter(|it| it.1 == response.address.ip());
-        // A member that is no longer hidden may not listen inside the tunnels, so its new record would never arrive there.
-        let was_hidden = |tag| map.entries.get(&tag).is_some_and(|it| it.is_hidden());
         let is_tunnelled =
-            map.needs_tunnels() || member.is_some_and(|it| it.2.is_inner || was_hidden(it.0));
+            map.needs_tunnels() || member.is_some_and(|it| it.2.is_inner || was_hidden(&map, it.0));
         for (tag, ip, _, value) in verified.iter().filter(|_| is_tunnelled) {
             let origin = if *ip == response.address.ip() {
                 Origin::Response
@@ -431,6 +429,12 @@ impl NoAnswer {
             is_refused: false,
         }
     }
+}
+
+/// Returns true if the known record of a host is that of a hidden one. If that has ended, the host may no longer listen inside the
+/// tunnels, so only a join request or its answer can bring the new record.
+fn was_hidden(map: &HostMap, host: NodeTag) -> bool {
+    map.entries.get(&host).is_some_and(|it| it.is_hidden())
 }
 
 /// Returns the peers in the order in which a joining host needs them: one with its number, then live and reachable ones.

@@ -133,7 +133,12 @@ impl Ring {
         let has_ended = self.has_any(&token.former);
         // If each knows that the keys of the other have ended, the higher id stays.
         let yields = has_ended && token.keys[0].0.id > self.keys[0].0.id;
-        if self.keys.iter().any(is_shared) {
+        // An unfinished rotation has left this host out. Without former keys, an operator may have removed that key by hand instead.
+        let primary = token.keys[0].0.id;
+        let is_unknown = !self.has_any(&[primary]) && !self.former.contains(&primary);
+        if is_unknown && is_shared(&self.keys[0]) && !token.former.is_empty() {
+            TokenFit::Newer
+        } else if self.keys.iter().any(is_shared) {
             TokenFit::Current
         } else if token.has_any(&self.former) && !yields {
             TokenFit::Ended
@@ -311,7 +316,13 @@ mod tests {
         let [first, foreign] = [0, 9].map(|it| Ring::parse(&key(it).to_base64()).unwrap());
         let (left, right) = (rotated(first.clone(), 1), rotated(first.clone(), 2));
         let later = rotated(left.clone(), 3);
+        let of = |keys: [usize; 2], former| {
+            Ring::of_token(&keys.map(|it| key(it).to_base64()), former).unwrap()
+        };
         for (own, token, fit) in [
+            (&left, &of([3, 1], &left.former), TokenFit::Newer),
+            (&later, &of([1, 3], &left.former), TokenFit::Current),
+            (&first, &of([9, 0], &[]), TokenFit::Current),
             (&left, &left, TokenFit::Current),
             (&first, &later, TokenFit::Newer),
             (&left, &right, TokenFit::Newer),
