@@ -210,7 +210,8 @@ impl World {
         };
         let assigned = assigned.await;
         self.note(format_args!("{place}: run {key}: {assigned:?}"));
-        assigned.map(drop)
+        self.assigned.push(assigned?[0].addr().to_string());
+        Ok(())
     }
 
     /// Defines a service by a label or a command, or opens or closes one of its ports.

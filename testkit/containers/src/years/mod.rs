@@ -104,6 +104,8 @@ struct World {
     /// The places on one side of the partition.
     side: Vec<String>,
     changes: Vec<Change>,
+    /// The addresses that containers have got.
+    assigned: Vec<String>,
     history: Vec<String>,
     started: Instant,
     /// Time for which all machines were off.
@@ -201,6 +203,7 @@ fn simulate(
                 vacant: Vec::new(),
                 side: Vec::new(),
                 changes: Vec::new(),
+                assigned: Vec::new(),
                 history: Vec::new(),
                 started: now(),
                 dark: Duration::ZERO,

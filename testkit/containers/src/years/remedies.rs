@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use libnetwork::cluster::leases::disconnected;
 use libnetwork::cluster::rotation::TokenFit;
 use libnetwork::fault::Coded;
 use libnetwork::membership::address::Wanted;
@@ -37,6 +38,8 @@ pub(super) enum Remedy {
     Rename(String),
     Remove(NodeId),
     Rotate,
+    /// It removes the containers that have lost their addresses.
+    Release,
 }
 
 impl Remedy {
@@ -65,6 +68,7 @@ impl Remedy {
             }
             ("address_replaced", Some(new)) => vec![Self::Advertise(new)],
             ("rotation_unfinished", _) => vec![Self::Rotate],
+            ("address_taken_over", _) => vec![Self::Release],
             (_, _) => Vec::new(),
         }
     }
@@ -167,8 +171,10 @@ impl World {
             Remedy::TakeToken(other) => self.pass_token(&at(other)?, place).await?,
             Remedy::GiveToken(other) => self.pass_token(place, &at(other)?).await?,
             // A host that refuses a key advises the other way.
-            Remedy::EitherToken(other, true) => self.join_either(&at(other)?, place).await?,
-            Remedy::EitherToken(other, false) => self.join_either(place, &at(other)?).await?,
+            Remedy::EitherToken(other, true) if self.is_main_group(place, &at(other)?) => {
+                self.join_either(&at(other)?, place).await?;
+            }
+            Remedy::EitherToken(other, _) => self.join_either(place, &at(other)?).await?,
             Remedy::Connect => self.connect(place).await?,
             // All machines are in one group, so no other one has the tables.
             Remedy::GoOn => {
@@ -213,8 +219,25 @@ impl World {
                 return self.wait(Duration::from_secs(1)).await;
             }
             Remedy::Rotate => self.rotate_with(place, false).await?,
+            Remedy::Release => self.release_lost_addresses(place).await?,
         }
         self.wait(SETTLE).await
+    }
+
+    async fn release_lost_addresses(&self, place: &str) -> Result<(), String> {
+        let agent = &self.machines[place].agent;
+        let addresses = agent.addresses.lock().clone().ok_or("the agent starts")?;
+        for lost in disconnected(&agent.db) {
+            let released = addresses.release(&lost.network, &lost.endpoint).await;
+            released.map_err(|it| it.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// The remedy asks which of two groups is the cluster. The operator says the larger one, whichever host asks.
+    fn is_main_group(&self, place: &str, other: &str) -> bool {
+        let [own, theirs] = [place, other].map(|it| self.group(it, |a, b| self.is_member(a, b)));
+        own.len() >= theirs.len()
     }
 
     /// Returns true if an address in a finding of `place` can stand for a machine.

@@ -138,7 +138,7 @@ impl World {
             }
             "host_missing" => !named().any(|(other, _)| self.works(place, other)),
             // A machine that has lost its key is another node with the same name.
-            "host_displaced" => others().any(|(other, it)| {
+            "host_displaced" => self.running().any(|(other, it)| {
                 let map = self.machines[place].agent.definitions.membership.map();
                 let mut down = map.lives().down().map(|(id, _)| id);
                 answers_there(other)
@@ -172,16 +172,16 @@ impl World {
             | "path_needs_relay"
             | "containers_unreachable"
             | "wireguard_key_missing" => there.all(|(other, _)| lacks_tunnel(other)),
-            "member_unreachable" => {
+            "member_unreachable" | "wireguard_blocked" => {
                 misleads() || there.any(|(it, _)| !self.is_direct(place, it) && lacks_tunnel(it))
             }
-            "wireguard_blocked" | "host_outside_tunnel" => {
+            "host_outside_tunnel" => {
                 misleads()
                     || there.any(|(other, _)| {
                         self.net.is_broken(own, self.host(other)) && lacks_tunnel(other)
                     })
             }
-            "udp_blocked" | "caller_without_tunnel" => misleads(),
+            "udp_blocked" | "caller_without_tunnel" | "member_silent" => misleads(),
             "gossip_port_blocked" => misleads() || !named().any(|(other, _)| answers_there(other)),
             _ => self.has_made_without_paths(place, cause),
         }
@@ -190,6 +190,10 @@ impl World {
     /// Does the same for the causes that do not depend on the paths between the hosts.
     fn has_made_without_paths(&self, place: &str, cause: &Coded) -> bool {
         match cause.code.function {
+            "address_taken_over" => {
+                let is_named = |it: &&String| Some(it.as_str()) == argument(cause, "addresses");
+                self.assigned.iter().filter(is_named).count() > 1 && !self.excused.is_empty()
+            }
             "state_not_stored" => self.machines[place].frozen.is_some(),
             "rotation_unfinished" => {
                 self.has_failed_rotation
