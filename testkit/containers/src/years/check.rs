@@ -57,6 +57,7 @@ impl World {
                     .running()
                     .any(|(_, it)| !it.findings().iter().all(is_memory))
                 {
+                    self.free_ports();
                     continue;
                 }
                 if self.check_members().await.is_err() {
