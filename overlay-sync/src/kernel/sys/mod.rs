@@ -1,6 +1,7 @@
 //! Netlink sockets, namespaces, and the requests for links, addresses, routes and settings. All other folders build on these.
 
 pub(super) mod addresses;
+mod attributes;
 pub(super) mod genl;
 pub(super) mod gro;
 pub(super) mod links;
