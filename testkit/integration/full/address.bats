@@ -117,7 +117,7 @@ load ../cluster
     in_network 1 'ip link add nat0 type bridge; ip address add 10.0.2.15/24 dev nat0; ip link set nat0 up'
     in_network 2 'ip link add nat0 type bridge; ip address add 10.0.2.15/24 dev nat0; ip link set nat0 up'
     init_cluster on 1 --advertise-addr nat0
-    fails_with 'which is an address of this host' join_with_token 2
+    fails_with 'names only addresses of this host' join_with_token 2
     # A member with both versions would take the host.
     in_network 1 'ip address del fd77::2/64 dev eth0'
     on 1 networkdb up --advertise-addr eth0
@@ -169,7 +169,7 @@ load ../cluster
     [ "$(on 2 cat /var/lib/networkdb/gossip.key)" = "$key" ]
     works 1 2 3
     on 2 sh -c 'networkdb down && rm /var/lib/networkdb/gossip.key'
-    fails_with 'networkdb token' on 2 networkdb up
+    fails_with 'networkdb invite' on 2 networkdb up
     join 2
     works 1 2 3
     on 2 sh -c 'networkdb down && echo short >/var/lib/networkdb/gossip.key'

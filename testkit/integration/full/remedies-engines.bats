@@ -26,7 +26,8 @@ teardown() {
 }
 
 @test "a network is encrypted only in Docker" {
-    at 1 networkdb network create app --subnet 10.71.0.0/24 --encrypted=false
+    at 1 networkdb up --encrypted=false 3>&-
+    at 1 networkdb network create app --subnet 10.71.0.0/24
     everywhere app
     launch 1 web app
     eventually at 2 sh -c 'docker network rm app
@@ -35,6 +36,7 @@ teardown() {
     at 1 networkdb network ls | grep ' app .* yes$'
     carries app
     eventually answers 2 db-app web
+    at 1 networkdb up --encrypted 3>&-
 }
 
 @test "labels ask for ports that the service lacks" {

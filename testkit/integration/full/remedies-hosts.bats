@@ -212,7 +212,7 @@ close() {
     works 1 2
     close udp 7947
     await_remedy 'gossip-port-blocked networkdb status' on 1
-    fails_with 'closes 7947/udp' on 2 sh -ec "$REMEDY"
+    fails_with 'udp dport 7947 accept' on 2 sh -ec "$REMEDY"
     in_network 2 'nft delete table inet own'
     works 1 2
 }

@@ -104,7 +104,9 @@ impl JoinToken {
                 .collect();
             anyhow::ensure!(
                 !self.members.is_empty(),
-                "the token names only addresses of this host, so it leads to no other one; nothing was changed. Run `networkdb invite` on a host that this one reaches"
+                "the token names only addresses of this host, so it leads to no other one; nothing was changed. \
+                 Run `networkdb invite` on a host that this one reaches. If that has several addresses, select one first: \
+                 networkdb up --advertise-addr IP|INTERFACE"
             );
         }
         Ok(self)
