@@ -15,8 +15,8 @@ load ../mesh
     containers 1 2 3
     lease 1 10.77.0.50
     eventually prints 10.77.0.50 advertised 1
-    eventually reports 'networkdb token' on 1
-    eventually reports 'networkdb token' on 2
+    eventually reports 'networkdb up --peer' on 1
+    eventually reports 'networkdb up --peer' on 2
     named_join_with_token 2
     works 1 2 3
     named_join_with_token 2 -o json | grep '"changed": false'
@@ -91,8 +91,8 @@ load ../mesh
     wipe 1
     named_init 1
     eventually reports 'another host answers at its address' on 2
-    reports 'networkdb leave --force' on 2
-    on 1 networkdb leave --force
+    reports 'networkdb leave' on 2
+    on 1 networkdb leave
     join_with 2 1
     add_container 1
     works 1 2
