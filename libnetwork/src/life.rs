@@ -171,9 +171,12 @@ impl Lives {
             }
             let there = by_address.get(&facts.address()).into_iter().flatten();
             let there = there.filter(|(other, _)| *other != id).map(|(_, it)| it);
+            // The database can still have the address of a copy, which is a host of its own by now.
+            let has_other_address = |it: &Profile| it.address != facts.address();
+            let is_elsewhere = facts.is_restored && facts.profile().is_some_and(has_other_address);
             let is_replaced = || {
                 by_name.contains(id.name()) && !facts.is_restored
-                    || there.clone().any(|it| it.is_up() && !it.has_moved())
+                    || !is_elsewhere && there.clone().any(|it| it.is_up() && !it.has_moved())
             };
             // The database also gives up a node whose address a member has got, for example from DHCP.
             let is_displaced = || there.clone().any(|it| it.has_moved());
