@@ -82,7 +82,10 @@ impl Reconciler {
                 );
             }
             Action::Reconnect(container, network) => engine.reconnect(&container, &network).await?,
-            Action::Disconnect(container, id) => engine.disconnect(&container, &id).await?,
+            Action::Disconnect(container, id, target) => {
+                self.0.definitions.check_device(&target).await?;
+                engine.disconnect(&container, &id).await?;
+            }
             Action::KeepId(id, _) => engine.create_placeholder(&id).await?,
             Action::Report(_) => {}
         }

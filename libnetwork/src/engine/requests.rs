@@ -214,6 +214,14 @@ impl Reconciler {
         Ok(endpoint)
     }
 
+    /// Creates an endpoint and removes it again, to see whether this host accepts containers in a network.
+    #[doc(hidden)]
+    pub async fn try_endpoint(&self, network: &NetworkId) -> Result<(), RequestError> {
+        let (controller, engine) = (&self.0.controller, self.0.engine.name());
+        let endpoint = controller.reserve(engine, network, None).await?;
+        Ok(controller.delete_endpoint(&endpoint).await?)
+    }
+
     /// Returns the network of the cluster for a subnet in the engine, whose `name` a plugin knows. Waits while it is being created.
     async fn network_with(
         &self,

@@ -116,6 +116,23 @@ END
     eventually answers 1 fragile sturdy
 }
 
+@test "a host that cannot encrypt keeps its bridge" {
+    needs_wireguard_go
+    at 1 docker network create app
+    for name in one two; do launch 1 $name app; done
+    at 1 networkdb leave
+    at 1 mount --bind /dev/null /dev/net/tun
+    at 1 sh -c "$(at 2 networkdb invite)" 3>&-
+    at 1 networkdb network create app --encrypted
+    for flag in --dry-run ''; do
+        fails_with 'this host cannot encrypt' at 1 networkdb engine move app $flag
+    done
+    answers 1 one two
+    at 1 umount /dev/net/tun
+    eventually at 1 networkdb engine move app
+    eventually answers 1 one two
+}
+
 # Succeeds if the answers to many connections come from certain containers: answered_by 'CONTAINER...' NAME
 answered_by() {
     [ "$(at 1 docker exec client sh -c "for it in $(echo {1..24}); do nc -w 2 $2 80 || echo none; done" | sort -u | xargs)" = "$1" ]

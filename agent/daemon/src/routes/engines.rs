@@ -97,7 +97,9 @@ async fn move_containers(
     used.extend(cluster.services.iter().filter_map(|it| it.vip));
     let is_complete = cluster.hosts.iter().all(|it| it.reason.is_none());
     let moved = docker.move_to(&target, (&used, is_complete), query.dry_run);
-    let containers = moved.await.map_err(|it| Problem::in_use(it.to_string()))?;
+    let containers = moved
+        .await
+        .map_err(|it| Problem::in_use(format!("{it:#}")))?;
     Ok(Json(containers))
 }
 

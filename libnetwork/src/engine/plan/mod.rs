@@ -202,8 +202,8 @@ pub(super) enum Action {
     RemoveEndpoint(Endpoint),
     /// Start a container.
     Start(String),
-    /// Disconnect a container from a bridge.
-    Disconnect(String, String),
+    /// Disconnect a container from a bridge, unless this host cannot encrypt the network that replaces it.
+    Disconnect(String, String, NetworkDefinition),
     /// Connect a container to the network with a name.
     Reconnect(String, String),
     /// Create a placeholder for the id of the network with a name.

@@ -141,7 +141,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         }
         for user in users {
             let key = format!("container/{}", user.id);
-            let action = Action::Disconnect(user.id.clone(), id.clone());
+            let action = Action::Disconnect(user.id.clone(), id.clone(), target.clone());
             plan.add(key, networks::subject(name), action, Duration::ZERO);
         }
     }

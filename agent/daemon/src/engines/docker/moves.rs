@@ -29,12 +29,16 @@ impl Docker {
         ensure!(is_connected, "Docker is not connected; run: networkdb up");
         self.settle().await;
         let mut runs = BTreeMap::new();
-        for _ in 0..LOOKS_MAX {
+        for look in 0..LOOKS_MAX {
             let snapshot = self.client.observe(false).await?;
             let snapshot = snapshot.context("Docker does not run, and no other engine can move")?;
             let found = Move::new(&snapshot, target);
             let obstacles = found.obstacles(used, is_complete).join("; ");
             ensure!(obstacles.is_empty(), "the bridge stays: {obstacles}");
+            if look == 0 && found.bridge.is_some() {
+                let tried = self.reconciler.try_endpoint(&target.id()).await;
+                tried.context("the bridge stays")?;
+            }
             for it in &found.containers {
                 runs.entry(it.name.clone()).or_insert(it.namespace.clone());
             }

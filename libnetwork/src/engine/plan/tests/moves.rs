@@ -60,7 +60,7 @@ impl Host {
         let (all, at) = (&mut self.snapshot.containers, |id: &str| {
             id.parse::<usize>().unwrap()
         });
-        if let Action::Disconnect(id, _) = &step.action {
+        if let Action::Disconnect(id, ..) = &step.action {
             assert!(
                 !self.attached.is_empty(),
                 "this host may be unable to enter the network"
