@@ -133,6 +133,23 @@ END
     eventually answers 1 one two
 }
 
+@test "a move is refused while Docker lacks its rules" {
+    at 1 docker network create app
+    launch 1 web app -p 8080:80 --restart always
+    at 1 networkdb network create app
+    at 1 nft flush ruleset
+    for flag in --dry-run ''; do
+        fails_with 'systemctl restart docker' at 1 networkdb engine move app $flag
+    done
+    at 1 docker port web 80
+    stop_docker 1 TERM
+    start_docker 1
+    eventually at 1 networkdb engine move app --dry-run
+    at 1 networkdb engine move app
+    eventually prints web on 2 busybox nc -w 2 10.77.0.2 8080
+    lacks_network networkdb-trial at 1
+}
+
 # Succeeds if the answers to many connections come from certain containers: answered_by 'CONTAINER...' NAME
 answered_by() {
     [ "$(at 1 docker exec client sh -c "for it in $(echo {1..24}); do nc -w 2 $2 80 || echo none; done" | sort -u | xargs)" = "$1" ]

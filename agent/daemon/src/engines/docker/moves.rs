@@ -5,10 +5,11 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use libnetwork::NetworkDefinition;
-use libnetwork::engine::{Engine as _, Move, Network};
+use libnetwork::engine::{Container, Engine as _, Move, Network};
+use serde_json::json;
 use tokio::time::sleep;
 
-use super::{Docker, PERIOD, placeholders};
+use super::{Docker, PERIOD, describe, placeholders};
 use crate::process::unix_time;
 
 /// Number of looks at a move. A client waits a minute.
@@ -16,6 +17,13 @@ const LOOKS_MAX: u32 = 80;
 
 /// Docker gives a container that starts without a network its first one again, but without the settings.
 const RESTARTED: &str = "has stopped or started during the move, which is complete; check its aliases, or create it again";
+
+/// Docker lists a container in a network although it has failed to publish its ports.
+const NO_PORTS: &str = "has moved, but has lost its published ports; restart it, or restart Docker if the firewall was reloaded";
+
+/// Name of the bridge that tests Docker's rules, and the refusal if that fails.
+const TRIAL: &str = "networkdb-trial";
+const NO_BRIDGE: &str = "the bridge stays: Docker cannot set up a network (if the firewall was reloaded, run: systemctl restart docker)";
 
 impl Docker {
     /// Moves the containers of a bridge to a network, and returns their names. [`Move::obstacles`] explains the pair.
@@ -28,7 +36,7 @@ impl Docker {
         let is_connected = *self.is_connected.borrow();
         ensure!(is_connected, "Docker is not connected; run: networkdb up");
         self.settle().await;
-        let mut runs = BTreeMap::new();
+        let mut before = BTreeMap::new();
         for look in 0..LOOKS_MAX {
             let snapshot = self.client.observe(false).await?;
             let snapshot = snapshot.context("Docker does not run, and no other engine can move")?;
@@ -38,17 +46,19 @@ impl Docker {
             if look == 0 && found.bridge.is_some() {
                 let tried = self.reconciler.try_endpoint(&target.id()).await;
                 tried.context("the bridge stays")?;
+                self.try_bridge().await.context(NO_BRIDGE)?;
             }
             for it in &found.containers {
-                runs.entry(it.name.clone()).or_insert(it.namespace.clone());
+                before.entry(it.name.clone()).or_insert((*it).clone());
             }
             if is_dry_run || found.is_done {
                 self.settle().await;
-                for it in &snapshot.containers {
-                    let is_kept = runs.get(&it.name).is_none_or(|of| *of == it.namespace);
-                    ensure!(is_kept, "container {} {RESTARTED}", it.name);
+                for it in snapshot.containers.iter().filter(|_| !is_dry_run) {
+                    if let Some(earlier) = before.get(&it.name) {
+                        self.check_moved(earlier, it).await?;
+                    }
                 }
-                return Ok(runs.into_keys().collect());
+                return Ok(before.into_keys().collect());
             }
             if let Some(bridge) = found.bridge.filter(|_| !found.is_requested) {
                 self.request_move(bridge, &found).await?;
@@ -56,6 +66,34 @@ impl Docker {
             sleep(PERIOD).await;
         }
         bail!("the move has not ended, and the agent continues it; run: networkdb status")
+    }
+
+    /// Has Docker create a bridge and remove it again. That needs the same chains of the firewall as the way out and the ports of a
+    /// container. The rules alone do not show their loss, because Docker may be set to write none.
+    async fn try_bridge(&self) -> Result<()> {
+        let _alone = self.gateway.lock().await;
+        // It exists only after an interruption. If it stays, the creation fails.
+        drop(self.client.remove_network(TRIAL).await);
+        let mut request = describe::gateway(&[self.free_subnet(false, None).await?]);
+        request["Name"] = TRIAL.into();
+        // A chain for that would hide the note about Docker's missing rules.
+        request["Options"] = json!({"com.docker.network.bridge.enable_ip_masquerade": "false"});
+        let id = self.client.create(&request).await?;
+        Ok(self.client.remove_network(&id).await?)
+    }
+
+    /// Fails if a container has lost something during its move.
+    async fn check_moved(&self, before: &Container, after: &Container) -> Result<()> {
+        let (name, is_same_run) = (&after.name, before.namespace == after.namespace);
+        ensure!(is_same_run, "container {name} {RESTARTED}");
+        if before.has_host_ports {
+            // A snapshot can be late.
+            let daemon = self.client.daemon()?;
+            let found = daemon.api.inspect_container(&after.id, None).await?;
+            let (found, _) = describe::inspected(found, &daemon.process);
+            ensure!(found.has_host_ports, "container {name} {NO_PORTS}");
+        }
+        Ok(())
     }
 
     async fn request_move(&self, bridge: &Network, found: &Move<'_>) -> Result<()> {
