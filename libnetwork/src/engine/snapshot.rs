@@ -197,6 +197,9 @@ pub struct Container {
     pub has_host_ports: bool,
     /// The engine has chosen one of its ports on the host, and chooses again when its networks change.
     pub has_random_port: bool,
+    /// Its host name is its name. Docker then leaves its address in its `/etc/hosts` when it is disconnected.
+    #[doc(hidden)]
+    pub keeps_hosts_entry: bool,
     /// The name servers that its user has chosen, if the engine has a plugin.
     pub name_servers: Vec<IpAddr>,
     /// Why the engine does not describe it.

@@ -66,9 +66,11 @@ END
     at 1 networkdb network create app
     fails_with 'container fixed: 10.90.0.9 is not in a subnet' at 1 networkdb engine move app
     fails_with 'container random: its random host port' at 1 networkdb engine move app --dry-run
+    launch 1 named app -h named
+    fails_with 'container named: its /etc/hosts' at 1 networkdb engine move app
     answers 1 random fixed
 
-    at 1 docker stop random
+    at 1 docker stop random named
     at 1 networkdb network rm app
     eventually lacks_network app at 2
     at 1 networkdb network create app --subnet 10.90.0.0/24 --ip-range 10.90.0.128/25

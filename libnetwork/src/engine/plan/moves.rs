@@ -6,6 +6,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use overlay_sync::Isolation;
+
 use super::{Action, Facts, Plan, networks, returns};
 use crate::definitions::NetworkDefinition;
 use crate::engine::{Container, Network, Settings, Snapshot};
@@ -65,10 +67,18 @@ impl<'a> Move<'a> {
         let all_used = is_complete.then_some(used);
         for container in &self.containers {
             let mut own = container.attachments.iter().filter(|it| it.is_in(bridge));
+            let keeps_old_address = container.is_running
+                && container.keeps_hosts_entry
+                && own.clone().any(|it| it.fixed.is_empty());
             let reason = if container.details.created.is_empty() {
                 Some("its settings are not known yet; try again".to_owned())
             } else if container.is_running && container.has_random_port {
                 Some("its random host port would change; stop it first".to_owned())
+            } else if keeps_old_address {
+                Some("its /etc/hosts would keep its old address; stop it first".to_owned())
+            } else if let Some(other) = self.overlapping(container, bridge) {
+                let other = foreign(&other.name);
+                Some(format!("its network {other} overlaps that of the cluster"))
             } else {
                 own.find_map(|it| self.check_fixed(&it.fixed, all_used).err())
             };
@@ -86,6 +96,8 @@ impl<'a> Move<'a> {
             Some("the network with that name is no bridge that a user has created")
         } else if own.internal != wanted.internal {
             Some("only one of the two networks is internal")
+        } else if self.target.isolation() == Isolation::On && !self.containers.is_empty() {
+            Some("isolation would separate the containers; set --isolated=watch for the move")
         } else if wanted.pool().is_none() || has_ipv6(own) && !has_ipv6(&wanted) {
             Some("the network of the cluster needs a subnet for each IP version of the bridge")
         } else if gateways.any(|it| wanted.overlap(&it.settings.subnets).is_some()) {
@@ -95,6 +107,13 @@ impl<'a> Move<'a> {
         } else {
             None
         }
+    }
+
+    /// Returns a further network of a container that has addresses of ours.
+    fn overlapping(&self, container: &Container, bridge: &Network) -> Option<&'a Network> {
+        let (wanted, all) = (Settings::from(self.target), container.attachments.iter());
+        let mut all = all.filter_map(|it| self.snapshot.network_of(it));
+        all.find(|it| it.id != bridge.id && wanted.overlap(&it.settings.subnets).is_some())
     }
 
     /// Checks that a container will get its fixed addresses. IPv4 is first.

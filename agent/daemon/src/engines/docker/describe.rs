@@ -265,6 +265,7 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
     let mut ports = bindings.flatten().map(|it| it.host_port.as_deref());
     let is_random = ports.any(|it| !matches!(it.map(str::parse::<u16>), Some(Ok(1..))));
     container.has_random_port = is_random || host.publish_all_ports == Some(true);
+    container.keeps_hosts_entry = config.hostname.as_ref() == Some(&container.name);
     container.first_network = host.network_mode.clone().filter(is_id);
     details.shares = shared(host.network_mode);
     details.ports = config.exposed_ports.into_iter().flatten().collect();

@@ -1,5 +1,6 @@
 //! The engine has a bridge `app` with the id `old`.
 
+use overlay_sync::Isolation;
 use proptest::prelude::*;
 
 use super::*;
@@ -32,6 +33,12 @@ impl Host {
         (new.is_running, new.details.created) = (is_running, "2027".to_owned());
         new.attachments = vec![attachment("old")];
         new
+    }
+
+    fn obstacles(&self) -> String {
+        Move::new(&self.snapshot, &self.app)
+            .obstacles(&[], true)
+            .concat()
     }
 
     /// Does what the command does.
@@ -130,11 +137,12 @@ fn fixed_address_must_be_certain() {
 
 #[test]
 fn stored_request_disconnects_nothing_that_would_lose_a_setting() {
-    let changes: [fn(&mut Snapshot); 6] = [
+    let changes: [fn(&mut Snapshot); 7] = [
         |it| it.networks[0].is_movable = false,
         |it| it.networks[0].settings.internal = true,
         |it| it.networks[0].settings.subnets = vec!["fd00::/64".parse().unwrap()],
         |it| it.networks[0].unsupported = Some("icc".to_owned()),
+        |it| it.containers[0].keeps_hosts_entry = true,
         |it| it.containers[0].has_random_port = true,
         |it| it.containers[0].details.created.clear(),
     ];
@@ -147,4 +155,40 @@ fn stored_request_disconnects_nothing_that_would_lose_a_setting() {
         change(&mut host.snapshot);
         assert_eq!(host.step("container/0"), None);
     }
+}
+
+#[test]
+fn isolated_network_must_only_watch() {
+    let mut host = host();
+    host.enter_bridge(true);
+    host.app
+        .unknown
+        .insert("isolated".to_owned(), json!(Isolation::On));
+    assert!(host.obstacles().contains("--isolated=watch"));
+    host.app
+        .unknown
+        .insert("isolated".to_owned(), json!(Isolation::Watch));
+    assert_eq!(host.obstacles(), "");
+}
+
+#[test]
+fn stopped_container_gets_a_new_hosts_file() {
+    let mut host = host();
+    host.enter_bridge(false).keeps_hosts_entry = true;
+    assert_eq!(host.obstacles(), "");
+}
+
+#[test]
+fn only_further_networks_of_a_moved_container_must_not_overlap() {
+    let mut host = host();
+    host.snapshot.networks.push(bridge("back"));
+    for network in &mut host.snapshot.networks {
+        network.settings.subnets = vec!["10.1.0.0/16".parse().unwrap()];
+    }
+    host.enter_bridge(true);
+    assert_eq!(host.obstacles(), "");
+    host.enter_bridge(false)
+        .attachments
+        .push(attachment("back"));
+    assert!(host.obstacles().contains("back overlaps"));
 }
