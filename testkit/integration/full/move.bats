@@ -190,6 +190,21 @@ answered_by() {
     eventually answered_by task1 web
 }
 
+@test "a sidecar starts after its refused owner" {
+    at 1 networkdb network create app
+    everywhere app
+    at 1 docker run -d --name base --network app --restart always --stop-signal KILL box sleep 1000
+    launch 1 side container:base --restart always
+    launch 2 client app
+    at 1 networkdb down
+    stop_docker 1 TERM
+    start_docker 1
+    at 1 docker inspect -f '{{.State.Error}}' side | grep 'cannot join network'
+    at 1 networkdb up 3>&-
+    eventually answers 2 client side base
+    all_is_good
+}
+
 @test "apply and join warn of a bridge" {
     at 2 docker network create app
     for flag in --dry-run ''; do

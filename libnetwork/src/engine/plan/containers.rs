@@ -182,11 +182,17 @@ fn report_ipv6<'a>(facts: Facts<'_>, claims: impl Iterator<Item = &'a Claim<'a>>
     }
 }
 
-/// Starts a container that was refused.
+/// Starts a container that was refused. A sidecar waits for the container whose network it shares.
 fn plan_stopped(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
     let Container { id, name, .. } = container;
     let is_ours = |it: &Attachment| facts.snapshot.network_of(it).is_some_and(|it| it.is_ours);
-    if container.is_refused && container.attachments.iter().any(is_ours) {
+    let chain = super::groups::chain(facts.snapshot, container);
+    let owner = chain.last().copied().unwrap_or(container);
+    let has_started = |it: &&Container| it.is_running && !it.details.is_entering;
+    if container.is_refused
+        && chain.iter().all(has_started)
+        && owner.attachments.iter().any(is_ours)
+    {
         let (subject, action) = (Subject::Container(name.clone()), Action::Start(id.clone()));
         plan.add(format!("container/{id}"), subject, action, Duration::ZERO);
     }

@@ -19,9 +19,10 @@ use super::swarm::PLUGIN;
 use super::{DRIVER, REFUSED, options, placeholders, process};
 
 /// Texts in Docker's errors that mean that a container could not start because of a driver: in refusals of this agent and of
-/// its earlier versions, and if Docker did not reach the socket.
-const REFUSALS: [&str; 4] = [
+/// its earlier versions, and if Docker did not reach the socket. The sidecars of such a container cannot join its network.
+const REFUSALS: [&str; 5] = [
     REFUSED,
+    "cannot join network",
     "remote: ",
     "plugins/networkdb.sock",
     "plugin \"networkdb\"",

@@ -109,3 +109,16 @@ fn circle_has_no_owner() {
     host.share(Some("web")).details.shares = Some("task1".to_owned());
     assert_eq!(host.readiness(), None);
 }
+
+#[test]
+fn refused_sidecar_starts_when_its_owner_runs_in_our_network() {
+    for (runs, is_ours) in [(true, true), (true, false), (false, true)] {
+        let mut host = host(false);
+        let sidecar = host.share(None);
+        (sidecar.is_running, sidecar.is_refused) = (false, true);
+        host.snapshot.containers[0].is_running = runs;
+        host.snapshot.networks[0].is_ours = is_ours;
+        let expected = (runs && is_ours).then(|| Action::Start("task1".to_owned()));
+        assert_eq!(host.step("container/task1"), expected);
+    }
+}
