@@ -232,6 +232,17 @@ listening() {
     blames balancer 1 'client reaches the containers, but not their virtual IP' client api:80
 }
 
+@test "a backend that has stopped listening is not ready" {
+    on 1 networkdb service create --network app pair
+    replica 2 app pair steady
+    replica 2 app pair quitter
+    eventually prints '2 of 2' on 3 networkdb check client pair:80
+    ip netns pids "$HOSTS-quitter" | xargs kill
+    eventually prints 'not ready: it listens on no port' on 1 networkdb service inspect --network app pair
+    prints '^quitter .*failing' on 3 networkdb ps
+    on 3 networkdb check client pair:80 | grep '1 of 2 containers: steady'
+}
+
 @test "an agent that is stopped" {
     on 2 networkdb down
     eventually blames name 2 'the containers of "host2" are not known' client server

@@ -125,6 +125,15 @@ impl Definitions {
             .collect()
     }
 
+    /// Returns the ids of this host's endpoints that answer on no port of their services.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn failing_endpoints(&self) -> BTreeSet<String> {
+        let own = self.own_troubles().into_iter();
+        let failing = own.filter_map(|(id, it)| it?.ports.is_none().then_some(id));
+        failing.collect()
+    }
+
     /// Returns the troubles that this host has reported, by endpoint.
     pub(crate) fn own_troubles(&self) -> BTreeMap<String, Option<Trouble>> {
         let own = self

@@ -283,7 +283,15 @@ impl<'a> Observed<'a> {
             shown(host),
             self.network_name()
         );
+        let fails_at_port = |targets: &[IpAddr]| {
+            let mut failing = self.paths.iter().filter(|it| self.port(it).is_err());
+            failing.any(|it| targets.contains(&self.flow.address(it.to)))
+        };
         let targets = match self.made(step, from, balancer)? {
+            // The balancer keeps the last containers that do not answer.
+            Frontend::Targets(targets) if ready.is_empty() && fails_at_port(targets) => {
+                return skipped(step, "no container of the service is ready");
+            }
             Frontend::Targets(_) if ready.is_empty() => return self.none_ready(step),
             Frontend::Targets(targets) => targets,
             Frontend::Off => {

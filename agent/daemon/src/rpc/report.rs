@@ -120,6 +120,7 @@ fn containers(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
         own.any(|it| Some(&it.name) == endpoint.service() && it.options().check.is_some())
     };
     let networks = parts.definitions.known_networks();
+    let failing = parts.definitions.failing_endpoints();
     let describe = |endpoint: &Endpoint| {
         let mut container = ClusterContainer::default();
         if networks
@@ -143,6 +144,9 @@ fn containers(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
         container.service = endpoint.service().map(ToString::to_string);
         container.engine = endpoint.engine().map(str::to_owned);
         container.health = match parts.health(endpoint) {
+            _ if endpoint.is_ready() && failing.contains(endpoint.id.as_str()) => {
+                Some(Health::Failing)
+            }
             _ if endpoint.is_ready() => Some(Health::Ready),
             Some(engine::Health::Starting) => Some(Health::Starting),
             Some(engine::Health::Unhealthy) => Some(Health::Unhealthy),
