@@ -1,7 +1,7 @@
 //! Lets the containers of one network namespace count as one, like the members of a pod.
 //!
 //! The group has the name and the networks of the container that owns the namespace, and the labels of all. It is ready while that owner
-//! and the members that serve are. Those are the ones that add labels, or else all that run.
+//! and the members that serve are. Those are the ones that add labels, or else all that run. If labels differ, the oldest container wins.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::{Action, Facts, Plan, containers};
 use crate::controller::{Endpoint, Identity};
 use crate::engine::{Container, Snapshot};
 use crate::fault::Subject;
-use crate::services::{Member, read_labels};
+use crate::services::{LABEL_PREFIX, Member, read_labels};
 
 /// Start of the name of the container that only holds the namespace of a group of Nomad.
 const NOMAD_HOLDER: &str = "nomad_init_";
@@ -31,8 +31,12 @@ pub(super) fn merge(snapshot: &Snapshot) -> BTreeMap<String, Container> {
         let mut running = members.iter().filter(|it| it.is_running);
         let has_labels = !owner.labels.is_empty() || running.any(|it| !it.labels.is_empty());
         members.retain(|it| it.is_running || !has_labels && !it.labels.is_empty());
+        // Docker leaves out the last zeros of a time.
+        members.sort_by_key(|it| it.details.created.trim_end_matches('Z'));
+        let first = service(owner).or_else(|| members.iter().find_map(|it| service(it)));
         let all_serve = !owner.labels.is_empty() || members.iter().all(|it| it.labels.is_empty());
-        for member in &members {
+        let agrees = |it: &&&Container| service(it).is_none() || service(it) == first;
+        for member in members.iter().filter(agrees) {
             // While the labels of a member may be unknown, the endpoints keep what they have.
             group.namespace.take_if(|_| member.details.is_entering);
             if !member.is_ready && (all_serve || !member.labels.is_empty()) {
@@ -46,6 +50,11 @@ pub(super) fn merge(snapshot: &Snapshot) -> BTreeMap<String, Container> {
         groups.extend(members.iter().map(|it| (it.id.clone(), group.clone())));
     }
     groups
+}
+
+/// Returns the label that names the services of a container.
+pub(super) fn service(container: &Container) -> Option<&String> {
+    container.labels.get(&format!("{LABEL_PREFIX}service"))
 }
 
 /// Lets the endpoints that CNI has made for a container follow its group. A service that the plugin has named stays.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use networkdb::NetworkId;
 
+use super::groups::service;
 use super::{Action, Facts, LATE, Plan, SHORTLY};
 use crate::controller::Endpoint;
 use crate::definitions::Name;
@@ -170,6 +171,9 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
     let mut labels = container.labels.iter();
     if member.is_some() && given.is_some_and(|it| !it.is_of_group) {
         errors.push("its labels have no effect, because CNI has given it a service".to_owned());
+    } else if service(container).is_some() && service(container) != service(group) {
+        let reason = "an older container of its network namespace has another service";
+        errors.push(format!("its labels have no effect: {reason}"));
     } else if let Some((key, _)) = labels.find(|it| group.labels.get(it.0) != Some(it.1)) {
         let reason = "another container of its network namespace has it too";
         errors.push(format!("label {} has no effect: {reason}", foreign(key)));

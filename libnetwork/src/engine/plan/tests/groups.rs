@@ -122,3 +122,18 @@ fn refused_sidecar_starts_when_its_owner_runs_in_our_network() {
         assert_eq!(host.step("container/task1"), expected);
     }
 }
+
+#[test]
+fn newer_member_with_another_service_changes_nothing() {
+    let mut host = host(false);
+    let newer = host.share(Some("other"));
+    (newer.is_ready, newer.details.created) = (false, "2027-01-01T00:00:00.51Z".to_owned());
+    newer
+        .labels
+        .insert("networkdb.publish".to_owned(), "81:81".to_owned());
+    host.share(Some("web")).details.created = "2027-01-01T00:00:00.5Z".to_owned();
+    let group = &host.plan_of("docker").groups["nomad_init_1"];
+    assert_eq!(group.labels, host.snapshot.containers[2].labels);
+    assert!(group.is_ready);
+    assert!(host.step("labels/task1").is_some() && host.step("labels/task2").is_none());
+}
