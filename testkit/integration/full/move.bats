@@ -62,7 +62,7 @@ END
     launch 1 fixed app --ip 10.90.0.9
     launch 1 random app -p 80
     at 1 docker create --name new --network app --network-alias fresh box nc -ll -p 80 -e sh -c 'echo new'
-    fails_with 'app' at 1 networkdb engine move app
+    fails_with 'networkdb network create app' at 1 networkdb engine move app
     at 1 networkdb network create app
     fails_with 'container fixed: 10.90.0.9 is not in a subnet' at 1 networkdb engine move app
     fails_with 'container random: its random host port' at 1 networkdb engine move app --dry-run
@@ -79,7 +79,10 @@ END
     fails_with '10.90.0.9 is in use' at 1 networkdb engine move app
     at 2 docker rm -f rival
     eventually at 1 networkdb engine move app --dry-run
+    eventually has_finding 1 'docker network rm app'
     at 1 networkdb engine move app
+    run at 1 networkdb status
+    [[ $output != *'docker network rm'* ]]
     at 1 docker start new random
     launch 2 client app
     eventually answers 2 client fixed 10.90.0.9

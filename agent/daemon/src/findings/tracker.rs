@@ -14,6 +14,9 @@ use crate::api::Kind;
 /// Time without its cause after which a finding ends, so that it does not come and go.
 const GAP: Duration = Duration::from_secs(3);
 
+/// The finding that ends at once. After a move, its remedy would remove the network of the cluster.
+const WITHOUT_GAP: &str = "engine-network-taken";
+
 /// Something that is not well at the moment. It becomes a finding when it has lasted for some time.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Cause {
@@ -136,7 +139,9 @@ impl Tracker {
         }
         self.0.retain(|_, tracked| {
             let absent = now.saturating_duration_since(tracked.last);
-            let has_ended = !absent.is_zero() && (tracked.found.is_none() || absent >= GAP);
+            let code = tracked.found.as_ref().and_then(|it| it.code.as_deref());
+            let lingers = tracked.found.is_some() && code != Some(WITHOUT_GAP);
+            let has_ended = !absent.is_zero() && (!lingers || absent >= GAP);
             changes.extend(tracked.found.take_if(|_| has_ended).map(Change::Ended));
             !has_ended
         });

@@ -6,6 +6,7 @@ use axum::middleware::from_fn;
 use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
 use futures_util::future::join_all;
 use libnetwork::NetworkDefinition;
+use libnetwork::cluster::ChangeError;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
@@ -89,6 +90,10 @@ async fn move_containers(
 ) -> Result<Json<Vec<String>>, Problem> {
     let (docker, definitions) = (survey.rpc.parts.docker()?, &survey.rpc.parts.definitions);
     let target = definitions.network(&path.network).await;
+    if let Err(ChangeError::Undefined(error)) = &target {
+        let next = format!("first run: networkdb network create {}", path.network);
+        return Err(Problem::undefined(format!("{error}; {next}")));
+    }
     let target = target.map_err(change_problem)?;
     let cluster = survey.cluster(Depth::default()).await?;
     let (id, containers) = (target.id(), cluster.containers.into_iter());
