@@ -22,7 +22,7 @@ use overlay_sync::kernel::routes::RouteWatch;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::join;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use super::observer::Observer;
@@ -282,16 +282,22 @@ async fn name_of(daemon: &Observer, request: &Join) -> Result<String> {
 /// Waits until Docker has opened its name server in a namespace, and returns the path of that.
 async fn await_name_server(daemon: &Observer, key: &str) -> Result<PathBuf> {
     // The file becomes ready again with each mount (`mounts_poll` in fs/proc_namespace.c).
-    let mounts = File::open(daemon.process.join("mountinfo"))?;
+    let mounts = File::open(daemon.process.join("mountinfo"));
+    let mounts = mounts.inspect_err(|error| debug!(%error, "polling for the mounts of Docker"));
     #[expect(unsafe_code, reason = "tokio has no safe form")]
     // SAFETY: a `File` keeps its descriptor until it is dropped.
-    let mounts = unsafe { AsyncFd::register_with_interest(mounts, Interest::READABLE) }?;
+    let register = |it: File| unsafe { AsyncFd::register_with_interest(it, Interest::READABLE) };
+    let mounts = mounts.ok().map(register).transpose()?;
     loop {
         if let Some(path) = process::namespace(&daemon.process, key)
             && Namespace::await_name_server(&path, dns::SERVER, ENTRY_PERIOD).await?
         {
             return Ok(path);
         }
+        let Some(mounts) = &mounts else {
+            sleep(ENTRY_PERIOD).await;
+            continue;
+        };
         if let Ok(ready) = timeout(NOTICE_MAX, mounts.readable()).await {
             ready?.clear_ready();
         }
