@@ -9,7 +9,6 @@ use tracing::warn;
 
 use super::networks::with_default_mtu;
 use super::{ChangeError, Definitions, network_in};
-use crate::attach_error::AttachError;
 use crate::definitions::{Name, NetworkDefinition};
 use crate::hosts::{Capability, Hosts, UpgradeNeeded};
 
@@ -139,17 +138,6 @@ impl Definitions {
         Err(WireGuardError::Failed(
             "its data path has not taken the network".to_owned(),
         ))
-    }
-
-    /// Refuses containers in an encrypted network that this host is attached to, unless it has a WireGuard device.
-    pub(crate) async fn check_device(&self, of: &NetworkDefinition) -> Result<(), AttachError> {
-        if of.is_encrypted()
-            && let Err(error) = self.await_encryption(&of.id()).await
-        {
-            let (name, reason) = (of.name.clone(), error.to_string());
-            return Err(AttachError::NoEncryption { name, reason });
-        }
-        Ok(())
     }
 
     /// Encrypts a network again whose copy is encrypted. A host that was cut off can have written its plain form.

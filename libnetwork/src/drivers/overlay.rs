@@ -312,8 +312,13 @@ impl Driver for Overlay {
         endpoint: &Endpoint,
         mut container: Namespace,
     ) -> Result<String, AttachError> {
-        let definition = self.definition(&network.id)?;
-        self.definitions.check_device(&definition).await?;
+        if self.definition(&network.id)?.is_encrypted() {
+            let encrypted = self.definitions.await_encryption(&network.id).await;
+            encrypted.map_err(|error| AttachError::NoEncryption {
+                name: network.name.clone(),
+                reason: error.to_string(),
+            })?;
+        }
         let (path, bridge) = self.bridge(&network.id).await?;
         self.await_rules(&network.id).await?;
         let interface = Interface {

@@ -83,7 +83,9 @@ impl Reconciler {
             }
             Action::Reconnect(container, network) => engine.reconnect(&container, &network).await?,
             Action::Disconnect(container, id, target) => {
-                self.0.definitions.check_device(&target).await?;
+                if target.is_encrypted() {
+                    self.0.definitions.await_encryption(&target.id()).await?;
+                }
                 engine.disconnect(&container, &id).await?;
             }
             Action::KeepId(id, _) => engine.create_placeholder(&id).await?,
