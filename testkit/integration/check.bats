@@ -236,10 +236,10 @@ listening() {
     on 1 networkdb service create --network app pair
     replica 2 app pair steady
     replica 2 app pair quitter
-    eventually prints '2 of 2' on 3 networkdb check client pair:80
+    eventually on 3 sh -c 'networkdb check client pair:80 | grep "2 of 2"'
     ip netns pids "$HOSTS-quitter" | xargs kill
-    eventually prints 'not ready: it listens on no port' on 1 networkdb service inspect --network app pair
-    prints '^quitter .*failing' on 3 networkdb ps
+    eventually on 1 sh -c 'networkdb service inspect --network app pair | grep "listens on no port"'
+    on 3 networkdb ps | grep '^quitter .*failing'
     on 3 networkdb check client pair:80 | grep '1 of 2 containers: steady'
 }
 

@@ -151,8 +151,27 @@ END
     start_docker 1
     eventually at 1 networkdb engine move app --dry-run
     at 1 networkdb engine move app
-    eventually prints web on 2 busybox nc -w 2 10.77.0.2 8080
+    eventually on 2 sh -c 'busybox nc -w 2 10.77.0.2 8080 | grep web'
     lacks_network networkdb-trial at 1
+}
+
+@test "a container that loses its ports during a move is named" {
+    at 1 docker network create app
+    net 1 other
+    launch 1 web app -p 8080:80
+    # Docker creates its gateway network for this one.
+    launch 1 early other
+    at 1 networkdb network create app
+    agent=$(agent_of 1) since=$EPOCHREALTIME
+    fails_with 'web has moved, but has lost its published ports' at 1 networkdb engine move app 3>&- &
+    move=$!
+    read -r < <(at 1 timeout 30 docker events --since "$since" --filter event=disconnect 3>&-)
+    kill -STOP "$agent"
+    at 1 nft flush ruleset
+    kill -CONT "$agent"
+    wait "$move"
+    stop_docker 1 TERM
+    start_docker 1
 }
 
 # Succeeds if the answers to many connections come from certain containers: answered_by 'CONTAINER...' NAME
