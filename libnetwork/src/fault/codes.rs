@@ -105,7 +105,8 @@ crate::codes! {
         run("networkdb up --relay").when("otherwise").on("the one with --relay=false");
     path_missing(address: Ip, port: Number) in "tunnel" after 10:
         "this host has no path to the one at {address}, neither direct nor through a relay",
-        tell("let both reach UDP port {port} of one host that does not have --relay=false"),
+        tell("let both reach UDP port {port} of one host"),
+        run("networkdb up --relay").when("if it has --relay=false").on("that host"),
         run("networkdb node ls").when("to see the paths");
     relay_failed(error: Text) in "tunnel" after 3:
         "this host cannot use relays, or reach hosts behind a NAT: {error}", RETRIED;

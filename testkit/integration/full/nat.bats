@@ -186,7 +186,11 @@ works_without() {
         eventually gets_no_reply c2 10.50.0.13
         eventually gets_no_reply c3 10.50.0.12
         eventually reports '--relay=false' on 2
-        await_remedy 'path-needs-relay' on 3
+        if ((host == 1)); then
+            await_remedy 'path-missing --relay' on 3
+        else
+            await_remedy 'path-needs-relay' on 3
+        fi
         eventually reaches c3 10.50.0.11
         prints_no . in_tunnel $host 'nft list ruleset'
         as_named $host sh -ec "$REMEDY"
