@@ -11,6 +11,9 @@ use networkdb::internal::tasks::now;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
+/// Pause after the ports of a bridge were read, for each one. So a burst of starts costs the same on a full host as on an empty one.
+pub const PORT_PAUSE: Duration = Duration::from_millis(4);
+
 /// Number of hosts up to which all loops run at the full rate.
 const FEW_HOSTS: usize = 10;
 

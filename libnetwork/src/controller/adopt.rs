@@ -151,6 +151,8 @@ impl Host {
         endpoint.listed_ports = identity.listed_ports.unwrap_or(endpoint.listed_ports);
         endpoint.claimed = identity.claimed.or(endpoint.claimed);
         if let Some(path) = identity.namespace {
+            let kept = self.namespaces.keep(&path);
+            self.reconciler.keep(&endpoint.id, kept);
             endpoint.namespace_id = self.namespaces.open(&path)?;
             let interface = self.namespaces.interface_with(&path, endpoint.mac());
             // The engine renames it after the move.

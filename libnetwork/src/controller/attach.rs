@@ -41,6 +41,7 @@ impl Host {
         let (network, driver) = self.network(network).await?;
         let key = format!("{}/{}", network.id, new.name);
         let _lock = self.endpoint_locks.lock(&key).await;
+        let kept = self.namespaces.keep(&new.namespace);
         let namespace_id = match owner {
             Owner::Host => super::exposed::stand_in(&network.id),
             Owner::Caller | Owner::Engine(_) | Owner::Plugin(_) => {
@@ -82,6 +83,7 @@ impl Host {
         let mut endpoint = self.new_endpoint(&network, new, namespace_id, owner);
         endpoint.uses_gateway =
             !endpoint.is_of_engine && !endpoint.is_exposed && needs_gateway(&network, &*driver);
+        self.reconciler.keep(&endpoint.id, kept);
         let as_asked = endpoint.clone();
         let (joined, ()) = join!(
             self.establish((&network, &*driver), &mut endpoint, ip),
@@ -303,6 +305,7 @@ impl Host {
             warn!(endpoint = %endpoint.name, %error, "cannot stop forwarding the ports of a container");
         }
         self.update_scope(endpoint).await;
+        self.reconciler.keep(id, None);
         let cleared = self.clear(driver, &endpoint.network, &key, id);
         if !endpoint.uses_gateway {
             return cleared.await;

@@ -16,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 use networkdb::BoxError;
 use overlay_sync::Mac;
-use overlay_sync::kernel::container::Namespace;
+use overlay_sync::kernel::container::{Kept, Namespace};
 use overlay_sync::kernel::exposed;
 use overlay_sync::kernel::host_bridge::DOCKER_GATEWAY;
 use overlay_sync::kernel::netns::NamespaceId;
@@ -37,6 +37,11 @@ pub trait Namespaces: fmt::Debug + Send + Sync {
 
     /// Does the same, and checks that the file is a namespace that can be entered.
     fn open(&self, path: &Path) -> Result<NamespaceId, AttachError>;
+
+    /// Keeps the sockets of a namespace for further calls. Those report why it cannot be opened. A simulated one has none.
+    fn keep(&self, _path: &Path) -> Option<Arc<Kept>> {
+        None
+    }
 
     /// Returns the name of the interface with a MAC address, `None` if the namespace has none or has ended.
     fn interface_with(&self, path: &Path, mac: Mac) -> Option<String>;
@@ -123,10 +128,11 @@ impl Namespaces for OfKernel {
     }
 
     fn open(&self, path: &Path) -> Result<NamespaceId, AttachError> {
-        Namespace::check(path).map_err(|error| AttachError::Namespace {
-            path: path.to_owned(),
-            error,
-        })
+        Ok(open(path)?.1)
+    }
+
+    fn keep(&self, path: &Path) -> Option<Arc<Kept>> {
+        Namespace::open(path).ok().map(Namespace::keep)
     }
 
     fn interface_with(&self, path: &Path, mac: Mac) -> Option<String> {

@@ -18,7 +18,8 @@ use networkdb::internal::tasks;
 use networkdb::internal::tasks::now;
 use networkdb::{Closed, Key, NetworkId};
 use overlay_sync::DataPath;
-use overlay_sync::pace::Pace;
+use overlay_sync::kernel::container::Kept;
+use overlay_sync::pace::{PORT_PAUSE, Pace};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinError, JoinSet};
@@ -66,6 +67,8 @@ pub(super) struct Shared {
     services: Mutex<Option<(Arc<Known>, bool)>>,
     /// The check of each backend. It ends when its set is dropped.
     checks: Mutex<BTreeMap<Key, (Backend, JoinSet<()>)>>,
+    /// The namespaces of the containers that are being set up, by endpoint, each with the time at which it is closed.
+    kept: Mutex<BTreeMap<Key, (Instant, Arc<Kept>)>>,
     /// Ends the wait for the next plan.
     wake: Notify,
     inspections: Semaphore,
@@ -98,6 +101,7 @@ impl Shared {
             definitions: Mutex::default(),
             services: Mutex::default(),
             checks: Mutex::default(),
+            kept: Mutex::default(),
             wake: Notify::new(),
             inspections: Semaphore::new(PARALLEL),
             repairs: Semaphore::new(PARALLEL),
@@ -105,6 +109,13 @@ impl Shared {
             mtu_lock: tokio::sync::Mutex::default(),
             start: now(),
         }
+    }
+
+    /// Keeps the namespace of an endpoint open for one or two ticks, or closes it.
+    pub(super) fn keep(&self, endpoint: &Key, namespace: Option<Arc<Kept>>) {
+        let mut kept = self.kept.lock();
+        kept.remove(endpoint);
+        kept.extend(namespace.map(|it| (endpoint.clone(), (now() + TICK, it))));
     }
 
     /// Changes the memory, and requests another plan.
@@ -202,7 +213,8 @@ pub(super) async fn follow_driver(host: Arc<Host>, driver: Arc<dyn Driver>) {
                     .for_each(|it| host.endpoints.forget_checks_in(it));
             }
             host.reconciler.report(|it| it.uninspected.extend(own));
-            sleep(CHANGE_PAUSE).await;
+            let count = u32::try_from(host.endpoints.len()).unwrap_or(u32::MAX);
+            sleep(CHANGE_PAUSE.max(PORT_PAUSE * count)).await;
             next = driver.next_change().await;
         }
     };
@@ -322,6 +334,7 @@ impl Reconciler {
     fn tick(&mut self) -> bool {
         let host = &self.controller.0;
         self.ticks += 1;
+        host.reconciler.kept.lock().retain(|_, it| it.0 > now());
         let is_slow = self.ticks.is_multiple_of(SLOW_TICKS);
         let turns = host.endpoints.len().div_ceil(ENDPOINTS_PER_TICK).max(1);
         let lacks_names = host.prune_name_faults();

@@ -3,6 +3,7 @@
 mod backend;
 pub mod diagnosis;
 pub mod inventory;
+pub(super) mod kept;
 pub mod limits;
 mod mtu;
 mod multicast;

@@ -10,11 +10,13 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::process::{Child, Command};
+use std::sync::{Arc, OnceLock};
 
 use ipnet::IpNet;
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
 use rustix::io::Errno;
 
+pub use super::kept::Kept;
 use crate::kernel::KernelError;
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::links::{self, ContainerEnd, LOOPBACK, Link};
@@ -31,7 +33,7 @@ const INTERFACES_MAX: u32 = 100;
 /// An open network namespace. It exists at least as long as this value.
 #[derive(Debug)]
 pub struct Namespace {
-    file: File,
+    kept: Arc<Kept>,
     pub(in crate::kernel) socket: Socket,
 }
 
@@ -51,14 +53,18 @@ pub struct Interface {
 impl Namespace {
     /// Opens a namespace, for example `/run/netns/NAME` or `/proc/PID/ns/net`.
     pub fn open(path: &Path) -> io::Result<Self> {
-        netns::inside(&Self::open_file(path)?, Self::current)
+        let Some(kept) = Kept::find(NamespaceId::of(path)?) else {
+            return netns::inside(&Self::open_file(path)?, Self::current);
+        };
+        let socket = kept.socket(|| netns::inside(&kept.file, Socket::open))?;
+        Ok(Self { kept, socket })
     }
 
-    /// Returns the id of the namespace at a path, and checks that this process can enter it. It opens no socket.
+    /// Returns a value that keeps the namespace open, so that [`Namespace::open`] reuses its sockets.
     #[doc(hidden)]
-    pub fn check(path: &Path) -> io::Result<NamespaceId> {
-        let file = Self::open_file(path)?;
-        netns::inside(&file, || netns::id_of(&file))
+    #[must_use]
+    pub fn keep(self) -> Arc<Kept> {
+        self.kept
     }
 
     fn open_file(path: &Path) -> io::Result<File> {
@@ -74,14 +80,15 @@ impl Namespace {
 
     /// Opens the namespace of this process. The calling thread may be in another one.
     pub(in crate::kernel) fn of_process() -> io::Result<Self> {
-        let file = File::open("/proc/self/ns/net")?;
-        match netns::id_of(&file)? == netns::id_of(&netns::current()?)? {
-            true => Ok(Self {
-                file,
-                socket: Socket::open()?,
-            }),
-            false => netns::inside(&file, Self::current),
-        }
+        static HOST: OnceLock<Arc<Kept>> = OnceLock::new();
+        let path = Path::new("/proc/self/ns/net");
+        // A process may lack the right to enter its own namespace.
+        let host = match NamespaceId::of(path)? == NamespaceId::of(netns::CURRENT.as_ref())? {
+            true => Self::current()?,
+            false => Self::open(path)?,
+        };
+        HOST.get_or_init(|| Arc::clone(&host.kept));
+        Ok(host)
     }
 
     /// Creates a namespace without a file.
@@ -90,29 +97,30 @@ impl Namespace {
     }
 
     fn current() -> io::Result<Self> {
-        let (file, socket) = (netns::current()?, Socket::open()?);
-        Ok(Self { file, socket })
+        let kept = Kept::current()?;
+        let socket = kept.socket(Socket::open)?;
+        Ok(Self { kept, socket })
     }
 
     /// Returns the file that refers to the namespace.
     #[must_use]
     pub fn file(&self) -> &File {
-        &self.file
+        &self.kept.file
     }
 
     /// Returns what identifies the namespace while it exists.
     pub fn id(&self) -> io::Result<NamespaceId> {
-        netns::id_of(&self.file)
+        Ok(self.kept.id)
     }
 
     /// Starts a program in the namespace, with its own host name and files in `/etc`.
     pub fn spawn(&self, view: &HostView, command: &mut Command) -> io::Result<Child> {
-        netns::spawn(&self.file, view, command)
+        netns::spawn(self.file(), view, command)
     }
 
     /// Connects to a TCP server that is reachable from the namespace.
     pub fn connect_tcp(&self, server: SocketAddr) -> io::Result<TcpStream> {
-        netns::inside(&self.file, || TcpStream::connect(server))
+        netns::inside(self.file(), || TcpStream::connect(server))
     }
 
     /// Returns the names of the ports of a bridge.
@@ -166,7 +174,7 @@ impl Namespace {
         let end = ContainerEnd {
             name: &name,
             mac: interface.mac,
-            namespace: container.file.as_fd(),
+            namespace: container.file().as_fd(),
         };
         self.socket
             .request(links::connect_container(&interface.port, &bridge, &end))?;
@@ -193,7 +201,7 @@ impl Namespace {
             let end = ContainerEnd {
                 name,
                 mac: interface.mac,
-                namespace: host.file.as_fd(),
+                namespace: host.file().as_fd(),
             };
             let request = links::connect_container(&interface.port, &bridge, &end);
             self.socket.request(request)
@@ -234,7 +242,7 @@ impl Namespace {
         let link = link.ok_or_else(|| RequestError::custom("the interface was removed"))?;
         if nets.iter().any(|net| net.addr().is_ipv6()) {
             let key = format!("ipv6/conf/{name}/disable_ipv6");
-            netns::inside(&self.file, || netns::set_sysctl(&key, "0"))?;
+            netns::inside(self.file(), || netns::set_sysctl(&key, "0"))?;
         }
         let mut requests = vec![
             links::set_up(LOOPBACK, Vec::new()),
@@ -274,7 +282,7 @@ impl Namespace {
             let link = links::get_named(&mut self.socket, port)?;
             let link = link.ok_or_else(|| RequestError::custom("the interface does not exist"))?;
             let name = container.free_name()?;
-            let request = links::move_to(link.index, &name, container.file.as_fd());
+            let request = links::move_to(link.index, &name, container.file().as_fd());
             self.socket.request(request)?;
             let mac = LinkAttribute::Address(interface.mac.bytes().to_vec());
             let (nets, gateways) = (&interface.addresses, &interface.gateways);
@@ -294,7 +302,7 @@ impl Namespace {
         let found = links::get_named(&mut container.socket, name);
         let moved = found.and_then(|found| match found {
             Some(link) => {
-                let request = links::move_to(link.index, port, self.file.as_fd());
+                let request = links::move_to(link.index, port, self.file().as_fd());
                 container.socket.request(request)
             }
             None => Ok(()),

@@ -10,6 +10,7 @@ use netlink_packet_route::link::InfoKind;
 
 use super::ports::{self, DOCKER_GATEWAY};
 use super::{bridge, engines};
+use crate::kernel::host::watch::Ports;
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table::{self, LastSet, Table, header};
 use crate::kernel::sys::links;
@@ -22,6 +23,9 @@ pub(super) const TABLE: &str = "networkdb-docker";
 pub(super) struct Guard {
     /// The indices of the ports of Docker's gateway that have got their filter. `None` if an earlier run may have left some.
     pinned: Option<BTreeSet<u32>>,
+    /// The index of that bridge while it is guarded, and those of its ports that lack their filter.
+    gateway: Option<u32>,
+    unpinned: BTreeSet<u32>,
     /// Another program may have removed filters.
     pub(super) is_doubtful: bool,
     table: LastSet,
@@ -42,7 +46,44 @@ impl Guard {
         guarded.and(restored)
     }
 
+    /// Notes changed links of containers. Returns true if [`Guard::pin`] has work.
+    pub(super) fn follow(&mut self, changed: Ports) -> bool {
+        for (index, master) in changed {
+            let pinned = self.pinned.as_mut();
+            if master.is_none() {
+                ports::forget(index);
+            }
+            if master.is_none() || master != self.gateway {
+                pinned.map(|it| it.remove(&index));
+                self.unpinned.remove(&index);
+            } else if pinned.is_some_and(|it| !it.contains(&index)) {
+                self.unpinned.insert(index);
+            }
+        }
+        !self.unpinned.is_empty()
+    }
+
+    /// Sets the missing filters of Docker's gateway, for the containers that have their addresses.
+    pub(super) fn pin(&mut self, socket: &mut Socket) -> Result<(), RequestError> {
+        let mut outcome = Ok(());
+        for index in std::mem::take(&mut self.unpinned) {
+            let port =
+                links::get_index(socket, index)?.filter(|it| Some(it.master) == self.gateway);
+            match port.map(|it| ports::pin_sources(socket, &it)) {
+                Some(Ok(true)) => self.pinned.get_or_insert_default().extend([index]),
+                Some(Ok(false)) => self.unpinned.extend([index]),
+                Some(Err(error)) if links::get_index(socket, index)?.is_some() => {
+                    outcome = outcome.and(Err(error))
+                }
+                // Its container has just ended.
+                Some(Err(_)) | None => {}
+            }
+        }
+        outcome
+    }
+
     fn guard_docker(&mut self, socket: &mut Socket, is_needed: bool) -> Result<(), RequestError> {
+        self.gateway = None;
         let Some(gateway) = links::get_named(socket, DOCKER_GATEWAY)? else {
             return table::remove(INET, TABLE);
         };
@@ -58,19 +99,11 @@ impl Guard {
             return table::remove(INET, TABLE);
         }
         let gateways = ports::global_addresses(socket, gateway.index, None)?;
-        let mut outcome = self.table.set(&table_of(&gateways));
+        let all = BTreeSet::from_iter(all.iter().map(|port| port.index));
         let pinned = self.pinned.get_or_insert_default();
-        pinned.retain(|index| all.iter().any(|port| port.index == *index));
-        all.retain(|port| !pinned.contains(&port.index));
-        for port in all {
-            match ports::pin_sources(socket, &port) {
-                Ok(is_pinned) => pinned.extend(is_pinned.then_some(port.index)),
-                // Its container has just ended.
-                Err(_) if links::get_index(socket, port.index)?.is_none() => {}
-                Err(error) => outcome = outcome.and(Err(error)),
-            }
-        }
-        outcome
+        pinned.retain(|index| all.contains(index));
+        (self.gateway, self.unpinned) = (Some(gateway.index), &all - pinned);
+        self.table.set(&table_of(&gateways)).and(self.pin(socket))
     }
 }
 

@@ -9,6 +9,7 @@ use netlink_packet_route::link::InfoKind;
 
 use super::host::is_own_bridge;
 use super::ports::{self, DOCKER_GATEWAY};
+use crate::kernel::host::link_names::is_of_engine;
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table::{self, LastSet, Table, header};
 use crate::kernel::sys::links;
@@ -48,14 +49,6 @@ pub(super) fn reconcile(
         }
     }
     outcome
-}
-
-/// Returns true for the names that Docker, Podman, nerdctl and the agent give to bridges.
-fn is_of_engine(name: &str) -> bool {
-    let is_id = |it: &str| it.len() == 12 && it.bytes().all(|it| it.is_ascii_hexdigit());
-    let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
-    ["docker", "podman", "cni-podman", "nerdctl", DOCKER_GATEWAY].contains(&stem)
-        || name.strip_prefix("br-").is_some_and(is_id)
 }
 
 /// Returns the table for the subnets that are guarded.

@@ -7,15 +7,13 @@ use ipnet::IpNet;
 use netlink_packet_route::link::InfoKind;
 
 use super::{LARGEST_HOP_LIMIT, can_rewrite_headers};
+pub use crate::kernel::host::link_names::PREFIX;
 use crate::kernel::nft::netlink::{BRIDGE, INET};
 use crate::kernel::nft::table::{self, Table, header};
 use crate::kernel::sys::links;
 use crate::kernel::sys::socket::{RequestError, Socket};
 
 const TABLE: &str = "networkdb-exposed";
-
-/// Start of the names of these interfaces. Other rules match those that begin with `networkdb`.
-pub const PREFIX: &str = "ndb-";
 
 /// Priority of the packets that have entered a network through such an interface. An ordinary account can set at most 6.
 pub(super) const FROM_HOST: &str = "6e64:0";

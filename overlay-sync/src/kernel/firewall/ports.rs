@@ -11,15 +11,13 @@ use netlink_packet_route::link::InfoKind;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
+pub use crate::kernel::host::link_names::DOCKER_GATEWAY;
 use crate::kernel::nft::sets::octets;
 use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::tc::{self, Match, Program, Verdict};
 use crate::kernel::sys::{addresses, rows};
 use crate::mac::{Mac, link_local};
-
-/// Docker's bridge to the outside.
-pub const DOCKER_GATEWAY: &str = "docker_gwbridge";
 
 /// The filters that this process has set, by link and priority. A lost one returns as it was, whatever its container has changed since.
 static FILTERS: Mutex<BTreeMap<(u32, u16), Program>> = Mutex::new(BTreeMap::new());
@@ -69,12 +67,8 @@ pub(in crate::kernel) fn confine(
         }
     }
     let host = host.ok_or_else(|| RequestError::custom("it has left its bridge"))?;
-    set(
-        socket,
-        port.index,
-        DESTINATIONS,
-        only_to_host(host, &gateways),
-    )?;
+    let program = only_to_host(host, &gateways);
+    set(socket, port.index, DESTINATIONS, program)?;
     pin_sources(socket, &port).map(drop)
 }
 
@@ -89,7 +83,12 @@ pub(super) fn pin_sources(socket: &mut Socket, port: &Link) -> Result<bool, Requ
         return Ok(false);
     }
     let subnets = global_addresses(socket, port.master, None)?;
-    set(socket, port.index, SOURCES, only_from(mac, &own, &subnets))?;
+    let program = only_from(mac, &own, &subnets);
+    let is_known = FILTERS.lock().get(&(port.index, SOURCES)) == Some(&program);
+    if is_known && tc::has(socket, port.index, tc::INGRESS, SOURCES)? {
+        return Ok(true);
+    }
+    set(socket, port.index, SOURCES, program)?;
     forget_neighbours(socket, port.master).map(|()| true)
 }
 
@@ -155,8 +154,13 @@ pub(in crate::kernel) fn guard_uplink(socket: &mut Socket, link: u32) -> Result<
 
 /// Removes the filters of a port.
 pub(super) fn release(socket: &mut Socket, port: &Link) -> Result<(), RequestError> {
-    FILTERS.lock().retain(|(link, _), _| *link != port.index);
+    forget(port.index);
     tc::remove(socket, port.index, SOURCES).and(tc::remove(socket, port.index, DESTINATIONS))
+}
+
+/// Forgets the filters of a link.
+pub(super) fn forget(index: u32) {
+    FILTERS.lock().retain(|(link, _), _| *link != index);
 }
 
 fn set(

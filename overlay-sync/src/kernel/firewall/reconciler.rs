@@ -20,10 +20,10 @@ use super::paths::HostPaths;
 use super::tunnels::{self, Filter, Refused, Tunnels};
 use super::{docker, host, ingress, source};
 use crate::kernel::KernelError;
-use crate::kernel::host::watch::{AnyChange, HostWatch};
+use crate::kernel::host::watch::{AnyChange, HostWatch, Ports};
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table;
-use crate::kernel::sys::socket::{RequestError, kernel_error};
+use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::vni::Vni;
 
 /// Pause after a notification. A program that reloads its rules makes many changes.
@@ -141,7 +141,8 @@ impl Firewall {
         clear()
     }
 
-    fn filter(&self) -> Option<Filter> {
+    /// Returns the wanted filter. It keeps the VNIs of the `written` one while their networks exist, so a recurring job changes no rule.
+    fn filter(&self, written: Option<&Filter>) -> Option<Filter> {
         let (mut filter, cluster) = (self.tunnels.filter(), self.state.cluster.lock());
         let members = cluster.members.as_ref()?;
         filter.members.retain(|ip| !members.left.contains(ip));
@@ -149,6 +150,9 @@ impl Firewall {
         filter.members.extend(&cluster.inherited);
         for (port, vni) in &members.segments {
             filter.known.entry(*port).or_default().insert(*vni);
+            if let Some(local) = filter.local.get_mut(port) {
+                local.extend(written.and_then(|it| it.local.get(port)?.get(vni)));
+            }
         }
         filter.encrypted = IpNet::aggregate(&members.encrypted);
         filter.wireguard = members.wireguard;
@@ -162,7 +166,8 @@ impl Firewall {
         let (mut done, mut is_doubtful) = (None, false);
         loop {
             let mut is_right = true;
-            if let Some(filter) = self.filter().filter(|it| done.as_ref() != Some(it)) {
+            let wanted = self.filter(written.as_ref());
+            if let Some(filter) = wanted.filter(|it| done.as_ref() != Some(it)) {
                 let has_networks = !filter.local.is_empty();
                 written = self.write_filter(filter.clone(), written).await;
                 if is_guarded != Some(has_networks) {
@@ -257,7 +262,7 @@ impl Firewall {
                 }
             };
             change = tokio::select! {
-                change = next_change(&mut watch, |it| self.uses_route(it)) => change,
+                change = self.next_change(&mut watch) => change,
                 () = due => AnyChange { has_rules: true, has_own_rules: false },
             };
         }
@@ -276,20 +281,40 @@ impl Firewall {
         self.state.errors.lock()[slot] = outcome.as_ref().err().cloned();
         outcome.ok()
     }
-}
 
-/// Waits for a change, and adds those that follow it. Without a watch, anything may have changed after some time.
-async fn next_change(
-    watch: &mut io::Result<HostWatch>,
-    uses_route: impl Fn(IpNet) -> bool,
-) -> AnyChange {
-    if let Ok(open) = watch {
-        match open.any_changes(PAUSE, uses_route).await {
-            Ok(change) => return change,
-            Err(error) => warn!(%error, "cannot watch the rules of this host"),
+    /// Waits for a change, and adds those that follow it. Without a watch, anything may have changed after some time.
+    async fn next_change(&self, watch: &mut io::Result<HostWatch>) -> AnyChange {
+        if let Ok(open) = watch {
+            let (uses_route, follow) = (|it| self.uses_route(it), |it| self.follow_ports(it));
+            match open.any_changes(PAUSE, uses_route, follow).await {
+                Ok(change) => return change,
+                Err(error) => warn!(%error, "cannot watch the rules of this host"),
+            }
         }
+        sleep(RETRY_PERIOD).await;
+        *watch = HostWatch::open_with_settings();
+        AnyChange::ALL
     }
-    sleep(RETRY_PERIOD).await;
-    *watch = HostWatch::open_with_settings();
-    AnyChange::ALL
+
+    /// Guards the ports of new containers. If that fails or would have to wait, a whole pass does it, and reports its errors.
+    fn follow_ports(&self, changed: Ports) {
+        let state = Arc::clone(&self.state);
+        match self
+            .state
+            .docker
+            .try_lock()
+            .map(|mut it| it.follow(changed))
+        {
+            None => return state.has_changed.notify_one(),
+            Some(false) => return,
+            Some(true) => {}
+        }
+        spawn_blocking(move || {
+            let is_removed = state.is_removed.lock();
+            let pin = || state.docker.lock().pin(&mut Socket::open()?);
+            if !*is_removed && pin().is_err() {
+                state.has_changed.notify_one();
+            }
+        });
+    }
 }

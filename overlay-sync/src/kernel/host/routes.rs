@@ -14,10 +14,11 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::net::UnixDatagram;
 
+use super::bare_links::BareLinks;
 use super::watch;
 use crate::kernel::KernelError;
-use crate::kernel::sys::addresses::{self, RTM_DELADDR, RTM_NEWADDR};
-use crate::kernel::sys::links::{self, Link, RTM_DELLINK, RTM_NEWLINK, parse_ip, parse_u32};
+use crate::kernel::sys::addresses;
+use crate::kernel::sys::links::{self, Link, parse_ip, parse_u32};
 use crate::kernel::sys::netns;
 use crate::kernel::sys::socket::{Attributes, RequestError, Socket, find_attribute, kernel_error};
 
@@ -29,7 +30,7 @@ const RTAX_MTU: u16 = 2;
 const RTN_UNICAST: u8 = 1;
 const RTN_LOCAL: u8 = 2;
 /// Types of notifications (`RTM_NEWROUTE`, `RTM_DELROUTE`).
-const ROUTE_CHANGES: [u16; 2] = [24, 25];
+pub(super) const ROUTE_CHANGES: [u16; 2] = [24, 25];
 /// Flag of an exception that the kernel has cached.
 const RTM_F_CLONED: u32 = 0x200;
 
@@ -67,17 +68,12 @@ pub struct RouteWatch {
     bare: Mutex<BareLinks>,
 }
 
-/// The veth links that have had no address or route since they appeared, except for the automatic ones of IPv6. No path of this host
-/// depends on them, and each container of an engine has some.
-#[derive(Debug, Default)]
-struct BareLinks(BTreeSet<u32>);
-
 /// The attributes of a route that are used here.
 #[derive(Debug, Default)]
-struct Parsed {
-    net: Option<IpNet>,
+pub(super) struct Parsed {
+    pub(super) net: Option<IpNet>,
     kind: u8,
-    link: Option<u32>,
+    pub(super) link: Option<u32>,
     mtu: Option<u32>,
 }
 
@@ -201,7 +197,7 @@ impl RouteWatch {
         let (mut has_changed, mut matters) = (false, false);
         while !has_changed {
             let each = |kind, payload: &[u8]| {
-                if self.bare.lock().follow(kind, payload) != Some(true) {
+                if self.bare.lock().follow(kind, payload).is_none() {
                     has_changed = true;
                     matters |= destination(kind, payload).is_none_or(is_used);
                 }
@@ -215,43 +211,24 @@ impl RouteWatch {
         matters
     }
 
+    /// Waits until a link is up that is not among the `known` ones, and adds it. Safe to cancel.
+    #[doc(hidden)]
+    pub async fn link_is_up(&self, known: &mut BTreeSet<u32>) {
+        let (before, mut is_complete) = (known.len(), true);
+        while is_complete && known.len() == before {
+            let up = |kind, payload: &[u8]| Link::parse(kind, payload).filter(|it| it.is_up);
+            let read = watch::read(&self.socket, |kind, it| {
+                known.extend(up(kind, it).map(|it| it.index))
+            });
+            is_complete = read.await.unwrap_or_default();
+        }
+    }
+
     /// Drops the waiting messages. They may have given any link an address.
     fn discard(&self) {
         let is_overflow = |it: io::Error| Errno::from_io_error(&it) == Some(Errno::NOBUFS);
         while self.socket.try_recv(&mut [0]).err().is_none_or(is_overflow) {}
-        self.bare.lock().0.clear();
-    }
-}
-
-impl BareLinks {
-    /// Applies a notification. Returns `Some(true)` if it only concerns a bare link.
-    fn follow(&mut self, kind: u16, payload: &[u8]) -> Option<bool> {
-        let (index, net) = match kind {
-            RTM_NEWLINK | RTM_DELLINK => return self.follow_link(kind, payload),
-            RTM_NEWADDR | RTM_DELADDR => addresses::parse_address(payload).unzip(),
-            _ if ROUTE_CHANGES.contains(&kind) => parse(payload).map(|it| (it.link, it.net))?,
-            _ => return None,
-        };
-        let is_automatic = net.is_some_and(|it| it.addr().is_ipv6() && !is_routable(it.addr()));
-        match index {
-            Some(index) if is_automatic => return Some(self.0.contains(&index)),
-            Some(index) => drop(self.0.remove(&index)),
-            // A route can have several links.
-            None => self.0.clear(),
-        }
-        Some(false)
-    }
-
-    fn follow_link(&mut self, kind: u16, payload: &[u8]) -> Option<bool> {
-        let index = parse_u32(payload.get(4..)?)?;
-        // For a link that enters the namespace, all flags count as changed (`ifi_change`).
-        let is_new = parse_u32(payload.get(12..)?)? == u32::MAX;
-        match Link::parse(RTM_NEWLINK, payload) {
-            Some(_) if kind == RTM_DELLINK => return Some(self.0.remove(&index)),
-            Some(link) if is_new && link.kind.as_deref() == Some("veth") => self.0.extend([index]),
-            Some(_) | None => {}
-        }
-        Some(self.0.contains(&index))
+        *self.bare.lock() = BareLinks::default();
     }
 }
 
@@ -262,7 +239,7 @@ pub(super) fn destination(kind: u16, payload: &[u8]) -> Option<IpNet> {
 }
 
 /// Parses a route of IPv4 or IPv6 (`struct rtmsg`). A default route has no `net`.
-fn parse(payload: &[u8]) -> Option<Parsed> {
+pub(super) fn parse(payload: &[u8]) -> Option<Parsed> {
     let ([family, prefix, .., kind], rest) = payload.split_first_chunk::<8>()?;
     let (flags, attributes) = rest.split_first_chunk()?;
     let families = [AddressFamily::Inet, AddressFamily::Inet6];
@@ -285,7 +262,7 @@ fn parse(payload: &[u8]) -> Option<Parsed> {
     Some(route)
 }
 
-fn is_routable(ip: IpAddr) -> bool {
+pub(super) fn is_routable(ip: IpAddr) -> bool {
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),

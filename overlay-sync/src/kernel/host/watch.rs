@@ -1,5 +1,6 @@
 //! Watches the links and rules of this host, for networks whose bridges are on it.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixDatagram as Datagrams;
@@ -8,18 +9,18 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use rustix::io::Errno;
-use rustix::net::{RecvFlags, recv};
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 use tokio::time::sleep;
 
+use super::bare_links::BareLinks;
 use super::routes;
 use crate::kernel::nft::generation::{self, Message};
 use crate::kernel::nft::sets;
 use crate::kernel::sys::links::{Link, RTM_DELLINK, RTM_NEWLINK};
 use crate::kernel::sys::netns::{self, NamespaceId};
-use crate::kernel::sys::socket::{Frames, enlarge};
+use crate::kernel::sys::notices::{Received, receive};
+use crate::kernel::sys::socket::enlarge;
 use crate::kernel::sys::tc;
 
 /// Multicast group for links (`RTNLGRP_LINK` in linux/rtnetlink.h).
@@ -31,9 +32,6 @@ const SETTINGS: [u32; 2] = [24, 25];
 /// Multicast group for traffic control (`RTNLGRP_TC`).
 const FILTERS: u32 = 4;
 
-/// Size of the receive buffer.
-const RECEIVE_BYTES: usize = 16 * 1_024;
-
 /// Reports changes of links and of our rules in the namespace of this process.
 #[derive(Debug)]
 pub struct HostWatch {
@@ -43,6 +41,7 @@ pub struct HostWatch {
     namespace: NamespaceId,
     /// The messages since the last generation concern our tables.
     has_changed_rules: bool,
+    bare: BareLinks,
 }
 
 /// Sockets that receive the changes in one namespace.
@@ -71,6 +70,9 @@ pub(in crate::kernel) struct AnyChange {
     pub(in crate::kernel) has_own_rules: bool,
 }
 
+/// Links of containers that have changed, by index. Each has its bridge, or `None` if it was removed.
+pub(in crate::kernel) type Ports = BTreeMap<u32, Option<u32>>;
+
 /// The messages of one wait.
 #[derive(Debug, Default)]
 struct Seen {
@@ -79,6 +81,7 @@ struct Seen {
     matters: bool,
     /// The generations that have changed our tables.
     generations: Vec<u32>,
+    ports: Ports,
 }
 
 impl Sockets {
@@ -116,6 +119,7 @@ impl HostWatch {
             rules: rules.as_ref().map(asynchronous).transpose()?,
             namespace: netns::id_of(&netns::current()?)?,
             has_changed_rules: false,
+            bare: BareLinks::default(),
         })
     }
 
@@ -126,6 +130,7 @@ impl HostWatch {
             rules,
             namespace,
             has_changed_rules,
+            ..
         } = self;
         let link = async {
             loop {
@@ -167,15 +172,16 @@ impl HostWatch {
     }
 
     /// Waits for a change, and adds those of the next `pause`. It ignores the routes that are not used, the elements in the sets of other
-    /// programs, and those that this process changes.
+    /// programs, and those that this process changes. If only links of containers have changed, it passes them to `follow` and waits on.
     pub(in crate::kernel) async fn any_changes(
         &mut self,
         pause: Duration,
         uses_route: impl Fn(IpNet) -> bool,
+        follow: impl Fn(Ports),
     ) -> io::Result<AnyChange> {
         loop {
             let mut seen = Seen::default();
-            while !seen.matters && seen.generations.is_empty() {
+            while !seen.matters && seen.generations.is_empty() && seen.ports.is_empty() {
                 self.read_any(&mut seen, &uses_route).await?;
             }
             let mut end = pin!(sleep(pause));
@@ -192,6 +198,7 @@ impl HostWatch {
             if seen.matters || seen.change.has_own_rules {
                 return Ok(seen.change);
             }
+            follow(seen.ports);
         }
     }
 
@@ -224,8 +231,16 @@ impl HostWatch {
         };
         let link = |kind, payload: &[u8]| match kind {
             tc::DELETE_QDISC | tc::DELETE_FILTER => has_lost = true,
-            tc::NEW_QDISC..=tc::GET_FILTER => {}
-            _ => has_links |= routes::destination(kind, payload).is_none_or(&uses_route),
+            tc::NEW_QDISC..=tc::GET_FILTER | tc::NEW_CHAIN | tc::DELETE_CHAIN => {}
+            _ => match (self.bare.follow(kind, payload), kind) {
+                (Some(index), RTM_DELLINK) => seen.ports.extend([(index, self.bare.master(index))]),
+                (Some(index), _) => seen
+                    .ports
+                    .extend(self.bare.master(index).map(|it| (index, Some(it)))),
+                (None, _) => {
+                    has_links |= routes::destination(kind, payload).is_none_or(&uses_route)
+                }
+            },
         };
         let is_complete = tokio::select! {
             is_complete = read(&self.links, link) => is_complete?,
@@ -234,7 +249,7 @@ impl HostWatch {
         seen.matters |= has_links || has_lost || !is_complete;
         seen.change.has_own_rules |= has_lost;
         if !is_complete {
-            seen.change = AnyChange::ALL;
+            (seen.change, self.bare) = (AnyChange::ALL, BareLinks::default());
         }
         Ok(())
     }
@@ -263,20 +278,22 @@ pub(super) async fn read(
     socket: &UnixDatagram,
     mut each: impl FnMut(u16, &[u8]),
 ) -> io::Result<bool> {
-    let mut buffer = vec![0; RECEIVE_BYTES];
-    let received = socket.async_io(Interest::READABLE, || {
-        Ok(recv(socket, &mut *buffer, RecvFlags::TRUNC)?)
-    });
-    match received.await {
-        Ok((_, bytes)) if bytes > buffer.len() => Ok(false),
-        Ok((received, _)) => {
-            for frame in Frames(&buffer[..received]) {
-                each(frame.kind, frame.payload);
-            }
-            Ok(true)
+    // A flood of messages must not keep other tasks waiting.
+    tokio::task::coop::consume_budget().await;
+    let mut outcome = None;
+    loop {
+        socket.readable().await?;
+        // After an error, tokio waits for the next message. That saves the call which finds the socket empty.
+        drop(socket.try_io(
+            Interest::READABLE,
+            || match outcome.insert(receive(socket, &mut each)) {
+                Ok(Received::Nothing | Received::All) => Err(io::ErrorKind::WouldBlock.into()),
+                Ok(Received::Some | Received::Lost) | Err(_) => Ok(()),
+            },
+        ));
+        match outcome.take().transpose()? {
+            None | Some(Received::Nothing) => {}
+            Some(received) => return Ok(received != Received::Lost),
         }
-        // The socket buffer has overflowed.
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => Ok(false),
-        Err(error) => Err(error),
     }
 }

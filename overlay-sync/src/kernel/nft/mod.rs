@@ -115,7 +115,9 @@ pub(super) fn remove(
     family: u8,
     tables: &[&str],
 ) -> Result<(), RequestError> {
-    let script: String = tables.iter().map(|table| removal(family, table)).collect();
+    let held = inside(namespace, || netlink::tables(family))?;
+    let held = held.iter().filter(|it| tables.contains(&it.as_str()));
+    let script: String = held.map(|table| removal(family, table)).collect();
     match apply(namespace, &script) {
         // Without the program, no table was created.
         Err(error) if error.to_string() == MISSING => Ok(()),

@@ -63,7 +63,12 @@ pub(super) fn request(kind: u16, family: u8, names: &[(u16, &str)]) -> Raw {
 
 /// Returns true if a table exists.
 pub(in crate::kernel) fn has_table(family: u8, table: &str) -> Result<bool, RequestError> {
-    Ok(!dump(GET_TABLE, (family, table), |_| Some(()))?.is_empty())
+    Ok(tables(family)?.iter().any(|it| it == table))
+}
+
+/// Lists the tables of a family.
+pub(super) fn tables(family: u8) -> Result<Vec<String>, RequestError> {
+    dump_all(request(GET_TABLE, family, &[]), |it| text(it, TABLE))
 }
 
 /// Counts the rules of each chain that has some, in a table of the family `inet`.
@@ -168,12 +173,13 @@ fn dump<T>(
     (family, table): (u8, &str),
     parse: impl Fn(&[u8]) -> Option<T>,
 ) -> Result<Vec<T>, RequestError> {
-    let parse = |_, answer: &[u8]| {
-        // The kernel may ignore the filter.
-        let is_in_table = |object: &&[u8]| text(object, TABLE).is_some_and(|found| found == table);
-        parse(answer.get(HEADER..).filter(is_in_table)?)
-    };
-    let request = request(kind, family, &[(TABLE, table)]);
+    // The kernel may ignore the filter.
+    let parse = |it: &[u8]| parse(it).filter(|_| text(it, TABLE).as_deref() == Some(table));
+    dump_all(request(kind, family, &[(TABLE, table)]), parse)
+}
+
+fn dump_all<T>(request: Raw, parse: impl Fn(&[u8]) -> Option<T>) -> Result<Vec<T>, RequestError> {
+    let parse = |_, answer: &[u8]| parse(answer.get(HEADER..)?);
     let socket = Socket::open_netfilter().map_err(RequestError::from);
     let absent = [Errno::PROTONOSUPPORT, Errno::INVAL, Errno::NOENT];
     match socket.and_then(|mut socket| socket.dump(request, parse)) {

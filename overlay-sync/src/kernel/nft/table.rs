@@ -181,10 +181,7 @@ impl Table {
 
 /// Removes a table if it exists.
 pub(in crate::kernel) fn remove(family: u8, table: &str) -> Result<(), RequestError> {
-    match netlink::has_table(family, table)? {
-        true => super::remove(None, family, &[table]),
-        false => Ok(()),
-    }
+    super::remove(None, family, &[table])
 }
 
 /// Limit on the elements of one command. A command for each element would make `nft` slow.

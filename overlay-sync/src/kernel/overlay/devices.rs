@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
@@ -14,6 +15,7 @@ use tracing::info;
 
 use super::announcements::Unusual;
 use crate::kernel::Device;
+use crate::kernel::containers::kept::Kept;
 use crate::kernel::firewall::rules::{Held, Rules};
 use crate::kernel::sys::addresses::unspecified;
 use crate::kernel::sys::links::{self, LOOPBACK, Link, bridge_name, vxlan_name};
@@ -44,7 +46,7 @@ pub(in crate::kernel) struct OpenNamespace {
     pub(in crate::kernel) groups: BTreeSet<(Vni, Mac)>,
     pub(super) unusual: Unusual,
     rules: Held,
-    file: File,
+    kept: Arc<Kept>,
 }
 
 /// The namespace in which the VXLAN devices of a network have their UDP socket.
@@ -71,31 +73,27 @@ impl OpenNamespace {
         namespaces: &Namespaces,
         network: &NetworkId,
     ) -> io::Result<Option<Self>> {
-        let Some(id) = namespaces.id(network)? else {
-            return Ok(None);
-        };
         let Some(file) = namespaces.open(network)? else {
             return Ok(None);
         };
-        // An open file on the mount would block unmounting; this one refers to the namespace itself.
-        let (socket, file) = netns::inside(&file, || Ok((Socket::open()?, netns::current()?)))?;
+        let (socket, kept) = netns::inside(&file, || Ok((Socket::open()?, Kept::current()?)))?;
         Ok(Some(Self {
-            id,
+            id: kept.id,
             socket,
             groups: BTreeSet::new(),
             unusual: Unusual::default(),
             rules: Held::default(),
-            file,
+            kept,
         }))
     }
 
     pub(super) fn set_rules(&mut self, rules: &Rules<'_>) -> Result<(), RequestError> {
-        self.rules.set((&self.file, &mut self.socket), rules)
+        self.rules.set((&self.kept.file, &mut self.socket), rules)
     }
 
     /// Returns the file that refers to the namespace.
     pub(in crate::kernel) fn file(&self) -> &File {
-        &self.file
+        &self.kept.file
     }
 
     /// Brings the loopback device up. Without it, the namespace cannot reach its own addresses.
@@ -219,7 +217,7 @@ impl OpenNamespace {
         };
         if bridge.settings.are_wrong() {
             // IPv6 must be on before addresses are added.
-            let restored = bridge.settings.restore(&self.file, &bridge.name);
+            let restored = bridge.settings.restore(&self.kept.file, &bridge.name);
             restored.map_err(RequestError::from)?;
         }
         let mut requests = Vec::new();
@@ -332,7 +330,7 @@ impl OpenNamespace {
                 isolated = Some(netns::inside(file, Socket::open).map_err(RequestError::from)?);
             }
         }
-        let request = links::create_vxlan(&device, self.file.as_fd());
+        let request = links::create_vxlan(&device, self.kept.file.as_fd());
         match isolated.as_mut().unwrap_or(host).request(request) {
             Err(error) if error.is(Errno::EXIST) => {
                 let name = vxlan_name(vni);
@@ -344,7 +342,7 @@ impl OpenNamespace {
             outcome => outcome?,
         }
         if isolated.is_some()
-            && let Err(error) = gro::set_timeout(&self.file, &vxlan_name(vni))
+            && let Err(error) = gro::set_timeout(&self.kept.file, &vxlan_name(vni))
         {
             info!(%network, %error, "cannot set gro_flush_timeout; receiving is slower");
         }

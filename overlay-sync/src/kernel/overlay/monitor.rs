@@ -20,8 +20,6 @@ use networkdb::NetworkId;
 use networkdb::internal::tasks::spawn_thread;
 use rustix::buffer::spare_capacity;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
-use rustix::io::Errno;
-use rustix::net::{RecvFlags, recv};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime,
 };
@@ -30,15 +28,17 @@ use tokio::sync::mpsc::{Sender, error::TrySendError};
 use super::interfaces::LOOPBACK;
 use crate::kernel::Notification;
 use crate::kernel::firewall::ingress::are_host_settings_right;
+use crate::kernel::host::bare_links::{BareLinks, RTM_NEWNETCONF};
 use crate::kernel::host::uplink::{NAMESPACE_END, UplinkNumber};
 use crate::kernel::host::watch::Sockets;
 use crate::kernel::nft::generation;
 use crate::kernel::sys::addresses::{RTM_DELADDR, RTM_DELROUTE, RTM_NEWADDR, parse_address};
 use crate::kernel::sys::links::{self, Link, RTM_DELLINK, RTM_NEWLINK, parse_u32};
 use crate::kernel::sys::netns::{self, NamespaceId, Namespaces};
+use crate::kernel::sys::notices::{Received, receive};
 use crate::kernel::sys::rows::{RTM_DELNEIGH, RTM_NEWNEIGH, Row};
 use crate::kernel::sys::settings::Settings;
-use crate::kernel::sys::socket::{Frames, Socket, find_attribute};
+use crate::kernel::sys::socket::{Socket, find_attribute};
 use crate::pace::NETWORKS_PER_PERIOD;
 
 // Multicast groups (`enum rtnetlink_groups` in linux/rtnetlink.h) for links, IPv4 and IPv6 addresses and settings.
@@ -46,8 +46,7 @@ const HOST_GROUPS: [u32; 5] = [1, 5, 9, 24, 25];
 /// The same with rows and routes. Those of the host do not matter, and it may have many.
 const NETWORK_GROUPS: [u32; 8] = [1, 3, 5, 7, 9, 11, 24, 25];
 
-// Message about settings, with its attributes (linux/netconf.h).
-const RTM_NEWNETCONF: u16 = 80;
+// Attributes of a message about settings (linux/netconf.h).
 const NETCONFA_IFINDEX: u16 = 1;
 const NETCONFA_FORWARDING: u16 = 2;
 /// Stands for all links (`NETCONFA_IFINDEX_ALL`, -1).
@@ -55,9 +54,6 @@ const ALL_LINKS: u32 = u32::MAX;
 
 /// Changes with each mount and unmount (`mounts_poll` in fs/proc_namespace.c).
 const MOUNTS: &str = "/proc/self/mountinfo";
-
-/// Size of the receive buffer. Messages about changes are small.
-const RECEIVE_BYTES: usize = 16 * 1_024;
 
 /// Interval between attempts to write to a full queue.
 const RETRY_INTERVAL: Timespec = Timespec {
@@ -94,6 +90,8 @@ struct Watch {
     links: BTreeMap<u32, Link>,
     /// Last known bridge and link state of other programs' interfaces in the namespace of a network, by index.
     interfaces: BTreeMap<u32, (u32, bool)>,
+    /// The links of containers on the host.
+    bare: BareLinks,
     /// The messages since the last generation concern our tables.
     has_changed_rules: bool,
     /// Notifications were lost.
@@ -140,7 +138,7 @@ impl Monitor {
             notifications,
             timer: start_timer(Duration::from_secs(1))?,
             mounts: File::open(MOUNTS)?,
-            buffer: vec![0; RECEIVE_BYTES],
+            has_read_mounts: false,
         };
         // The thread ends only when a channel is closed.
         let thread = spawn_thread("netlink-watch", move || drop(watcher.run()))?;
@@ -213,17 +211,17 @@ impl Sockets {
 
     /// Adds the sockets to those that the thread waits for. The kernel removes a closed one.
     fn register(&self, to: &OwnedFd) -> io::Result<()> {
-        let token = epoll::EventData::new_u64(self.token());
         for socket in self.all() {
-            epoll::add(to, socket, token, epoll::EventFlags::IN)?;
+            let data = epoll::EventData::new_u64(token(socket));
+            epoll::add(to, socket, data, epoll::EventFlags::IN)?;
         }
         Ok(())
     }
+}
 
-    /// Returns the number that stands for the sockets in events.
-    fn token(&self) -> u64 {
-        self.links.as_raw_fd().unsigned_abs().into()
-    }
+/// Returns the number that stands for a socket in events.
+fn token(socket: &netlink_sys::Socket) -> u64 {
+    socket.as_raw_fd().unsigned_abs().into()
 }
 
 /// Starts a timer that expires at each check for unreported changes.
@@ -253,17 +251,14 @@ struct Watcher {
     notifications: Sender<Notification>,
     timer: OwnedFd,
     mounts: File,
-    buffer: Vec<u8>,
+    /// They have changed in this period. Each container has a dozen, so further changes wait for the next one.
+    has_read_mounts: bool,
 }
 
 impl Watcher {
     fn run(&mut self) -> Result<(), Closed> {
         loop {
             let ready = self.wait();
-            let mut counter = [0; 8];
-            // An error means that there is nothing to read.
-            rustix::io::read(&*self.wake, &mut counter).ok();
-            rustix::io::read(&self.timer, &mut counter).ok();
             loop {
                 match self.commands.try_recv() {
                     Ok(Command::Add(watch)) => self.watches.push(*watch),
@@ -287,9 +282,7 @@ impl Watcher {
     fn read_changes(&mut self, ready: &Ready) -> Result<(), Closed> {
         let turn = self.checked + 1..=self.checked + NETWORKS_PER_PERIOD;
         for (index, watch) in self.watches.iter_mut().enumerate() {
-            if ready.sockets.contains(&watch.sockets.token()) || watch.needs_resync {
-                watch.drain(&mut self.buffer, &self.notifications)?;
-            }
+            watch.drain(&ready.sockets, &self.notifications)?;
             let is_due = ready.timer && (index == 0 || turn.contains(&index));
             if (is_due && !watch.is_intact()) || (ready.mounts && !watch.is_mounted()) {
                 watch.notify(watch.changed(), &self.notifications)?;
@@ -303,17 +296,23 @@ impl Watcher {
     }
 
     /// Waits for readable sockets or, after a loss, for the next attempt to notify.
-    fn wait(&self) -> Ready {
+    fn wait(&mut self) -> Ready {
         let mut fds = [
             PollFd::new(&self.timer, PollFlags::IN),
-            PollFd::new(&self.mounts, PollFlags::PRI),
             PollFd::new(&*self.wake, PollFlags::IN),
             PollFd::new(&*self.epoll, PollFlags::IN),
+            PollFd::new(&self.mounts, PollFlags::PRI),
         ];
+        let polled = &mut fds[..4 - usize::from(self.has_read_mounts)];
         let needs_resync = self.watches.iter().any(|watch| watch.needs_resync);
         // After an error, everything is checked.
-        let has_failed = poll(&mut fds, needs_resync.then_some(&RETRY_INTERVAL)).is_err();
-        let [timer, mounts, _, sockets] = fds.map(|fd| has_failed || !fd.revents().is_empty());
+        let has_failed = poll(polled, needs_resync.then_some(&RETRY_INTERVAL)).is_err();
+        let [timer, wake, sockets, mounts] = fds.map(|fd| has_failed || !fd.revents().is_empty());
+        self.has_read_mounts = (self.has_read_mounts || mounts) && !timer;
+        for (is_ready, counter) in [(timer, &self.timer), (wake, &self.wake)] {
+            // An error means that there is nothing to read.
+            is_ready.then(|| rustix::io::read(counter, &mut [0; 8]));
+        }
         let mut events = Vec::new();
         if sockets {
             events.reserve(2 * self.watches.len());
@@ -351,6 +350,7 @@ impl Watch {
             unreported,
             links: BTreeMap::new(),
             interfaces: BTreeMap::new(),
+            bare: BareLinks::default(),
             has_changed_rules: false,
             needs_resync: false,
         };
@@ -384,42 +384,34 @@ impl Watch {
         network.map_or(Notification::Uplink, Notification::Network)
     }
 
-    /// Reads all pending messages and sends notifications.
+    /// Reads all messages of the `ready` sockets and sends notifications.
     fn drain(
         &mut self,
-        buffer: &mut [u8],
+        ready: &BTreeSet<u64>,
         notifications: &Sender<Notification>,
     ) -> Result<(), Closed> {
-        for is_about_rules in [false, true] {
-            loop {
-                let socket = match (is_about_rules, &self.sockets.rules) {
-                    (false, _) => &self.sockets.links,
-                    (true, Some(socket)) => socket,
-                    (true, None) => break,
-                };
-                let flags = RecvFlags::DONTWAIT | RecvFlags::TRUNC;
-                match recv(socket, &mut *buffer, flags) {
-                    Ok((_, bytes)) if bytes > buffer.len() => self.needs_resync = true,
-                    Ok((received, _)) => {
-                        for frame in Frames(&buffer[..received]) {
-                            let found = match is_about_rules {
-                                false => self.read(frame.kind, frame.payload),
-                                true => self.read_rules(frame.kind, frame.payload),
-                            };
-                            if let Some(notification) = found {
-                                self.notify(notification, notifications)?;
-                            }
-                        }
-                    }
-                    Err(Errno::INTR) => {}
-                    Err(Errno::AGAIN) => break,
-                    // The socket buffer has overflowed (ENOBUFS).
-                    Err(_) => self.needs_resync = true,
+        for (at, read) in [Self::read_change, Self::read_rules]
+            .into_iter()
+            .enumerate()
+        {
+            let socket = self.sockets.all().nth(at);
+            let mut due = socket
+                .filter(|it| ready.contains(&token(it)))
+                .map(|it| it.as_raw_fd());
+            while let Some(socket) = due {
+                let mut found = Vec::new();
+                match receive(&socket, |kind, it| found.extend(read(self, kind, it))) {
+                    Ok(Received::Nothing | Received::All) => due = None,
+                    Ok(Received::Some) => {}
+                    Ok(Received::Lost) | Err(_) => self.needs_resync = true,
+                }
+                for notification in found {
+                    self.notify(notification, notifications)?;
                 }
             }
         }
         if self.needs_resync {
-            self.needs_resync = false;
+            (self.needs_resync, self.bare) = (false, BareLinks::default());
             self.notify(self.changed(), notifications)?;
             if self.network.is_none() {
                 self.notify(Notification::Underlay, notifications)?;
@@ -443,6 +435,12 @@ impl Watch {
             Err(TrySendError::Closed(_)) => return Err(Closed),
         }
         Ok(())
+    }
+
+    /// Does the same as [`Watch::read`], but ignores the links of containers on the host.
+    fn read_change(&mut self, kind: u16, payload: &[u8]) -> Option<Notification> {
+        let is_bare = self.network.is_none() && self.bare.follow(kind, payload).is_some();
+        self.read(kind, payload).filter(|_| !is_bare)
     }
 
     /// Parses one message about links, addresses, rows, routes or settings; returns `None` if it is irrelevant.

@@ -7,6 +7,7 @@ pub(super) mod gro;
 pub(super) mod links;
 pub mod mounts;
 pub mod netns;
+pub(super) mod notices;
 pub(super) mod policy;
 pub(super) mod rows;
 pub(super) mod settings;

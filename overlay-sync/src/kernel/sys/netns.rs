@@ -39,7 +39,7 @@ use crate::shim::{Entry, Shim};
 pub const DIR: &str = "/run/networkdb/netns";
 
 /// Namespace of the calling thread.
-const CURRENT: &str = "/proc/thread-self/ns/net";
+pub(in crate::kernel) const CURRENT: &str = "/proc/thread-self/ns/net";
 
 /// Start of the keys under which the shim holds namespaces. The network id follows.
 const SHIM_PREFIX: &str = "ns/";

@@ -5,6 +5,7 @@
 //! for an acknowledgement. Other requests are answered only if they fail; the sequence number identifies them.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -159,7 +160,7 @@ impl fmt::Display for RequestError {
 /// Socket for requests. It stays in the namespace of the thread that opened it.
 #[derive(Debug)]
 pub(crate) struct Socket {
-    inner: netlink_sys::Socket,
+    inner: Arc<netlink_sys::Socket>,
     sequence: u32,
     send_buffer: Vec<u8>,
     is_enlarged: bool,
@@ -192,10 +193,22 @@ impl Socket {
         inner.set_netlink_get_strict_chk(true)?;
         set_socket_timeout(&inner, Timeout::Recv, Some(ANSWER_MAX))?;
         Ok(Self {
-            inner,
+            inner: Arc::new(inner),
             sequence: 0,
             send_buffer: Vec::new(),
             is_enlarged: false,
+        })
+    }
+
+    /// Returns the same socket for one user, unless the last one still has it.
+    pub(crate) fn lend(&mut self) -> Option<Self> {
+        Arc::get_mut(&mut self.inner)?;
+        // An answer that an earlier user has left matches no request.
+        self.sequence = self.sequence.wrapping_add(1 << 20);
+        Some(Self {
+            inner: Arc::clone(&self.inner),
+            send_buffer: Vec::new(),
+            ..*self
         })
     }
 

@@ -14,6 +14,8 @@ pub(crate) const DELETE_QDISC: u16 = 37;
 pub(crate) const NEW_FILTER: u16 = 44;
 pub(crate) const DELETE_FILTER: u16 = 45;
 pub(crate) const GET_FILTER: u16 = 46;
+pub(crate) const NEW_CHAIN: u16 = 100;
+pub(crate) const DELETE_CHAIN: u16 = 101;
 
 // Attributes, and those within the options.
 pub(crate) const KIND: u16 = 1;

@@ -24,6 +24,7 @@ use crate::kernel::{
     Interface, Kernel, KernelError, Op, PortOf, RowKey, bridge_name, setting_name,
 };
 use crate::mac::Mac;
+use crate::pace::PORT_PAUSE;
 use crate::reconcile::Clock;
 use crate::reconcile::report::{FaultKind, FaultReport};
 use crate::vni::Vni;
@@ -125,7 +126,11 @@ impl Network {
             self.fast
                 .set_containers(containers(&interfaces, &endpoints), ended);
         }
-        let pause = self.timing.full_sync_interval_min.max(4 * (ended - began));
+        let mut pause = self.timing.full_sync_interval_min.max(4 * (ended - began));
+        // The fast path must learn at once that an address has another port.
+        if !self.fast.is_on {
+            pause = pause.max(PORT_PAUSE * u32::try_from(interfaces.len()).unwrap_or(u32::MAX));
+        }
         self.ports.paused_until = Some(ended + pause);
         match failures.first() {
             None => Ok(ops),

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::symlink;
 use std::pin::pin;
 use std::time::Duration;
 use std::{fs, io, thread};
 
 use anyhow::{Result, ensure};
-use lab::e2e::process::SOON;
+use lab::e2e::process::{SOON, until};
 use lab::hosts::{self, Hosts, run_in};
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::netns::NamespaceId;
@@ -39,7 +40,7 @@ fn thread_returns_from_a_namespace_however_its_work_ends() -> Result<()> {
         ensure!(here()? == home);
         ensure!(inner.inside::<()>(|| panic!("on purpose")).is_err());
         ensure!(here()? == home);
-        ensure!(Namespace::check("/proc/self/ns/uts".as_ref()).is_err());
+        ensure!(Namespace::open("/proc/self/ns/uts".as_ref()).is_err());
         ensure!(inner.inside(|| Ok(thread::current().id()))? == thread::current().id());
         Ok(())
     })?
@@ -82,7 +83,14 @@ async fn veth_link_is_watched_from_its_first_address_or_route() -> Result<()> {
         run_in(&hosts.namespace(1), script)?;
         anyhow::Ok(timeout(within, watch.changed_for(&peers)).await.is_ok())
     };
-    let create = "ip link add one type veth peer name two; ip link set one up; ip link set two up";
+    for bridge in ["docker0", "docker1"] {
+        let script = format!(
+            "ip link add {bridge} address 2:0:0:0:0:1 type bridge; ip link set {bridge} mtu 1300 addrgenmode none"
+        );
+        ensure!(is_reported(&script, SOON).await?, "{script}");
+    }
+    let create = "ip link add one type veth peer name two; ip link set one master docker0; ip link set two master docker1
+        ip link set one up; ip link set two up";
     let (change, remove) = ("ip link set one mtu 1400", "ip link delete one");
     for script in [create, change, remove] {
         ensure!(!is_reported(script, QUIET).await?, "{script}");
@@ -92,6 +100,7 @@ async fn veth_link_is_watched_from_its_first_address_or_route() -> Result<()> {
         "sysctl -w net.ipv6.conf.default.accept_dad=0",
     )?;
     for first in [
+        "ip link set one nomaster",
         "ip address add 169.254.0.1/32 dev one",
         "ip route add default dev one",
         "ip route add default via fe80::1 dev one",
@@ -102,6 +111,52 @@ async fn veth_link_is_watched_from_its_first_address_or_route() -> Result<()> {
             ensure!(is_reported(script, SOON).await?, "{first}: {script}");
         }
     }
+    for own in ["ndb-app", "ndfast1", "networkdb1"] {
+        let script = format!("ip link add {own} type veth");
+        ensure!(is_reported(&script, SOON).await?, "{script}");
+    }
+    Ok(())
+}
+
+#[test]
+fn kept_namespace_serves_many_threads_and_ends_with_its_last_user() -> Result<()> {
+    let Some(hosts) = start("kept")? else {
+        return Ok(());
+    };
+    let (container, host) = (Namespace::create()?, hosts.namespace(1));
+    let path = format!(
+        "/proc/{}/fd/{}",
+        std::process::id(),
+        container.file().as_raw_fd()
+    );
+    let kept = container.keep();
+    run_in(
+        &host,
+        &format!("ip link add port type veth peer name inner mtu 1234 netns {path}"),
+    )?;
+    let read = |name: &str, mtu| {
+        for _ in 0..500 {
+            assert_eq!(
+                Namespace::open(path.as_ref())
+                    .unwrap()
+                    .mtu_of(name)
+                    .unwrap(),
+                mtu
+            );
+        }
+    };
+    thread::scope(|scope| {
+        for (name, mtu) in [("inner", Some(1_234)), ("lo", Some(65_536)), ("port", None)].repeat(2)
+        {
+            scope.spawn(move || read(name, mtu));
+        }
+    });
+    let sockets = run_in(path.as_ref(), "awk '$2 == 0 && $3 != 0' /proc/net/netlink")?;
+    ensure!((1..=2).contains(&sockets.lines().count()), "{sockets}");
+    drop(kept);
+    until("the namespace to end", SOON, || {
+        Ok(!Namespace::open(&host)?.has_interface("port")?)
+    })?;
     Ok(())
 }
 

@@ -1,0 +1,61 @@
+//! Lets those who open a namespace reuse its sockets. A new one takes some twenty system calls.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+use crate::kernel::sys::netns::{self, NamespaceId};
+use crate::kernel::sys::socket::Socket;
+
+/// Limit on the sockets that stay open in one namespace.
+const SOCKETS_MAX: usize = 2;
+
+/// The namespaces that are kept. Each is open, so no other one can get its id.
+static ALL: Mutex<BTreeMap<NamespaceId, Weak<Kept>>> = Mutex::new(BTreeMap::new());
+
+/// An open namespace with its sockets. It ends with its last user.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Kept {
+    pub(in crate::kernel) id: NamespaceId,
+    /// It refers to the namespace itself. An open file on a mount would block unmounting.
+    pub(in crate::kernel) file: File,
+    sockets: Mutex<Vec<Socket>>,
+}
+
+impl Kept {
+    /// Returns the namespace with an id, if it has a user.
+    pub(super) fn find(id: NamespaceId) -> Option<Arc<Self>> {
+        ALL.lock().get(&id)?.upgrade()
+    }
+
+    /// Returns the namespace of the calling thread.
+    pub(in crate::kernel) fn current() -> io::Result<Arc<Self>> {
+        let id = NamespaceId::of(netns::CURRENT.as_ref())?;
+        let mut all = ALL.lock();
+        if let Some(kept) = all.get(&id).and_then(Weak::upgrade) {
+            return Ok(kept);
+        }
+        let (file, sockets) = (netns::current()?, Mutex::default());
+        let kept = Arc::new(Self { id, file, sockets });
+        all.retain(|_, it| it.strong_count() > 0);
+        all.insert(id, Arc::downgrade(&kept));
+        Ok(kept)
+    }
+
+    /// Returns a socket that no other caller has. If all are in use, `open` provides one.
+    pub(super) fn socket(&self, open: impl FnOnce() -> io::Result<Socket>) -> io::Result<Socket> {
+        let mut sockets = self.sockets.lock();
+        if let Some(free) = sockets.iter_mut().find_map(Socket::lend) {
+            return Ok(free);
+        }
+        let mut new = open()?;
+        let lent = new.lend().expect("it is new");
+        sockets.push(new);
+        sockets.truncate(SOCKETS_MAX);
+        Ok(lent)
+    }
+}

@@ -1,0 +1,88 @@
+//! Recognizes the notifications that each start and stop of a container causes on the host, so that its watchers can skip them.
+
+use std::collections::BTreeMap;
+
+use super::link_names::{PREFIX, is_of_engine};
+use super::routes::{self, ROUTE_CHANGES, is_routable};
+use super::uplink::UPLINK_PREFIX;
+use crate::kernel::fast_path::LINK_PREFIX;
+use crate::kernel::sys::addresses::{self, RTM_DELADDR, RTM_NEWADDR};
+use crate::kernel::sys::links::{Link, RTM_DELLINK, RTM_NEWLINK, parse_u32};
+use crate::kernel::sys::socket::Attributes;
+
+// Messages about the settings of a link (linux/rtnetlink.h).
+pub(in crate::kernel) const RTM_NEWNETCONF: u16 = 80;
+const RTM_DELNETCONF: u16 = 81;
+
+/// Flag of a link with a carrier (`IFF_LOWER_UP`).
+const CARRIER: u32 = 1 << 16;
+
+/// The veth links on which no path of this host depends. Since they appeared, they have had no address or route except for the
+/// automatic ones of IPv6, and a carrier only as the port of a bridge.
+#[derive(Debug, Default)]
+pub(in crate::kernel) struct BareLinks {
+    /// The bridge of each one, by index; 0 for none.
+    masters: BTreeMap<u32, u32>,
+    /// The last state of the bridges of engines. Their carrier comes and goes with their only container.
+    bridges: BTreeMap<u32, Link>,
+}
+
+impl BareLinks {
+    /// Applies a notification. If no path depends on it, returns the index of its link.
+    pub(in crate::kernel) fn follow(&mut self, kind: u16, payload: &[u8]) -> Option<u32> {
+        let (index, net) = match kind {
+            RTM_NEWLINK | RTM_DELLINK => return self.follow_link(kind, payload),
+            RTM_NEWADDR | RTM_DELADDR => addresses::parse_address(payload).unzip(),
+            RTM_NEWNETCONF | RTM_DELNETCONF => {
+                // The index comes first. A change has one setting, a new link all, and a removed one none.
+                let mut attributes = Attributes(payload.get(4..)?);
+                return parse_u32(attributes.next()?.1).filter(|_| attributes.count() != 1);
+            }
+            _ if ROUTE_CHANGES.contains(&kind) => {
+                routes::parse(payload).map(|it| (it.link, it.net))?
+            }
+            _ => return None,
+        };
+        let is_automatic = net.is_some_and(|it| it.addr().is_ipv6() && !is_routable(it.addr()));
+        match index {
+            Some(index) if is_automatic => return self.master(index).map(|_| index),
+            Some(index) => drop(self.masters.remove(&index)),
+            // A route can have several links.
+            None => self.masters.clear(),
+        }
+        None
+    }
+
+    /// Returns the bridge of a link, 0 if it has none, and `None` if the link is not bare.
+    pub(super) fn master(&self, index: u32) -> Option<u32> {
+        self.masters.get(&index).copied()
+    }
+
+    fn follow_link(&mut self, kind: u16, payload: &[u8]) -> Option<u32> {
+        let [index, flags, changed] = [4, 8, 12].map(|at| parse_u32(payload.get(at..)?));
+        let (index, has_carrier) = (index?, flags? & CARRIER != 0);
+        let was_bare = self.masters.contains_key(&index);
+        let is_harmless = match Link::parse(RTM_NEWLINK, payload) {
+            None => was_bare,
+            Some(_) if kind == RTM_DELLINK => {
+                self.bridges.remove(&index);
+                self.masters.remove(&index).is_some()
+            }
+            Some(link) if link.is_bridge() => {
+                let before = self.bridges.insert(index, link.clone());
+                is_of_engine(&link.name) && before == Some(link)
+            }
+            Some(link) => {
+                // For a link that enters the namespace, all flags count as changed (`ifi_change`).
+                let is_new = changed == Some(u32::MAX) && link.kind.as_deref() == Some("veth");
+                let own = [UPLINK_PREFIX, LINK_PREFIX, PREFIX];
+                let is_own = own.iter().any(|it| link.name.starts_with(it));
+                let is_bare = (was_bare || is_new) && !is_own && (link.master != 0 || !has_carrier);
+                self.masters.remove(&index);
+                self.masters.extend(is_bare.then_some((index, link.master)));
+                is_bare
+            }
+        };
+        is_harmless.then_some(index)
+    }
+}
