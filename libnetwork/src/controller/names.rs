@@ -158,7 +158,10 @@ impl Controller {
             let _lock = host.name_locks.lock(&key).await;
             host.publish_view(&current);
         }
-        host.reroute(endpoint);
+        // Otherwise the name of the interface is still to come, which has the same effect.
+        if !endpoint.interface.is_empty() {
+            host.reroute(endpoint);
+        }
     }
 }
 
@@ -519,7 +522,11 @@ async fn follow(
         }
         is_known.send_replace(true);
         let count = text.lines().len();
-        sleep(LINE_PAUSE * u32::try_from(count).unwrap_or(u32::MAX)).await;
+        let pause = LINE_PAUSE * u32::try_from(count).unwrap_or(u32::MAX);
+        // A timer takes a millisecond or more.
+        if pause.as_millis() > 0 {
+            sleep(pause).await;
+        }
         // With records, the endpoints matter only when the last one has ended.
         let has_records = records.is_some();
         let own_changed = async {

@@ -10,7 +10,7 @@ use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::{ForwardedPort, HostBridge, PortReservation};
 use overlay_sync::kernel::host_watch::{HostChange, HostWatch};
 use parking_lot::Mutex;
-use tokio::sync::Mutex as AsyncMutex;
+use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tracing::warn;
 
 use super::stale_flows::StaleFlows;
@@ -34,6 +34,8 @@ pub struct Bridge {
     /// Bridges that this process has set, by name.
     bridges: Arc<Mutex<BTreeMap<String, KnownBridge>>>,
     watch: Arc<AsyncMutex<Option<HostWatch>>>,
+    /// A bridge is being set. Before the first one, the host is not watched.
+    is_used: Arc<Notify>,
     flows: Arc<StaleFlows>,
 }
 
@@ -115,6 +117,7 @@ impl Driver for Bridge {
             ports: ports.clone(),
         };
         let (bridges, unreserved) = (Arc::clone(&self.bridges), unreserved.clone());
+        self.is_used.notify_one();
         let is_gateway = network.name.as_str() == super::GATEWAY;
         blocking(move || {
             let mut bridges = bridges.lock();
@@ -191,6 +194,9 @@ impl Driver for Bridge {
 
     async fn changed(&self) -> bool {
         let mut watch = self.watch.lock().await;
+        if watch.is_none() {
+            self.is_used.notified().await;
+        }
         let changed = match &mut *watch {
             Some(watch) => watch.changed(is_port_name).await,
             // Changes before the first call were not reported.

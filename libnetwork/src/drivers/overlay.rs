@@ -412,8 +412,8 @@ impl Driver for Overlay {
     }
 
     async fn release(&self, network: &NetworkId, endpoint: &Key) -> Result<(), DetachError> {
-        self.addresses.release(network, endpoint).await?;
-        Ok(())
+        // The removal of the endpoint follows, and waits for the disk.
+        Ok(self.addresses.free(network, endpoint, false).await?)
     }
 
     async fn ports(&self, network: &Network) -> Result<BTreeSet<String>, AttachError> {

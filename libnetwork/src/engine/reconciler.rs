@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use networkdb::internal::tasks::now;
-use networkdb::{BoxError, Closed, NetworkId, Table};
+use networkdb::{BoxError, Closed, Key, NetworkId, Table};
+use overlay_sync::kernel::netns::NamespaceId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -19,7 +20,7 @@ use super::plan::{Facts, Memory, Pool, Requested, Step, plan};
 use super::{Engine, Network, Snapshot, SwarmChange};
 use crate::cluster::Definitions;
 use crate::controller::{Controller, Endpoint, Locks};
-use crate::endpoint::CNI;
+use crate::endpoint::{CNI, Phase};
 use crate::fault::{Fault, Subject, codes};
 use crate::schedule::Schedule;
 
@@ -65,6 +66,8 @@ pub(super) struct State {
     pub(super) networks: Vec<Network>,
     /// The health of its containers, by name.
     health: BTreeMap<String, super::Health>,
+    /// The endpoints that were running in a plan since the last full reading, each with the start of its container.
+    running: BTreeSet<(Key, NamespaceId, String)>,
     /// `None` until the engine has answered.
     pub(super) pools: Option<BTreeMap<IpNet, Pool>>,
     schedule: Schedule<Step>,
@@ -176,6 +179,7 @@ impl Reconciler {
         self.report();
         let observed = self.0.engine.observe(refresh).await;
         let mut state = self.state();
+        state.running.retain(|_| !refresh);
         match observed {
             Ok(Some(snapshot)) => self.start_steps(&mut state, snapshot, running),
             Ok(None) => state.schedule.clear(),
@@ -194,11 +198,7 @@ impl Reconciler {
     fn start_steps(&self, state: &mut State, snapshot: Snapshot, running: &mut Running) {
         let (shared, now) = (&*self.0, self.now());
         let (engine, controller) = (shared.engine.name(), &shared.controller);
-        let with_phase = |endpoint: Endpoint| {
-            let phase = controller.phase(&endpoint);
-            (endpoint, phase)
-        };
-        let endpoints: Vec<_> = controller.endpoints().into_iter().map(with_phase).collect();
+        let endpoints = self.with_phases(state, &snapshot);
         state.memory.observe(&snapshot, now);
         let requested = shared.requested.iter();
         // Only a container in several networks has a choice.
@@ -258,6 +258,26 @@ impl Reconciler {
         let containers = snapshot.containers.into_iter().chain(groups);
         let health = containers.filter_map(|it| Some((it.name, it.health?)));
         state.health = health.collect();
+    }
+
+    /// Returns all endpoints with their phases. It does not read the namespace of a container again while that runs.
+    fn with_phases(&self, state: &mut State, snapshot: &Snapshot) -> Vec<(Endpoint, Phase)> {
+        let running = snapshot.containers.iter().filter(|it| it.is_running);
+        let starts = running.filter_map(|it| Some((it.namespace.as_ref()?, &it.details.started)));
+        let (starts, controller) = (BTreeMap::from_iter(starts), &self.0.controller);
+        let with_phase = |it: Endpoint| {
+            let start = starts.get(&it.namespace);
+            let run = start.map(|start| (it.id.clone(), it.namespace_id, (*start).clone()));
+            let phase = match &run {
+                Some(run) if state.running.contains(run) => Phase::Running,
+                Some(_) | None => controller.phase(&it),
+            };
+            state
+                .running
+                .extend(run.filter(|_| phase == Phase::Running));
+            (it, phase)
+        };
+        controller.endpoints().into_iter().map(with_phase).collect()
     }
 
     fn finish(&self, ended: Result<(String, Result<(), String>), tokio::task::JoinError>) {

@@ -318,9 +318,11 @@ impl Disk {
         network: &NetworkId,
         offset: u32,
         now: Duration,
+        is_synced: bool,
     ) -> Result<(), WriteError> {
-        let key = use_key(network, offset);
-        self.uses.put(&key, &Use::Released(now)).await?;
+        let (key, unsynced) = (use_key(network, offset), self.uses.unsynced());
+        let uses = if is_synced { &self.uses } else { &unsynced };
+        uses.put(&key, &Use::Released(now)).await?;
         Ok(())
     }
 

@@ -130,9 +130,19 @@ impl Addresses {
 
     /// Frees the address of an endpoint that was deleted. Does nothing if it has none.
     pub async fn release(&self, network: &NetworkId, endpoint: &Key) -> Result<(), WriteError> {
+        self.free(network, endpoint, true).await
+    }
+
+    /// Does the same. Unless it `is_synced`, the change reaches the disk with the next one.
+    pub(crate) async fn free(
+        &self,
+        network: &NetworkId,
+        endpoint: &Key,
+        is_synced: bool,
+    ) -> Result<(), WriteError> {
         let disk = &self.host.disk;
         if let Some(offset) = disk.offset_of(network, endpoint) {
-            disk.release(network, offset, self.host.db.unix_time())
+            disk.release(network, offset, self.host.db.unix_time(), is_synced)
                 .await?;
         }
         disk.forget_disconnected(network, endpoint).await?;

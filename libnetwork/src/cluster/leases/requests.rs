@@ -124,7 +124,13 @@ impl Host {
     }
 
     async fn assign_any(&self, place: Place<'_>, endpoint: &Key) -> Result<u32, AssignError> {
-        if let Some(offset) = self.assign_preferred(place, endpoint).await? {
+        let known = self.known_for(place, endpoint);
+        let first = match (known.allocation().patience(), known.allocation().next_own()) {
+            (Some(patience), _) => self.assign_preferred(place, endpoint, patience).await?,
+            (None, Some(own)) => self.give_out(place, own, endpoint).await?.then_some(own),
+            (None, None) => None,
+        };
+        if let Some(offset) = first {
             return Ok(offset);
         }
         loop {
@@ -159,10 +165,8 @@ impl Host {
         &self,
         place: Place<'_>,
         endpoint: &Key,
+        patience: Duration,
     ) -> Result<Option<u32>, AssignError> {
-        let Some(patience) = self.known_for(place, endpoint).allocation().patience() else {
-            return Ok(None);
-        };
         let mut deadline = pin!(sleep(patience));
         let _requests = tokio::select! {
             biased;
@@ -331,7 +335,7 @@ impl Host {
         if known.allocation().free().contains(&offset) {
             return Ok(true);
         }
-        disk.release(place.network, offset, known.now).await?;
+        disk.release(place.network, offset, known.now, true).await?;
         Ok(false)
     }
 

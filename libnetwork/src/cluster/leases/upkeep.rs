@@ -157,8 +157,10 @@ impl Upkeep {
             return Ok(());
         };
         let place = Place { network, subnets };
-        while let Some(block) = host.known(place).allocation().next_release() {
+        let mut known = host.known(place);
+        while let Some(block) = known.allocation().next_release() {
             host.delete_lease(place, block).await?;
+            known = host.known(place);
         }
         if host.disk.grants(network).is_empty() {
             return match definition(host.db.store(), network) {
@@ -171,7 +173,7 @@ impl Upkeep {
                 None => host.disk.forget_network(network).await,
             };
         }
-        if host.known(place).allocation().needs_block()
+        if known.allocation().needs_block()
             && let Err(error) = host.request_block(place).await
         {
             self.reserved = Err(error);
@@ -373,6 +375,6 @@ impl Host {
             }
         }
         let now = self.db.unix_time();
-        self.disk.release(network, offset, now).await
+        self.disk.release(network, offset, now, true).await
     }
 }

@@ -64,7 +64,7 @@ impl Host {
 
     /// Sets the routes of a new container before its program starts. Returns false if its interface is not up yet.
     ///
-    /// A call that `is_repeated` until then does nothing else while the interface is missing.
+    /// A call that `is_repeated` does nothing else while the interface is missing. Its engine has the container revisited after the start.
     pub(in crate::controller) async fn route_new(
         &self,
         container: NamespaceId,
@@ -86,8 +86,10 @@ impl Host {
         }
         drop(self.confine(&sender.endpoint).await);
         // The container may get further interfaces. The reconciler follows them, and reports errors.
-        self.reconciler
-            .report(|it| drop(it.senders.remove(&container)));
+        if !is_repeated {
+            self.reconciler
+                .report(|it| drop(it.senders.remove(&container)));
+        }
         routed.unwrap_or(true)
     }
 

@@ -248,7 +248,9 @@ impl Claim<'_> {
             && mac.is_none()
             && member == endpoint.member
             && listed == endpoint.listed_ports;
-        if !is_inside || !is_known || endpoint.interface.is_empty() {
+        // The engine names the interface during the start.
+        let lacks_interface = endpoint.interface.is_empty() && !self.container.details.is_entering;
+        if !is_inside || !is_known || lacks_interface {
             let identity = Identity {
                 names: Some((name, further.into_iter().collect())),
                 namespace: Some(namespace.clone()),

@@ -282,9 +282,9 @@ impl<'a> Found<'a> {
         }
         // Requests for a new network with the same subnet would look like those for this one.
         let is_rival = |it: &Network| {
-            it.name != *name
+            facts.requested.contains_key(&it.id)
+                && it.name != *name
                 && it.settings.pool() == own.pool()
-                && facts.requested.contains_key(&it.id)
         };
         if let Some(pool) = own
             .pool()

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::AbortHandle;
-use tokio::time::{interval, sleep};
+use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use super::plugin::{AGENT, BODY_MAX, ERROR_MAX, refusal};
@@ -63,7 +63,7 @@ pub(super) fn serve(docker: Docker) -> io::Result<(Entry, AbortHandle)> {
 }
 
 async fn answer(docker: &Docker, mut stream: UnixStream) -> io::Result<()> {
-    let mut request = String::new();
+    let mut request = String::with_capacity(4_096);
     // The name of the call precedes the body.
     let mut limited = (&mut stream).take(2 * BODY_MAX as u64);
     limited.read_to_string(&mut request).await?;
@@ -72,11 +72,10 @@ async fn answer(docker: &Docker, mut stream: UnixStream) -> io::Result<()> {
     stream.write_all(b" ").await?;
     let performed = perform(docker, call, body);
     tokio::pin!(performed);
-    let mut signs = interval(SIGN_PERIOD);
     let performed = loop {
         tokio::select! {
             performed = &mut performed => break performed,
-            _ = signs.tick() => stream.write_all(b" ").await?,
+            () = sleep(SIGN_PERIOD) => stream.write_all(b" ").await?,
         }
     };
     let content = match performed {

@@ -120,7 +120,10 @@ impl Engine for Client {
     }
 
     async fn observe(&self, refresh: bool) -> Result<Option<Snapshot>, EngineError> {
-        let Some(daemon) = self.running()? else {
+        // Such a snapshot needs no request.
+        let current = self.observer.lock().clone();
+        let current = current.filter(|it| !refresh && it.is_current());
+        let Some(daemon) = current.map_or_else(|| self.running(), |it| Ok(Some(it)))? else {
             return Ok(None);
         };
         let known = self.definitions.known_networks();

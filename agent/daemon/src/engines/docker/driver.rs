@@ -1,6 +1,6 @@
 //! Docker's calls for networks and endpoints.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -36,6 +36,9 @@ const ENTRY_PERIOD: Duration = Duration::from_millis(3);
 
 /// Longest wait for a notification of the kernel. It sends none if Docker gives up a start.
 const NOTICE_MAX: Duration = Duration::from_millis(100);
+
+/// Longest wait for the next interface of a container.
+const LINK_MAX: Duration = Duration::from_millis(300);
 
 /// Longest wait for each step of Docker in a new namespace.
 const ENTRY_MAX: Duration = Duration::from_secs(15);
@@ -232,8 +235,14 @@ impl Docker {
     async fn route_multicast(self, endpoint: Endpoint, namespace: PathBuf) {
         let routed = timeout(ENTRY_MAX, async {
             let links = RouteWatch::of_links_in(&namespace)?;
-            while !self.reconciler.route_multicast(&endpoint).await {
-                timeout(NOTICE_MAX, links.changed()).await.ok();
+            let mut up = BTreeSet::new();
+            loop {
+                let is_routed = self.reconciler.route_multicast(&endpoint).await;
+                // The interface on the gateway bridge can follow, and needs its filters.
+                let is_quiet = timeout(LINK_MAX, links.link_is_up(&mut up)).await.is_err();
+                if is_routed && is_quiet {
+                    break;
+                }
             }
             anyhow::Ok(())
         });

@@ -161,6 +161,12 @@ impl Observer {
         self.state.lock().has_ended
     }
 
+    /// Returns true if it gets events, and has the present networks.
+    pub(super) fn is_current(&self) -> bool {
+        let state = self.state.lock();
+        !state.has_ended && state.is_listed && state.networks_listed > state.networks_changed
+    }
+
     async fn follow(self: Arc<Self>, since: i64) {
         let filters = [
             ("type", &["container", "network", "plugin", "service"][..]),
