@@ -65,6 +65,7 @@ pub mod services;
 #[doc(hidden)]
 pub mod sites;
 mod tables;
+mod text_form;
 pub mod underlay;
 
 pub use addresses::{Block, Subnets};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use networkdb::NodeId;
-use overlay_sync::record::{EndpointRecord, Protocol};
+use overlay_sync::record::EndpointRecord;
 use overlay_sync::rules::Access;
 use serde::{Deserialize, Serialize};
 
@@ -148,11 +148,7 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
         }
         let ports = endpoint.ingress_ports.iter();
         for port in ports.filter(|port| Name::try_from(port.name.clone()).is_ok()) {
-            let protocol = match port.protocol {
-                Protocol::Tcp => "tcp",
-                Protocol::Udp => "udp",
-                Protocol::Sctp => "sctp",
-            };
+            let protocol = port.protocol.name();
             if Name::try_from(service_name.clone()).is_ok() {
                 let (name, target) = (&port.name, port.target_port);
                 lines.insert(format!("_{name}._{protocol}.{service_name} {target}"));
@@ -238,7 +234,7 @@ pub(crate) fn line_of(address: IpAddr, names: impl IntoIterator<Item = String>) 
 
 #[cfg(test)]
 mod tests {
-    use overlay_sync::record::PortConfig;
+    use overlay_sync::record::{PortConfig, Protocol};
     use proptest::prelude::*;
 
     use super::*;

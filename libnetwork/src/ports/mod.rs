@@ -35,19 +35,7 @@ impl FromStr for PublishedPort {
     }
 }
 
-impl TryFrom<String> for PublishedPort {
-    type Error = PortError;
-
-    fn try_from(text: String) -> Result<Self, PortError> {
-        text.parse()
-    }
-}
-
-impl From<PublishedPort> for String {
-    fn from(port: PublishedPort) -> Self {
-        port.to_string()
-    }
-}
+crate::text_form::string_conversions!(PublishedPort, PortError);
 
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -55,19 +55,7 @@ impl FromStr for Check {
     }
 }
 
-impl TryFrom<String> for Check {
-    type Error = CheckError;
-
-    fn try_from(text: String) -> Result<Self, CheckError> {
-        text.parse()
-    }
-}
-
-impl From<Check> for String {
-    fn from(check: Check) -> Self {
-        check.to_string()
-    }
-}
+crate::text_form::string_conversions!(Check, CheckError);
 
 impl fmt::Display for Check {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -393,19 +393,7 @@ impl fmt::Display for PortRule {
     }
 }
 
-impl TryFrom<String> for PortRule {
-    type Error = PortsError;
-
-    fn try_from(text: String) -> Result<Self, PortsError> {
-        text.parse()
-    }
-}
-
-impl From<PortRule> for String {
-    fn from(rule: PortRule) -> Self {
-        rule.to_string()
-    }
-}
+crate::text_form::string_conversions!(PortRule, PortsError);
 
 #[cfg(test)]
 mod tests {

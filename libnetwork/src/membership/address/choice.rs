@@ -113,19 +113,7 @@ impl FromStr for Wanted {
     }
 }
 
-impl TryFrom<String> for Wanted {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<Wanted> for String {
-    fn from(wanted: Wanted) -> Self {
-        wanted.to_string()
-    }
-}
+crate::text_form::string_conversions!(Wanted, String);
 
 impl fmt::Display for Wanted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
