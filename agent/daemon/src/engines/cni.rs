@@ -56,20 +56,18 @@ pub fn write(network: &str, is_default: bool) -> Result<(PathBuf, bool)> {
         is_first,
     } = plan(&files, network, is_default)?;
     links::add_for_cni()?;
-    let (path, new) = (
-        Path::new(DIR).join(&file),
-        Path::new(DIR).join(".networkdb.new"),
-    );
-    let written = links::create_dir(DIR.as_ref())
+    let dir = Path::new(DIR);
+    let (path, new) = (dir.join(&file), dir.join(".networkdb.new"));
+    let written = links::create_dir(dir)
         .and_then(|()| fs::write(&new, text(network)))
         .and_then(|()| fs::set_permissions(&new, Permissions::from_mode(0o644)))
         .and_then(|()| private_file::replace(&new, &path));
     written.with_context(|| format!("cannot write {}", path.display()))?;
     for (from, to) in renamed {
-        let from = Path::new(DIR).join(from);
+        let from = dir.join(from);
         let moved = to.map_or_else(
             || fs::remove_file(&from),
-            |to| fs::rename(&from, Path::new(DIR).join(to)),
+            |to| fs::rename(&from, dir.join(to)),
         );
         moved.with_context(|| format!("cannot replace {}", from.display()))?;
     }

@@ -71,10 +71,7 @@ impl Note {
             Ok(()) | Err(_) => {}
         }
         let json = serde_json::to_vec(self)?;
-        let name: String = Sha256::digest(&json)
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let name = hex::encode(Sha256::digest(&json));
         let new = Path::new(NOTES).join(name);
         fs::write(&new, json)?;
         fs::rename(&new, new.with_extension("json"))
@@ -127,17 +124,12 @@ impl Plugged {
             let note = fs::read(&file)
                 .ok()
                 .and_then(|json| serde_json::from_slice::<Note>(&json).ok());
-            if let Some(Note {
-                engine,
-                container,
-                interface,
-                is_refused,
-            }) = note
-            {
-                if is_refused {
+            if let Some(note) = note {
+                let (engine, container) = (note.engine, note.container);
+                if note.is_refused {
                     self.podman.note_refusal(&container);
                 }
-                if let Err(error) = self.unplug(engine, &container, &interface).await {
+                if let Err(error) = self.unplug(engine, &container, &note.interface).await {
                     debug!(container, %error, "cannot remove an endpoint; trying again");
                     continue;
                 }

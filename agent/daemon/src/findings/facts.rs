@@ -207,6 +207,12 @@ pub(super) fn is_silent(member: &MemberStatus) -> bool {
 }
 
 impl Facts {
+    /// Returns the other members with this address, except those that have left.
+    pub(super) fn others_at(&self, ip: IpAddr) -> impl Iterator<Item = &MemberStatus> {
+        self.others()
+            .filter(move |it| it.addr.is_some_and(|addr| addr.ip() == ip))
+    }
+
     /// Returns the other nodes that have not left.
     pub(super) fn others(&self) -> impl Iterator<Item = &MemberStatus> {
         let others = self.members.iter().filter(|member| member.id != self.me);
@@ -215,8 +221,7 @@ impl Facts {
 
     /// Returns the name and the address of a host.
     pub(super) fn host(&self, ip: IpAddr) -> String {
-        let is_there = |member: &&MemberStatus| member.addr.is_some_and(|addr| addr.ip() == ip);
-        match self.others().find(is_there) {
+        match self.others_at(ip).next() {
             Some(member) => format!("{} at {ip}", shown(member.id.as_str())),
             None => format!("the host at {ip}"),
         }

@@ -136,19 +136,13 @@ async fn add(config: &Config, target: &Target, version: &str) -> Result<Value, E
 async fn delete(target: Target) -> Result<Value, Error> {
     // A rootless container has got no interface.
     if require_root().is_ok() {
-        let Target {
-            container,
-            interface,
-            namespace,
-            ..
-        } = target;
         let note = Note {
             engine: ENGINE,
-            container,
-            interface,
+            container: target.container,
+            interface: target.interface,
             is_refused: false,
         };
-        unplug(note, &namespace)
+        unplug(note, &target.namespace)
             .await
             .map_err(|error| Code::Io.with(error))?;
     }

@@ -233,10 +233,9 @@ fn container(listed: &Listed, inspected: &Inspected, is_refused: bool) -> Contai
     let details = &mut container.details;
     (details.image, details.created, details.labels) =
         (listed.image.clone(), created.clone(), listed.labels.clone());
-    details.image_id = Some(&listed.image_id)
-        .filter(|it| !it.is_empty())
-        .map(|it| format!("sha256:{it}"))
-        .unwrap_or_default();
+    if !listed.image_id.is_empty() {
+        details.image_id = format!("sha256:{}", listed.image_id);
+    }
     let started = UNIX_EPOCH
         + Duration::from_secs(u32::try_from(listed.started_at).unwrap_or_default().into());
     details.started = humantime::format_rfc3339_seconds(started).to_string();

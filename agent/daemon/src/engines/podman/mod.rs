@@ -150,11 +150,8 @@ impl Podman {
                 .await
                 .map_err(|error| anyhow!(error))?;
         }
-        Ok(self
-            .setting
-            .put(self.client.name(), &false)
-            .await
-            .map(drop)?)
+        self.setting.put(self.client.name(), &false).await?;
+        Ok(())
     }
 
     /// Waits until the latest changes in Podman and in the cluster have their effect. Returns at once while a user is creating the

@@ -168,13 +168,9 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
     let refused = facts.node.refused.iter();
     let refused = refused.filter(|node| node.silent_for < REFUSED_TIME);
     // A removed host keeps calling.
-    let is_member = |ip| {
-        facts.others().any(|it| {
-            it.addr.is_some_and(|it| it.ip() == ip) && !facts.tables.revoked.contains(&it.id)
-        })
-    };
-    let refused =
-        refused.filter(|it| !facts.tables.revoked.had_address(it.addr) || is_member(it.addr));
+    let revoked = &facts.tables.revoked;
+    let is_member = |ip| facts.others_at(ip).any(|it| !revoked.contains(&it.id));
+    let refused = refused.filter(|it| !revoked.had_address(it.addr) || is_member(it.addr));
     // The finding about the member names that node.
     let is_displaced = |ip| {
         facts
@@ -186,8 +182,7 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
     let is_outdated = |ip| !is_member(ip) && facts.called.contains(&ip);
     let mut count = 0;
     for node in refused {
-        let is_back =
-            |it: &MemberStatus| !is_silent(it) && it.addr.is_some_and(|it| it.ip() == node.addr);
+        let is_back = || facts.others_at(node.addr).any(|it| !is_silent(it));
         let cause = match facts.mismatches.contains_key(&node.addr) {
             true => {
                 let cause = codes::member_key_outdated(facts.host(node.addr));
@@ -196,7 +191,7 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
                 continue;
             }
             // It has got a new token.
-            false if node.is_key && !node.addr.is_loopback() && facts.others().any(is_back) => {
+            false if node.is_key && !node.addr.is_loopback() && is_back() => {
                 continue;
             }
             false if is_displaced(node.addr) => continue,
@@ -257,18 +252,7 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
         (Some(TcpAnswer::Refuses | TcpAnswer::Silent), false) => {
             blocked(Protocol::Tcp, Protocol::Udp)
         }
-        (
-            Some(
-                TcpAnswer::Answers
-                | TcpAnswer::AnswersOutside
-                | TcpAnswer::Displaced
-                | TcpAnswer::Hangs,
-            )
-            | None,
-            false,
-        ) => {
-            return None;
-        }
+        (_, false) => return None,
         (Some(TcpAnswer::Refuses), true) => (codes::agent_stopped(id, ip, since), Vec::new()),
         (Some(TcpAnswer::Hangs), true) => (codes::agent_hangs(id, ip, since), Vec::new()),
         (Some(TcpAnswer::Silent) | None, true) => (

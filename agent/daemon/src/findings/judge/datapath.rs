@@ -174,8 +174,7 @@ fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: 
         let Ok(ip) = tunnel.host.parse::<IpAddr>() else {
             continue;
         };
-        let mut members = facts.others();
-        let is_down = members.any(|it| it.addr.is_some_and(|it| it.ip() == ip) && is_silent(it));
+        let is_down = facts.others_at(ip).any(is_silent);
         let (host, subject) = (facts.host(ip), format!("{}/{ip}", report.network));
         let underlay = &facts.tables.underlay;
         // Another port, or a host that is too small, is a finding of its own.

@@ -54,9 +54,9 @@ pub(super) fn tunnel(
         None => codes::wireguard_key_missing(network, host),
         // Its gossip passes WireGuard, or nothing answers at its address.
         Some(_)
-            if facts.others().any(|it| {
-                it.addr.is_some_and(|it| it.ip() == ip) && facts.tunnelled.contains(&it.id)
-            }) =>
+            if facts
+                .others_at(ip)
+                .any(|it| facts.tunnelled.contains(&it.id)) =>
         {
             codes::containers_unreachable(network, host)
         }

@@ -48,10 +48,8 @@ pub(super) fn causes(report: &ServicesReport, pid: u32, facts: &Facts, causes: &
         }
     }
     for rejected in report.rejected.iter().take(RECORDS_MAX) {
-        let (key, request) = (
-            &rejected.key,
-            delete_entry(id, ENDPOINT_TABLE, &rejected.key),
-        );
+        let key = &rejected.key;
+        let request = delete_entry(id, ENDPOINT_TABLE, key);
         let cause =
             codes::service_record_rejected(id, key, &rejected.owner, &rejected.reason, request);
         causes.push(Cause::new(format!("{id}/service/{key}"), cause));

@@ -167,13 +167,8 @@ impl Inspector {
             let known = known.filter(|it| is_same || it.is_current());
             let rules = known.map_or_else(|| OtherRules::read().map(Arc::new), Ok)?;
             let mut obstacles = BTreeSet::new();
-            for Ports {
-                local,
-                peers,
-                ports,
-            } in &ports
-            {
-                obstacles.extend(rules.obstacles(*local, peers, ports)?);
+            for it in &ports {
+                obstacles.extend(rules.obstacles(it.local, &it.peers, &it.ports)?);
             }
             let files = Files::read(&obstacles, &rules, ports.first().map(|it| it.local));
             Ok((rules, obstacles, files))
@@ -212,10 +207,7 @@ impl Inspector {
     }
 
     async fn read_refused(&mut self, source: &DataPathParts, facts: &Facts, is_full: bool) {
-        let is_down = |ip: &IpAddr| {
-            let mut silent = facts.others().filter(|member| is_silent(member));
-            silent.any(|member| member.addr.is_some_and(|addr| addr.ip() == *ip))
-        };
+        let is_down = |ip: &IpAddr| facts.others_at(*ip).any(is_silent);
         let broken = tunnels(facts).filter(|(_, is_broken)| *is_broken);
         let Some(host) = broken.map(|(ip, _)| ip).find(|ip| !is_down(ip)) else {
             (self.facts.refused, self.refused_due) = (None, None);
