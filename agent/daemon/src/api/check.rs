@@ -91,7 +91,7 @@ pub enum Step {
 /// Result of a step.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
-#[schema(as = CheckOutcome)]
+#[schema(as = CheckStepOutcome)]
 #[non_exhaustive]
 pub enum Outcome {
     /// It works.
