@@ -75,10 +75,8 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     if features.discovery == Some(false) && !features.prefixes.is_empty() {
         exit_with_usage("--discovery-prefix: it needs discovery".to_owned());
     }
-    (new.multicast, new.discovery) = (
-        features.multicast == Some(true),
-        features.discovery == Some(true),
-    );
+    new.multicast = features.multicast == Some(true);
+    new.discovery = features.discovery == Some(true);
     new.discovery_prefixes.clone_from(&features.prefixes);
     new.isolated = features.isolated.unwrap_or_default();
     for (name, ip) in &args.aux_addresses {

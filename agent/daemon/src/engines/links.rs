@@ -48,11 +48,9 @@ pub(super) fn remove_for_cni() -> Result<()> {
 }
 
 fn add(dir: &Path) -> Result<()> {
-    let (program, link, new) = (
-        installed_program()?,
-        dir.join(NAME),
-        dir.join(".networkdb.new"),
-    );
+    let program = installed_program()?;
+    let link = dir.join(NAME);
+    let new = dir.join(".networkdb.new");
     // If it is not missing, the link cannot be created.
     drop(fs::remove_file(&new));
     let created = create_dir(dir)

@@ -232,11 +232,9 @@ impl Config {
                 Code::Config.with("ipam: remove it, because the cluster assigns the addresses")
             );
         }
-        let (runtime, common, mut new) = (
-            &self.runtime_config,
-            &self.args.cni,
-            NewPluggedEndpoint::default(),
-        );
+        let runtime = &self.runtime_config;
+        let common = &self.args.cni;
+        let mut new = NewPluggedEndpoint::default();
         (new.network, new.engine_network) = (self.network().to_owned(), self.name.clone());
         new.netns.clone_from(&target.namespace);
         let name = target.args.get("K8S_POD_NAME").cloned().or(described.name);

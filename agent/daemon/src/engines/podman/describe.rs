@@ -172,10 +172,8 @@ pub(super) fn network(found: &Network, known: &Networks) -> engine::Network {
     };
     if let Some(definition) = known.iter().find(is_it) {
         // Podman has no place for these. Nor does it need them, because the agent assigns the addresses.
-        let (own, hidden) = (
-            &mut network.settings.options,
-            Settings::from(definition).options,
-        );
+        let own = &mut network.settings.options;
+        let hidden = Settings::from(definition).options;
         (own.reserved, own.driver) = (hidden.reserved, hidden.driver);
     }
     let servers = found.subnets.iter().filter_map(|it| match it.gateway? {

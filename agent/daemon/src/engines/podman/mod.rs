@@ -60,10 +60,8 @@ impl Podman {
         is_reached: bool,
         image_labels: ImageLabels,
     ) -> Self {
-        let (client, setting) = (
-            Arc::new(Client::new(definitions, is_reached, image_labels)),
-            controller.table("engines"),
-        );
+        let client = Arc::new(Client::new(definitions, is_reached, image_labels));
+        let setting = controller.table("engines");
         let stored = setting.get(client.name()).ok().flatten();
         Self {
             reconciler: Reconciler::new(client.clone(), controller, definitions),

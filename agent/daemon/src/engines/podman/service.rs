@@ -184,10 +184,8 @@ async fn end_if_hanging() -> String {
 }
 
 async fn exchange(method: Method, path: &str, body: Bytes) -> Result<Option<Bytes>, EngineError> {
-    let (client, target) = (
-        Client::new(ServerAddr::Unix(SOCKET.into())),
-        format!("{API}{path}"),
-    );
+    let client = Client::new(ServerAddr::Unix(SOCKET.into()));
+    let target = format!("{API}{path}");
     let request = || client.send(method.clone(), &target, "application/json", body.clone());
     let is_absent = |answer: &_| matches!(answer, Err(ClientError::Connect { .. }));
     let mut answer = request().await;

@@ -380,10 +380,8 @@ pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
     }
     let differing = facts.differing.iter();
     for (network, time) in differing.filter(|(_, time)| *time >= DIFFERING_TIME) {
-        let (id, request) = (
-            network.as_str(),
-            get(&["networks", network.as_str(), "consistency"]),
-        );
+        let id = network.as_str();
+        let request = get(&["networks", network.as_str(), "consistency"]);
         add(id, codes::peer_differs(id, time.as_secs(), request));
     }
 }

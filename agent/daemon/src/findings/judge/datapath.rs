@@ -63,11 +63,9 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     };
     let differences = path.differences.iter();
     for difference in differences.filter(|it| !it.is_service || !has_error(&it.network)) {
-        let (id, count, first) = (
-            &difference.network,
-            difference.operations,
-            &difference.first,
-        );
+        let id = &difference.network;
+        let count = difference.operations;
+        let first = &difference.first;
         causes.push(match difference.is_service {
             true => Cause::new(
                 format!("{id}/services"),
@@ -262,10 +260,8 @@ fn records(report: &NetworkReport, causes: &mut Vec<Cause>) {
             .map(|loser| claimant(&loser.key, &loser.owner));
         let others: Vec<String> = others.take(RECORDS_MAX).collect();
         let loser = losers.first().map_or(&winner.key, |loser| &loser.key);
-        let (winner, request) = (
-            claimant(&winner.key, &winner.owner),
-            delete_entry(id, PEER_TABLE, loser),
-        );
+        let winner = claimant(&winner.key, &winner.owner);
+        let request = delete_entry(id, PEER_TABLE, loser);
         let cause = codes::address_shared(id, winner, others.join(", "), request);
         causes.push(Cause::new(format!("{id}/{address}"), cause).with_value(address));
     }
