@@ -200,11 +200,9 @@ impl Resolver {
 
     /// Returns true if a query is about an exposed network that the container is not in.
     fn is_hidden(&self, client: &Client, query: &Query<'_>) -> bool {
-        let (settings, zones, exposed) = (
-            client.settings.read(),
-            self.zones.read(),
-            self.exposed.read(),
-        );
+        let settings = client.settings.read();
+        let zones = self.zones.read();
+        let exposed = self.exposed.read();
         let is_inside = |id| {
             settings.scope.networks.contains(id)
                 && settings.presence.as_ref().is_none_or(|it| it.is_in(id))

@@ -205,10 +205,8 @@ impl Membership {
                 Origin::Request(source),
             );
         }
-        let (at_source, is_elsewhere) = (
-            SocketAddr::new(source, request.address.port()),
-            source != request.address.ip(),
-        );
+        let at_source = SocketAddr::new(source, request.address.port());
+        let is_elsewhere = source != request.address.ip();
         let (is_reached, is_reached_at_source, has_peer) = tokio::join!(
             biased;
             OptionFuture::from((has_version && !site.has_inner_address()).then(|| reaches(db, request.address, tag))),

@@ -185,10 +185,8 @@ pub(crate) fn failed_owners(store: &Store) -> BTreeSet<NodeId> {
 
 /// Returns the hosts that are down and whose containers answer, each with a network in which they do.
 pub(super) fn forwarding(db: &NetworkDb, lives: &Lives) -> BTreeMap<NodeId, NetworkId> {
-    let (peers, mut found) = (
-        TableName::new(PEER_TABLE).expect("a short name"),
-        BTreeMap::new(),
-    );
+    let peers = TableName::new(PEER_TABLE).expect("a short name");
+    let mut found = BTreeMap::new();
     if lives.down().next().is_some() {
         for network in db.networks() {
             // The entries of any other host that is down are hidden.
@@ -275,10 +273,8 @@ impl Membership {
     /// Stores the end of a host for as long as deleted entries are remembered, and waits some time for the other hosts.
     async fn end_host(&self, id: &NodeId, end: End, wait: Duration) -> Result<(), WriteError> {
         let value = serde_json::to_vec(&end).expect("a text and an address are JSON");
-        let (ends, keep) = (
-            table(&self.0.node, ENDS),
-            self.0.node.protocol().stored_reap_interval,
-        );
+        let ends = table(&self.0.node, ENDS);
+        let keep = self.0.node.protocol().stored_reap_interval;
         let written = ends.put_for(&id.tag().to_string(), &value, keep).await?;
         info!(node = %id, ?end, "host is no longer a member");
         if !wait.is_zero() {

@@ -259,10 +259,8 @@ impl Owner {
         members: &[MemberStatus],
         own: Option<&OwnSite>,
     ) -> impl Iterator<Item = (NodeTag, HostEntry)> {
-        let (me, broken) = (
-            membership.0.node.id().tag(),
-            membership.0.broken_tunnels.lock().clone(),
-        );
+        let me = membership.0.node.id().tag();
+        let broken = membership.0.broken_tunnels.lock().clone();
         let paths = membership
             .device()
             .map(|it| it.paths().borrow().clone())

@@ -495,10 +495,8 @@ impl Action {
     }
 
     async fn join(&self, at: SocketAddr) -> Outcome {
-        let (membership, own) = (
-            &self.membership,
-            self.membership.0.node.advertised_addr().ip(),
-        );
+        let membership = &self.membership;
+        let own = self.membership.0.node.advertised_addr().ip();
         let is_translated = self
             .address
             .as_ref()

@@ -29,10 +29,8 @@ pub(super) fn plan(
         (Some(_), _) => return,
     };
     if facts.listings.get(&endpoint.id) != wanted.is_some().then_some(&wanted) {
-        let (subject, action) = (
-            Subject::Container(endpoint.name.to_string()),
-            Action::List(endpoint.id.clone(), wanted.map(Box::new)),
-        );
+        let subject = Subject::Container(endpoint.name.to_string());
+        let action = Action::List(endpoint.id.clone(), wanted.map(Box::new));
         plan.add(
             format!("listing/{}", endpoint.id),
             subject,

@@ -61,10 +61,8 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     gateway_overlaps(facts, plan);
     for id in facts.requested.keys() {
         if facts.snapshot.networks.iter().all(|it| it.id != *id) {
-            let (subject, action) = (
-                Subject::Network(id.clone()),
-                Action::ForgetRequest(id.clone()),
-            );
+            let subject = Subject::Network(id.clone());
+            let action = Action::ForgetRequest(id.clone());
             plan.add(format!("request/{id}"), subject, action, UNFINISHED);
         }
     }
@@ -90,10 +88,8 @@ fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
             && (definition.is_from_engine()
                 || !(snapshot.pruned.contains(id) || snapshot.perhaps_pruned.contains(id)))
         {
-            let (name, action) = (
-                definition.name.as_str(),
-                Action::Undefine(id.clone(), network.clone()),
-            );
+            let name = definition.name.as_str();
+            let action = Action::Undefine(id.clone(), network.clone());
             plan.add(key(name), subject(name), action, Duration::ZERO);
             leaving.insert(network.clone());
         }

@@ -79,11 +79,9 @@ impl Reach {
         let is_given = [facts.seeds, facts.contacts]
             .iter()
             .any(|it| facts.addresses_of(it).contains(&answer.at));
-        let (at, member, verdict) = (
-            answer.at,
-            answer.response.address,
-            verdict(answer, is_given, own, standing),
-        );
+        let at = answer.at;
+        let member = answer.response.address;
+        let verdict = verdict(answer, is_given, own, standing);
         self.testing.take_if(|it| *it == at);
         let report = self.reports.entry(member).or_insert(Report {
             at,
@@ -249,11 +247,9 @@ fn outer_addresses(host: &HostView) -> Vec<IpAddr> {
 /// Judges an answer. It `is_given` if the operator has named its address.
 fn verdict(answer: &Answer, is_given: bool, site: &Site, standing: &Standing<'_>) -> Verdict {
     let (response, own, host) = (&answer.response, standing.address.ip(), standing.host);
-    let (member, source, is_unreached) = (
-        response.address.ip(),
-        response.source,
-        response.is_reached == Some(false),
-    );
+    let member = response.address.ip();
+    let source = response.source;
+    let is_unreached = response.is_reached == Some(false);
     let (is_translated, has_address) = (host.find(source).is_none(), host.find(own).is_some());
     // A host with two lines would move back and forth.
     let is_new_router =
