@@ -83,12 +83,9 @@ pub(super) fn set(
         }
     }
     if !can_rewrite_headers() {
-        let bridges = links::list(&mut namespace.socket, InfoKind::Bridge)?;
-        requests.extend(
-            bridges
-                .iter()
-                .map(|it| set_promiscuous(it.index, paths.is_some())),
-        );
+        for bridge in links::list(&mut namespace.socket, InfoKind::Bridge)? {
+            requests.push(set_promiscuous(bridge.index, paths.is_some()));
+        }
     }
     namespace.socket.request_all(requests)?;
     let set_tables = || match paths {
@@ -152,10 +149,8 @@ fn from_outside(paths: &ReturnPaths) -> impl Iterator<Item = (&'static str, Stri
             true => vec![uplinks[1], "fe80::/10", "::"],
         };
         let inside = inside.into_iter().map(|it| format!(" {ip} saddr != {it}"));
-        (
-            ip,
-            format!("{ip} saddr != {subnet}{}", inside.collect::<String>()),
-        )
+        let inside: String = inside.collect();
+        (ip, format!("{ip} saddr != {subnet}{inside}"))
     })
 }
 
@@ -258,10 +253,8 @@ fn note_earlier_connections(
 ) -> Result<(), RequestError> {
     let bridge = bridge_name(paths.vni);
     let rules = from_outside(paths).map(|(ip, outside)| {
-        format!(
-            "iifname \"{bridge}\" {outside} add @earlier-{ip} {{ {} }}",
-            connection(ip)
-        )
+        let key = connection(ip);
+        format!("iifname \"{bridge}\" {outside} add @earlier-{ip} {{ {key} }}")
     });
     routing_table(paths, marks)
         .chain("noting", "filter hook prerouting priority raw", rules)
@@ -273,14 +266,8 @@ fn note_earlier_connections(
         .filter(|it| !is_inside(it.source) && is_inside(it.destination.ip()));
     let elements = outside.map(|it| {
         let (ip, to) = (header(it.source), it.destination);
-        let key = format!(
-            "{} . {} . {} . {} . {}",
-            it.protocol,
-            it.source,
-            it.source_port,
-            to.ip(),
-            to.port()
-        );
+        let from = format!("{} . {}", it.source, it.source_port);
+        let key = format!("{} . {from} . {} . {}", it.protocol, to.ip(), to.port());
         format!("add element inet {TABLE} earlier-{ip} {{ {key} }}\n")
     });
     nft::apply(None, &elements.collect::<String>())

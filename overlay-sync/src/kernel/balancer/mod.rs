@@ -121,11 +121,7 @@ impl KernelBalancer {
     /// Removes our rules and links on the host, for all networks.
     pub fn clear_host(&mut self) -> Result<(), KernelError> {
         let cleared = self.uplinks.clear_host(&mut self.host);
-        cleared.map_err(|error| KernelError::Refused {
-            operation: "remove the rules of published ports".to_owned(),
-            reason: error.to_string(),
-            errno: error.errno,
-        })
+        cleared.map_err(|error| refused("remove the rules of published ports".to_owned(), &error))
     }
 
     /// Opens the namespace of a network. Returns false if it does not exist.
@@ -150,11 +146,8 @@ impl KernelBalancer {
         operation: &str,
         work: impl FnOnce(&mut Self, &mut OpenNamespace) -> Result<T, RequestError>,
     ) -> Result<T, KernelError> {
-        let to_error = |error: RequestError| KernelError::Refused {
-            operation: format!("{operation} of network {network}"),
-            reason: error.to_string(),
-            errno: error.errno,
-        };
+        let to_error =
+            |error: RequestError| refused(format!("{operation} of network {network}"), &error);
         self.open_namespace(network)
             .map_err(|error| to_error(error.into()))?;
         let Some(mut namespace) = self.in_use.remove(network) else {
@@ -281,32 +274,17 @@ impl KernelBalancer {
         resets::provoke(namespace.file(), &change.ended, &cut);
         self.fingerprints.remove(&namespace.id);
         let failed: BTreeSet<usize> = failures.iter().map(|(at, _)| *at).collect();
-        let served = ops.iter().enumerate().filter_map(|(at, op)| {
-            let ServiceOp::Set(Frontend::Published(port), service) = op else {
-                return None;
-            };
-            service
-                .targets
-                .values()
-                .any(|it| *it > 0)
-                .then_some((at, *port))
+        let (positions, ports) = select_ports(ops, |at, op| {
+            !failed.contains(&at)
+                && matches!(op, ServiceOp::Set(_, it) if it.targets.values().any(|it| *it > 0))
         });
-        let (positions, ports): (Vec<_>, Vec<_>) =
-            served.filter(|(at, _)| !failed.contains(at)).unzip();
         if let Err(error) = self
             .uplinks
             .take_over(&mut self.host, (network, namespace), &ports)
         {
             failures.extend(positions.into_iter().map(|at| (at, error.clone())));
         }
-        let withdrawn = ops.iter().enumerate();
-        let withdrawn = withdrawn.filter_map(|(at, op)| {
-            let ServiceOp::Remove(Frontend::Published(port)) = op else {
-                return None;
-            };
-            Some((at, *port))
-        });
-        let (positions, ports): (Vec<_>, Vec<_>) = withdrawn.unzip();
+        let (positions, ports) = select_ports(ops, |_, op| matches!(op, ServiceOp::Remove(_)));
         if !ports.is_empty()
             && let Err(error) = self
                 .uplinks
@@ -329,14 +307,7 @@ impl KernelBalancer {
     ) -> Result<Vec<(usize, RequestError)>, RequestError> {
         let is_early = |op: &ServiceOp| matches!(op, ServiceOp::AddAddress(..));
         let mut failures = change_addresses(namespace, network, ops, is_early)?;
-        let published = ops.iter().enumerate();
-        let published = published.filter_map(|(at, op)| {
-            let ServiceOp::Set(Frontend::Published(port), _) = op else {
-                return None;
-            };
-            Some((at, *port))
-        });
-        let (positions, ports): (Vec<_>, Vec<_>) = published.unzip();
+        let (positions, ports) = select_ports(ops, |_, op| matches!(op, ServiceOp::Set(..)));
         if !ports.is_empty() {
             let failed = self
                 .uplinks
@@ -411,16 +382,11 @@ impl Balancer for KernelBalancer {
         match outcome {
             Ok(_) if !is_there => all(&KernelError::NoNamespace(network.clone())),
             Ok(failures) => {
-                let failures = failures.into_iter();
                 let failure = |(index, error): (usize, RequestError)| OpFailure {
                     index,
-                    error: KernelError::Refused {
-                        operation: format!("{} of network {network}", ops[index]),
-                        reason: error.to_string(),
-                        errno: error.errno,
-                    },
+                    error: refused(format!("{} of network {network}", ops[index]), &error),
                 };
-                failures.map(failure).collect()
+                failures.into_iter().map(failure).collect()
             }
             Err(error) => all(&error),
         }
@@ -449,11 +415,8 @@ impl Balancer for KernelBalancer {
             balancer.source_nat.remove(&namespace.id);
             let (selector, other_selector) =
                 (balancer.selector.table(), balancer.other_selector.table());
-            nft::remove(
-                Some(namespace.file()),
-                INET,
-                &[selector, other_selector, source_nat::TABLE, ranges::TABLE],
-            )?;
+            let tables = [selector, other_selector, source_nat::TABLE, ranges::TABLE];
+            nft::remove(Some(namespace.file()), INET, &tables)?;
             balancer.cleared.insert(namespace.id);
             let leftovers = addresses(namespace, network)?.into_iter();
             let leftovers = leftovers.flat_map(|(vni, ips)| {
@@ -507,5 +470,30 @@ impl Balancer for KernelBalancer {
         let found = self.selector.fingerprint(namespace.file())?;
         let before = self.fingerprints.insert(namespace.id, found);
         Some(before.is_some_and(|before| before != found))
+    }
+}
+
+/// The positions and ports of the selected operations that set or remove a published port.
+fn select_ports(
+    ops: &[ServiceOp],
+    is_selected: impl Fn(usize, &ServiceOp) -> bool,
+) -> (Vec<usize>, Vec<Published>) {
+    let selected = ops.iter().enumerate().filter_map(|(at, op)| {
+        let (ServiceOp::Set(Frontend::Published(port), _)
+        | ServiceOp::Remove(Frontend::Published(port))) = op
+        else {
+            return None;
+        };
+        is_selected(at, op).then_some((at, *port))
+    });
+    selected.unzip()
+}
+
+/// Unlike `kernel_error`, this does not take `EXFULL` for a full bridge.
+fn refused(operation: String, error: &RequestError) -> KernelError {
+    KernelError::Refused {
+        operation,
+        reason: error.to_string(),
+        errno: error.errno,
     }
 }

@@ -113,25 +113,16 @@ impl Ranges {
     /// Returns true if a range leads a port to a target.
     fn serves(&self, (frontend, target): (Frontend, Target)) -> bool {
         self.covering(frontend).is_some_and(|(first, range)| {
-            frontend
-                == Frontend::Published(Published {
-                    port: target.port,
-                    ..first
-                })
-                && range.service.targets.contains_key(&Target {
-                    port: first.port,
-                    ..target
-                })
+            let (ip, port) = (target.ip, first.port);
+            frontend == with_port(first, target.port)
+                && range.service.targets.contains_key(&Target { ip, port })
         })
     }
 
     fn elements(&self) -> BTreeMap<(Published, IpAddr), u32> {
         let each = self.0.iter().flat_map(|(first, range)| {
-            range
-                .service
-                .targets
-                .iter()
-                .map(|(target, weight)| ((*first, target.ip), *weight))
+            let targets = range.service.targets.iter();
+            targets.map(|(target, weight)| ((*first, target.ip), *weight))
         });
         each.collect()
     }
@@ -305,9 +296,8 @@ impl Change {
             .0
             .iter()
             .filter(|(first, it)| it.has_targets() && !was_open(*first, it.last));
-        let opened = opened.flat_map(|(first, it)| {
-            (first.port..=it.last).map(|port| Frontend::Published(Published { port, ..*first }))
-        });
+        let opened = opened
+            .flat_map(|(first, it)| (first.port..=it.last).map(|port| with_port(*first, port)));
         let ended = Vec::from_iter(self.ended.iter().copied());
         let opened = BTreeSet::from_iter(opened);
         match ended.is_empty() && opened.is_empty() {
@@ -323,12 +313,12 @@ fn paths(
     ports: impl Iterator<Item = u16>,
     ip: IpAddr,
 ) -> impl Iterator<Item = (Frontend, Target)> {
-    ports.map(move |port| {
-        (
-            Frontend::Published(Published { port, ..first }),
-            Target { ip, port },
-        )
-    })
+    ports.map(move |port| (with_port(first, port), Target { ip, port }))
+}
+
+/// The frontend of `port` in the range that starts at `first`.
+fn with_port(first: Published, port: u16) -> Frontend {
+    Frontend::Published(Published { port, ..first })
 }
 
 /// Parses a name such as `rr-4-udp-50000-60000`.

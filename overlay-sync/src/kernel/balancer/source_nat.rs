@@ -158,10 +158,8 @@ fn frontend_change(verb: &str, ip: IpAddr) -> String {
 }
 
 fn guard(ip: IpAddr) -> String {
-    format!(
-        "add element inet {TABLE} {} {{ {ip} }}\n",
-        set_for("guarded", ip)
-    )
+    let set = set_for("guarded", ip);
+    format!("add element inet {TABLE} {set} {{ {ip} }}\n")
 }
 
 fn source_changes(held: &BTreeMap<IpNet, IpAddr>, wanted: &BTreeMap<IpNet, IpAddr>) -> String {

@@ -16,7 +16,7 @@ use crate::kernel::firewall::ingress::{Forward, Ingress, are_host_settings_right
 use crate::kernel::firewall::{can_rewrite_headers, ports};
 use crate::kernel::host::reserved::{self, ReservedPort};
 use crate::kernel::host::uplink::{NAMESPACE_END, UplinkNumber, list_uplinks};
-use crate::kernel::overlay::devices::OpenNamespace;
+use crate::kernel::overlay::devices::{NO_IPV6, OpenNamespace};
 use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::{addresses, netns};
@@ -149,12 +149,8 @@ impl Uplinks {
             return Ok(());
         }
         self.pass_subnets(network, number);
-        create_link(
-            host,
-            namespace,
-            number,
-            self.has_v6(number) || taken.keys().any(|it| it.is_v6),
-        )?;
+        let has_v6 = self.has_v6(number) || taken.keys().any(|it| it.is_v6);
+        create_link(host, namespace, number, has_v6)?;
         self.rules.redirect(&taken)?;
         for (port, forward) in taken {
             self.reserved.entry(port).and_modify(|it| it.0 = forward);
@@ -262,9 +258,7 @@ impl Uplinks {
         self.rules.subnets.remove(&number);
         self.rules.withdraw(number, |_| true)?;
         self.reserved.retain(|_, (it, _)| it.link != number);
-        if let Some(link) = links::get_named(host, &number.name())? {
-            host.request(links::remove(link.index))?;
-        }
+        links::remove_named(host, &number.name())?;
         self.numbers.remove(network);
         match list_uplinks(host)?.is_empty() {
             true => Ingress::remove(),
@@ -291,10 +285,8 @@ impl Uplinks {
         if let Some(number) = self.number((network, namespace))? {
             return Ok(number);
         }
-        if let Some(link) = links::get_named(&mut namespace.socket, NAMESPACE_END)? {
-            // It has lost its addresses.
-            namespace.socket.request(links::remove(link.index))?;
-        }
+        // A link that is still there has lost its addresses.
+        links::remove_named(&mut namespace.socket, NAMESPACE_END)?;
         let links = list_uplinks(host)?;
         let existing = links
             .iter()
@@ -415,14 +407,8 @@ fn configure_end(socket: &mut Socket, name: &str, ips: &[IpAddr]) -> Result<Link
         .ok_or_else(|| RequestError::custom("link was removed externally while it was created"))?;
     socket.request(links::set_up(link.index, Vec::new()))?;
     for ip in ips {
-        let mut add = addresses::add_address(link.index, with_prefix(*ip));
-        add.ignored_errors = &[
-            Errno::EXIST,
-            Errno::AFNOSUPPORT,
-            Errno::OPNOTSUPP,
-            Errno::ACCESS,
-        ];
-        socket.request(add)?;
+        let add = addresses::add_address(link.index, with_prefix(*ip));
+        socket.request(add.ignoring(NO_IPV6))?;
     }
     Ok(link)
 }

@@ -188,10 +188,8 @@ fn local_addrs(answer: &[u8]) -> Option<Vec<SocketAddr>> {
     let is_dual = has((INET_DIAG_SKV6ONLY, &[0]))?;
     let ipv4 = (is_dual && ip.is_unspecified()).then(|| IpAddr::from([0; 4]));
     let all = [ip.to_canonical()].into_iter().chain(ipv4);
-    Some(
-        all.map(|ip| (ip, u16::from_be_bytes([high, low])).into())
-            .collect(),
-    )
+    let port = u16::from_be_bytes([high, low]);
+    Some(all.map(|ip| (ip, port).into()).collect())
 }
 
 /// Reads the UDP sockets of the calling thread's namespace from `/proc`. One at `::` counts for IPv4, too.
@@ -214,11 +212,8 @@ fn udp_listeners(family: u8) -> io::Result<Vec<SocketAddr>> {
         let ip = parse_ip(&bytes)?.to_canonical();
         let port = u16::from_str_radix(port, 16).ok()?;
         let ipv4 = ip.is_unspecified().then(|| IpAddr::from([0; 4]));
-        Some(
-            [ip].into_iter()
-                .chain(ipv4)
-                .map(move |ip| (ip, port).into()),
-        )
+        let all = [ip].into_iter().chain(ipv4);
+        Some(all.map(move |ip| (ip, port).into()))
     };
     Ok(text.lines().filter_map(parse).flatten().collect())
 }
@@ -307,11 +302,8 @@ fn set_udp_table(link: u32, addresses: &[(IpNet, IpAddr)]) -> Result<(), Request
         Socket::open()?.request_all(rules.map(|it| it.add()))?;
         with_nat.set()?;
     }
-    match elements((&name, "full"), |key, _| {
-        key.first_chunk().copied().map(u16::from_be_bytes)
-    })?
-    .first()
-    {
+    let parse = |key: &[u8], _: &[u8]| key.first_chunk().copied().map(u16::from_be_bytes);
+    match elements((&name, "full"), parse)?.first() {
         Some(port) => Err(RequestError::custom(&format!(
             "port {port}/udp has over two million clients in two minutes, and further ones get no reply"
         ))),

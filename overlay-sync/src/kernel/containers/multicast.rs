@@ -8,11 +8,11 @@ use std::{fs, io};
 
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::InfoKind;
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
 use super::namespace::Namespace;
@@ -95,10 +95,8 @@ fn memberships(v4: &str, v6: &str) -> BTreeSet<(IpAddr, u32)> {
     found.extend(v6.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
         let (link, group) = (words.next()?.parse::<u32>().ok()?, words.nth(1)?);
-        Some((
-            IpAddr::V6(Ipv6Addr::from(u128::from_str_radix(group, 16).ok()?)),
-            link,
-        ))
+        let group = Ipv6Addr::from(u128::from_str_radix(group, 16).ok()?);
+        Some((IpAddr::V6(group), link))
     }));
     found
 }
@@ -125,13 +123,10 @@ fn only_on(link: u32, all: &BTreeSet<(IpAddr, u32)>) -> Option<IpAddr> {
 fn request(group: IpNet, link: Option<u32>) -> Request {
     let mut route = RouteMessage::default();
     let header = &mut route.header;
-    (header.address_family, header.table, header.kind) = match group {
-        IpNet::V4(_) => (
-            AddressFamily::Inet,
-            RouteHeader::RT_TABLE_MAIN,
-            RouteType::Unicast,
-        ),
-        IpNet::V6(_) => (AddressFamily::Inet6, LOCAL_TABLE, RouteType::Multicast),
+    header.address_family = addresses::family(group.addr().is_ipv6());
+    (header.table, header.kind) = match group {
+        IpNet::V4(_) => (RouteHeader::RT_TABLE_MAIN, RouteType::Unicast),
+        IpNet::V6(_) => (LOCAL_TABLE, RouteType::Multicast),
     };
     (header.protocol, header.scope) = (RouteProtocol::Static, RouteScope::Link);
     header.destination_prefix_length = group.prefix_len();

@@ -321,11 +321,7 @@ impl Namespace {
 
     /// Removes a port and the interface of its container. Does nothing if it does not exist.
     pub fn disconnect(&mut self, port: &str) -> Result<(), KernelError> {
-        let found = links::get_named(&mut self.socket, port);
-        let removed = found.and_then(|found| match found {
-            Some(link) => self.socket.request(links::remove(link.index)),
-            None => Ok(()),
-        });
+        let removed = links::remove_named(&mut self.socket, port);
         removed.map_err(|error| kernel_error(format!("remove link {port}"), error))
     }
 }

@@ -29,7 +29,7 @@ use crate::vni::Vni;
 const IPV6_MTU_MIN: u32 = 1_280;
 
 /// Errors for IPv6 settings and link-local addresses if the kernel has no IPv6 or has set them already.
-const NO_IPV6: &[Errno] = &[
+pub(in crate::kernel) const NO_IPV6: &[Errno] = &[
     Errno::AFNOSUPPORT,
     Errno::OPNOTSUPP,
     Errno::ACCESS,
@@ -169,10 +169,7 @@ impl OpenNamespace {
     ) -> Result<Vec<Link>, RequestError> {
         let bridges = self.bridges(network)?;
         let mut links = links::list(&mut self.socket, InfoKind::Veth)?;
-        links.retain(|link| {
-            let mut bridges = bridges.values();
-            bridges.any(|bridge| bridge.index == link.master)
-        });
+        links.retain(|link| bridges.values().any(|bridge| bridge.index == link.master));
         Ok(links)
     }
 
@@ -270,10 +267,7 @@ impl OpenNamespace {
         let own = addresses::link_local(&Mac::of_bridge(device.vni, device.local).bytes());
         let old = bridge.link_local_address();
         let old = old.filter(|old| Some(*old) != own && has(old));
-        let mut requests: Vec<_> = old
-            .map(|old| addresses::remove_address(index, old))
-            .into_iter()
-            .collect();
+        let mut requests = Vec::from_iter(old.map(|old| addresses::remove_address(index, old)));
         if let Some(missing) = own.filter(|own| !has(own) && device.mtu >= IPV6_MTU_MIN) {
             requests.push(addresses::add_address(index, missing).ignoring(NO_IPV6));
         }
@@ -402,13 +396,11 @@ fn is_host_address(net: &IpNet) -> bool {
 
 /// Replaces "file exists" by an error that names the conflicting link.
 fn name_conflict(error: RequestError, name: &str) -> DeviceError {
-    let is_taken = error.is(Errno::EXIST);
-    let own = || {
-        RequestError::custom(&format!(
-            "link {name} exists and was not created by networkdb"
-        ))
-    };
-    DeviceError::Refused(if is_taken { own() } else { error })
+    if !error.is(Errno::EXIST) {
+        return DeviceError::Refused(error);
+    }
+    let text = format!("link {name} exists and was not created by networkdb");
+    DeviceError::Refused(RequestError::custom(&text))
 }
 
 fn removed_meanwhile() -> RequestError {

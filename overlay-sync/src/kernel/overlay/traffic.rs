@@ -68,16 +68,11 @@ impl TrafficReader {
 fn packets_of_ports(counters: &str) -> Option<Vec<u64>> {
     let lines = counters.lines().skip(2).map(str::trim_start);
     let ports = lines.filter(|it| !it.starts_with("vxlan") && !it.starts_with("br"));
-    ports
-        .map(|it| {
-            it.split_once(':')?
-                .1
-                .split_whitespace()
-                .nth(1)?
-                .parse()
-                .ok()
-        })
-        .collect()
+    let packets = ports.map(|line| {
+        let (_, numbers) = line.split_once(':')?;
+        numbers.split_whitespace().nth(1)?.parse().ok()
+    });
+    packets.collect()
 }
 
 #[cfg(test)]

@@ -103,7 +103,7 @@ pub(crate) fn route_query(ip: IpAddr) -> RouteMessage {
 }
 
 /// Returns the address family of an IP version.
-pub(super) fn family(is_v6: bool) -> AddressFamily {
+pub(crate) fn family(is_v6: bool) -> AddressFamily {
     match is_v6 {
         false => AddressFamily::Inet,
         true => AddressFamily::Inet6,

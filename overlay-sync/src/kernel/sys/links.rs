@@ -386,10 +386,7 @@ pub(crate) fn create_vxlan(device: &Device, namespace: BorrowedFd<'_>) -> Reques
         LinkAttribute::IfName(vxlan_name(device.vni)),
         LinkAttribute::Mtu(device.mtu),
         LinkAttribute::NetNsFd(namespace.as_raw_fd()),
-        LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Vxlan),
-            LinkInfo::Data(InfoData::Vxlan(info)),
-        ]),
+        link_info(InfoKind::Vxlan, InfoData::Vxlan(info)),
     ];
     create(attributes)
 }
@@ -445,10 +442,7 @@ fn bridge_options(mut options: Vec<InfoBridge>) -> LinkAttribute {
         // No multicast querier exists in the segment.
         InfoBridge::MulticastSnooping(false),
     ]);
-    LinkAttribute::LinkInfo(vec![
-        LinkInfo::Kind(InfoKind::Bridge),
-        LinkInfo::Data(InfoData::Bridge(options)),
-    ])
+    link_info(InfoKind::Bridge, InfoData::Bridge(options))
 }
 
 /// Makes a link a port of a bridge. Same as `ip link set DEV master BRIDGE`.
@@ -494,10 +488,7 @@ pub(crate) fn connect_container(port: &str, bridge: &Link, end: &ContainerEnd<'_
         LinkAttribute::IfName(port.to_owned()),
         LinkAttribute::Mtu(bridge.mtu),
         LinkAttribute::Controller(bridge.index),
-        LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Veth),
-            LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
-        ]),
+        link_info(InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer))),
     ];
     let message = RouteNetlinkMessage::NewLink(message);
     Request::new(message, NLM_F_CREATE | NLM_F_EXCL)
@@ -531,10 +522,7 @@ pub(crate) fn create_veth(name: &str, peer: &str, namespace: BorrowedFd<'_>) -> 
     ];
     create(vec![
         LinkAttribute::IfName(name.to_owned()),
-        LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Veth),
-            LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(other))),
-        ]),
+        link_info(InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(other))),
     ])
 }
 
@@ -582,6 +570,16 @@ pub(crate) fn move_to(index: u32, name: &str, namespace: BorrowedFd<'_>) -> Requ
 /// Removes a link. Same as `ip link del DEV`.
 pub(crate) fn remove(index: u32) -> Request {
     Request::new(RouteNetlinkMessage::DelLink(message(index, [])), 0).ignoring(&[Errno::NODEV])
+}
+
+/// Removes the link called `name`, if there is one.
+pub(crate) fn remove_named(socket: &mut Socket, name: &str) -> Result<(), RequestError> {
+    get_named(socket, name)?.map_or(Ok(()), |link| socket.request(remove(link.index)))
+}
+
+/// The attribute that gives a new link its kind and the options of that kind.
+fn link_info(kind: InfoKind, data: InfoData) -> LinkAttribute {
+    LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind), LinkInfo::Data(data)])
 }
 
 #[cfg(test)]

@@ -111,11 +111,8 @@ pub(crate) fn rules(socket: &mut Socket) -> Result<BTreeSet<Rule>, RequestError>
 pub(crate) fn set_default_route(link: u32, gateway: IpAddr, table: u32, metric: u32) -> Request {
     let mut request = addresses::default_route(link, gateway);
     if let RouteNetlinkMessage::NewRoute(route) = &mut request.message {
-        let more = [
-            RouteAttribute::Table(table),
-            RouteAttribute::Priority(metric),
-        ];
-        route.attributes.extend(more);
+        route.attributes.push(RouteAttribute::Table(table));
+        route.attributes.push(RouteAttribute::Priority(metric));
     }
     request.flags = NLM_F_CREATE | NLM_F_REPLACE;
     request

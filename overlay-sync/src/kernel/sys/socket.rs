@@ -218,9 +218,9 @@ impl Socket {
     }
 
     /// Sends all requests, and returns the first error.
-    pub(crate) fn request_all(
+    pub(crate) fn request_all<M: NetlinkSerializable>(
         &mut self,
-        requests: impl IntoIterator<Item = Request>,
+        requests: impl IntoIterator<Item = Request<M>>,
     ) -> Result<(), RequestError> {
         let mut first = None;
         self.batch(requests, |_, error| {

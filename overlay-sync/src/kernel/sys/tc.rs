@@ -131,14 +131,9 @@ impl Program {
             .map_err(|_| RequestError::custom("the filter is too long"))?;
         let (mut code, mut options) = (Vec::new(), Vec::new());
         for (operation, otherwise, constant) in self.0 {
-            code.extend(
-                [
-                    &operation.to_ne_bytes()[..],
-                    &[0, otherwise],
-                    &constant.to_ne_bytes(),
-                ]
-                .concat(),
-            );
+            code.extend(operation.to_ne_bytes());
+            code.extend([0, otherwise]);
+            code.extend(constant.to_ne_bytes());
         }
         push_attribute(&mut options, BPF_OPS_LEN, &count.to_ne_bytes());
         push_attribute(&mut options, BPF_OPS, &code);
@@ -215,12 +210,5 @@ pub(crate) fn message(kind: u16, header: [u32; 4], attributes: &[(u16, &[u8])]) 
 }
 
 pub(crate) fn send(socket: &mut Socket, message: Raw, flags: u16) -> Result<(), RequestError> {
-    let request = Request {
-        message,
-        flags,
-        ignored_errors: &[],
-    };
-    let mut outcome = Ok(());
-    socket.batch([request], |_, error| outcome = Err(error));
-    outcome
+    socket.request_all([Request::new(message, flags)])
 }

@@ -111,10 +111,8 @@ impl<'a> Changes<'a> {
     fn remove(&mut self, at: usize, frontend: Frontend, index: Option<u32>, family: Family) {
         if let Some(index) = index {
             let key = key_of(frontend, index, self.uplink);
-            self.push_request(
-                Some(at),
-                message::for_service(family, Command::DeleteService, key),
-            );
+            let message = message::for_service(family, Command::DeleteService, key);
+            self.push_request(Some(at), message);
         }
     }
 
@@ -140,10 +138,8 @@ impl<'a> Changes<'a> {
             Some(_) => Some(Command::SetService),
         };
         if let Some(command) = command {
-            self.push_request(
-                Some(at),
-                message::with_settings(family, command, key, &settings),
-            );
+            let message = message::with_settings(family, command, key, &settings);
+            self.push_request(Some(at), message);
         }
         let held = match services.contains_key(&key) {
             true => ipvs.destinations(key)?,

@@ -158,11 +158,8 @@ pub(super) fn with_settings(
     let flags = flags_of(scheduler).to_ne_bytes();
     let all = u32::MAX.to_ne_bytes();
     push_attribute(&mut value, service::FLAGS, &[flags, all].concat());
-    push_attribute(
-        &mut value,
-        service::TIMEOUT,
-        &timeout(settings).to_ne_bytes(),
-    );
+    let seconds = timeout(settings);
+    push_attribute(&mut value, service::TIMEOUT, &seconds.to_ne_bytes());
     // Mask for the whole client address. For IPv6 it is a prefix length.
     let mask = if key.is_v6() { 128 } else { u32::MAX };
     push_attribute(&mut value, service::NETMASK, &mask.to_ne_bytes());
