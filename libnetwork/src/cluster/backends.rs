@@ -89,12 +89,9 @@ fn by_address(troubles: impl Iterator<Item = Trouble>) -> Troubles {
     let mut all = Troubles::new();
     for trouble in troubles {
         for key in &trouble.services {
-            all.extend(
-                trouble
-                    .addresses
-                    .iter()
-                    .map(|ip| ((key.clone(), *ip), trouble.clone())),
-            );
+            for ip in &trouble.addresses {
+                all.insert((key.clone(), *ip), trouble.clone());
+            }
         }
     }
     all

@@ -80,11 +80,8 @@ impl Definitions {
         let own = self.node.advertised_addr().ip();
         let services = super::services(&self.node);
         let (mut defined, _) = for_balancer(&services, &self.troubles(), (&Rivals::default(), own));
-        Surveyor::default().assign(
-            (&self.membership.map(), self.node.id()),
-            &services,
-            &mut defined,
-        );
+        let map = self.membership.map();
+        Surveyor::default().assign((&map, self.node.id()), &services, &mut defined);
         defined
     }
 
@@ -95,21 +92,16 @@ impl Definitions {
         ports: &crate::services::Ports,
     ) -> Result<Vec<Listener>, BoxError> {
         let mut wanted: BTreeMap<HostPort, Vec<_>> = BTreeMap::new();
-        ports.published().for_each(|it| {
-            wanted
-                .entry(host_port(&it.config))
-                .or_default()
-                .push(it.addresses)
-        });
+        for port in ports.published() {
+            let subnets = wanted.entry(host_port(&port.config)).or_default();
+            subnets.push(port.addresses);
+        }
         let is_in_the_way = |(protocol, at): &Listener| {
             let mut all = wanted.get(&(*protocol, at.port())).into_iter().flatten();
             all.any(|it| at.ip().is_unspecified() || it.is_none_or(|it| it.contains(&at.ip())))
         };
-        Ok(listeners()
-            .await?
-            .into_iter()
-            .filter(is_in_the_way)
-            .collect())
+        let all = listeners().await?;
+        Ok(all.into_iter().filter(is_in_the_way).collect())
     }
 
     /// Passes the services of the cluster to the data path, now and after each change.
@@ -182,10 +174,8 @@ impl Definitions {
         let mut missing: BTreeSet<&Listener> = rivals.0.keys().collect();
         let stale = stored.iter().filter(|it| !missing.remove(&it.value));
         for entry in stale.collect::<Vec<_>>() {
-            error = error.or(delete(stored, entry.key.as_str())
-                .await
-                .err()
-                .map(|it| it.to_string()));
+            let deleted = delete(stored, entry.key.as_str()).await;
+            error = error.or(deleted.err().map(|it| it.to_string()));
         }
         for listener @ (protocol, at) in missing {
             let written = stored

@@ -125,11 +125,8 @@ impl Definitions {
 
     /// Returns the version and the time of a definition's tombstone.
     fn tombstone<T: Stored>(&self, key: &str) -> Option<(String, u64)> {
-        let records = self
-            .node
-            .store()
-            .network(&self.cluster)?
-            .table(&table_name(T::RECORDS))?;
+        let tables = self.node.store().network(&self.cluster)?;
+        let records = tables.table(&table_name(T::RECORDS))?;
         let version = records.inspect(key, |record: &RecordRef<'_>| record.version())?;
         version
             .tombstone
@@ -169,13 +166,9 @@ impl Definitions {
     ) -> Result<bool, WriteError> {
         let mut included = held.known();
         included.insert(change.id.clone());
+        let records = table(&self.node, T::RECORDS).unsynced();
         let is_written = self
-            .write_definition(
-                &table(&self.node, T::RECORDS).unsynced(),
-                held,
-                change.after.clone(),
-                &included,
-            )
+            .write_definition(&records, held, change.after.clone(), &included)
             .await?;
         if is_written {
             self.store_change(&held.key, change).await?;

@@ -52,10 +52,8 @@ impl Definitions {
         }
         self.membership.choose_encryption(is_on);
         self.write_setting().await?;
-        Ok(self
-            .membership
-            .publish_host(&self.node.status().await?)
-            .await?)
+        let status = self.node.status().await?;
+        Ok(self.membership.publish_host(&status).await?)
     }
 
     /// Writes the entry that the operator has requested, once this host has the tables of its cluster.

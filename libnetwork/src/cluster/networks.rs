@@ -160,10 +160,8 @@ impl Definitions {
     ) -> Result<Created<NetworkDefinition>, CreateError> {
         let swarm = SwarmNetwork::new(new.name.to_string())?;
         self.membership.attach().await?;
-        self.membership
-            .settled_hosts()
-            .await?
-            .require(Capability::Swarm)?;
+        let hosts = self.membership.settled_hosts().await?;
+        hosts.require(Capability::Swarm)?;
         let mut created = self
             .define_network(new, (options, Some(&swarm)), false)
             .await?;
@@ -371,10 +369,8 @@ impl Definitions {
                 Err(error) => NetworkId::new(id_or_name)
                     .ok()
                     .filter(|id| {
-                        !self
-                            .held::<NetworkDefinition>(id.as_str())
-                            .disputes()
-                            .is_empty()
+                        let held = self.held::<NetworkDefinition>(id.as_str());
+                        !held.disputes().is_empty()
                     })
                     .ok_or(error)?,
             };
@@ -385,10 +381,8 @@ impl Definitions {
             check_removal(&hosts, &names)?;
             let _changing = self.changing.lock().await;
             let held = self.held::<NetworkDefinition>(id.as_str());
-            if self
-                .commit(&held, &self.new_change(&held, Set::new(), None))
-                .await?
-            {
+            let removal = self.new_change(&held, Set::new(), None);
+            if self.commit(&held, &removal).await? {
                 return Ok(());
             }
         }

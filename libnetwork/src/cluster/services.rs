@@ -303,10 +303,8 @@ impl Definitions {
             self.check_ports(&changed, &before.all_ports())?;
             self.require_rules(&before, &changed).await?;
             let named = held.named(&before, &changed);
-            if self
-                .commit(&held, &self.new_change(&held, named, Some(changed)))
-                .await?
-            {
+            let change = self.new_change(&held, named, Some(changed));
+            if self.commit(&held, &change).await? {
                 return Ok(self.known_service(&key).ok_or_else(|| undefined(name))?);
             }
         }
@@ -324,10 +322,8 @@ impl Definitions {
                 return Err(undefined(name).into());
             }
             self.free_vip(held.merged().as_ref()).await?;
-            if self
-                .commit(&held, &self.new_change(&held, Set::new(), None))
-                .await?
-            {
+            let removal = self.new_change(&held, Set::new(), None);
+            if self.commit(&held, &removal).await? {
                 return Ok(());
             }
         }

@@ -276,10 +276,8 @@ impl Definitions {
                 Some((subnet, routes().find(|it| hides(subnet, **it, false))?))
             })?;
             let name = &network.name;
-            Some(
-                codes::bridge_hides_route(name, subnet, *route)
-                    .of(Subject::Network(name.to_string())),
-            )
+            let cause = codes::bridge_hides_route(name, subnet, *route);
+            Some(cause.of(Subject::Network(name.to_string())))
         };
         // The route of a plugin's network can be its own.
         let bridges = networks.iter().filter(|it| it.driver == "bridge");
@@ -334,10 +332,8 @@ impl Definitions {
         let is_inner = self.membership.is_inner();
         let mut kept = std::mem::take(known);
         let read = move || {
-            (
-                Local::read(vxlan, is_inner, &peers, &subnets, &mut kept),
-                kept,
-            )
+            let local = Local::read(vxlan, is_inner, &peers, &subnets, &mut kept);
+            (local, kept)
         };
         let (local, kept) = blocking(read).await;
         *known = kept;

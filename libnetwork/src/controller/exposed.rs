@@ -63,19 +63,11 @@ impl Controller {
     /// Reverses [`Controller::expose`]. Does nothing if the network is not exposed.
     #[doc(hidden)]
     pub async fn unexpose(&self, network: &NetworkId) -> Result<(), DetachError> {
-        for endpoint in self
-            .0
-            .endpoints
-            .filter(|it| it.is_exposed && it.network == *network)
-        {
+        let is_exposed = |it: &Endpoint| it.is_exposed && it.network == *network;
+        for endpoint in self.0.endpoints.filter(is_exposed) {
             let namespace = async {
-                self.0
-                    .driver_of(network)
-                    .await
-                    .ok()?
-                    .inner_gateway(network)
-                    .await
-                    .ok()?
+                let driver = self.0.driver_of(network).await.ok()?;
+                driver.inner_gateway(network).await.ok()?
             };
             let namespace = namespace.await;
             self.delete_endpoint(&endpoint).await?;
@@ -161,11 +153,8 @@ impl Host {
         let (network, endpoint) = (network.clone(), endpoint.clone());
         blocking(move || {
             exposed::configure(&endpoint.interface, &endpoint.addresses)?;
-            exposed::guard(
-                &namespace,
-                Some(&port_name(&endpoint.id)),
-                &endpoint.addresses,
-            )?;
+            let port = port_name(&endpoint.id);
+            exposed::guard(&namespace, Some(&port), &endpoint.addresses)?;
             let is_open = shim.text(&key).is_some();
             if renew || !is_open {
                 match exposed::open_name_server(&namespace, gateway) {

@@ -18,12 +18,11 @@ use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::record::EndpointRecord;
 use overlay_sync::shim::{Entry, Shim};
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::{AttachError, Controller, Endpoint, GATEWAY, Host, NAMES};
+use super::{AttachError, Controller, Endpoint, GATEWAY, Host, NAMES, digits};
 use crate::cluster::{self, Definitions, NearServices};
 use crate::dns::{self, EngineText, Projects, Scope, View, ZoneText};
 use crate::drivers::{Driver, Network, blocking, open};
@@ -187,8 +186,7 @@ impl Host {
             return;
         }
         let json = serde_json::to_string(&view).expect("texts are JSON");
-        let hash = Sha256::digest(&json);
-        let text: String = hash[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = digits(&json, 8);
         if held.as_ref() == Some(&text) {
             return;
         }
@@ -508,14 +506,11 @@ async fn follow(
         is_published &= !text.set(all, |it| dns::lines_at(&it.value, it.owner == *own), lines);
         drop(current);
         if !is_published {
-            let fault = host
-                .names
-                .publish(&network, text.lines())
-                .err()
-                .map(|error| {
-                    let name = network.name.to_string();
-                    codes::names_outdated(&name, error).of(Subject::Network(name))
-                });
+            let published = host.names.publish(&network, text.lines());
+            let fault = published.err().map(|error| {
+                let name = network.name.to_string();
+                codes::names_outdated(&name, error).of(Subject::Network(name))
+            });
             is_published = fault.is_none();
             host.faults
                 .set(NAMES, &format!("zone/{}", network.id), fault);

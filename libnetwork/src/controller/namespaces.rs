@@ -211,10 +211,8 @@ impl Namespaces for OfKernel {
         } = sender.clone();
         blocking(move || {
             let mut container = open_container(&endpoint)?;
-            let Some(group) = container
-                .group_on_way_out()
-                .map_err(|it| AttachError::Other(it.into()))?
-            else {
+            let group = container.group_on_way_out();
+            let Some(group) = group.map_err(|it| AttachError::Other(it.into()))? else {
                 return Ok(None);
             };
             let way_out = container.way_out().flatten();

@@ -136,10 +136,8 @@ impl Host {
             )));
         }
         // They may have the name or the address.
-        for ended in self
-            .endpoints
-            .filter(|it| it.network == network.id && it.plug.is_some())
-        {
+        let is_plugged = |it: &Endpoint| it.network == network.id && it.plug.is_some();
+        for ended in self.endpoints.filter(is_plugged) {
             if !self.is_running(&ended) {
                 self.delete_endpoint(&ended.id).await?;
             }

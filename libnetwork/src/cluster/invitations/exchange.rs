@@ -60,11 +60,8 @@ pub(super) struct Request {
 impl Fingerprint {
     #[must_use]
     pub fn of(public: &[u8; 32]) -> Self {
-        Self(
-            *Sha256::digest(public)
-                .first_chunk()
-                .expect("16 of 32 bytes"),
-        )
+        let hash = Sha256::digest(public);
+        Self(*hash.first_chunk().expect("16 of 32 bytes"))
     }
 }
 

@@ -133,10 +133,8 @@ impl Addresses {
     ) -> BTreeSet<(NetworkId, Key)> {
         let mut unneeded = self.balancer_endpoints();
         for (network, subnet) in needs.keys() {
-            unneeded.remove(&(
-                network.clone(),
-                record_key(self.host.db.id().name(), subnet),
-            ));
+            let key = record_key(self.host.db.id().name(), subnet);
+            unneeded.remove(&(network.clone(), key));
         }
         let mut done = Ok(());
         for (network, endpoint) in unneeded.intersection(before) {

@@ -255,12 +255,8 @@ pub(super) fn consent_rule(db: &NetworkDb) -> ConsentRule {
         let leases: Vec<Lease> = leases.collect();
         let vips =
             definition(&store, &network).map(|it| defined_vips(&store, &network, it.subnets));
-        match answer_with_vips(
-            &request,
-            (&leases, &vips.unwrap_or_default()),
-            &me,
-            &endpoints,
-        ) {
+        let vips = vips.unwrap_or_default();
+        match answer_with_vips(&request, (&leases, &vips), &me, &endpoints) {
             Ok(answer) => Decision::Accept(answer),
             Err(reason) => Decision::Reject(reason),
         }

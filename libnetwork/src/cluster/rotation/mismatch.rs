@@ -57,10 +57,8 @@ impl Keys {
         let refused = refused
             .iter()
             .filter(|it| it.is_key && it.silent_for < REFUSED_TIME);
-        let (ring, live) = (
-            self.active.lock().clone(),
-            LazyCell::new(|| self.db.cluster_peers()),
-        );
+        let ring = self.active.lock().clone();
+        let live = LazyCell::new(|| self.db.cluster_peers());
         let judged = refused.filter_map(|node| {
             let ring = ring.as_ref()?;
             let mut down = lives.down();

@@ -30,12 +30,8 @@ impl Controller {
             let opened = ciphers
                 .get_or_insert_with(|| Ciphers::of(db))
                 .open(&entry.key, &entry.value);
-            Some((
-                entry.key,
-                opened
-                    .filter(|(_, is_current)| *is_current)
-                    .map(|(it, _)| it),
-            ))
+            let listing = opened.and_then(|(it, is_current)| is_current.then_some(it));
+            Some((entry.key, listing))
         });
         found.collect()
     }

@@ -107,11 +107,9 @@ impl Host {
         // A change from now on needs another step.
         shared.memory.lock().unconfined.remove(&container);
         let confined = self.confine(endpoint).await;
-        shared
-            .memory
-            .lock()
-            .unconfined
-            .extend(confined.is_err().then_some(container));
+        if confined.is_err() {
+            shared.memory.lock().unconfined.insert(container);
+        }
         Ok(confined?)
     }
 
@@ -280,11 +278,8 @@ async fn change_service(
                 is_from_labels: true,
                 ..ServiceOptions::default()
             };
-            if definitions
-                .create_service_with(&new, &options)
-                .await?
-                .is_new
-            {
+            let created = definitions.create_service_with(&new, &options).await?;
+            if created.is_new {
                 info!(
                     service = key,
                     "service defined by the labels of a container"

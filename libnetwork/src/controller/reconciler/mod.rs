@@ -124,13 +124,15 @@ impl Shared {
         self.wake.notify_one();
     }
 
+    /// Returns whether the services are known and pass `test`.
+    fn has_services(&self, test: impl FnOnce(&Known) -> bool) -> bool {
+        let services = self.services.lock();
+        services.as_ref().is_some_and(|(known, _)| test(known))
+    }
+
     /// Returns true if services exist while the agent of a host does not answer, or if troubles remain from then.
     fn has_absent_hosts(&self) -> bool {
-        let has_services = self
-            .services
-            .lock()
-            .as_ref()
-            .is_some_and(|(it, _)| !it.by_key.is_empty());
+        let has_services = self.has_services(|it| !it.by_key.is_empty());
         let definitions = self.definitions.lock();
         definitions.as_ref().is_some_and(|it| {
             has_services && it.has_absent_hosts() || !it.observed.borrow().is_empty()
@@ -202,11 +204,9 @@ pub(super) async fn follow_driver(host: Arc<Host>, driver: Arc<dyn Driver>) {
             }
             for network in used {
                 let found = host.driver_of(&network).await;
-                own.extend(
-                    found
-                        .is_ok_and(|it| it.name() == driver.name())
-                        .then_some(network),
-                );
+                if found.is_ok_and(|it| it.name() == driver.name()) {
+                    own.push(network);
+                }
             }
             if change == Change::Anything {
                 own.iter()
@@ -320,11 +320,7 @@ impl Reconciler {
     /// Returns the time until the next tick. Among many hosts it is longer, unless some work is done only at every few ticks.
     fn until_tick(&self) -> Duration {
         let (host, shared) = (&self.controller.0, &self.controller.0.reconciler);
-        let has_ports = shared
-            .services
-            .lock()
-            .as_ref()
-            .is_some_and(|(it, _)| !it.published.is_empty());
+        let has_ports = shared.has_services(|it| !it.published.is_empty());
         let is_busy =
             has_ports || host.endpoints.len() > ENDPOINTS_PER_TICK || host.prune_name_faults();
         Pace::every(TICK).until_beat(&host.db, !is_busy)
@@ -446,11 +442,8 @@ impl Host {
         let network_of = |key: &str| NetworkId::new(key.split('/').next()?).ok();
         let mut used = BTreeSet::new();
         self.endpoints.each(|key, _| used.extend(network_of(key)));
-        used.extend(
-            self.held
-                .iter()
-                .filter_map(|it| network_of(it.key.as_str())),
-        );
+        let held = self.held.iter();
+        used.extend(held.filter_map(|it| network_of(it.key.as_str())));
         used.extend(self.networks.all().into_iter().map(|it| it.network.id));
         used
     }

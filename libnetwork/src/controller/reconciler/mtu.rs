@@ -96,10 +96,8 @@ impl Host {
         let done = match wanted.interface {
             _ if fitted.followed == Some(wanted.target()) => return Ok(()),
             Interface::Own(_) => {
-                self.driver_of(&endpoint.network)
-                    .await?
-                    .set_mtu(endpoint, wanted.mtu)
-                    .await
+                let driver = self.driver_of(&endpoint.network).await?;
+                driver.set_mtu(endpoint, wanted.mtu).await
             }
             Interface::OfDocker(_) => self.fit_docker(wanted, &mut fitted).await,
         };

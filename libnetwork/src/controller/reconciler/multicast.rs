@@ -74,10 +74,8 @@ impl Host {
             return true;
         };
         let own = self.endpoints.filter(|it| it.is_in(&container));
-        let Some(sender) = self
-            .senders(&definitions.known_networks(), &own)
-            .remove(&container)
-        else {
+        let networks = definitions.known_networks();
+        let Some(sender) = self.senders(&networks, &own).remove(&container) else {
             return true;
         };
         let routed = self.namespaces.route_multicast(&sender).await;

@@ -130,10 +130,8 @@ impl Seen {
             (true, true) => format!("does not listen on {port}, or only on its loopback address"),
             (true, false) => format!("does not listen on {port}, but on {}", open.join(", ")),
         };
-        Some((
-            (!is_lost).then(|| closed.into_iter().chain(listed).collect()),
-            cause,
-        ))
+        let ports = (!is_lost).then(|| closed.into_iter().chain(listed).collect());
+        Some((ports, cause))
     }
 }
 
@@ -148,13 +146,8 @@ pub(in crate::controller) async fn observe_unattended(
     let observed: Vec<_> = records
         .map(|(service, ip)| observe(place, service, ip))
         .collect();
-    iter(observed)
-        .buffered(PARALLEL)
-        .collect::<Vec<_>>()
-        .await
-        .into_iter()
-        .flatten()
-        .collect()
+    let troubles: Vec<_> = iter(observed).buffered(PARALLEL).collect().await;
+    troubles.into_iter().flatten().collect()
 }
 
 /// Knocks at the listed ports of a container of another host. Returns `None` if this host cannot.

@@ -164,12 +164,8 @@ impl Known {
 impl Census {
     /// Returns the running containers of a service, `None` if they are not known.
     fn of(&self, service: &ServiceDefinition) -> Option<&[Replica]> {
-        Some(
-            self.replicas
-                .get(&service.network)?
-                .get(&service.key())
-                .map_or(&[], Vec::as_slice),
-        )
+        let of_network = self.replicas.get(&service.network)?;
+        Some(of_network.get(&service.key()).map_or(&[], Vec::as_slice))
     }
 }
 
@@ -218,23 +214,15 @@ pub(in crate::controller) fn plan(
             continue;
         }
         if is_deserted(key) {
-            plan.report(
-                key,
-                "",
-                codes::service_without_containers(name, &network, service.all_ports()),
-                Duration::ZERO,
-            );
+            let cause = codes::service_without_containers(name, &network, service.all_ports());
+            plan.report(key, "", cause, Duration::ZERO);
         }
         if let Some(port) = known.lost.get(key) {
             let rival = &known.by_key[&known.owners[port]];
             let port = host_port_text(*port);
             let of = network_name(networks, &rival.network);
-            plan.report(
-                key,
-                "",
-                codes::service_port_taken(name, &network, port, &rival.name, of),
-                Duration::ZERO,
-            );
+            let cause = codes::service_port_taken(name, &network, port, &rival.name, of);
+            plan.report(key, "", cause, Duration::ZERO);
         }
         let replicas = census.of(service).unwrap_or_default();
         let mut ports = known.permanent[key].iter();
@@ -242,12 +230,8 @@ pub(in crate::controller) fn plan(
             ports.find_map(|it| Some((it, obstacle(key, it, replicas, &census.troubles)?)))
         {
             let port = host_port_text(host_port(&port.config));
-            plan.report(
-                key,
-                "",
-                codes::port_serves_nobody(port, name, &network, cause),
-                PATIENCE,
-            );
+            let cause = codes::port_serves_nobody(port, name, &network, cause);
+            plan.report(key, "", cause, PATIENCE);
         }
     }
     plan
@@ -373,14 +357,8 @@ impl Asking<'_> {
         let [network, of] =
             [&self.endpoint.network, &rival.network].map(|it| network_name(self.networks, it));
         let container = &self.endpoint.name;
-        let cause = codes::label_port_taken(
-            self.name,
-            network,
-            container,
-            host_port_text(port),
-            &rival.name,
-            of,
-        );
+        let port = host_port_text(port);
+        let cause = codes::label_port_taken(self.name, network, container, port, &rival.name, of);
         plan.report(key, container.as_str(), cause, Duration::ZERO);
     }
 
@@ -417,12 +395,8 @@ impl Asking<'_> {
             };
             let network = network_name(self.networks, &service.network);
             let container = &self.endpoint.name;
-            plan.report(
-                &key,
-                container.as_str(),
-                codes::label_ports_differ(self.name, network, container, wanted, others),
-                Duration::ZERO,
-            );
+            let cause = codes::label_ports_differ(self.name, network, container, wanted, others);
+            plan.report(&key, container.as_str(), cause, Duration::ZERO);
         }
     }
 
