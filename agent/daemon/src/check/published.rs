@@ -138,12 +138,8 @@ const ASK_HOST: &str = "for the cause, on that host run: networkdb status";
 impl Observed {
     /// Adds the steps that work, and returns the one that does not.
     fn judge(&self, steps: &mut Vec<CheckStep>) -> Result<(), Box<CheckStep>> {
-        let (
-            Target {
-                host, at, protocol, ..
-            },
-            service,
-        ) = (&self.target, &self.service);
+        let (host, at, protocol) = (&self.target.host, self.target.at, self.target.protocol);
+        let service = &self.service;
         let port = format!("port {}/{}", at.port(), protocol.name());
         let fail =
             |step, text: String, remedy: &str| Box::new(failed(step, text, Some(host), remedy));
@@ -164,16 +160,10 @@ impl Observed {
             format!("service {service} publishes {port}"),
         );
         let unknown = |error| {
-            CheckStep::new(
-                Step::Balancer,
-                Outcome::Unknown,
-                line(&format!("host {host} could not look: {error}")),
-            )
+            let text = line(&format!("host {host} could not look: {error}"));
+            Box::new(CheckStep::new(Step::Balancer, Outcome::Unknown, text))
         };
-        let state = self
-            .state
-            .as_ref()
-            .map_err(|error| Box::new(unknown(error)))?;
+        let state = self.state.as_ref().map_err(unknown)?;
         let mut users = state.users.iter().filter(|it| it.is_ipv6() == at.is_ipv6());
         if let Some(user) = users.find(|it| it.ip() == at.ip() || it.ip().is_unspecified()) {
             let text = format!("another program has {port} at {}", user.ip());

@@ -352,16 +352,12 @@ fn bad(reason: String) -> Refusal {
 
 /// Finds a container by its id, its name or the start of its id.
 fn find<'a>(all: &'a Containers, text: &str) -> Result<&'a Listing, Refusal> {
-    let matching =
-        |is_it: &dyn Fn(&Listing) -> bool| all.values().filter(|it| is_it(it)).collect::<Vec<_>>();
     let mut found = Vec::from_iter(all.get(text));
-    for is_it in [
-        &(|it: &Listing| it.name == text) as &dyn Fn(&Listing) -> bool,
-        &|it| it.id.starts_with(text),
-    ] {
-        if found.is_empty() {
-            found = matching(is_it);
-        }
+    if found.is_empty() {
+        found.extend(all.values().filter(|it| it.name == text));
+    }
+    if found.is_empty() {
+        found.extend(all.values().filter(|it| it.id.starts_with(text)));
     }
     let text = shorten(text, QUOTED_MAX);
     match found.as_slice() {

@@ -162,15 +162,11 @@ pub(super) fn event(
     }: &Event,
 ) -> Value {
     let mut attributes = container.labels.clone();
-    attributes.extend(
-        [("name", &container.name), ("image", &container.image)]
-            .map(|(name, it)| (name.to_owned(), it.clone())),
-    );
-    attributes.extend(
-        old_name
-            .as_ref()
-            .map(|it| ("oldName".to_owned(), format!("/{it}"))),
-    );
+    attributes.insert("name".to_owned(), container.name.clone());
+    attributes.insert("image".to_owned(), container.image.clone());
+    if let Some(old_name) = old_name {
+        attributes.insert("oldName".to_owned(), format!("/{old_name}"));
+    }
     json!({
         "Type": "container",
         "Action": action,

@@ -87,11 +87,8 @@ impl Discovery {
     /// Creates the directory of the sockets. Otherwise Docker would, as root, for a proxy that starts before its network has discovery.
     pub(crate) fn prepare(socket: Option<&Path>) {
         // An error returns when a network needs the directory.
-        drop(
-            DirBuilder::new()
-                .mode(0o700)
-                .create(Self::directory(socket)),
-        );
+        let dir = Self::directory(socket);
+        drop(DirBuilder::new().mode(0o700).create(dir));
     }
 
     fn directory(socket: Option<&Path>) -> PathBuf {

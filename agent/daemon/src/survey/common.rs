@@ -50,14 +50,9 @@ pub(super) fn causes(all: Vec<Reported<'_>>, cluster: &Cluster) -> Vec<ClusterFi
                 .entry((found.finding.kind, *about))
                 .or_default()
                 .insert(*by);
-            closed.extend(
-                found
-                    .place
-                    .ports
-                    .iter()
-                    .filter(|_| about == by)
-                    .map(|port| (*by, *port)),
-            );
+            if about == by {
+                closed.extend(found.place.ports.iter().map(|port| (*by, *port)));
+            }
         }
     }
     let suspects = all.iter().filter(|it| it.suspects_own_rule());

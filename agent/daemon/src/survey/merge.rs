@@ -168,13 +168,10 @@ fn host(
                 .filter_map(|Located { finding, place, .. }| {
                     let mut tunnel = BrokenTunnel::default();
                     (tunnel.to, tunnel.network) = (node_at(place.host?)?, place.network.clone()?);
-                    let is_small = finding.kind == Kind::Mtu;
-                    tunnel.state = if is_small {
-                        "mtu-mismatch"
-                    } else {
-                        "unreachable"
-                    }
-                    .to_owned();
+                    tunnel.state = match finding.kind == Kind::Mtu {
+                        true => "mtu-mismatch".to_owned(),
+                        false => "unreachable".to_owned(),
+                    };
                     Some(tunnel)
                 });
             host.broken_tunnels = broken.collect();
@@ -182,15 +179,10 @@ fn host(
         Err(reason) => {
             host.state = asked.state;
             (host.down_since, host.down_seconds) = answer.outage.unzip();
-            host.last_containers = answer
-                .last
-                .as_ref()
-                .map(|it| last_containers(it, &asked.node));
-            host.last_containers_omitted = answer
-                .last
-                .as_ref()
-                .map(|it| it.omitted)
-                .filter(|it| *it > 0);
+            if let Some(last) = &answer.last {
+                host.last_containers = Some(last_containers(last, &asked.node));
+                host.last_containers_omitted = Some(last.omitted).filter(|it| *it > 0);
+            }
             host.reason = Some(match asked.state {
                 HostState::Old => "it has not stated its version".to_owned(),
                 HostState::Up | HostState::Silent | HostState::Down => line(reason),

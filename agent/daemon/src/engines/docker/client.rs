@@ -84,9 +84,7 @@ impl Client {
             .is_none_or(|it| it.process != process || it.has_ended())
         {
             // The paths of bollard have no version, so each daemon answers in its own.
-            let api =
-                bollard::Docker::connect_with_unix(SOCKET, ANSWER_SECONDS, API_DEFAULT_VERSION);
-            let (api, changed) = (api.map_err(failure)?, Arc::clone(&self.changed));
+            let (api, changed) = (connect().map_err(failure)?, Arc::clone(&self.changed));
             let images = Images::new(api.clone(), self.image_labels, self.images.clone());
             *observer = Some(Observer::start(api, process, changed, images));
         }
@@ -223,10 +221,8 @@ impl Engine for Client {
 pub(super) async fn create(api: &bollard::Docker, request: &Value) -> Result<String, Error> {
     let (api, body) = (api.clone(), Bytes::from(request.to_string()));
     let api = api.with_request_modifier(move |request| request.map(|_| body_full(body.clone())));
-    Ok(api
-        .create_network(NetworkCreateRequest::default())
-        .await?
-        .id)
+    let created = api.create_network(NetworkCreateRequest::default()).await?;
+    Ok(created.id)
 }
 
 pub(super) fn failure(error: Error) -> EngineError {
@@ -234,4 +230,9 @@ pub(super) fn failure(error: Error) -> EngineError {
         return EngineError::Refused(message);
     }
     EngineError::NoAnswer(format!("{:#}", anyhow::Error::from(error)))
+}
+
+/// Returns a client of the socket of this host's Docker.
+pub(super) fn connect() -> Result<bollard::Docker, Error> {
+    bollard::Docker::connect_with_unix(SOCKET, ANSWER_SECONDS, API_DEFAULT_VERSION)
 }

@@ -122,12 +122,10 @@ pub(super) fn copy(network: &NetworkDefinition) -> Value {
         if let Some(range) = options.ranges.iter().find(|range| subnet.contains(*range)) {
             pool["IPRange"] = json!(range);
         }
-        for (name, ip) in options
-            .reserved
-            .iter()
-            .filter(|(_, ip)| subnet.contains(*ip))
-        {
-            pool["AuxiliaryAddresses"][name] = json!(ip);
+        for (name, ip) in &options.reserved {
+            if subnet.contains(ip) {
+                pool["AuxiliaryAddresses"][name] = json!(ip);
+            }
         }
         pool
     });
@@ -224,10 +222,8 @@ pub(super) fn listed(found: ContainerSummary) -> Container {
 
 /// Describes a container of the daemon `process`. Also returns true if it has a restart policy.
 pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Container, bool) {
-    let (state, settings) = (
-        found.state.unwrap_or_default(),
-        found.network_settings.unwrap_or_default(),
-    );
+    let state = found.state.unwrap_or_default();
+    let settings = found.network_settings.unwrap_or_default();
     let host = found.host_config.unwrap_or_default();
     let policy = host.restart_policy.and_then(|it| it.name);
     let has_policy = !matches!(
@@ -253,14 +249,10 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
     let is_well = matches!(container.health, None | Some(Health::Healthy));
     container.is_ready = container.is_running && is_well;
     let (config, details) = (found.config.unwrap_or_default(), &mut container.details);
-    (details.image, details.created) = (
-        config.image.unwrap_or_default(),
-        found.created.unwrap_or_default(),
-    );
-    (details.image_id, details.started) = (
-        found.image.unwrap_or_default(),
-        state.started_at.unwrap_or_default(),
-    );
+    details.image = config.image.unwrap_or_default();
+    details.created = found.created.unwrap_or_default();
+    details.image_id = found.image.unwrap_or_default();
+    details.started = state.started_at.unwrap_or_default();
     let is_id = |it: &String| it.len() == 64 && it.bytes().all(|it| it.is_ascii_hexdigit());
     let bindings = host.port_bindings.iter().flatten().flat_map(|it| it.1);
     let mut ports = bindings.flatten().map(|it| it.host_port.as_deref());

@@ -212,12 +212,8 @@ impl Docker {
             ..ListContainersOptions::default()
         };
         let mut listed = daemon.api.list_containers(Some(options)).await?.into_iter();
-        let found = listed.find(|it| {
-            it.names
-                .iter()
-                .flatten()
-                .any(|it| *it == format!("/{name}"))
-        });
+        let listed_name = format!("/{name}");
+        let found = listed.find(|it| it.names.iter().flatten().any(|it| *it == listed_name));
         let found = found.context("Docker does not list the container")?;
         let mut labels = found.labels.into_iter().flatten().collect();
         let image = [found.image_id, found.image].map(Option::unwrap_or_default);

@@ -113,24 +113,19 @@ impl Docker {
         let range = parse(&request.sub_pool).context("--ip-range")?;
         // `0.0.0.0/24` means any subnet of that size.
         let any = given.filter(|subnet| subnet.addr().is_unspecified());
+        let length = any.map(|it| it.prefix_len());
         let (subnet, is_chosen) = match given.filter(|_| any.is_none()) {
             Some(subnet) => (subnet, false),
-            None => (
-                self.free_subnet(request.v6, any.map(|it| it.prefix_len()))
-                    .await?,
-                true,
-            ),
+            None => (self.free_subnet(request.v6, length).await?, true),
         };
         let number = SysRng.try_next_u64()?;
-        self.ipam.new.lock().insert(
-            subnet,
-            NewPool {
-                number,
-                is_chosen,
-                is_any: any.is_some(),
-                range,
-            },
-        );
+        let pool = NewPool {
+            number,
+            is_chosen,
+            is_any: any.is_some(),
+            range,
+        };
+        self.ipam.new.lock().insert(subnet, pool);
         let new = Arc::clone(&self.ipam.new);
         tasks::spawn_request(async move {
             // Docker may end in between.

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use bollard::API_DEFAULT_VERSION;
 use bollard::errors::Error;
 use bollard::models::NetworkDisconnectRequest;
 use bollard::query_parameters::ListContainersOptionsBuilder;
@@ -20,14 +19,11 @@ use overlay_sync::program;
 use serde_json::Value;
 use tokio::net::UnixListener;
 
-use super::client::{create, failure};
+use super::client::{connect, create, failure};
 use super::{SOCKET, describe, listen, placeholders, plugin, process, swarm};
 use crate::engines::plugged;
 use crate::names::line;
 use crate::process::print_error;
-
-/// Longest wait for an answer of Docker, in seconds.
-const ANSWER_SECONDS: u64 = 30;
 
 /// Longest wait for an agent that is stopping.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
@@ -47,11 +43,7 @@ impl Leftovers {
         if !process::runs_here() {
             return Ok(None);
         }
-        let api = bollard::Docker::connect_with_unix(
-            process::SOCKET,
-            ANSWER_SECONDS,
-            API_DEFAULT_VERSION,
-        )?;
+        let api = connect()?;
         let all = api
             .list_networks(None)
             .await
@@ -62,17 +54,9 @@ impl Leftovers {
             .filter(|it| it.is_ours && !it.is_global);
         let (networks, mut users) = (Vec::from_iter(networks), Vec::new());
         for (at, network) in networks.iter().enumerate() {
-            let containers = api
-                .inspect_network(&network.id, None)
-                .await
-                .map_err(failure)?
-                .containers;
-            users.extend(
-                containers
-                    .into_iter()
-                    .flatten()
-                    .map(|(id, it)| (it.name.unwrap_or(id), at)),
-            );
+            let found = api.inspect_network(&network.id, None).await;
+            let containers = found.map_err(failure)?.containers.into_iter().flatten();
+            users.extend(containers.map(|(id, it)| (it.name.unwrap_or(id), at)));
         }
         users.sort();
         Ok(Some(Self {
@@ -102,15 +86,11 @@ impl Leftovers {
                 container: container.clone(),
                 force: Some(true),
             };
-            print_error(&line(
-                &match self.api.disconnect_network(id, request).await {
-                    Ok(()) => format!("container {container} is disconnected from network {name}"),
-                    Err(error) => format!(
-                        "container {container} stays in network {name}: {}",
-                        failure(error)
-                    ),
-                },
-            ));
+            let disconnected = self.api.disconnect_network(id, request).await;
+            print_error(&line(&match disconnected.map_err(failure) {
+                Ok(()) => format!("container {container} is disconnected from network {name}"),
+                Err(error) => format!("container {container} stays in network {name}: {error}"),
+            }));
         }
     }
 
@@ -119,12 +99,9 @@ impl Leftovers {
         let (network, mut users) = (&self.networks[at], Vec::new());
         for (container, _) in self.users.iter().filter(|it| it.1 == at) {
             let found = self.api.inspect_container(container, None).await?;
-            let all = found.network_settings.and_then(|it| it.networks);
-            users.extend(
-                found
-                    .id
-                    .zip(all.and_then(|mut it| it.remove(&network.name))),
-            );
+            let all = found.network_settings;
+            let settings = all.and_then(|it| it.networks?.remove(&network.name));
+            users.extend(found.id.zip(settings));
         }
         if users.is_empty() {
             return Ok(());
@@ -165,12 +142,9 @@ impl Leftovers {
             let error = self.api.remove_network(id).await.err();
             errors.extend(error.map(|it| format!("network {name}: {}", failure(it))));
         }
-        errors.extend(
-            swarm::install::remove(&self.api)
-                .await
-                .err()
-                .map(|it| it.to_string()),
-        );
+        if let Err(error) = swarm::install::remove(&self.api).await {
+            errors.push(error.to_string());
+        }
         ensure!(errors.is_empty(), line(&errors.join("; ")));
         Ok(())
     }

@@ -208,12 +208,8 @@ impl Docker {
         }
         if self.shim.text(plugin::SOCKET).is_none() {
             while !process::runs_here() {
-                sleep(
-                    self.definitions
-                        .membership
-                        .until_beat(Pace::every(SEARCH_PERIOD)),
-                )
-                .await;
+                let pace = Pace::every(SEARCH_PERIOD);
+                sleep(self.definitions.membership.until_beat(pace)).await;
             }
             self.shim.put(listen()?);
         }

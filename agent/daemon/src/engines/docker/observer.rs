@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::images::Images;
 use super::swarm::Follower;
 use super::{describe, signals};
+use crate::process::unix_time;
 
 /// The events that change networks, containers and plugins.
 const EVENTS: [&str; 16] = [
@@ -152,7 +153,8 @@ impl Observer {
             process,
             changed,
         });
-        tasks::spawn("docker-events", Arc::clone(&observer).follow(unix_time()));
+        let since = unix_time().as_secs().cast_signed();
+        tasks::spawn("docker-events", Arc::clone(&observer).follow(since));
         observer
     }
 
@@ -173,10 +175,8 @@ impl Observer {
             ("event", &EVENTS),
         ];
         let filters = filters.map(|(name, values)| {
-            (
-                name.to_owned(),
-                values.iter().map(ToString::to_string).collect(),
-            )
+            let values = values.iter().map(ToString::to_string).collect();
+            (name.to_owned(), values)
         });
         let mut events = self.api.events(Some(EventsOptions {
             // The first lists may be answered before this request.
@@ -197,13 +197,8 @@ impl Observer {
 
     /// Docker does not describe a container as stopping. Only the signal shows it.
     fn note_signal(&self, event: &EventMessage) {
-        let Some((actor, id)) = event
-            .actor
-            .as_ref()
-            .and_then(|it| Some((it, it.id.as_ref()?)))
-        else {
-            return;
-        };
+        let Some(actor) = &event.actor else { return };
+        let Some(id) = &actor.id else { return };
         let signal = actor
             .attributes
             .as_ref()
@@ -273,17 +268,11 @@ impl Observer {
     /// Returns the services of Compose that have a volume, by the names of their containers.
     pub(super) fn services_with_volumes(&self) -> BTreeMap<String, String> {
         let named = |it: &Known| {
-            Some((
-                it.container.as_ref()?.name.clone(),
-                it.service_with_volume.clone()?,
-            ))
+            let service = it.service_with_volume.clone()?;
+            Some((it.container.as_ref()?.name.clone(), service))
         };
-        self.state
-            .lock()
-            .containers
-            .values()
-            .filter_map(named)
-            .collect()
+        let state = self.state.lock();
+        state.containers.values().filter_map(named).collect()
     }
 
     /// Lists the networks again for the next snapshot.
@@ -417,13 +406,8 @@ impl Observer {
         }
         if is_first {
             // Those that take longer follow as changes.
-            drop(
-                timeout(
-                    FIRST_INSPECTIONS,
-                    self.inspections.acquire_many(INSPECTIONS_MAX),
-                )
-                .await,
-            );
+            let all_done = self.inspections.acquire_many(INSPECTIONS_MAX);
+            drop(timeout(FIRST_INSPECTIONS, all_done).await);
         }
         let (mut state, mut snapshot) = (self.state.lock(), Snapshot::default());
         state.is_listed = true;
@@ -521,14 +505,4 @@ fn agrees(known: &Container, listed: &Container) -> bool {
         && known.error.is_none()
         && (known.namespace.is_some() == known.is_running || known.details.shares.is_some())
         && networks(known) == networks(listed)
-}
-
-/// Returns the present time in seconds, as Docker's API has it.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "Docker selects events by the clock of this host"
-)]
-fn unix_time() -> i64 {
-    let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    time.unwrap_or_default().as_secs().cast_signed()
 }

@@ -89,13 +89,8 @@ impl Files {
             let text = fs::read_to_string(path).ok()?;
             let lines = text.lines().filter_map(|line| line.split('#').next());
             let words = lines.flat_map(|line| line.split([' ', '\t', '{', ';']));
-            Some((
-                path,
-                words
-                    .filter(|it| !it.is_empty())
-                    .map(str::to_owned)
-                    .collect(),
-            ))
+            let words = words.filter(|it| !it.is_empty());
+            Some((path, words.map(str::to_owned).collect()))
         });
         let place = |it: &Obstacle| Some((it.clone(), Place::find(it, rules.iptables_rule(it))?));
         let has_firewalld = obstacles.iter().any(|it| it.owner == Owner::Firewalld);

@@ -20,10 +20,6 @@ pub(crate) struct History {
     counters: BTreeMap<String, Counter>,
 }
 
-fn forget(times: &mut VecDeque<Instant>, after: Duration, now: Instant) {
-    times.retain(|at| now.saturating_duration_since(*at) < after);
-}
-
 impl History {
     /// Takes the value of a counter. Returns how often it was seen to have grown within the last half minute.
     pub(crate) fn growths(&mut self, name: impl Into<String>, count: u64, now: Instant) -> usize {
@@ -35,7 +31,8 @@ impl History {
             counter.grown.push_back(now);
         }
         counter.count = count;
-        forget(&mut counter.grown, GROWTH_TIME, now);
+        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < GROWTH_TIME;
+        counter.grown.retain(is_recent);
         counter.grown.len()
     }
 

@@ -131,10 +131,8 @@ async fn call_outside(
     member: NodeTag,
     limit: Duration,
 ) -> Option<TcpAnswer> {
-    match timeout(limit, db.open_channel_outside(addr, Some(member)))
-        .await
-        .ok()?
-    {
+    let opened = db.open_channel_outside(addr, Some(member));
+    match timeout(limit, opened).await.ok()? {
         Ok(_) => Some(TcpAnswer::AnswersOutside),
         Err(error) => error.is_other_node().then_some(TcpAnswer::Displaced),
     }

@@ -50,10 +50,8 @@ pub(in crate::findings) fn orphans(
 pub(in crate::findings) fn secrets(networks: &Networks, causes: &mut Vec<Cause>) {
     for network in networks.iter().filter(|it| has_secret(it.name.as_str())) {
         let id = network.id();
-        causes.push(Cause::new(
-            format!("{id}/secret"),
-            codes::secret_in_name(&id),
-        ));
+        let cause = codes::secret_in_name(&id);
+        causes.push(Cause::new(format!("{id}/secret"), cause));
     }
 }
 
@@ -107,10 +105,8 @@ pub(in crate::findings) fn ignored_by_old_hosts(
     let (name, hosts) = (&network.name, old.host_list());
     let subject = format!("{}/upgrade", network.id());
     if network.options().restricts_addresses(network.subnets) {
-        causes.push(Cause::new(
-            subject,
-            codes::options_on_old_hosts(name, hosts),
-        ));
+        let cause = codes::options_on_old_hosts(name, hosts);
+        causes.push(Cause::new(subject, cause));
     } else if let Some(first) = unprotected.first() {
         let cause = codes::addresses_on_old_hosts(name, hosts, unprotected.len());
         causes.push(Cause::new(subject, cause).with_value(first));
@@ -141,11 +137,9 @@ pub(in crate::findings) fn misplaced(
         claims.insert(ip, format!("the auxiliary address {}", shown(&name)));
     }
     for service in services.iter().filter(|service| service.network == id) {
-        claims.extend(
-            service
-                .vip
-                .map(|vip| (vip, format!("the VIP of service {}", service.name))),
-        );
+        if let Some(vip) = service.vip {
+            claims.insert(vip, format!("the VIP of service {}", service.name));
+        }
     }
     for (key, peer) in &records.peers {
         if let Some((ip, claim)) =

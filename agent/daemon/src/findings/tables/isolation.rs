@@ -26,12 +26,8 @@ pub(super) fn of_definitions(networks: &Networks, hosts: &Hosts, causes: &mut Ve
     }
     // It is an option of Podman's bridges.
     for network in networks.iter().filter(|it| it.chosen_isolation().is_none()) {
-        if network
-            .options()
-            .driver
-            .get("isolate")
-            .is_some_and(|it| it != "false")
-        {
+        let options = network.options().driver;
+        if options.get("isolate").is_some_and(|it| it != "false") {
             let cause = codes::isolation_misspelled(&network.name);
             causes.push(Cause::new(format!("{}/isolate", network.id()), cause));
         }

@@ -69,12 +69,8 @@ pub(in crate::findings) fn walk(
             }
         }
         for (table, key) in &records.unreadable {
-            let cause = codes::record_invalid(
-                &network,
-                table,
-                key,
-                delete_entry(network.as_str(), table, key),
-            );
+            let request = delete_entry(network.as_str(), table, key);
+            let cause = codes::record_invalid(&network, table, key, request);
             facts
                 .causes
                 .push(Cause::new(format!("{network}/{table}/{key}"), cause));
@@ -192,10 +188,8 @@ pub(in crate::findings) fn absent_owners(
             None if attached.contains(owner) => continue,
             // It stopped before this node started.
             None => {
-                causes.push(Cause::new(
-                    owner,
-                    codes::containers_without_agent(owner.as_str()),
-                ));
+                let cause = codes::containers_without_agent(owner.as_str());
+                causes.push(Cause::new(owner, cause));
                 continue;
             }
         };

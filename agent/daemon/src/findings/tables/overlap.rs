@@ -89,12 +89,8 @@ pub(in crate::findings) fn find(
     for (vip, keys) in &vips {
         if let Some(owner) = owners.get(vip) {
             let (keys, shown_owner) = (list(keys), shown(owner));
-            add(
-                ENDPOINT_TABLE,
-                format!("key {keys} has the endpoint_ip of key {shown_owner} as virtual_ip"),
-                vip,
-                owner,
-            );
+            let text = format!("key {keys} has the endpoint_ip of key {shown_owner} as virtual_ip");
+            add(ENDPOINT_TABLE, text, vip, owner);
         }
     }
 }
