@@ -161,6 +161,8 @@ works_without() {
     gap 2 3 cut_off 10.77.0.3 10.77.0.4
     eventually have_path 2 3 'via host1'
     transfers 2 3
+    in_tunnel 2 'nft list chains' | grep postrouting
+    eventually prints_no postrouting in_tunnel 1 'nft list chains'
     in_tunnel 1 'nft flush map inet networkdb-relay targets'
     eventually prints '10\.77\.0\.4' in_tunnel 1 'nft list map inet networkdb-relay targets'
     transfers 2 3
@@ -171,6 +173,7 @@ works_without() {
     eventually on 2 networkdb status --all
     mend_cuts
     eventually have_path 2 3 direct
+    eventually prints_no postrouting in_tunnel 2 'nft list chains'
     eventually on 2 networkdb status --all
     wire_is_clean
 }

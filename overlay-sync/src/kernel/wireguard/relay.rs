@@ -2,6 +2,9 @@
 //!
 //! The rules have no state, and a change of path is one element of the map `via`. The ends of a path do not translate ICMP, so a ping
 //! to an address or an alias tests exactly that path. The namespace has no other device, so a lost rule cannot leak a packet.
+//!
+//! A peer can choose a relay at any time, also while this agent is stopped. So only the rule that sends through a relay depends on
+//! the paths. Without it, a direct packet passes a single comparison.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -70,24 +73,33 @@ impl Rules {
         let is_relayed = format!("{ip} saddr {}-{}", first.network(), last.broadcast());
         let (mine, mask) = (self.number.aliases(is_v6), Number::mask(is_v6));
         // Linux updates the checksum of a VXLAN packet wrongly while that of the packet within is offloaded. WireGuard has verified it.
-        let checksum =
-            format!("{is_relayed} ip frag-off & 0x1fff == 0 meta l4proto udp udp checksum set 0");
-        let receive = format!(
-            "{is_relayed} meta l4proto != {icmp} {ip} saddr set {ip} saddr & {mask} map @{SENDERS}"
+        let checksum = "ip frag-off & 0x1fff == 0 meta l4proto udp udp checksum set 0";
+        let restore =
+            format!("meta l4proto != {icmp} {ip} saddr set {ip} saddr & {mask} map @{SENDERS}");
+        let relay = format!(
+            "{ip} daddr {mine} {ip} saddr set {ip} saddr map @{ALIASES} {ip} daddr set {ip} daddr map @{TARGETS}"
         );
-        let send = [
-            format!(
-                "{ip} daddr {mine} {ip} saddr set {ip} saddr map @{ALIASES} {ip} daddr set {ip} daddr map @{TARGETS} accept"
-            ),
-            format!("{ip} saddr {own} meta l4proto != {icmp} {ip} daddr set {ip} daddr map @{VIA}"),
-        ];
+        let uses_relay = self.elements.keys().any(|(map, _)| *map == VIA);
+        let send = uses_relay.then(|| {
+            format!("{ip} saddr {own} meta l4proto != {icmp} {ip} daddr set {ip} daddr map @{VIA}")
+        });
         // The error about a large packet would name an alias, which no socket has.
         let clamp = "tcp flags & syn == syn tcp option maxseg size set rt mtu";
-        let receive = [checksum, receive].into_iter().skip(is_v6.into());
+        let relayed = [checksum, &restore].into_iter().skip(is_v6.into());
+        let receive = [format!("{is_relayed} goto relayed")];
         Table::new(INET, TABLE, &objects.concat())
+            .chain("relayed", "", relayed)
             .chain("receive", "filter hook prerouting priority -450", receive)
-            .chain("relay", "filter hook forward priority filter", [clamp])
-            .chain("send", "filter hook postrouting priority filter", send)
+            .chain(
+                "relay",
+                "filter hook forward priority filter",
+                [clamp, &relay],
+            )
+            .chain_if_used(
+                "send",
+                "filter hook postrouting priority filter",
+                send.as_slice(),
+            )
     }
 
     /// Returns true if a map lacks its first element, because another program has flushed it.
