@@ -27,6 +27,9 @@
 #define FRAGMENT 0x3fff
 #define ECN 3
 
+// Hop limit of the packets that a member lets its containers send to the port. See src/kernel/firewall/tunnels.rs.
+#define UNTRUSTED 24
+
 // A period has 4,096 ticks: 4 to 41 s. A bridge forgets an address after 300 s.
 #define PERIOD_BITS 12
 
@@ -132,6 +135,7 @@ INLINE struct container *check(struct __sk_buff *skb, const struct tunnel *tunne
 
     struct header outer, inner;
     if (!read_header(outer_ip, is_outer_v6, &outer) || !read_header(inner_ip, is_inner_v6, &inner)) return NULL;
+    if ((is_outer_v6 ? ((struct ipv6hdr *)outer_ip)->hop_limit : ((struct iphdr *)outer_ip)->ttl) <= UNTRUSTED) return NULL;
     __u32 length = skb->len - ETH_HLEN - IP_SIZE(is_outer_v6);
     if (outer.payload != length || bpf_ntohs(vxlan->udp.len) != length) return NULL;
     if (inner.payload != length - sizeof *vxlan - IP_SIZE(is_inner_v6) || tcp->doff < 5 || tcp->doff * 4 > inner.payload) return NULL;

@@ -7,7 +7,7 @@ load fast
 
 @test "VIPs are translated, and only sound packets of members are received" {
     local dropped=(truncated non-member other-host other-mac other-vni vlan fragment ip-length ip-checksum udp-length udp-checksum
-        vxlan-flags reserved group-sender)
+        vxlan-flags reserved group-sender untrusted)
     local doubtful=(syn congested other-subnet inner-fragment inner-length inner-checksum inner-offset) before
     start --fast-path
     grep -x 'The fast path is on.' "$BATS_TEST_TMPDIR/up"

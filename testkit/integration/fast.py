@@ -97,11 +97,11 @@ def checksum(data):
     return struct.pack("!H", -sum(struct.unpack(f"!{len(data) // 2}H", data)) % 0xFFFF or 0xFFFF)
 
 
-def ip(source, destination, protocol, payload, at, tos=0, fragment=0, surplus=0, is_wrong=False):
+def ip(source, destination, protocol, payload, at, tos=0, fragment=0, surplus=0, is_wrong=False, ttl=64):
     """Returns an IPv4 packet. `at` is the offset of the payload's checksum."""
     ends = socket.inet_aton(source) + socket.inet_aton(destination)
     payload = payload[:at] + checksum(ends + struct.pack("!2H", protocol, len(payload)) + payload) + payload[at + 2:]
-    start = struct.pack("!2B3H2B", 0x45, tos, 20 + len(payload) + surplus, 1, fragment, 64, protocol)
+    start = struct.pack("!2B3H2B", 0x45, tos, 20 + len(payload) + surplus, 1, fragment, ttl, protocol)
     return start + checksum(start + ends + bytes([is_wrong])) + ends + payload
 
 
@@ -123,7 +123,7 @@ def send(host_mac, host, member, vni, mac, address, *cases):
         vxlan = struct.pack("!2I", when("vxlan-flags", 0, 0x08 << 24), number << 8 | when("reserved", 1))
         udp = struct.pack("!4H", 9, 4789, 16 + len(frame) + when("udp-length", 8), 0) + vxlan + frame
         packet = ip(when("non-member", "10.77.0.99", member), when("other-host", "10.77.0.98", host), 17, udp, 6,
-                    when("congested", 3), when("fragment", 0x2000), when("ip-length", 8), case == "ip-checksum")
+                    when("congested", 3), when("fragment", 0x2000), when("ip-length", 8), case == "ip-checksum", when("untrusted", 24, 64))
         if case == "udp-checksum":
             packet = packet[:27] + bytes([packet[27] ^ 1]) + packet[28:]
         header = bytes.fromhex(when("other-mac", "02:00:00:00:00:09", host_mac).replace(":", "")) + link.getsockname()[4]
