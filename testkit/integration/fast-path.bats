@@ -33,6 +33,21 @@ load fast
     [ "$(fast_packets 1)" = "$before" ]
 }
 
+@test "the rules of an isolated network see each packet" {
+    start --fast-path
+    server 2 app far 10.50.0.22
+    watch_client
+    eventually shows 1 addresses 2
+    on 1 networkdb network update app --isolated
+    eventually shows 1 addresses 0
+    send refused refused refused
+    on 1 networkdb network update app --isolated=false
+    eventually shows 1 addresses 2
+    send sound
+    eventually grep sound "$SEEN"
+    prints_no refused cat "$SEEN"
+}
+
 @test "two connections from one port reach the same container, directly and through its VIP" {
     start --fast-path
     server 2 app both 10.50.0.22 --service web

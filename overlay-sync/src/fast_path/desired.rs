@@ -29,7 +29,7 @@ pub(crate) struct Container {
 pub(crate) struct NetworkView<'a> {
     pub(crate) id: &'a NetworkId,
     pub(crate) config: &'a NetworkConfig,
-    /// Its VXLAN devices exist, and it is not encrypted.
+    /// Its VXLAN devices exist, and it is neither encrypted nor isolated. The rules of an isolated network must see each packet.
     pub(crate) accepts_clear_packets: bool,
     /// The other hosts with endpoints, except those whose probes fail.
     pub(crate) hosts: Vec<IpAddr>,

@@ -42,6 +42,7 @@ impl Network {
     pub(in crate::reconcile) fn set_isolation(&mut self, mode: Isolation, now: Instant) {
         if self.rules.mode.replace(mode) != Some(mode) {
             self.rules.due = Some(now);
+            self.fast.is_changed = true;
             self.schedule_address_selection(now);
         }
     }
