@@ -161,7 +161,7 @@ impl Network {
         NetworkView {
             id: &self.id,
             config: &self.config,
-            accepts_clear_packets: !self.is_encrypted && !self.is_isolated() && self.has_devices(),
+            accepts_clear_packets: !self.is_encrypted && self.is_open() && self.has_devices(),
             hosts: hosts.map(|(host, _)| *host).collect(),
             containers: containers
                 .map(|(port, it)| (*port, &it.container, &it.inside))

@@ -263,7 +263,7 @@ fn has_socket(address: Ipv4Addr, except: Option<u16>) -> io::Result<bool> {
 
 /// Does the same with an open [`UDP_LIST`].
 fn is_listed(list: &File, address: Ipv4Addr, except: Option<u16>) -> io::Result<bool> {
-    // The file shows no size, so `take` keeps std from asking for it, and an empty buffer would be filled in many small reads.
+    // The file shows no size, so an empty buffer would be filled in many small reads. With `take`, std does not query the size.
     let mut sockets = String::with_capacity(4_096);
     list.take(u64::MAX).read_to_string(&mut sockets)?;
     let address = format!("{:08X}:", u32::from_ne_bytes(address.octets()));

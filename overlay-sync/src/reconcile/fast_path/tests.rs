@@ -20,6 +20,7 @@ use crate::mac::Mac;
 use crate::network::NetworkConfig;
 use crate::reconcile::{Record, RecordKey, Settings};
 use crate::record::{EndpointRecord, PeerRecord};
+use crate::rules::{Access, Isolation};
 use crate::service::table::ServiceClaim;
 use crate::service::{Frontend, Target};
 use crate::vni::Vni;
@@ -158,6 +159,20 @@ fn network_that_must_be_encrypted_stops_receiving_at_once() {
     let state = rig.path.content().state.clone();
     assert_eq!((state.receiver, state.ports.len()), (None, 0));
     assert_eq!(state.services.len(), 1);
+}
+
+#[test]
+fn network_that_was_isolated_receives_only_when_it_is_known_to_be_open() {
+    let mut rig = Rig::start();
+    rig.restart(true);
+    let running = rig.reconciler.running_network(&network()).unwrap();
+    running.set_access(&key(CLIENT), Some(Access::new("web", None)));
+    rig.pass(SETTLED);
+    assert_eq!(rig.path.content().state.ports.len(), 0);
+    let modes = [(network(), Isolation::Off)];
+    rig.reconciler.set_isolation(modes.into());
+    rig.pass(SETTLED);
+    assert_eq!(rig.path.content().state.ports.len(), 1);
 }
 
 #[test]

@@ -69,6 +69,12 @@ impl Network {
         self.rules.mode.is_some_and(|it| !it.is_off())
     }
 
+    /// Returns true unless the kernel may have rules for it. While the mode is unknown, the records show that.
+    pub(in crate::reconcile) fn is_open(&self) -> bool {
+        let Isolating { mode, records, .. } = &self.rules;
+        mode.map_or(records.is_empty(), |it| it.is_off())
+    }
+
     pub(in crate::reconcile) fn schedule_rules(&mut self, now: Instant) {
         if self.is_isolated() {
             let soon = self.rules.paused_until.map_or(now, |at| at.max(now));
