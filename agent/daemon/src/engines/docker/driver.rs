@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -37,7 +38,7 @@ const ENTRY_PERIOD: Duration = Duration::from_millis(3);
 /// Longest wait for a notification of the kernel. It sends none if Docker gives up a start.
 const NOTICE_MAX: Duration = Duration::from_millis(100);
 
-/// Longest wait for the next interface of a container.
+/// Time without a new interface after which the agent checks whether the container has started or ended.
 const LINK_MAX: Duration = Duration::from_millis(300);
 
 /// Longest wait for each step of Docker in a new namespace.
@@ -228,17 +229,14 @@ impl Docker {
     }
 
     /// Routes the multicast of a container as soon as Docker has moved the interface there. A program may join a group at once.
-    async fn route_multicast(self, endpoint: Endpoint, namespace: PathBuf) {
+    async fn route_multicast(self, daemon: Arc<Observer>, endpoint: Endpoint, namespace: PathBuf) {
         let routed = timeout(ENTRY_MAX, async {
             let links = RouteWatch::of_links_in(&namespace)?;
-            let mut up = BTreeSet::new();
-            loop {
-                let is_routed = self.reconciler.route_multicast(&endpoint).await;
-                // The interface on the gateway bridge can follow, and needs its filters.
-                let is_quiet = timeout(LINK_MAX, links.link_is_up(&mut up)).await.is_err();
-                if is_routed && is_quiet {
-                    break;
-                }
+            let (mut up, mut is_routed) = (BTreeSet::new(), false);
+            // The interface on the gateway bridge can follow, and needs its filters.
+            while namespace.exists() && !(is_routed && daemon.has_started(&namespace)) {
+                is_routed = is_routed || self.reconciler.route_multicast(&endpoint).await;
+                is_routed &= timeout(LINK_MAX, links.link_is_up(&mut up)).await.is_err();
             }
             anyhow::Ok(())
         });
@@ -255,10 +253,12 @@ impl Docker {
             let found = timeout(ENTRY_MAX, await_name_server(&daemon, &request.sandbox_key));
             let namespace = found.await.context("the container has not started")??;
             self.reconciler.enter(endpoint, namespace.clone()).await?;
-            tasks::spawn_request(
-                self.clone()
-                    .route_multicast(endpoint.clone(), namespace.clone()),
-            );
+            let (docker, daemon) = (self.clone(), Arc::clone(&daemon));
+            tasks::spawn_request(docker.route_multicast(
+                daemon,
+                endpoint.clone(),
+                namespace.clone(),
+            ));
             anyhow::Ok(namespace)
         };
         let (name, namespace) = join!(name_of(&daemon, request), entered);

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -167,6 +167,13 @@ impl Observer {
     pub(super) fn is_current(&self) -> bool {
         let state = self.state.lock();
         !state.has_ended && state.is_listed && state.networks_listed > state.networks_changed
+    }
+
+    /// Returns true if Docker has finished the start of the container with a namespace.
+    pub(super) fn has_started(&self, namespace: &Path) -> bool {
+        let state = self.state.lock();
+        let mut all = state.containers.values().flat_map(|it| &it.container);
+        all.any(|it| it.namespace.as_deref() == Some(namespace) && !it.details.is_entering)
     }
 
     async fn follow(self: Arc<Self>, since: i64) {
