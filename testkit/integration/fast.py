@@ -123,7 +123,8 @@ def send(host_mac, host, member, vni, mac, address, *cases):
         vxlan = struct.pack("!2I", when("vxlan-flags", 0, 0x08 << 24), number << 8 | when("reserved", 1))
         udp = struct.pack("!4H", 9, 4789, 16 + len(frame) + when("udp-length", 8), 0) + vxlan + frame
         packet = ip(when("non-member", "10.77.0.99", member), when("other-host", "10.77.0.98", host), 17, udp, 6,
-                    when("congested", 3), when("fragment", 0x2000), when("ip-length", 8), case == "ip-checksum", when("untrusted", 24, 64))
+                    when("congested", 3), when("fragment", 0x2000), when("ip-length", 8), case == "ip-checksum",
+                    when("untrusted", 24, 64))
         if case == "udp-checksum":
             packet = packet[:27] + bytes([packet[27] ^ 1]) + packet[28:]
         header = bytes.fromhex(when("other-mac", "02:00:00:00:00:09", host_mac).replace(":", "")) + link.getsockname()[4]
