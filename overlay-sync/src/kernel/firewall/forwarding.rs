@@ -87,6 +87,13 @@ pub(super) fn reconcile(socket: &mut Socket, own: &[OwnLink]) -> Result<(), Requ
     let mut others = links::list_all(socket)?;
     // The chain sees the bridge or the bond on which a packet arrives, not its port.
     others.retain(|link| link.master == 0 && own.iter().all(|own| own.name != link.name));
+    // Those of a starting container are down, and no pass follows when they move.
+    others.retain(|it| {
+        it.is_up
+            || !["veth", "dk"]
+                .iter()
+                .any(|start| it.name.starts_with(start))
+    });
     guard(&guarded, &others).set()?;
     for version in guarded {
         if forwarding(version, "all").as_deref() == Some(OFF) {
