@@ -1,5 +1,8 @@
-// Takes VXLAN packets of established TCP connections from the interface of the host straight into their containers. A packet in
-// doubt stays unchanged, and takes the ordinary path.
+// Takes VXLAN packets of established TCP connections from the interface of the host, or from the WireGuard device, straight into their
+// containers. A packet in doubt stays unchanged, and takes the ordinary path.
+//
+// Each of the two gets its own copy of the maps, so a clear packet never finds a container of an encrypted network. The parameter `link`
+// is the size of the header before the outer IP header. WireGuard has none.
 //
 // A program can only redirect into the namespace of a veth's peer. So `ndb_receive` leads through a further pair into the namespace of
 // the network, and `ndb_deliver` there leads through the container's port. The mark of the packet names that port.
@@ -124,8 +127,8 @@ INLINE int is_learned(__u32 vni, const struct vxlan *vxlan) {
 }
 
 // Returns the container of a packet, if nothing speaks against the fast path.
-INLINE struct container *check(struct __sk_buff *skb, const struct tunnel *tunnel, int is_outer_v6, int is_inner_v6) {
-    void *outer_ip = DATA(skb) + ETH_HLEN;
+INLINE struct container *check(struct __sk_buff *skb, const struct tunnel *tunnel, int link, int is_outer_v6, int is_inner_v6) {
+    void *outer_ip = DATA(skb) + link;
     struct vxlan *vxlan = outer_ip + IP_SIZE(is_outer_v6);
     void *inner_ip = vxlan + 1;
     struct tcphdr *tcp = inner_ip + IP_SIZE(is_inner_v6);
@@ -136,7 +139,7 @@ INLINE struct container *check(struct __sk_buff *skb, const struct tunnel *tunne
     struct header outer, inner;
     if (!read_header(outer_ip, is_outer_v6, &outer) || !read_header(inner_ip, is_inner_v6, &inner)) return NULL;
     if ((is_outer_v6 ? ((struct ipv6hdr *)outer_ip)->hop_limit : ((struct iphdr *)outer_ip)->ttl) <= UNTRUSTED) return NULL;
-    __u32 length = skb->len - ETH_HLEN - IP_SIZE(is_outer_v6);
+    __u32 length = skb->len - link - IP_SIZE(is_outer_v6);
     if (outer.payload != length || bpf_ntohs(vxlan->udp.len) != length) return NULL;
     if (inner.payload != length - sizeof *vxlan - IP_SIZE(is_inner_v6) || tcp->doff < 5 || tcp->doff * 4 > inner.payload) return NULL;
     // The VXLAN device passes a sign of congestion on to the inner header (RFC 6040).
@@ -165,9 +168,9 @@ INLINE struct container *check(struct __sk_buff *skb, const struct tunnel *tunne
     return is_learned(place.vni, vxlan) ? to : NULL;
 }
 
-INLINE int unwrap(struct __sk_buff *skb, const struct tunnel *tunnel, int is_outer_v6, int is_inner_v6) {
-    struct container *to = check(skb, tunnel, is_outer_v6, is_inner_v6);
-    struct vxlan *vxlan = DATA(skb) + ETH_HLEN + IP_SIZE(is_outer_v6);
+INLINE int unwrap(struct __sk_buff *skb, const struct tunnel *tunnel, int link, int is_outer_v6, int is_inner_v6) {
+    struct container *to = check(skb, tunnel, link, is_outer_v6, is_inner_v6);
+    struct vxlan *vxlan = DATA(skb) + link + IP_SIZE(is_outer_v6);
     if (!to || (void *)(vxlan + 1) > END(skb)) return PASS;
     __u16 frame[] = {to->mac[0], to->mac[1], to->mac[2], vxlan->from[0], vxlan->from[1], vxlan->from[2], vxlan->protocol};
     int room = -(int)(IP_SIZE(is_outer_v6) + sizeof *vxlan);
@@ -177,6 +180,7 @@ INLINE int unwrap(struct __sk_buff *skb, const struct tunnel *tunnel, int is_out
     long error = skb->gso_size ? bpf_skb_adjust_room(skb, room, BPF_ADJ_ROOM_MAC, flags | DECAP_L4_UDP) : -EINVAL;
     if (error == -EINVAL) error = bpf_skb_adjust_room(skb, room, BPF_ADJ_ROOM_MAC, flags);
     if (error) return PASS;
+    if (!link && bpf_skb_change_head(skb, ETH_HLEN, 0)) return TC_ACT_SHOT;
     if (bpf_skb_store_bytes(skb, 0, frame, sizeof frame, 0)) return TC_ACT_SHOT;
     skb->mark = to->port;
     return bpf_redirect_peer(to->link, 0);
@@ -187,30 +191,35 @@ INLINE void pull(struct __sk_buff *skb, __u32 bytes) {
     if (DATA(skb) + bytes > END(skb)) bpf_skb_pull_data(skb, skb->len < bytes ? skb->len : bytes);
 }
 
-INLINE int receive(struct __sk_buff *skb, int is_v6) {
-    pull(skb, ETH_HLEN + IP_SIZE(is_v6) + sizeof(struct udphdr));
-    void *ip = DATA(skb) + ETH_HLEN;
+INLINE int receive(struct __sk_buff *skb, int link, int is_v6) {
+    pull(skb, link + IP_SIZE(is_v6) + sizeof(struct udphdr));
+    void *ip = DATA(skb) + link;
     struct vxlan *vxlan = ip + IP_SIZE(is_v6);
     if ((void *)(&vxlan->udp + 1) > END(skb) || !is_plain(ip, is_v6, IPPROTO_UDP)) return PASS;
     __u32 first = 0;
     struct tunnel *tunnel = bpf_map_lookup_elem(&ndb_tunnel, &first);
     if (!tunnel || vxlan->udp.dest != tunnel->port || skb->pkt_type != PACKET_HOST || skb->vlan_present) return PASS;
 
-    pull(skb, ETH_HLEN + IP_SIZE(is_v6) + sizeof *vxlan + sizeof(struct ipv6hdr) + sizeof(struct tcphdr));
-    vxlan = DATA(skb) + ETH_HLEN + IP_SIZE(is_v6);
+    pull(skb, link + IP_SIZE(is_v6) + sizeof *vxlan + sizeof(struct ipv6hdr) + sizeof(struct tcphdr));
+    vxlan = DATA(skb) + link + IP_SIZE(is_v6);
     int verdict = PASS;
     // A mark is meant for rules of the host.
     if ((void *)(vxlan + 1) <= END(skb) && !skb->mark) {
-        if (vxlan->protocol == bpf_htons(ETH_P_IP)) verdict = unwrap(skb, tunnel, is_v6, 0);
-        else if (vxlan->protocol == bpf_htons(ETH_P_IPV6)) verdict = unwrap(skb, tunnel, is_v6, 1);
+        if (vxlan->protocol == bpf_htons(ETH_P_IP)) verdict = unwrap(skb, tunnel, link, is_v6, 0);
+        else if (vxlan->protocol == bpf_htons(ETH_P_IPV6)) verdict = unwrap(skb, tunnel, link, is_v6, 1);
     }
     count(verdict == PASS ? ORDINARY : FAST);
     return verdict;
 }
 
 SEC("classifier") int ndb_receive(struct __sk_buff *skb) {
-    if (skb->protocol == bpf_htons(ETH_P_IP)) return receive(skb, 0);
-    return skb->protocol == bpf_htons(ETH_P_IPV6) ? receive(skb, 1) : PASS;
+    if (skb->protocol == bpf_htons(ETH_P_IP)) return receive(skb, ETH_HLEN, 0);
+    return skb->protocol == bpf_htons(ETH_P_IPV6) ? receive(skb, ETH_HLEN, 1) : PASS;
+}
+
+SEC("classifier") int ndb_receive_wg(struct __sk_buff *skb) {
+    if (skb->protocol == bpf_htons(ETH_P_IP)) return receive(skb, 0, 0);
+    return skb->protocol == bpf_htons(ETH_P_IPV6) ? receive(skb, 0, 1) : PASS;
 }
 
 SEC("classifier") int ndb_deliver(struct __sk_buff *skb) {

@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use networkdb::NetworkId;
 
 use super::{
-    ADDRESSES_MAX, BACKENDS_MAX, Client, Found, Group, Inside, MEMBERS_MAX, Obstacles, PORTS_MAX,
-    Port, SERVICES_MAX, State,
+    ADDRESSES_MAX, BACKENDS_MAX, Carrier, Client, Found, Group, Inside, MEMBERS_MAX, Obstacles,
+    PORTS_MAX, Port, Receiver, SERVICES_MAX, State,
 };
 use crate::mac::Mac;
 use crate::network::NetworkConfig;
@@ -29,8 +29,8 @@ pub(crate) struct Container {
 pub(crate) struct NetworkView<'a> {
     pub(crate) id: &'a NetworkId,
     pub(crate) config: &'a NetworkConfig,
-    /// Its VXLAN devices exist, and it is neither encrypted nor isolated. The rules of an isolated network must see each packet.
-    pub(crate) accepts_clear_packets: bool,
+    /// `None` while it lacks its VXLAN devices, or may be isolated. The rules of an isolated network must see each packet.
+    pub(crate) carrier: Option<Carrier>,
     /// The other hosts with endpoints, except those whose probes fail.
     pub(crate) hosts: Vec<IpAddr>,
     /// Its containers, each with the index of its port.
@@ -63,8 +63,11 @@ pub(crate) fn desired(networks: &[NetworkView<'_>], obstacles: &Obstacles) -> St
         if obstacles.connect.is_none() && add_clients(&mut state, network) {
             add_services(&mut state, network);
         }
-        if obstacles.receive.is_none() && network.accepts_clear_packets {
-            add_ports(&mut state, network);
+        if let Some(carrier) = network.carrier
+            && obstacles.receive.is_none()
+            && !(carrier == Carrier::WireGuard && obstacles.lacks_wireguard)
+        {
+            add_ports(&mut state.receivers[carrier as usize], network);
         }
     }
     state
@@ -130,7 +133,7 @@ fn backends(vip: IpAddr, subnet: IpNet, service: &VirtualService) -> Option<Vec<
     is_translated.then_some(backends)
 }
 
-fn add_ports(state: &mut State, network: &NetworkView<'_>) {
+fn add_ports(state: &mut Receiver, network: &NetworkView<'_>) {
     let mut segments = BTreeSet::new();
     let plain = network.containers.iter();
     for (index, container, _) in plain.filter(|(.., inside)| inside.has_only_veths) {
@@ -150,7 +153,7 @@ fn add_ports(state: &mut State, network: &NetworkView<'_>) {
         }
     }
     for vni in segments {
-        state.receiver = Some(Found::Current(()));
+        state.filter = Some(Found::Current(()));
         state.links.insert(vni, Found::Current(network.id.clone()));
         let hosts = network.hosts.iter().take(MEMBERS_MAX - state.members.len());
         state.members.extend(hosts.map(|host| (vni, *host)));

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 pub(crate) use self::desired::{Container, NetworkView, desired};
-pub use self::plan::FastOp;
 pub(crate) use self::plan::plan;
+pub use self::plan::{FastOp, ReceiveOp};
 use crate::mac::Mac;
 use crate::vni::Vni;
 
@@ -40,9 +40,30 @@ pub struct State {
     pub services: BTreeMap<Place, Vec<IpAddr>>,
     /// The control groups whose connections are translated.
     pub clients: BTreeMap<Group, Found<Client>>,
-    /// The program on the interface of the host.
-    pub receiver: Option<Found<()>>,
-    /// The veth pairs from the host into the namespace of each segment.
+    /// The receiver of each [`Carrier`].
+    pub receivers: [Receiver; 2],
+}
+
+/// The device at which the VXLAN packets of a network arrive.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Carrier {
+    /// The interface of the host, for plain networks.
+    Host,
+    /// The WireGuard device in its namespace, for encrypted ones.
+    WireGuard,
+}
+
+impl Carrier {
+    /// Both, in the order of their receivers.
+    pub const ALL: [Self; 2] = [Self::Host, Self::WireGuard];
+}
+
+/// The program on the device of a carrier, with its maps and links. It knows only the networks of that carrier.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Receiver {
+    /// The filter that runs the program.
+    pub filter: Option<Found<()>>,
+    /// The veth pairs from the namespace of the device into that of each segment.
     pub links: BTreeMap<Vni, Found<NetworkId>>,
     /// The hosts whose packets are accepted.
     pub members: BTreeSet<Place>,
@@ -104,8 +125,10 @@ pub struct Inside {
 pub struct Obstacles {
     /// Against the translation of VIPs.
     pub connect: Option<String>,
-    /// Against the program that receives.
+    /// Against the programs that receive.
     pub receive: Option<String>,
+    /// The kernel's WireGuard has no device. That of `wireguard-go` is left out, because it needs the VXLAN device to merge its packets.
+    pub lacks_wireguard: bool,
 }
 
 /// The fast path of a host. Its counters start with the agent.

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use networkdb::NetworkId;
 
-use super::{Client, Found, Group, Place, Port, State};
+use super::{Carrier, Client, Found, Group, Place, Port, Receiver, State};
 use crate::vni::Vni;
 
 /// Change of the fast path. `None` removes the object. Operations are idempotent.
@@ -19,8 +19,15 @@ pub enum FastOp {
     Service(Place, Option<Vec<IpAddr>>),
     /// Attaches the programs of this run to a control group, instead of earlier ones.
     Client(Group, Option<Client>),
-    /// Attaches the program to the interface of the host, or with false removes it from all.
-    Receiver(bool),
+    /// Changes the receiver of a carrier.
+    Receive(Carrier, ReceiveOp),
+}
+
+/// Change of a [`Receiver`].
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum ReceiveOp {
+    /// Attaches the program to the device, or with false removes it from all devices in that namespace.
+    Filter(bool),
     /// Creates or repairs the veth pair of a segment.
     Link(Vni, Option<NetworkId>),
     /// Accepts the packets of a host, or with false ends that.
@@ -34,10 +41,17 @@ impl fmt::Display for FastOp {
         let (is_set, object) = match self {
             Self::Service((_, vip), to) => (to.is_some(), format!("VIP {vip}")),
             Self::Client(group, to) => (to.is_some(), format!("control group {:?}", group.path)),
-            Self::Receiver(is_set) => (*is_set, "the filter of the host's interface".to_owned()),
-            Self::Link(vni, to) => (to.is_some(), format!("the link of VNI {}", vni.number())),
-            Self::Member((_, host), is_set) => (*is_set, format!("host {host}")),
-            Self::Port((_, ip), to) => (to.is_some(), format!("the port of {ip}")),
+            Self::Receive(carrier, op) => match op {
+                ReceiveOp::Filter(is_set) if *carrier == Carrier::Host => {
+                    (*is_set, "the filter of the host's interface".to_owned())
+                }
+                ReceiveOp::Filter(is_set) => (*is_set, "the filter of WireGuard".to_owned()),
+                ReceiveOp::Link(vni, to) => {
+                    (to.is_some(), format!("the link of VNI {}", vni.number()))
+                }
+                ReceiveOp::Member((_, host), is_set) => (*is_set, format!("host {host}")),
+                ReceiveOp::Port((_, ip), to) => (to.is_some(), format!("the port of {ip}")),
+            },
         };
         write!(f, "{} {object}", if is_set { "set" } else { "remove" })
     }
@@ -58,25 +72,38 @@ pub(crate) fn plan(desired: &State, actual: &State, is_taking_over: bool) -> Vec
     }
     let clients = changes(&desired.clients, &actual.clients, is_taking_over);
     ops.extend(clients.map(|(group, client)| FastOp::Client(group, client)));
+    // A network can become encrypted, but not plain again. So its old link goes before the new one comes.
+    for (at, carrier) in Carrier::ALL.into_iter().enumerate() {
+        let planned = plan_receiver(
+            &desired.receivers[at],
+            &actual.receivers[at],
+            is_taking_over,
+        );
+        ops.extend(planned.into_iter().map(|it| FastOp::Receive(carrier, it)));
+    }
+    ops
+}
 
-    if actual.receiver.is_some() && actual.receiver != desired.receiver {
-        ops.push(FastOp::Receiver(false));
+fn plan_receiver(desired: &Receiver, actual: &Receiver, is_taking_over: bool) -> Vec<ReceiveOp> {
+    let mut ops = Vec::new();
+    if actual.filter.is_some() && actual.filter != desired.filter {
+        ops.push(ReceiveOp::Filter(false));
     }
     let gone = actual.members.difference(&desired.members);
-    ops.extend(gone.map(|host| FastOp::Member(*host, false)));
+    ops.extend(gone.map(|host| ReceiveOp::Member(*host, false)));
     let links: BTreeMap<_, _> = changes(&desired.links, &actual.links, is_taking_over).collect();
     let mut kept = actual.ports.clone();
     let gone = kept.extract_if(.., |place, _| {
         links.contains_key(&place.0) || !desired.ports.contains_key(place)
     });
-    ops.extend(gone.map(|(place, _)| FastOp::Port(place, None)));
-    ops.extend(links.into_iter().map(|(vni, to)| FastOp::Link(vni, to)));
+    ops.extend(gone.map(|(place, _)| ReceiveOp::Port(place, None)));
+    ops.extend(links.into_iter().map(|(vni, to)| ReceiveOp::Link(vni, to)));
     let ports = changes(&desired.ports, &kept, false);
-    ops.extend(ports.map(|(place, port)| FastOp::Port(place, port)));
+    ops.extend(ports.map(|(place, port)| ReceiveOp::Port(place, port)));
     let new = desired.members.difference(&actual.members);
-    ops.extend(new.map(|host| FastOp::Member(*host, true)));
-    if desired.receiver.is_some() && actual.receiver != desired.receiver {
-        ops.push(FastOp::Receiver(true));
+    ops.extend(new.map(|host| ReceiveOp::Member(*host, true)));
+    if desired.filter.is_some() && actual.filter != desired.filter {
+        ops.push(ReceiveOp::Filter(true));
     }
     ops
 }
@@ -111,11 +138,16 @@ impl State {
         match op.clone() {
             FastOp::Service(vip, backends) => set(&mut self.services, vip, backends),
             FastOp::Client(group, to) => set(&mut self.clients, group, to.map(Found::Current)),
-            FastOp::Receiver(is_set) => self.receiver = is_set.then_some(Found::Current(())),
-            FastOp::Link(vni, to) => set(&mut self.links, vni, to.map(Found::Current)),
-            FastOp::Member(host, true) => drop(self.members.insert(host)),
-            FastOp::Member(host, false) => drop(self.members.remove(&host)),
-            FastOp::Port(place, to) => set(&mut self.ports, place, to.map(Found::Current)),
+            FastOp::Receive(carrier, op) => {
+                let it = &mut self.receivers[carrier as usize];
+                match op {
+                    ReceiveOp::Filter(is_set) => it.filter = is_set.then_some(Found::Current(())),
+                    ReceiveOp::Link(vni, to) => set(&mut it.links, vni, to.map(Found::Current)),
+                    ReceiveOp::Member(host, true) => drop(it.members.insert(host)),
+                    ReceiveOp::Member(host, false) => drop(it.members.remove(&host)),
+                    ReceiveOp::Port(place, to) => set(&mut it.ports, place, to.map(Found::Current)),
+                }
+            }
         }
     }
 }

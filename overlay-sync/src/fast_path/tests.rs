@@ -14,7 +14,7 @@ use crate::service::{Forwarding, Frontend, Scheduler, Target, VirtualService};
 struct Facts {
     id: NetworkId,
     config: NetworkConfig,
-    is_plain: bool,
+    carrier: Option<Carrier>,
     hosts: Vec<IpAddr>,
     containers: Vec<(u32, Container, Inside)>,
     services: BTreeMap<Frontend, VirtualService>,
@@ -22,17 +22,22 @@ struct Facts {
 
 proptest! {
     #[test]
-    fn only_members_and_plain_containers_of_plain_networks_are_received(all in hosts(), obstacles in obstacles()) {
+    fn receiver_knows_only_the_members_and_plain_containers_of_its_carrier(
+        all in hosts(),
+        obstacles in obstacles(),
+        carrier in select(Carrier::ALL.to_vec()),
+    ) {
+        let works = obstacles.receive.is_none() && (carrier == Carrier::Host || !obstacles.lacks_wireguard);
         let (mut ports, mut members) = (BTreeMap::new(), BTreeSet::new());
-        for network in all.iter().filter(|it| it.is_plain && obstacles.receive.is_none()) {
+        for network in all.iter().filter(|it| works && it.carrier == Some(carrier)) {
             for (index, container, _) in network.containers.iter().filter(|it| it.2.has_only_veths) {
                 let port = Found::Current(Port { index: *index, mac: container.mac, prefix: 24 });
                 ports.extend(container.addresses.iter().map(|ip| ((container.vni, *ip), port.clone())));
                 members.extend(network.hosts.iter().map(|host| (container.vni, *host)));
             }
         }
-        let state = state_of(&all, &obstacles);
-        prop_assert_eq!(state.receiver.is_some(), !ports.is_empty());
+        let state = state_of(&all, &obstacles).receivers[carrier as usize].clone();
+        prop_assert_eq!(state.filter.is_some(), !ports.is_empty());
         prop_assert_eq!(BTreeSet::from_iter(state.links.keys()), ports.keys().map(|it| &it.0).collect());
         prop_assert_eq!((state.ports, state.members), (ports, members));
     }
@@ -70,12 +75,17 @@ proptest! {
     fn plan_reaches_the_desired_state_and_loses_no_packet(all in hosts(), mut actual in actual_states()) {
         let wanted = state_of(&all, &Obstacles::default());
         for op in plan(&wanted, &actual, false) {
-            if let FastOp::Link(vni, _) = &op {
-                prop_assert_ne!(&actual.receiver, &Some(Found::Stale));
-                prop_assert!(actual.ports.keys().all(|it| it.0 != *vni));
+            if let FastOp::Receive(carrier, ReceiveOp::Link(vni, _)) = &op {
+                let receiver = &actual.receivers[*carrier as usize];
+                prop_assert_ne!(&receiver.filter, &Some(Found::Stale));
+                prop_assert!(receiver.ports.keys().all(|it| it.0 != *vni));
             }
-            if let FastOp::Port((vni, _), Some(_)) = &op {
-                prop_assert!(matches!(actual.links.get(vni), Some(Found::Current(_))));
+            // The inner ends of both carriers' links have one name.
+            if let FastOp::Receive(Carrier::WireGuard, ReceiveOp::Link(vni, Some(_))) = &op {
+                prop_assert!(!actual.receivers[Carrier::Host as usize].links.contains_key(vni));
+            }
+            if let FastOp::Receive(carrier, ReceiveOp::Port((vni, _), Some(_))) = &op {
+                prop_assert!(matches!(actual.receivers[*carrier as usize].links.get(vni), Some(Found::Current(_))));
             }
             if matches!(op, FastOp::Client(_, Some(_))) {
                 prop_assert_eq!(&actual.services, &wanted.services);
@@ -88,9 +98,12 @@ proptest! {
 
     #[test]
     fn takeover_keeps_the_groups_and_links_of_the_earlier_run(mut actual in actual_states()) {
-        let mut expected = State { clients: actual.clients.clone(), links: actual.links.clone(), ..State::default() };
+        let mut expected = State { clients: actual.clients.clone(), ..State::default() };
         expected.clients.retain(|_, it| *it == Found::Stale);
-        expected.links.retain(|_, it| *it == Found::Stale);
+        for (expected, actual) in expected.receivers.iter_mut().zip(&actual.receivers) {
+            expected.links = actual.links.clone();
+            expected.links.retain(|_, it| *it == Found::Stale);
+        }
         for op in plan(&State::default(), &actual, true) {
             actual.apply(&op);
         }
@@ -146,7 +159,7 @@ fn state_of(all: &[Facts], obstacles: &Obstacles) -> State {
     let views = all.iter().map(|it| NetworkView {
         id: &it.id,
         config: &it.config,
-        accepts_clear_packets: it.is_plain,
+        carrier: it.carrier,
         hosts: it.hosts.clone(),
         containers: it
             .containers
@@ -160,7 +173,11 @@ fn state_of(all: &[Facts], obstacles: &Obstacles) -> State {
 
 fn obstacles() -> impl Strategy<Value = Obstacles> {
     let one = || prop::option::weighted(0.2, Just(String::new()));
-    (one(), one()).prop_map(|(connect, receive)| Obstacles { connect, receive })
+    (one(), one(), any::<bool>()).prop_map(|(connect, receive, lacks_wireguard)| Obstacles {
+        connect,
+        receive,
+        lacks_wireguard,
+    })
 }
 
 fn hosts() -> impl Strategy<Value = Vec<Facts>> {
@@ -177,8 +194,9 @@ fn network(number: u8) -> impl Strategy<Value = Facts> {
     let vip = (200..203_u8).prop_map(move |last| Frontend::Address(ip(last)));
     let services = btree_map(vip, service(number), 0..3);
     let hosts = btree_set((1..4_u8).prop_map(|it| [192, 0, 2, it].into()), 0..3);
-    (any::<bool>(), hosts, containers, services).prop_map(move |all| {
-        let (is_plain, hosts, containers, services) = all;
+    let carrier = prop::option::of(select(Carrier::ALL.to_vec()));
+    (carrier, hosts, containers, services).prop_map(move |all| {
+        let (carrier, hosts, containers, services) = all;
         let (segment, subnet) = (vni.number(), format!("10.0.{number}.0/24"));
         let layout = format!(r#"{{"segments": [{{"vni": {segment}, "subnets": ["{subnet}"]}}]}}"#);
         let containers = containers.into_iter().map(|(last, (index, inside))| {
@@ -202,7 +220,7 @@ fn network(number: u8) -> impl Strategy<Value = Facts> {
         Facts {
             id: NetworkId::new(format!("net{number}")).unwrap(),
             config: NetworkConfig::from_json(layout.as_bytes()).unwrap(),
-            is_plain,
+            carrier,
             hosts: Vec::from_iter(hosts),
             containers: containers.collect(),
             services,
@@ -240,9 +258,11 @@ fn actual_states() -> impl Strategy<Value = State> {
     }
     (hosts(), vec(0..4_u8, 0..20)).prop_map(|(all, mut choices)| {
         let mut state = state_of(&all, &Obstacles::default());
-        state.receiver.take_if(|it| !spoil(it, &mut choices));
-        state.links.retain(|_, it| spoil(it, &mut choices));
-        state.ports.retain(|_, it| spoil(it, &mut choices));
+        for receiver in &mut state.receivers {
+            receiver.filter.take_if(|it| !spoil(it, &mut choices));
+            receiver.links.retain(|_, it| spoil(it, &mut choices));
+            receiver.ports.retain(|_, it| spoil(it, &mut choices));
+        }
         state.clients.retain(|_, it| spoil(it, &mut choices));
         state
     })

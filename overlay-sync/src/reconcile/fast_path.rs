@@ -16,7 +16,8 @@ use super::backoff::Backoff;
 use super::network::Network;
 use super::{Clock, Reconciler, Timing, running_mut};
 use crate::fast_path::{
-    Container, FastOp, FastPathReport, Inside, NetworkView, Obstacles, State, desired, plan,
+    Carrier, Container, FastOp, FastPathReport, Inside, NetworkView, Obstacles, State, desired,
+    plan,
 };
 use crate::kernel::fast_path::FastPath;
 use crate::kernel::{Kernel, KernelError};
@@ -158,10 +159,14 @@ impl Network {
             !is_lost && self.overlay.vteps().contains_key(host)
         });
         let containers = self.fast.containers.iter();
+        let carrier = match self.is_encrypted {
+            true => Carrier::WireGuard,
+            false => Carrier::Host,
+        };
         NetworkView {
             id: &self.id,
             config: &self.config,
-            accepts_clear_packets: !self.is_encrypted && self.is_open() && self.has_devices(),
+            carrier: (self.is_open() && self.has_devices()).then_some(carrier),
             hosts: hosts.map(|(host, _)| *host).collect(),
             containers: containers
                 .map(|(port, it)| (*port, &it.container, &it.inside))
@@ -341,7 +346,8 @@ impl<K: Kernel> Reconciler<K> {
             report.on = path.is_on();
         }
         if let Some(state) = &fast.last_known {
-            (report.control_groups, report.addresses) = (state.clients.len(), state.ports.len());
+            report.control_groups = state.clients.len();
+            report.addresses = state.receivers.iter().map(|it| it.ports.len()).sum();
         }
         (report.problems, report.drift) = (fast.problems(), fast.drift);
         report

@@ -60,9 +60,10 @@ impl FastPath for MemoryFastPath {
     }
 
     fn are_hooks_intact(&mut self) -> bool {
-        let state = &self.content().state;
-        let works = |vni| matches!(state.links.get(vni), Some(Found::Current(_)));
-        state.ports.keys().all(|(vni, _)| works(vni))
+        self.content().state.receivers.iter().all(|it| {
+            let works = |vni| matches!(it.links.get(vni), Some(Found::Current(_)));
+            it.ports.keys().all(|(vni, _)| works(vni))
+        })
     }
 
     fn apply(&mut self, op: &FastOp) -> Result<(), KernelError> {

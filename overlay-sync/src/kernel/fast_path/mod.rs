@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `objects`, `maps` | load the programs, and encode the values of their maps |
 //! | `connect`, `groups` | attach those that translate VIPs to control groups |
-//! | `receive`, `filters` | attach those that receive to interfaces |
+//! | `receive`, `filters` | attach those that receive to the interface of the host and to the WireGuard device |
 //! | `containers`, `sockets` | find the processes behind a port, and their translated connections |
 //!
 //! Nothing is pinned. Groups and interfaces keep their programs, and those keep their maps. Each run of the agent loads its own and
@@ -31,9 +31,9 @@ use networkdb::NetworkId;
 use self::connect::Connect;
 use self::receive::Receive;
 use super::KernelError;
-use super::sys::netns::Namespaces;
+use super::sys::netns::{self, NamespaceId, Namespaces};
 use super::sys::socket::{RequestError, kernel_error};
-use crate::fast_path::{FastOp, Inside, Obstacles, State, plan};
+use crate::fast_path::{Carrier, FastOp, Inside, Obstacles, State, plan};
 use crate::service::{Frontend, Target};
 
 /// Start of the names of both ends of the veth pair of a segment. Its VNI follows.
@@ -82,10 +82,13 @@ pub trait FastPath: fmt::Debug + Send {
 /// The fast path in the kernel of this host.
 #[derive(Debug)]
 pub(in crate::kernel) struct KernelFastPath {
-    is_on: bool,
+    /// Address and port of VXLAN; `None` if the fast path is off.
+    tunnel: Option<SocketAddr>,
     namespaces: Namespaces,
     connect: Connect,
     receive: Receive,
+    /// The receiver in the namespace of WireGuard, once that exists.
+    wireguard: Option<(NamespaceId, Receive)>,
 }
 
 impl KernelFastPath {
@@ -95,11 +98,38 @@ impl KernelFastPath {
         tunnel: Option<SocketAddr>,
     ) -> std::io::Result<Self> {
         Ok(Self {
-            is_on: tunnel.is_some(),
+            tunnel,
             namespaces,
             connect: Connect::new(tunnel.is_some())?,
-            receive: Receive::new(tunnel)?,
+            receive: Receive::new(Carrier::Host, tunnel)?,
+            wireguard: None,
         })
+    }
+
+    /// Runs `work` with the receiver of a carrier. Returns `None` if this host has no namespace for WireGuard.
+    fn with_receiver<T>(
+        &mut self,
+        carrier: Carrier,
+        work: impl FnOnce(&mut Receive, &Namespaces) -> Result<T, RequestError>,
+    ) -> Result<Option<T>, RequestError> {
+        let (namespaces, tunnel) = (&self.namespaces, self.tunnel);
+        if carrier == Carrier::Host {
+            return work(&mut self.receive, namespaces).map(Some);
+        }
+        let name = netns::wireguard_name();
+        if namespaces.id(&name)? != self.wireguard.as_ref().map(|it| it.0)
+            && let Some(file) = namespaces.open(&name)?
+        {
+            let new = netns::inside(&file, || Receive::new(carrier, tunnel))?;
+            self.wireguard = Some((netns::id_of(&file)?, new));
+        }
+        let done = self
+            .wireguard
+            .as_mut()
+            .map(|it| work(&mut it.1, namespaces));
+        // No check follows while the fast path is off. The socket would keep a replaced namespace alive, and so the port of its device.
+        self.wireguard.take_if(|_| tunnel.is_none());
+        done.transpose()
     }
 
     fn each_connection(
@@ -121,37 +151,50 @@ impl KernelFastPath {
 
 impl FastPath for KernelFastPath {
     fn is_on(&self) -> bool {
-        self.is_on
+        self.tunnel.is_some()
     }
 
     fn obstacles(&mut self) -> Obstacles {
+        let found = self.with_receiver(Carrier::WireGuard, |it, _| {
+            Ok((it.refusal(), it.obstacle()))
+        });
+        let (refusal, lacks_wireguard) = match found {
+            Ok(Some((refusal, obstacle))) => (refusal, obstacle.is_some()),
+            // A full sync follows an error, and reports it.
+            Ok(None) | Err(_) => (None, true),
+        };
         Obstacles {
             connect: self.connect.obstacle(),
-            receive: self.receive.obstacle(),
+            receive: self.receive.obstacle().or(refusal),
+            lacks_wireguard,
         }
     }
 
     fn read(&mut self) -> Result<State, KernelError> {
         let mut state = State::default();
-        let read = self.connect.read(&mut state);
-        read.and_then(|()| self.receive.read(&self.namespaces, &mut state))
-            .map_err(|error| kernel_error("read the fast path".to_owned(), error))?;
+        let to_error = |error| kernel_error("read the fast path".to_owned(), error);
+        self.connect.read(&mut state).map_err(to_error)?;
+        for (carrier, receiver) in Carrier::ALL.into_iter().zip(&mut state.receivers) {
+            let read = self.with_receiver(carrier, |it, namespaces| it.read(namespaces, receiver));
+            read.map_err(to_error)?;
+        }
         Ok(state)
     }
 
     fn are_hooks_intact(&mut self) -> bool {
-        self.receive.is_intact(&self.namespaces)
+        Carrier::ALL.into_iter().all(|carrier| {
+            let found = self.with_receiver(carrier, |it, namespaces| Ok(it.is_intact(namespaces)));
+            matches!(found, Ok(None | Some(true)))
+        })
     }
 
     fn apply(&mut self, op: &FastOp) -> Result<(), KernelError> {
         let applied = match op {
             FastOp::Service(vip, to) => self.connect.set_service(*vip, to.as_deref()),
             FastOp::Client(group, to) => self.connect.set_client(group, to.as_ref()),
-            FastOp::Receiver(is_set) => self.receive.set_receiver(*is_set),
-            FastOp::Link(vni, Some(to)) => self.receive.set_link(&self.namespaces, *vni, to),
-            FastOp::Link(vni, None) => self.receive.remove_link(*vni),
-            FastOp::Member(host, is_set) => self.receive.set_member(*host, *is_set),
-            FastOp::Port(place, to) => self.receive.set_port(*place, *to),
+            FastOp::Receive(carrier, op) => self
+                .with_receiver(*carrier, |it, namespaces| it.apply(namespaces, op))
+                .map(drop),
         };
         applied.map_err(|error| kernel_error(op.to_string(), error))
     }
@@ -186,7 +229,8 @@ impl FastPath for KernelFastPath {
 
     fn counts(&self) -> [u64; 3] {
         let [fast, ordinary] = self.receive.counts();
-        [self.connect.count(), fast, ordinary]
+        let more = self.wireguard.as_ref().map_or([0; 2], |it| it.1.counts());
+        [self.connect.count(), fast + more[0], ordinary + more[1]]
     }
 }
 

@@ -1,4 +1,4 @@
-//! The programs that receive, with their maps and their veth pairs.
+//! The programs that receive at the device of one carrier, with their maps and their veth pairs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,11 +13,11 @@ use rustix::io::Errno;
 use super::maps::{self, CONTAINER, Counts, PLACE, TUNNEL, Table};
 use super::objects::{self, Loaded, Object, not_loaded};
 use super::{LINK_PREFIX, filters};
-use crate::fast_path::{Found, Place, Port, State};
-use crate::kernel::sys::addresses;
+use crate::fast_path::{Carrier, Found, Place, Port, ReceiveOp, Receiver};
 use crate::kernel::sys::links::{self, Link, parse_u32};
 use crate::kernel::sys::netns::{self, NamespaceId, Namespaces};
 use crate::kernel::sys::socket::{Raw, RequestError, Socket, find_attribute};
+use crate::kernel::sys::{addresses, gro};
 use crate::vni::Vni;
 
 // From linux/xfrm.h.
@@ -26,7 +26,11 @@ const XFRMA_SPD_INFO: u16 = 1;
 
 #[derive(Debug)]
 pub(super) struct Receive {
+    carrier: Carrier,
+    /// A socket in the namespace of its device.
     host: Socket,
+    /// The state that an earlier run has left there is known.
+    is_read: bool,
     /// `None` if the fast path is off; otherwise an error is the obstacle.
     programs: Option<Result<Programs, String>>,
     /// The interface that has the filter of this run.
@@ -62,10 +66,13 @@ struct Pair {
 }
 
 impl Programs {
-    fn load(local: SocketAddr) -> Result<Self, BoxError> {
+    fn load(carrier: Carrier, local: SocketAddr) -> Result<Self, BoxError> {
         let mut object = Object::open(objects::RECEIVE, None)?;
         Ok(Self {
-            receive: object.program("ndb_receive")?,
+            receive: object.program(match carrier {
+                Carrier::Host => "ndb_receive",
+                Carrier::WireGuard => "ndb_receive_wg",
+            })?,
             deliver: object.program("ndb_deliver")?,
             local,
             ipsec: match Socket::open_for(NETLINK_XFRM) {
@@ -92,10 +99,14 @@ impl Programs {
 }
 
 impl Receive {
-    pub(super) fn new(tunnel: Option<SocketAddr>) -> io::Result<Self> {
-        let load = |local| Programs::load(local).map_err(|error| objects::refusal(&*error));
+    /// Opens the sockets in the namespace of the calling thread.
+    pub(super) fn new(carrier: Carrier, tunnel: Option<SocketAddr>) -> io::Result<Self> {
+        let load =
+            |local| Programs::load(carrier, local).map_err(|error| objects::refusal(&*error));
         Ok(Self {
+            carrier,
             host: Socket::open()?,
+            is_read: false,
             programs: tunnel.map(load),
             attached: None,
             links: BTreeMap::new(),
@@ -116,6 +127,11 @@ impl Receive {
         [0, 1].map(|counter| self.loaded().map_or(0, |it| it.counts.get(counter)))
     }
 
+    /// Returns the reason why the kernel has not loaded the programs.
+    pub(super) fn refusal(&self) -> Option<String> {
+        self.programs.as_ref()?.as_ref().err().cloned()
+    }
+
     pub(super) fn obstacle(&mut self) -> Option<String> {
         match self.programs.as_mut()?.as_mut().map(Programs::has_ipsec) {
             Err(reason) => Some(reason.clone()),
@@ -126,7 +142,7 @@ impl Receive {
     }
 
     /// Returns the interface at which VXLAN packets arrive, and their destination. Behind 1:1 NAT, the routes select both.
-    fn interface(&mut self) -> Result<(u32, SocketAddr), RequestError> {
+    fn interface(&mut self) -> Result<(Link, SocketAddr), RequestError> {
         let local = self.loaded().ok_or_else(not_loaded)?.local;
         let own = addresses::list(&mut self.host, None)?.into_iter();
         let mut own = own.map(|(index, net)| (index, net.addr()));
@@ -138,22 +154,25 @@ impl Receive {
                 Ok(_) | Err(_) => return Err(missing()),
             },
         };
-        match links::get_index(&mut self.host, index)?.ok_or_else(missing)? {
-            link if link.is_ethernet => Ok((index, SocketAddr::new(ip, local.port()))),
-            link => Err(RequestError::custom(&format!(
-                "{ip} is on the interface {:?}, which has no Ethernet headers",
-                link.name
-            ))),
-        }
+        let link = links::get_index(&mut self.host, index)?.ok_or_else(missing)?;
+        let fault = match self.carrier {
+            Carrier::Host if !link.is_ethernet => "has no Ethernet headers",
+            Carrier::WireGuard if !link.is_wireguard() => "is not the kernel's WireGuard",
+            Carrier::Host | Carrier::WireGuard => {
+                return Ok((link, SocketAddr::new(ip, local.port())));
+            }
+        };
+        let text = format!("{ip} is on the interface {:?}, which {fault}", link.name);
+        Err(RequestError::custom(&text))
     }
 
     pub(super) fn read(
         &mut self,
         namespaces: &Namespaces,
-        state: &mut State,
+        state: &mut Receiver,
     ) -> Result<(), RequestError> {
         let filtered = self.filtered()?;
-        state.receiver = match filtered[..] {
+        state.filter = match filtered[..] {
             [] => None,
             [only] if self.attached == Some(only) && self.is_receiver_intact()? => {
                 Some(Found::Current(()))
@@ -162,7 +181,7 @@ impl Receive {
         };
         self.attached = self
             .attached
-            .filter(|_| state.receiver == Some(Found::Current(())));
+            .filter(|_| state.filter == Some(Found::Current(())));
         let all = links::list(&mut self.host, InfoKind::Veth)?;
         let all = all.iter().filter_map(vni_of);
         state.links = all.map(|vni| (vni, Found::Stale)).collect();
@@ -184,6 +203,7 @@ impl Receive {
                     .insert(place, port.map_or(Found::Stale, Found::Current));
             }
         }
+        self.is_read = true;
         Ok(())
     }
 
@@ -199,7 +219,8 @@ impl Receive {
     pub(super) fn is_intact(&mut self, namespaces: &Namespaces) -> bool {
         let mut links = std::mem::take(&mut self.links);
         let mut pairs = links.values_mut();
-        let is_intact = pairs.all(|it| self.is_pair_intact(namespaces, it).unwrap_or(false));
+        let is_intact =
+            self.is_read && pairs.all(|it| self.is_pair_intact(namespaces, it).unwrap_or(false));
         self.links = links;
         is_intact && (self.attached.is_none() || self.is_receiver_intact().unwrap_or(false))
     }
@@ -208,7 +229,10 @@ impl Receive {
         let Ok((link, local)) = self.interface() else {
             return Ok(false);
         };
-        let (filter, programs) = (filters::find(&mut self.host, link)?, self.loaded_mut()?);
+        let (filter, programs) = (
+            filters::find(&mut self.host, link.index)?,
+            self.loaded_mut()?,
+        );
         Ok(filter.is_some_and(|it| it.program == programs.receive.id)
             && programs.tunnel.get([0; 4])? == Some(maps::tunnel(local)))
     }
@@ -226,24 +250,44 @@ impl Receive {
                 == self.loaded().map(|it| it.deliver.id))
     }
 
-    pub(super) fn set_receiver(&mut self, is_set: bool) -> Result<(), RequestError> {
+    pub(super) fn apply(
+        &mut self,
+        namespaces: &Namespaces,
+        op: &ReceiveOp,
+    ) -> Result<(), RequestError> {
+        match op {
+            ReceiveOp::Filter(is_set) => self.set_filter(namespaces, *is_set),
+            ReceiveOp::Link(vni, Some(to)) => self.set_link(namespaces, *vni, to),
+            ReceiveOp::Link(vni, None) => self.remove_link(*vni),
+            ReceiveOp::Member(host, is_set) => self.set_member(*host, *is_set),
+            ReceiveOp::Port(place, to) => self.set_port(*place, *to),
+        }
+    }
+
+    fn set_filter(&mut self, namespaces: &Namespaces, is_set: bool) -> Result<(), RequestError> {
         self.attached = None;
         if !is_set {
             let mut all = self.filtered()?.into_iter();
             return all.try_for_each(|link| filters::remove(&mut self.host, link));
         }
         let (link, local) = self.interface()?;
+        // The packets skip the VXLAN device, which would merge them.
+        if self.carrier == Carrier::WireGuard
+            && let Some(file) = namespaces.open(&netns::wireguard_name())?
+        {
+            gro::set_timeout(&file, &link.name)?;
+        }
         let Some(Ok(programs)) = &mut self.programs else {
             return Err(not_loaded());
         };
         programs.tunnel.set([0; 4], Some(maps::tunnel(local)))?;
-        filters::set(&mut self.host, link, &programs.receive)?;
-        self.attached = Some(link);
+        filters::set(&mut self.host, link.index, &programs.receive)?;
+        self.attached = Some(link.index);
         Ok(())
     }
 
     /// Keeps a pair that leads into the namespace, because the kernel needs long to remove one.
-    pub(super) fn set_link(
+    fn set_link(
         &mut self,
         namespaces: &Namespaces,
         vni: Vni,
@@ -283,21 +327,17 @@ impl Receive {
         Ok(())
     }
 
-    pub(super) fn remove_link(&mut self, vni: Vni) -> Result<(), RequestError> {
+    fn remove_link(&mut self, vni: Vni) -> Result<(), RequestError> {
         self.links.remove(&vni);
         remove_end(&mut self.host, vni)
     }
 
-    pub(super) fn set_member(&mut self, host: Place, is_set: bool) -> Result<(), RequestError> {
+    fn set_member(&mut self, host: Place, is_set: bool) -> Result<(), RequestError> {
         let members = &mut self.loaded_mut()?.members;
         members.set(maps::place(host), is_set.then_some([0; 4]))
     }
 
-    pub(super) fn set_port(
-        &mut self,
-        place: Place,
-        port: Option<Port>,
-    ) -> Result<(), RequestError> {
+    fn set_port(&mut self, place: Place, port: Option<Port>) -> Result<(), RequestError> {
         let value = match (port, self.links.get(&place.0)) {
             (Some(port), Some(pair)) => Some(maps::container(place.1, pair.outer, port)),
             (Some(_), None) => return Err(RequestError::custom("its link is missing")),

@@ -1,6 +1,6 @@
 //! Lets a device merge TCP segments that arrive one by one.
 //!
-//! `wireguard-go` hands each packet to the kernel alone, so generic receive offload (GRO) finds nothing to merge. With a timeout it
+//! WireGuard hands on each packet as soon as it is decrypted, so generic receive offload (GRO) finds nothing to merge. With a timeout it
 //! waits for the next full segment. The last segment of a write, and all that is not TCP, passes at once.
 
 use std::fs::File;

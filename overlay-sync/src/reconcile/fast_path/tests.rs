@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::desired::{Claim, Origin};
 use crate::driver::Balancing;
-use crate::fast_path::{FastOp, Found, Group};
+use crate::fast_path::{FastOp, Found, Group, ReceiveOp, Receiver};
 use crate::kernel::balancer::memory::MemoryBalancer;
 use crate::kernel::fast_path::memory::MemoryFastPath;
 use crate::kernel::memory::MemoryKernel;
@@ -27,6 +27,9 @@ use crate::vni::Vni;
 
 const CLIENT: u8 = 11;
 const VIP: u8 = 200;
+
+/// Index of the receiver of plain networks.
+const PLAIN: usize = Carrier::Host as usize;
 
 /// Time in which the reconciler notices and repairs everything.
 const SETTLED: Duration = Duration::from_secs(100);
@@ -85,10 +88,12 @@ proptest! {
         prop_assert_eq!(Vec::from_iter(content.state.clients.keys().map(|it| it.id)), [u64::from(rig.port)]);
         let receives = content.obstacles.receive.is_none();
         let hosts = rig.backends.keys().filter(|it| receives && !rig.unreachable.contains(it));
-        prop_assert_eq!(&content.state.members, &hosts.map(|it| (vni(), vtep(*it))).collect());
-        let ports = content.state.ports.values().map(|it| matches!(it, Found::Current(it) if it.index == rig.port));
+        let [plain, encrypted] = &content.state.receivers;
+        prop_assert_eq!(encrypted, &Receiver::default());
+        prop_assert_eq!(&plain.members, &hosts.map(|it| (vni(), vtep(*it))).collect());
+        let ports = plain.ports.values().map(|it| matches!(it, Found::Current(it) if it.index == rig.port));
         prop_assert_eq!(Vec::from_iter(ports), Vec::from_iter(receives.then_some(true)));
-        prop_assert_eq!(content.state.receiver.is_some(), receives);
+        prop_assert_eq!(plain.filter.is_some(), receives);
         // No client waits for a backend that the balancer has removed.
         prop_assert!(content.connections.iter().all(|it| targets.contains_key(&it.1)));
         drop(content);
@@ -149,7 +154,7 @@ fn restart_ends_the_connections_that_the_earlier_run_has_missed() {
 }
 
 #[test]
-fn network_that_must_be_encrypted_stops_receiving_at_once() {
+fn network_that_must_be_encrypted_stops_receiving_clear_packets_at_once() {
     let mut rig = Rig::start();
     let mut encrypted = config();
     encrypted.encrypted = true;
@@ -157,7 +162,7 @@ fn network_that_must_be_encrypted_stops_receiving_at_once() {
     assert!(!rig.reconciler.attach(&network(), Some(encrypted)));
     rig.reconciler.poll();
     let state = rig.path.content().state.clone();
-    assert_eq!((state.receiver, state.ports.len()), (None, 0));
+    assert_eq!(state.receivers[PLAIN], Receiver::default());
     assert_eq!(state.services.len(), 1);
 }
 
@@ -168,11 +173,11 @@ fn network_that_was_isolated_receives_only_when_it_is_known_to_be_open() {
     let running = rig.reconciler.running_network(&network()).unwrap();
     running.set_access(&key(CLIENT), Some(Access::new("web", None)));
     rig.pass(SETTLED);
-    assert_eq!(rig.path.content().state.ports.len(), 0);
+    assert_eq!(rig.path.content().state.receivers[PLAIN].ports.len(), 0);
     let modes = [(network(), Isolation::Off)];
     rig.reconciler.set_isolation(modes.into());
     rig.pass(SETTLED);
-    assert_eq!(rig.path.content().state.ports.len(), 1);
+    assert_eq!(rig.path.content().state.receivers[PLAIN].ports.len(), 1);
 }
 
 #[test]
@@ -182,7 +187,12 @@ fn restart_replaces_the_programs_of_a_group_without_a_gap() {
     rig.step(Step::Restart(true));
     rig.pass(SETTLED);
     let applied = rig.path.content().applied.clone();
-    let is_gap = |it: &FastOp| matches!(it, FastOp::Client(_, None) | FastOp::Link(_, None));
+    let is_gap = |it: &FastOp| {
+        matches!(
+            it,
+            FastOp::Client(_, None) | FastOp::Receive(_, ReceiveOp::Link(_, None))
+        )
+    };
     assert!(!applied.iter().any(is_gap), "{applied:?}");
     assert_eq!(rig.reconciler.fast_path_report().drift, 0);
 }
@@ -245,9 +255,9 @@ impl Rig {
             Step::Sabotage(kind) => {
                 let state = &mut self.path.content().state;
                 match kind {
-                    0 => state.links.clear(),
+                    0 => state.receivers[PLAIN].links.clear(),
                     1 => state.services.clear(),
-                    2 => state.members.clear(),
+                    2 => state.receivers[PLAIN].members.clear(),
                     _ => state.clients.clear(),
                 }
             }
@@ -266,12 +276,11 @@ impl Rig {
                 .into_keys()
                 .map(|it| (it, Found::Stale))
                 .collect(),
-            links: earlier
-                .links
-                .into_keys()
-                .map(|it| (it, Found::Stale))
-                .collect(),
-            receiver: earlier.receiver.map(|_| Found::Stale),
+            receivers: earlier.receivers.map(|it| Receiver {
+                filter: it.filter.map(|_| Found::Stale),
+                links: it.links.into_keys().map(|it| (it, Found::Stale)).collect(),
+                ..Receiver::default()
+            }),
             ..State::default()
         };
         // Without the map of its sockets, a connection counts as a direct one.
