@@ -20,8 +20,10 @@ use super::{DRIVER, REFUSED, options, placeholders, process};
 
 /// Texts in Docker's errors that mean that a container could not start because of a driver: in refusals of this agent and of
 /// its earlier versions, and if Docker did not reach the socket. The sidecars of such a container cannot join its network.
-const REFUSALS: [&str; 5] = [
+const REFUSALS: [&str; 6] = [
     REFUSED,
+    // The agent has removed the endpoint during the start.
+    "failed to add interface dk",
     "cannot join network",
     "remote: ",
     "plugins/networkdb.sock",
@@ -387,6 +389,16 @@ mod tests {
             (
                 "always",
                 "exec: \"networkdb-test\": executable file not found",
+                false,
+            ),
+            (
+                "always",
+                "failed to add interface dk60488287c43a to sandbox: Link not found",
+                true,
+            ),
+            (
+                "always",
+                "failed to add interface veth6048828 to sandbox: Link not found",
                 false,
             ),
             ("unless-stopped", "", false),

@@ -290,7 +290,9 @@ impl Agent {
             true => self.patience(),
             false => SILENCE_MAX,
         };
-        let is_free = timeout(patience, is_free).await.is_ok() || address.is_empty();
+        // A slow agent has the releases already. After a silence they are sent again, and would take the address from this container.
+        let can_overtake = address.is_empty() && patience == SILENCE_MAX;
+        let is_free = timeout(patience, is_free).await.is_ok() || can_overtake;
         let answer = match is_free {
             true => self.ask(call, body).await,
             false => Err(anyhow!("the address is not released yet")),
@@ -349,4 +351,32 @@ impl Agent {
 fn address_in(body: &[u8]) -> String {
     let request = serde_json::from_slice::<Addressed>(body);
     request.unwrap_or_default().address
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{Mode, OFlags, open};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn request_after_a_silence_does_not_overtake_a_release() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent");
+        let listener = UnixListener::bind(&path).unwrap();
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                stream.read_to_end(&mut Vec::new()).await.unwrap();
+                stream.write_all(b"{}").await.unwrap();
+            }
+        });
+        let agent = Agent::default();
+        agent.replace(open(&path, OFlags::PATH, Mode::empty()).unwrap());
+        agent.released.send_replace(["10.0.0.7".to_owned()].into());
+        let request = || agent.request("IpamDriver.RequestAddress", b"{}");
+        agent.is_silent.store(true, Ordering::Relaxed);
+        request().await.unwrap_err();
+        agent.is_silent.store(false, Ordering::Relaxed);
+        assert_eq!(request().await.unwrap(), "{}");
+    }
 }
