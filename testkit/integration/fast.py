@@ -106,9 +106,12 @@ def ip(source, destination, protocol, payload, at, tos=0, fragment=0, surplus=0,
 
 
 def send(host_mac, host, member, vni, mac, address, *cases):
-    """Sends a TCP segment in VXLAN from the interface eth0 for each case. A case names what is special about its packet."""
+    """Sends a TCP segment in VXLAN from the interface eth0 for each case. A case names what is special about its packet.
+
+    Without the MAC address of the host, it sends from the WireGuard device.
+    """
     link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
-    link.bind(("eth0", 0))
+    link.bind(("eth0", 0) if host_mac else ("networkdb-wg", 0x0800))
     for case in cases:
         def when(name, value, otherwise=0):
             return value if case == name else otherwise
@@ -130,7 +133,7 @@ def send(host_mac, host, member, vni, mac, address, *cases):
         header = bytes.fromhex(when("other-mac", "02:00:00:00:00:09", host_mac).replace(":", "")) + link.getsockname()[4]
         header += when("vlan", b"\x81\0\0\x05", b"") + b"\x08\0"
         for length in when("truncated", range(1, len(packet)), [len(packet)]):
-            link.send(header + packet[:length])
+            link.send((header if host_mac else b"") + packet[:length])
 
 
 globals()[sys.argv[1]](*sys.argv[2:])

@@ -55,6 +55,14 @@ on_oldest() {
     on_oldest fast-path.sh ipvs "${FIELD[@]}" --file "$BATS_TEST_DIRNAME/../fast.py:/fast.py"
 }
 
+@test "the fast path receives from the kernel's WireGuard what the ordinary path would" {
+    in_machine fast-path-encrypted.sh nftables "${FIELD[@]}" --file "$BATS_TEST_DIRNAME/../fast.py:/fast.py"
+}
+
+@test "it receives the same on the oldest kernel" {
+    on_oldest fast-path-encrypted.sh nftables "${FIELD[@]}" --file "$BATS_TEST_DIRNAME/../fast.py:/fast.py"
+}
+
 @test "the kernel's WireGuard relays between two homes, in a cluster with IPv6" {
     in_machine nat.sh 6
 }

@@ -1,5 +1,6 @@
 # shellcheck shell=sh
-# Starts three hosts in a virtual machine that has only BusyBox. The first two run agents with the load balancer in $1, and FLAG.
+# Starts three hosts in a virtual machine that has only BusyBox. The first two run agents with the load balancer in $1, and FLAG. With
+# KEY, they have the gossip key in that file.
 balancer=$1
 
 on() {
@@ -25,7 +26,8 @@ eventually() {
 }
 
 start_agent() {
-    nsenter --net="/run/netns/h$1" /networkdb agent --node-id "n$1" --insecure-gossip --preset wan --network-diagnostic-port 2000 \
+    gossip=${KEY:+--key-file=$KEY}
+    nsenter --net="/run/netns/h$1" /networkdb agent --node-id "n$1" "${gossip:---insecure-gossip}" --preset wan --network-diagnostic-port 2000 \
         --data-path on --load-balancer "$balancer" --state-dir "/tmp/state$1" --data-path-dir "/tmp/netns$1" \
         --advertise-addr "10.77.0.$1" --join 10.77.0.1 ${FLAG:+"$FLAG"} >>"/tmp/agent$1.log" 2>&1 &
     echo $! >"/tmp/pid$1"

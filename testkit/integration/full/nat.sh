@@ -1,6 +1,7 @@
 #!/bin/sh
 # Runs a server and two homes with the kernel's WireGuard, in a virtual machine that has only BusyBox. The router of the homes chooses
 # random ports, so the server relays. The argument is the IP version of the server; with 6, host 4 has both, and relays.
+# The hosts 1 and 2 have the fast path.
 set -eu
 
 eventually() {
@@ -25,7 +26,8 @@ start() {
     shift 2
     mkdir "$dir"
     nsenter "--net=/run/netns/$name" /networkdb agent --hostname "$name" --state-dir "$dir/state" --key-file /tmp/key --join "$seed" \
-        --preset wan --data-path on --data-path-dir "$dir/netns" --diagnostic-socket "$dir/socket" "$@" >"$dir/log" 2>&1 &
+        --preset wan --data-path on --data-path-dir "$dir/netns" --diagnostic-socket "$dir/socket" --network-diagnostic-port 2000 \
+        "$@" >"$dir/log" 2>&1 &
 }
 
 # Succeeds if a host has some members that are up: has_members HOST COUNT
@@ -36,6 +38,17 @@ has_members() {
 # Succeeds if the container of a host gets a large file from that of another one: fetches FROM TO
 fetches() {
     [ "$(ip netns exec "c$1" timeout 60 wget -qO- "http://10.50.0.1$2/large" | wc -c)" = 1000000 ]
+}
+
+# Prints a member of the report of a host's fast path: reported HOST MEMBER
+reported() {
+    ip netns exec "host$1" wget -qO- http://127.0.0.1:2000/v1/fast-path | grep -oE "\"$2\": *[0-9]+" | grep -oE '[0-9]+$'
+}
+
+# Succeeds if a host receives on the fast path while its container gets the file of another one: is_fast FROM TO
+is_fast() {
+    before=$(reported "$1" fast_packets)
+    fetches "$1" "$2" && [ "$(reported "$1" fast_packets)" -gt "$before" ]
 }
 
 modprobe wireguard
@@ -67,16 +80,16 @@ done
 
 if [ "$1" = 6 ]; then
     for host in 1 4; do ip -n host$host address add fd77::$host/64 dev eth0 nodad; done
-    start 1 fd77::1 --encrypted
+    start 1 fd77::1 --encrypted --fast-path
     start 4 fd77::1 --advertise-addr fd77::4
     eventually has_members 4 2
     seed=10.77.0.4 relay=host4 count=4
 else
-    start 1 10.77.0.1 --encrypted
+    start 1 10.77.0.1 --encrypted --fast-path
     eventually has_members 1 1
     seed=10.77.0.1 relay=host1 count=3
 fi
-start 2 "$seed"
+start 2 "$seed" --fast-path
 start 3 "$seed"
 eventually has_members 2 "$count"
 eventually ask 2 network create app --subnet 10.50.0.0/24
@@ -88,6 +101,12 @@ for pair in '1 2' '2 1' '2 3' '3 2'; do
     # shellcheck disable=SC2086 # Two arguments.
     eventually fetches $pair
 done
+# With 6, the packets between these two are relayed.
+[ "$1" = 6 ] || { eventually is_fast 1 2 && eventually is_fast 2 1; }
+[ "$(reported 2 addresses)" = 1 ]
+before=$(reported 2 fast_packets)
+fetches 2 3
+[ "$(reported 2 fast_packets)" = "$before" ]
 ask 2 node ls | grep "^host3 .* via $relay "
 [ "$(ask 2 node ls -o json | grep -c '"wireguard": "kernel"')" = "$count" ]
 eventually ask 2 status --all
