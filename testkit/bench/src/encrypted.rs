@@ -2,10 +2,12 @@
 //!
 //! Hosts 1 to 3 are a cluster, and so have the rules for relays. The ways lead from host 1 to host 2, except for one between the
 //! hosts 4 and 5, which have no rules. They take turns with equal work, and each ratio is the median of those of the rounds.
+//! With the kernel's WireGuard, further rounds follow with the fast path.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 use std::{env, fs, thread};
 
@@ -15,6 +17,7 @@ use lab::hosts::{Hosts, enter_file, run_in};
 use lab::overlay::Container;
 use lab::skip;
 use lab::vm::{self, Outcome, Vm};
+use overlay_sync::fast_path::FastPathReport;
 use serde_json::json;
 
 use super::cost::process_seconds;
@@ -31,6 +34,9 @@ const IN_MACHINE: &str = "BENCH_IN_MACHINE";
 /// MTU of the agents' WireGuard devices on Ethernet. The rivals get it, too.
 const MTU: u32 = 1_440;
 
+/// Time in which the agents finish the work that their start has caused.
+const SETTLED: Duration = Duration::from_secs(5);
+
 /// The loads, each with the name of one step, and the steps of the shortest turn.
 const LOADS: [(&str, &str, Load, u32); 2] = [
     ("throughput", "128 KiB", send_blocks, 4),
@@ -42,10 +48,12 @@ type Load = fn(SocketAddr, u32) -> io::Result<()>;
 /// A name, the namespace of the client, and the address of the server.
 type Way = (&'static str, PathBuf, Ipv4Addr);
 
-/// Hosts with their ways. The first way is ours.
+/// Hosts with their ways. Those whose names begin with `ours` are compared with the others.
 struct Bed {
     fleet: Fleet,
     ways: Vec<Way>,
+    /// The VIP of the server of our way.
+    vip: Ipv4Addr,
     _containers: [Container; 4],
 }
 
@@ -54,10 +62,17 @@ pub(super) fn kernel(mode: Mode, report: Report) -> Result<()> {
     if env::var_os(IN_MACHINE).is_none() {
         return run_in_machine(mode);
     }
-    let (bed, start) = (Bed::start("ip link add $name type wireguard")?, now());
+    let (mut bed, start) = (Bed::start("ip link add $name type wireguard")?, now());
     let instructions = || Ok(busy_seconds(start.elapsed())? * 1e9);
     let size = mode.pick((1, 1), (5, 10), (9, 20));
-    bed.compare(size, ("instructions", Unit::Number), instructions, report)
+    bed.compare(size, ("instructions", Unit::Number), instructions, report)?;
+    bed.use_fast_path()?;
+    let quantity = ("instructions with the fast path", Unit::Number);
+    bed.compare(size, quantity, instructions, report)?;
+    let [client, server] = [bed.fast_path(1)?, bed.fast_path(2)?];
+    let is_used = client.connections > 0 && client.fast_packets > 0 && server.fast_packets > 0;
+    ensure!(is_used, "the fast path is unused: {client:?}, {server:?}");
+    Ok(())
 }
 
 /// Measures the CPU time of the hosts' processes, of the client and of the server.
@@ -100,7 +115,7 @@ fn run_in_machine(mode: Mode) -> Result<()> {
         counts_instructions: true,
         cpus: 1,
         memory_mib: 3_000,
-        limit: mode.time_limit() * 3,
+        limit: mode.time_limit() * 6,
         ..Vm::new(&env::current_exe()?)
     };
     for (variable, program, path) in [
@@ -131,11 +146,12 @@ impl Bed {
         let containers = [new()?, new()?, new()?, new()?];
         let [client, server, routed_client, routed_server] =
             containers.each_ref().map(Container::path);
-        attach(&fleet, 1, &client)?;
+        let vip = fleet.run(1, &["service", "create", "--network", "app", "far"])?;
+        attach(&fleet, 1, &client, "")?;
         let alone = connect_directly(hosts, [1, 2], 62, create)?;
         route(hosts, 1, &routed_client)?;
         let ways = vec![
-            ("ours", client, attach(&fleet, 2, &server)?),
+            ("ours", client, attach(&fleet, 2, &server, "--service far")?),
             ("WireGuard", hosts.namespace(1), alone),
             (
                 "WireGuard, no rules",
@@ -160,13 +176,41 @@ impl Bed {
                 share_core().map(|()| listener.incoming().flatten().for_each(|it| drop(serve(it))))
             });
         }
-        // The agents finish the work that their start has caused.
-        thread::sleep(Duration::from_secs(5));
+        thread::sleep(SETTLED);
         Ok(Self {
             fleet,
             ways,
+            vip: vip.trim().parse()?,
             _containers: containers,
         })
+    }
+
+    /// Turns the fast path on, and leaves our way, that through its VIP, and WireGuard.
+    fn use_fast_path(&mut self) -> Result<()> {
+        let client = self.ways[0].1.clone();
+        self.ways.truncate(2);
+        self.ways.push(("ours, VIP", client.clone(), self.vip));
+        // The agent translates VIPs in a control group that has only processes of the container. It ends with the machine.
+        let group = Path::new("/sys/fs/cgroup/client");
+        fs::create_dir(group)?;
+        let first = enter_file(&client, || Command::new("sleep").arg("1d").spawn())??;
+        fs::write(group.join("cgroup.procs"), first.id().to_string())?;
+        for (host, groups) in [(1, 1), (2, 0)] {
+            self.fleet.run(host, &["up", "--fast-path"])?;
+            until("the fast path", SOON, || {
+                let state = self.fast_path(host)?;
+                Ok(state.addresses == 2 && state.control_groups >= groups)
+            })?;
+        }
+        fs::write(group.join("cgroup.procs"), "0")?;
+        thread::sleep(SETTLED);
+        Ok(())
+    }
+
+    fn fast_path(&self, host: usize) -> Result<FastPathReport> {
+        let get = "wget -qO- http://127.0.0.1:2000/v1/fast-path";
+        let text = run_in(&self.fleet.hosts.namespace(host), get)?;
+        Ok(serde_json::from_str(&text)?)
     }
 
     /// Reports the cost of each way, as the growth of `meter`, and our speed relative to the others.
@@ -194,13 +238,14 @@ impl Bed {
             for ((name, ..), costs) in self.ways.iter().zip(&costs) {
                 report.add(format!("{quantity} for {step}: {name}"), unit, costs);
             }
-            for ((name, ..), other) in self.ways.iter().zip(&costs).skip(1) {
-                let ratios = other
-                    .iter()
-                    .zip(&costs[0])
-                    .map(|(other, ours)| other / ours);
-                let what = format!("{what} by {quantity}, ours / {name}");
-                add_with_spread(report, &what, Unit::Number, &Vec::from_iter(ratios));
+            let named = self.ways.iter().map(|it| it.0).zip(&costs);
+            let (own, rivals): (Vec<_>, Vec<_>) = named.partition(|it| it.0.starts_with("ours"));
+            for (way, ours) in own {
+                for (name, other) in &rivals {
+                    let ratios = other.iter().zip(ours).map(|(other, ours)| other / ours);
+                    let what = format!("{what} by {quantity}, {way} / {name}");
+                    add_with_spread(report, &what, Unit::Number, &Vec::from_iter(ratios));
+                }
             }
         }
         Ok(())
@@ -208,12 +253,12 @@ impl Bed {
 }
 
 /// Attaches a container to the encrypted network, and returns its address.
-fn attach(fleet: &Fleet, host: usize, container: &Path) -> Result<Ipv4Addr> {
+fn attach(fleet: &Fleet, host: usize, container: &Path, flags: &str) -> Result<Ipv4Addr> {
     let line = format!(
-        "attach --network app --name end{host} --netns {}",
+        "attach --network app --name end{host} --netns {} {flags}",
         container.display()
     );
-    let printed = fleet.run(host, &Vec::from_iter(line.split(' ')))?;
+    let printed = fleet.run(host, &Vec::from_iter(line.split_whitespace()))?;
     Ok(printed
         .trim()
         .split('/')

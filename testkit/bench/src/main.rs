@@ -306,7 +306,7 @@ async fn run_row(
     };
     // At an interval of 1 s chitchat takes longer.
     let is_long = is_peer || LONG_ROWS.contains(&row.name);
-    let limit = args.mode().time_limit() * if is_long { 3 } else { 1 };
+    let limit = args.mode().time_limit() * if is_long { 6 } else { 1 };
     let ended = timeout(limit, follow).await;
     // Kills a row that exceeded its time, and the processes that a row left behind.
     if let Some(group) = group {
