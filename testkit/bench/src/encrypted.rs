@@ -31,6 +31,9 @@ use super::traffic::{
 /// Variable that is set in the virtual machine.
 const IN_MACHINE: &str = "BENCH_IN_MACHINE";
 
+/// Mount point of the control groups in that machine.
+const GROUPS: &str = "/groups";
+
 /// MTU of the agents' WireGuard devices on Ethernet. The rivals get it, too.
 const MTU: u32 = 1_440;
 
@@ -62,6 +65,9 @@ pub(super) fn kernel(mode: Mode, report: Report) -> Result<()> {
     if env::var_os(IN_MACHINE).is_none() {
         return run_in_machine(mode);
     }
+    // The hosts have a `/sys` of their own, without control groups.
+    let mount = format!("mkdir {GROUPS}; mount -t cgroup2 none {GROUPS}");
+    run_in("/proc/self/ns/net".as_ref(), &mount)?;
     let (mut bed, start) = (Bed::start("ip link add $name type wireguard")?, now());
     let instructions = || Ok(busy_seconds(start.elapsed())? * 1e9);
     let size = mode.pick((1, 1), (5, 10), (9, 20));
@@ -191,8 +197,8 @@ impl Bed {
         self.ways.truncate(2);
         self.ways.push(("ours, VIP", client.clone(), self.vip));
         // The agent translates VIPs in a control group that has only processes of the container. It ends with the machine.
-        let group = Path::new("/sys/fs/cgroup/client");
-        fs::create_dir(group)?;
+        let group = Path::new(GROUPS).join("client");
+        fs::create_dir(&group)?;
         let first = enter_file(&client, || Command::new("sleep").arg("1d").spawn())??;
         fs::write(group.join("cgroup.procs"), first.id().to_string())?;
         for (host, groups) in [(1, 1), (2, 0)] {
@@ -200,7 +206,8 @@ impl Bed {
             until("the fast path", SOON, || {
                 let state = self.fast_path(host)?;
                 Ok(state.addresses == 2 && state.control_groups >= groups)
-            })?;
+            })
+            .with_context(|| format!("host {host} has {:?}", self.fast_path(host)))?;
         }
         fs::write(group.join("cgroup.procs"), "0")?;
         thread::sleep(SETTLED);
