@@ -36,7 +36,7 @@ fn status_names_a_stopped_agent_and_its_own() -> Result<()> {
     let mut stopped = agents.remove(1);
     stopped.process.signal(Signal::KILL)?;
     stopped.process.exit_code()?;
-    let _port = reserve(stopped.gossip)?;
+    let _ports = [reserve(stopped.gossip)?, reserve(stopped.diagnostic)?];
     let start =
         r#"bad: down: "n2" at 127.0.0.1 is down: its host answers, but no agent runs there"#;
     let mut last = String::new();
