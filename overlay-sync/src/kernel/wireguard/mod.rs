@@ -1,6 +1,6 @@
 //! The WireGuard device of this host, which carries all encrypted networks.
 //!
-//! The device is alone in a namespace, and has its UDP socket in that of the host. The VXLAN devices of encrypted networks have
+//! The device has the only route of its namespace, and has its UDP socket in that of the host. The VXLAN devices of encrypted networks have
 //! their socket in its namespace. So without device, route, key or peer their packets have no path, and no clear packet reaches them.
 //!
 //! Inside the tunnel each host has its tunnel address again. So rows and probes are those of a plain network.

@@ -1,7 +1,7 @@
 //! The table `inet networkdb-relay` in the namespace of WireGuard, which translates between tunnel addresses and aliases.
 //!
 //! The rules have no state, and a change of path is one element of the map `via`. The ends of a path do not translate ICMP, so a ping
-//! to an address or an alias tests exactly that path. The namespace has no other device, so a lost rule cannot leak a packet.
+//! to an address or an alias tests exactly that path. The namespace has no other route, so a lost rule cannot leak a packet.
 //!
 //! A peer can choose a relay at any time, also while this agent is stopped. So only the rule that sends through a relay depends on
 //! the paths. Without it, a direct packet passes a single comparison.
