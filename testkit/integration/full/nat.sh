@@ -51,6 +51,12 @@ is_fast() {
     fetches "$1" "$2" && [ "$(reported "$1" fast_packets)" -gt "$before" ]
 }
 
+# Succeeds if a host has a receiver, and leaves the relayed packets of another one to the ordinary path: relays_ordinarily FROM TO
+relays_ordinarily() {
+    before=$(reported "$1" fast_packets)
+    [ "$(reported "$1" addresses)" = 1 ] && fetches "$1" "$2" && [ "$(reported "$1" fast_packets)" = "$before" ]
+}
+
 modprobe wireguard
 echo "$(uname -sr), $(nft --version)"
 (umask 077 && /networkdb keygen >/tmp/key)
@@ -101,12 +107,15 @@ for pair in '1 2' '2 1' '2 3' '3 2'; do
     # shellcheck disable=SC2086 # Two arguments.
     eventually fetches $pair
 done
-# With 6, the packets between these two are relayed.
-[ "$1" = 6 ] || { eventually is_fast 1 2 && eventually is_fast 2 1; }
-[ "$(reported 2 addresses)" = 1 ]
-before=$(reported 2 fast_packets)
-fetches 2 3
-[ "$(reported 2 fast_packets)" = "$before" ]
+ip netns exec host2 wget -qO- http://127.0.0.1:2000/v1/fast-path
+echo
+if [ "$1" = 6 ]; then
+    relays_ordinarily 1 2
+else
+    eventually is_fast 1 2
+    eventually is_fast 2 1
+    relays_ordinarily 2 3
+fi
 ask 2 node ls | grep "^host3 .* via $relay "
 [ "$(ask 2 node ls -o json | grep -c '"wireguard": "kernel"')" = "$count" ]
 eventually ask 2 status --all
