@@ -79,8 +79,14 @@ impl PortScopes {
             last: Some(last),
             ..PortScope::default()
         };
+        Self::of_one(protocol, first, scope)
+    }
+
+    /// Returns scopes with one port.
+    #[must_use]
+    pub fn of_one(protocol: Protocol, port: u16, scope: PortScope) -> Self {
         Self {
-            defined: [((protocol, first), scope)].into(),
+            defined: [((protocol, port), scope)].into(),
             opens_others: true,
             subnets: Vec::new(),
         }

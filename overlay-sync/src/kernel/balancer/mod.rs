@@ -227,7 +227,9 @@ impl KernelBalancer {
             let is_intact = match &frontend {
                 Frontend::Address(ip) => selects && source_nat.translates(*ip),
                 Frontend::Published(port) => {
-                    published.contains(port)
+                    // The host forwards a port that stands by into another network, so this one may have no uplink yet.
+                    let scope = self.uplinks.scope(network, *port);
+                    (published.contains(port) || scope.is_some_and(|it| it.stands_by))
                         && is_as_long(port, &self.uplinks)
                         && source_nat.publishes(uplink.inner(port.is_v6))
                 }

@@ -73,13 +73,7 @@ impl Uplinks {
                 .map(|it| Forward::new(*port, number, &it));
             wanted.is_some_and(|it| ports.get(port) == Some(&it) && self.reserved[port].0 == it)
         };
-        let held = self.ports_of(number).filter(is_held);
-        let others = self
-            .reserved
-            .keys()
-            .copied()
-            .filter(|it| self.scope(network, *it).is_some_and(|it| it.stands_by));
-        Ok(held.chain(others).collect())
+        Ok(self.ports_of(number).filter(is_held).collect())
     }
 
     /// Forwards ports of the host into a namespace. Returns the positions and errors of those that failed.

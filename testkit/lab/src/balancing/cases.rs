@@ -7,7 +7,9 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_sync::kernel::balancer::{Balancer as _, BalancerKind, INDEX_MIN};
 use overlay_sync::record::Protocol;
 use overlay_sync::service::plan::ServiceOp;
-use overlay_sync::service::{Forwarding, Frontend, PortScopes, Scheduler, Target, VirtualService};
+use overlay_sync::service::{
+    Forwarding, Frontend, PortScope, PortScopes, Scheduler, Target, VirtualService,
+};
 
 use super::bed::SERVERS;
 use super::traffic::{Connection, Datagrams, PORT, query_udp};
@@ -22,7 +24,7 @@ const RESTARTS: usize = 3;
 type Case = fn(&mut Bed) -> Result<()>;
 
 /// All test cases.
-pub(super) const ALL: [(&str, Case); 22] = [
+pub(super) const ALL: [(&str, Case); 23] = [
     ("round robin", round_robin),
     ("round robin, IPv6", |bed| v6(bed, round_robin)),
     ("weighted round robin", weights),
@@ -37,6 +39,7 @@ pub(super) const ALL: [(&str, Case); 22] = [
     ("direct return", direct),
     ("published ports", published),
     ("published ports, IPv6", |bed| v6(bed, published)),
+    ("a port that stands by needs no repair", standby),
     ("a range of ports", range),
     ("a range of ports, IPv6", |bed| v6(bed, range)),
     ("a restart keeps connections and rules", restart),
@@ -351,6 +354,26 @@ fn published(bed: &mut Bed) -> Result<()> {
                 &[1, 2, 3],
             )?;
         }
+    }
+    Ok(())
+}
+
+/// The host forwards a port that moves into this network only when it is handed over.
+fn standby(bed: &mut Bed) -> Result<()> {
+    let port = 8_081;
+    let wanted = bed.wanted(
+        bed.published(Protocol::Tcp, port),
+        bed.service(&all(), PORT)?,
+    )?;
+    let to = SocketAddr::from((bed.host()?[1], port));
+    for stands_by in [true, false] {
+        let mut scope = PortScope::default();
+        scope.stands_by = stands_by;
+        let scopes = PortScopes::of_one(Protocol::Tcp, port, scope);
+        bed.balancer.set_port_scopes(&bed.network, &scopes);
+        bed.balance(&wanted)?;
+        let opened = Connection::open(to);
+        ensure!(opened.is_err() == stands_by, "{opened:?}");
     }
     Ok(())
 }
