@@ -131,6 +131,28 @@ finds() {
     eventually finds 2 db late
 }
 
+@test "an agent that stops refuses no container with an error of its own" {
+    pool=$(at 1 docker network inspect -f '{{(index .IPAM.Config 0).Subnet}}' app)
+    ipam() {
+        at 1 curl -sS --unix-socket /run/docker/plugins/networkdb.sock -d "{\"PoolID\": \"$pool\", \"Address\": \"$2\"}" "localhost/IpamDriver.$1"
+    }
+    gets_address() {
+        answer=$(ipam RequestAddress '')
+        [[ $answer =~ \"Address\":\"([0-9.]+) ]] && ipam ReleaseAddress "${BASH_REMATCH[1]}"
+    }
+    # An unfinished request keeps the agent for a second after its node has closed.
+    sleep 5 | at 1 curl -s --unix-socket "$AGENT_SOCKET" -H Expect: -T - localhost/v1/networks/none/tables/none/entries/none 3>&- &
+    gets_address
+    kill "$(agent_of 1)"
+    for _ in {1..1000}; do
+        gets_address || break
+    done
+    at 1 networkdb down
+    at 1 networkdb up
+    echo "$answer"
+    [[ $answer == *'the networkdb agent does not answer'* ]]
+}
+
 @test "an altered rule that guards the bridges of Docker is repaired" {
     serve_in 1 web
     for table in 'inet networkdb-'{docker,engines}; do

@@ -481,7 +481,7 @@ async fn serve_containers(
     let services = controller.follow_cluster(definitions, balances);
     let (socket, labels) = (parts.socket.as_deref(), *image_labels);
     let docker = of_docker.map(|(shim, held)| {
-        let docker = Docker::new(&controller, definitions, shim, parts.socket.clone(), labels);
+        let docker = Docker::new(&controller, parts, shim, labels);
         (docker, held)
     });
     let plugged = Plugged::new(&controller, definitions, socket, labels);

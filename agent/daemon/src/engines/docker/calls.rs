@@ -80,6 +80,8 @@ async fn answer(docker: &Docker, mut stream: UnixStream) -> io::Result<()> {
     };
     let content = match performed {
         Ok(content) => content.to_string(),
+        // Without an answer, the shim repeats a release, and tells the user that the agent is away.
+        Err(_) if docker.db.status().await.is_err() => return Ok(()),
         Err(error) => {
             let reason = format!("{error:#}");
             warn!(

@@ -54,6 +54,7 @@ use libnetwork::engine::{Engine as _, Network, Reconciler, SwarmChange};
 use libnetwork::fault::codes;
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, Subject};
+use networkdb::internal::NetworkDb;
 use networkdb::{NetworkId, Table, WriteError};
 use overlay_sync::pace::Pace;
 use overlay_sync::shim::{Entry, Shim};
@@ -69,6 +70,7 @@ pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
 pub(crate) use self::probe::probe_driver;
 use crate::SHARED_SOCKET;
 use crate::api::engines::{Engine as Status, EngineState};
+use crate::parts::Parts;
 use crate::private_file;
 
 /// Start of each refusal. It shows in the state of a container that this agent has kept from starting.
@@ -101,6 +103,7 @@ const LIFE_PERIOD: Duration = Duration::from_secs(10);
 /// The Docker engine of this host. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Docker {
+    db: NetworkDb,
     client: Arc<Client>,
     reconciler: Reconciler,
     definitions: Definitions,
@@ -140,16 +143,16 @@ impl Docker {
     /// Creates the engine. [`Docker::run`] connects it.
     pub(crate) fn new(
         controller: &Controller,
-        definitions: &Definitions,
+        parts: &Parts,
         shim: Shim,
-        socket: Option<PathBuf>,
         image_labels: ImageLabels,
     ) -> Self {
-        let setting = controller.table("engines");
+        let (setting, definitions) = (controller.table("engines"), &parts.definitions);
         let stored = setting.get(DRIVER).ok().flatten();
         let is_connected = stored.is_none_or(|stored| stored.value);
         let client = Arc::new(Client::new(controller, definitions, image_labels));
         Self {
+            db: parts.db.clone(),
             reconciler: Reconciler::new(client.clone(), controller, definitions),
             definitions: definitions.clone(),
             ipam: Ipam::default(),
@@ -160,7 +163,7 @@ impl Docker {
             client,
             setting,
             shim,
-            socket,
+            socket: parts.socket.clone(),
         }
     }
 
@@ -191,7 +194,8 @@ impl Docker {
                 biased;
                 // It may be true again already.
                 _ = is_connected.changed() => {}
-                _ = self.reconciler.run() => return,
+                // The shim then waits for the next agent.
+                _ = self.reconciler.run() => return calls.abort(),
                 () = self.report_life() => {}
             }
             calls.abort();
