@@ -481,7 +481,8 @@ async fn serve_containers(
     let services = controller.follow_cluster(definitions, balances);
     let (socket, labels) = (parts.socket.as_deref(), *image_labels);
     let docker = of_docker.map(|(shim, held)| {
-        let docker = Docker::new(&controller, parts, shim, labels);
+        let socket = parts.socket.clone();
+        let docker = Docker::new((db, &controller), definitions, shim, socket, labels);
         (docker, held)
     });
     let plugged = Plugged::new(&controller, definitions, socket, labels);

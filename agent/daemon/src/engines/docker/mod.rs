@@ -70,7 +70,6 @@ pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
 pub(crate) use self::probe::probe_driver;
 use crate::SHARED_SOCKET;
 use crate::api::engines::{Engine as Status, EngineState};
-use crate::parts::Parts;
 use crate::private_file;
 
 /// Start of each refusal. It shows in the state of a container that this agent has kept from starting.
@@ -142,17 +141,18 @@ impl Docker {
 
     /// Creates the engine. [`Docker::run`] connects it.
     pub(crate) fn new(
-        controller: &Controller,
-        parts: &Parts,
+        (db, controller): (&NetworkDb, &Controller),
+        definitions: &Definitions,
         shim: Shim,
+        socket: Option<PathBuf>,
         image_labels: ImageLabels,
     ) -> Self {
-        let (setting, definitions) = (controller.table("engines"), &parts.definitions);
+        let setting = controller.table("engines");
         let stored = setting.get(DRIVER).ok().flatten();
         let is_connected = stored.is_none_or(|stored| stored.value);
         let client = Arc::new(Client::new(controller, definitions, image_labels));
         Self {
-            db: parts.db.clone(),
+            db: db.clone(),
             reconciler: Reconciler::new(client.clone(), controller, definitions),
             definitions: definitions.clone(),
             ipam: Ipam::default(),
@@ -163,7 +163,7 @@ impl Docker {
             client,
             setting,
             shim,
-            socket: parts.socket.clone(),
+            socket,
         }
     }
 
