@@ -6,7 +6,6 @@ use std::time::Duration;
 use agent::api::encryption::Encryption;
 use agent::api::endpoints::AttachedEndpoints;
 use agent::api::engines::{EngineState, Engines};
-use agent::api::networks::NetworkList;
 use agent::api::{Finding, Kind, Status};
 use anyhow::{Result, ensure};
 use daemon::address::read_stored;
@@ -272,16 +271,10 @@ async fn describe_fast_path(home: &Home, lines: &mut Vec<String>) -> Result<Fast
         lines.push("The fast path is on.".to_owned());
     }
     if report.on {
-        let networks = agent::call(&home.client(), &NetworkList::get())
-            .await?
-            .networks;
-        if networks.iter().any(|it| it.encrypted)
-            || home.client().call(&Encryption::get()).await?.new_networks
-        {
-            lines.push(
-                "In encrypted networks it only translates VIPs, and does not speed up receiving."
-                    .to_owned(),
-            );
+        let encryption = home.client().call(&Encryption::get()).await?;
+        if encryption.wireguard.as_deref() == Some("wireguard-go") {
+            let line = "In encrypted networks it only translates VIPs, because wireguard-go encrypts them.";
+            lines.push(line.to_owned());
         }
     }
     let problems = report.problems.iter();
