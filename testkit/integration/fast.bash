@@ -8,7 +8,7 @@ VIP=10.50.0.200
 
 # Forms a cluster with the network `app` and its service `web`, and attaches `client` to host 1: start [FLAG...]
 start() {
-    # The fast path receives only the packets of plain networks.
+    # Without the kernel's WireGuard, the fast path receives only the packets of plain networks.
     plain init_cluster on 1 "$@" >"$BATS_TEST_TMPDIR/up"
     join 2 >/dev/null
     start_network

@@ -80,7 +80,7 @@ async fn answer(docker: &Docker, mut stream: UnixStream) -> io::Result<()> {
     };
     let content = match performed {
         Ok(content) => content.to_string(),
-        // Without an answer, the shim repeats a release, and tells the user that the agent is away.
+        // Without an answer, the shim repeats a release, and refuses any other call with advice.
         Err(_) if docker.db.status().await.is_err() => return Ok(()),
         Err(error) => {
             let reason = format!("{error:#}");
