@@ -13,10 +13,15 @@ use libnetwork::cluster::{
 use libnetwork::definitions::NetworkOptions;
 use libnetwork::hosts::Capability;
 use libnetwork::pool::UNUSED_TIME;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig, tasks};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
+use overlay_sync::driver::{Balancing, KernelAccess};
+use overlay_sync::kernel::Flavour;
+use overlay_sync::kernel::memory::MemoryKernel;
 use overlay_sync::service::source::SourceLease;
+use overlay_sync::{DataPath, Settings, Timing};
+use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 /// Time after which a host that does not answer has failed.
@@ -513,6 +518,55 @@ async fn host_that_gets_no_block_in_reserve_reports_that_until_it_does() -> Resu
     a.make_room().await?;
     eventually(|| a.is_healthy() && leases.len() > before).await;
     Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn balancer_keeps_its_address_until_the_data_path_knows_its_needs() -> Result<()> {
+    let (_cluster, a, b) = plain(40, "172.28.0.0/24").await?;
+    let (ip, id) = (a.balancer(None).await?, a.app().await?.id());
+    let (kernel, (_notices, notices)) = (MemoryKernel::default(), mpsc::channel(1));
+    let (locked, (begin, begun), (end, ended)) = (
+        kernel.clone(),
+        std::sync::mpsc::channel(),
+        std::sync::mpsc::channel::<()>(),
+    );
+    tasks::spawn_thread("slow-kernel", move || {
+        locked.change_externally(&id, |_| {
+            begin.send(()).unwrap();
+            ended.recv().unwrap_err();
+        });
+    })?;
+    begun.recv()?;
+    let access = KernelAccess {
+        kernel,
+        notices,
+        balancer: None,
+        balancing: Balancing::Off,
+    };
+    let settings = Settings {
+        node: a.db.id().name().clone(),
+        local: [10, 0, 0, 1].into(),
+        port: 4_789,
+        flavour: Flavour::Quiet,
+        probes: false,
+        timing: Timing::default(),
+    };
+    let (path, _thread) = DataPath::start(&a.db, access, [].into(), settings)?;
+    // The data path hangs in this request.
+    ensure!(timeout(WRITTEN, path.leftovers()).await.is_err());
+    tokio::spawn(a.addresses.clone().serve_balancer(path.clone()));
+    sleep(Duration::from_secs(30)).await;
+    refused(b.run("x", Some(&ip)).await, "host a has the address");
+
+    drop(end);
+    for _ in 0..100 {
+        path.leftovers().await?;
+        if b.run("x", Some(&ip)).await.is_ok() {
+            return Ok(());
+        }
+        sleep(WRITTEN).await;
+    }
+    anyhow::bail!("the balancer keeps an address that it does not need")
 }
 
 #[tokio::test(start_paused = true)]

@@ -63,8 +63,12 @@ impl Addresses {
             match changed {
                 Ok(Ok(())) => unneeded.clear(),
                 Ok(Err(_)) => return,
-                // A data path that has just started does not know its needs yet.
-                Err(_) => unneeded = self.release_for_balancer(&needs, &unneeded).await,
+                Err(_) => {
+                    if has_settled(&path, &unneeded).await && !changes.has_changed().unwrap_or(true)
+                    {
+                        unneeded = self.release_for_balancer(&needs, &unneeded).await;
+                    }
+                }
             }
         }
     }
@@ -149,6 +153,16 @@ impl Addresses {
         let own = endpoints.filter(|it| self.host.is_balancer(&it.endpoint));
         own.map(|it| (it.network, it.endpoint)).collect()
     }
+}
+
+/// Returns true if the data path has all records of the networks of some endpoints. Until then, it does not know its needs.
+async fn has_settled(path: &DataPath, endpoints: &BTreeSet<(NetworkId, Key)>) -> bool {
+    for (network, _) in endpoints {
+        if !matches!(path.adopted(network).await, Ok(Some(_))) {
+            return false;
+        }
+    }
+    true
 }
 
 impl Host {
