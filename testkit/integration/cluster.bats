@@ -34,6 +34,8 @@ connections() {
     on 1 networkdb service create --network other web
     container 2 other c2 --service web --ip 10.51.0.9
     lists 'host1 10.77.0.2 up,host2 10.77.0.3 up,host3 10.77.0.4 up' 1-3 node ls
+    eventually lists 'c2 host2 other 10.51.0.9 web failing' 1-6 ps --network other
+    inside c2 python3 "$BATS_TEST_DIRNAME/clients.py" serve c2 >/dev/null 2>&1 3>&- &
     eventually lists 'c1 host1 app 10.50.0.11 - -,c2 host2 app 10.50.0.12 - -,c2 host2 other 10.51.0.9 web ready' 1-6 ps --node host1 --node HOST2
     lists c1 1 ps --node host1
     lists c2 1 ps --network other
