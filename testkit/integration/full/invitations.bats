@@ -32,7 +32,7 @@ print(base64.urlsafe_b64decode(sys.argv[1].split()[-1][1:] + "==")[1:9][::-1].he
     on 1 networkdb down
     fails_with 'this host has issued the invitation' named 1 "$command"
     named_up 1
-    fails_with 'on a new host use' on 2 networkdb status
+    fails_with 'this host is in no cluster. To join one' on 2 networkdb status
     # A mistake does not cost the invitation.
     fails_with nowhere0 named 2 "$command --advertise-addr nowhere0"
     fails_with revoked named 2 "$old"
