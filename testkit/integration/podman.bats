@@ -315,6 +315,15 @@ answers() {
     eventually in_system 2 networkdb status
 }
 
+@test "the interface to the outside does not count as a second container with the same labels" {
+    in_system 3 networkdb engine cni app --default
+    in_system 3 ctr run -d --cni --cpu-shares 0 --label networkdb.identity=lone --rootfs /srv/box lone /bin/sleep 1000
+    await_remedy 'access-label-unused update app' in_system 3 'container lone '
+    run in_system 3 networkdb status
+    in_system 3 sh -ec 'ctr task rm -f lone; ctr container rm lone'
+    prints 1 grep -c 'is in no isolated network' <<<"$output"
+}
+
 @test "rootless Podman is refused" {
     in_system 2 useradd --create-home user
     fails_with 'rootless containers cannot use' in_system 2 runuser -u user -- /usr/local/libexec/netavark/networkdb create <<<'{"name": "x"}'

@@ -11,7 +11,8 @@ use ipnet::Ipv6Net;
 use overlay_sync::kernel::host_addresses;
 use overlay_sync::relay::is_inner;
 
-use super::{AttachError, DetachError, Endpoint, GATEWAY, Host, NewNetwork, Stored};
+use super::attach::Owner;
+use super::{AttachError, DetachError, Endpoint, GATEWAY, Host, NewEndpoint, NewNetwork, Stored};
 use crate::addresses::Subnets;
 use crate::controller::CreateError;
 use crate::definitions::Name;
@@ -76,18 +77,15 @@ impl Host {
             }
             None => {}
         }
+        // It shares only the namespace and the engine. Services, checks and labels belong to the container's other endpoints.
+        let new = NewEndpoint::new(name, container.namespace.clone());
         let mut endpoint = Endpoint {
-            id: self.new_id(&key),
-            network: id.clone(),
-            name,
-            aliases: Vec::new(),
-            addresses: Vec::new(),
-            mac: None,
             interface: container.plug.as_ref().map_or("", |_| INTERFACE).to_owned(),
-            ports: Vec::new(),
-            uses_gateway: false,
-            member: None,
-            ..container.clone()
+            is_of_engine: container.is_of_engine,
+            is_starting: container.is_starting,
+            engine: container.engine.clone(),
+            plug: container.plug.clone(),
+            ..self.new_endpoint(&network, new, container.namespace_id, Owner::Caller)
         };
         let of = (&network, &*driver);
         match self.connect(of, &mut endpoint, None).await {
