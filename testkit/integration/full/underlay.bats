@@ -220,6 +220,9 @@ subnet() {
     eventually receives two "$two/80" inside one
     # The relay of this fault passes frames on as they are, like a card that does not compute the checksums.
     testkit hosts fault add "$HOSTS" delay=1ms hosts=1
+    # Such cards break only packets in VXLAN. So gossip goes without checksums, or host 1 would soon be down.
+    on 1 nft 'add table ip card; add chain ip card out { type filter hook output priority filter; }
+        add rule ip card out udp sport 7947 udp checksum set 0'
     on 1 ethtool -K eth0 tx on
     inside one bash -c "for _ in \$(seq 100); do echo >/dev/udp/$two/9; sleep 0.3; done" >/dev/null 2>&1 3>&- &
     await_remedy 'checksums-wrong' on 2
