@@ -70,7 +70,8 @@ pair_with_layout() {
     works 1 2
     on_switch 'ip link set p2 mtu 1400'
     for host in 1 2; do
-        await_remedy 'large-packets-lost' on "$host" 'set "mtu": '
+        # Host 2 may first notice that host 1 has changed. The remedy is the same.
+        OR_CODE=mtu-differs await_remedy 'large-packets-lost' on "$host" 'set "mtu": '
         [[ $FINDING =~ \"mtu\":\ [0-9]+ ]]
         layout "$host" "${BASH_REMATCH[0]}"
         on "$host" sh -ec "$REMEDY"
