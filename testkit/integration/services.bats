@@ -203,3 +203,28 @@ keep_neighbours() {
     host_2_balances
     all_are_good
 }
+
+@test "containers reach an address at once when it passes between containers and services" {
+    local host address=10.50.0.77
+    start --subnet fd50::/64
+    container 1 app client
+    keep_neighbours client
+    on 1 networkdb service create --network app lasting
+    for host in 1 2 1; do
+        container $host app old --ip $address
+        inside old python3 "$CLIENTS" serve old >/dev/null 2>&1 3>&- &
+        eventually served_by old $address 80 inside client
+        on $host networkdb detach --network app old
+        ip netns pids "$HOSTS-old" | xargs kill
+
+        eventually on 1 networkdb service create --network app --vip $address web
+        replica 3 app web new
+        eventually served_by new $address 80 inside client
+        on 3 networkdb detach --network app new
+        ip netns pids "$HOSTS-new" | xargs kill
+        ip netns del "$HOSTS-new"
+        on 1 networkdb service rm --network app web
+        eventually prints_no web on 2 networkdb service ls
+    done
+    all_are_good
+}

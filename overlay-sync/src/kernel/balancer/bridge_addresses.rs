@@ -46,13 +46,18 @@ pub(super) fn change_addresses(
     let mut failures = Vec::new();
     let mut sent = Vec::new();
     let mut requests = Vec::new();
+    let mut added = BTreeMap::<Vni, Vec<_>>::new();
     for (at, op) in selected {
         let (ServiceOp::AddAddress(vni, ip) | ServiceOp::RemoveAddress(vni, ip)) = op else {
             continue;
         };
         let net = IpNet::from(*ip);
         let request = match (bridges.get(vni), op.is_removal()) {
-            (Some(bridge), false) => addresses::add_address(bridge.index, net),
+            (Some(bridge), false) => {
+                let announced = bridge.mac().map(|mac| (*ip, mac));
+                added.entry(*vni).or_default().extend(announced);
+                addresses::add_address(bridge.index, net)
+            }
             (Some(bridge), true) => addresses::remove_address(bridge.index, net),
             (None, true) => continue,
             (None, false) => {
@@ -65,5 +70,9 @@ pub(super) fn change_addresses(
     }
     let mut on_error = |position: usize, error| failures.push((sent[position], error));
     namespace.socket.batch(requests, &mut on_error);
+    // A container may just have had one of these addresses.
+    for (vni, added) in added {
+        namespace.announce(network, &bridges[&vni], &added);
+    }
     Ok(failures)
 }

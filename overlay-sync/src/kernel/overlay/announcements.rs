@@ -72,7 +72,7 @@ impl OpenNamespace {
     }
 
     /// Announces some addresses to the containers of a bridge. If that fails, their caches expire.
-    pub(super) fn announce(
+    pub(in crate::kernel) fn announce(
         &mut self,
         network: &NetworkId,
         bridge: &Link,
