@@ -318,7 +318,7 @@ answers() {
 @test "the interface to the outside does not count as a second container with the same labels" {
     in_system 3 networkdb engine cni app --default
     in_system 3 ctr run -d --cni --cpu-shares 0 --label networkdb.identity=lone --rootfs /srv/box lone /bin/sleep 1000
-    await_remedy 'access-label-unused update app' in_system 3 'container lone '
+    await_remedy 'access-label-unused' in_system 3 'container lone '
     run in_system 3 networkdb status
     in_system 3 sh -ec 'ctr task rm -f lone; ctr container rm lone'
     prints 1 grep -c 'is in no isolated network' <<<"$output"
