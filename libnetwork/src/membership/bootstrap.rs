@@ -20,7 +20,7 @@ use crate::tables::{NETWORKS, SECURITY, cluster, each_record, table_name};
 /// Key of the entry that exists while new networks are encrypted.
 pub(crate) const DEFAULT: &str = "encrypted";
 
-/// Time after which a live host without a record is one of release 0.1.1.
+/// Time after which a live host without a record is one of release 0.1.1, unless its gossip shows a later one.
 const RECORD_TIME: Duration = Duration::from_secs(2);
 
 /// Pause between two looks while the tables arrive, and the longest wait for them.
@@ -165,11 +165,14 @@ impl Membership {
         let encrypts = |id| id != node.id() && records.get(id).is_some_and(|it| it.encrypts);
         let lacks_setting =
             setting(node.store()).is_none() && members.iter().any(|it| encrypts(&it.id));
+        // An agent that starts slowly, or whose disk is full, has no record either. Programs that embed the library may never
+        // write one, so only agents wait for it.
+        let is_late = |id: &NodeId| self.0.tunnels.get().is_some() && node.is_recent_release(id);
         let answering = node
             .members()
             .await?
             .into_iter()
-            .filter(|it| it.round_trip.is_some());
+            .filter(|it| it.round_trip.is_some() && !is_late(&it.id));
         let answering: Vec<NodeId> = answering.map(|it| it.id).collect();
         let mut known = self.0.knowledge.lock();
         known.bootstrap = match known.bootstrap {

@@ -91,6 +91,12 @@ impl Engine {
         self.cluster.seen_at()
     }
 
+    /// Returns true if the statement of a node says that it passes on routes.
+    #[cfg(feature = "node")]
+    pub(crate) fn has_trees(&self, id: &NodeId) -> bool {
+        self.cluster.statement_of(id).is_some_and(|it| it.has_trees)
+    }
+
     /// Sets the largest datagram, within the limits of the configuration. Larger records take streams.
     #[cfg(feature = "node")]
     pub(crate) fn limit_datagrams(&mut self, bytes: usize) {

@@ -88,6 +88,13 @@ impl NetworkDb {
         self.request(Command::Members).await
     }
 
+    /// Returns true if a node is known to run release 0.1.3 or a later one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_recent_release(&self, id: &NodeId) -> bool {
+        self.engine.lock().has_trees(id)
+    }
+
     /// Returns the address at which another node has last seen this one. Behind a NAT it is no address of this host.
     #[must_use]
     pub fn seen_at(&self) -> Option<IpAddr> {
