@@ -80,7 +80,8 @@ is_safe() {
     on 1 networkdb up 3>&- | grep 'is not encrypted'
 }
 
-@test "the last release follows the request of an init that has failed" {
+# bats test_tags=older, older:bb8fc22c
+@test "release 0.1.4 follows the request of an init that has failed" {
     [ -n "${RELEASED:-}" ] || lacks 'RELEASED is not set'
     on 1 mkdir -p $DIR/state.redb
     fails_with 'the agent has ended' on 1 networkdb init

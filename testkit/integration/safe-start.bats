@@ -134,7 +134,8 @@ shown() {
     [ "$(on 1 networkdb table get --raw data t k)" = "$token" ]
 }
 
-@test "a secret that the last release has stored is reported, and shown nowhere" {
+# bats test_tags=older, older:bb8fc22c
+@test "a secret that release 0.1.4 has stored is reported, and shown nowhere" {
     [ -n "${RELEASED:-}" ] || lacks 'RELEASED is not set'
     on 1 "$RELEASED/networkdb" init 3>&-
     token=$(on 1 "$RELEASED/networkdb" token)

@@ -191,7 +191,14 @@ data = data.removesuffix(b"\x42\x10" + data[-16:]) + b"\x42\x10" + bytes(16)
 print("2" + base64.urlsafe_b64encode(data + hashlib.sha256(data).digest()[:3]).decode().rstrip("="))' "$command")
     fails_with 'cannot prove that it is the issuer' named 2 "networkdb join $other"
     on 2 test ! -e /var/lib/networkdb/gossip.key
-    # A host that knows only the exchange without a signature gets no further.
+    named 2 "$command"
+}
+
+# bats test_tags=older, older:bb8fc22c
+@test "a new host takes no keys from an issuer that knows only the exchange without a signature" {
+    mixed_hosts server server
+    named 1 'networkdb init'
+    command=$(on 1 networkdb invite)
     on 1 networkdb down
     released named_up 1
     fails_with 'cannot prove that it is the issuer' named 2 "$command"
@@ -262,6 +269,7 @@ print("2" + base64.urlsafe_b64encode(data + hashlib.sha256(data).digest()[:3]).d
         on 1 env SUDO_COMMAND="/run/bin/networkdb invite revoke $secret" networkdb invite revoke "$secret"
 }
 
+# bats test_tags=older, older:bb8fc22c
 @test "hosts of release 0.1.4 and newer ones invite each other" {
     mixed_hosts server server server server
     first=$(released named 1 'networkdb init' | tail -n 1)
@@ -277,6 +285,7 @@ print("2" + base64.urlsafe_b64encode(data + hashlib.sha256(data).digest()[:3]).d
     containers 1 2 3
 }
 
+# bats test_tags=older, older:bb8fc22c
 @test "invitations and claims of release 0.1.4 outlive an upgrade, and its copies confirm no revocation" {
     mixed_hosts server server server server
     begun=$(released named 1 'networkdb init' | tail -n 1)
