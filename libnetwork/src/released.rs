@@ -1,14 +1,17 @@
 //! Checks that the values which a release has stored are read whole. Files with private types call [`assert_kept`].
 
 use networkdb::internal::identity::Attestation;
+use overlay_sync::rules::Access;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::changes::Change;
 use crate::cluster::Trouble;
+use crate::definitions::isolation;
 use crate::encryption_default::Exemptions;
 use crate::hosts::HostRecord;
+use crate::inventory::Inventory;
 use crate::life::{End, Profile};
 use crate::peers::Statement;
 use crate::{NetworkDefinition, ServiceDefinition};
@@ -17,11 +20,12 @@ use crate::{NetworkDefinition, ServiceDefinition};
 const CLUSTER: &str = "default";
 
 /// Lines with network, table, key and value, of each release.
-const ENTRIES: [&str; 4] = [
+const ENTRIES: [&str; 5] = [
     include_str!("../../testkit/released/tests/86a5d80/entries.txt"),
     include_str!("../../testkit/released/tests/9e4c7d8/entries.txt"),
     include_str!("../../testkit/released/tests/9dcd6c27/entries.txt"),
     include_str!("../../testkit/released/tests/bb8fc22c/entries.txt"),
+    include_str!("../../testkit/released/tests/b3d71a64/entries.txt"),
 ];
 
 /// Reads the values below `SCOPE/TABLE` or `SCOPE/TABLE/KEY`, and checks that none has lost a field when it is written again.
@@ -91,15 +95,23 @@ fn contains(new: &Value, old: &Value) -> bool {
 
 #[test]
 fn definitions_are_written_again_as_they_were() {
-    let mut encrypted = Vec::new();
+    let (mut encrypted, mut modes) = (Vec::new(), Vec::new());
     for (key, value) in entries("_cluster/networks") {
         let network = NetworkDefinition::decode(&key.parse().unwrap(), value.as_bytes()).unwrap();
         assert_eq!(String::from_utf8(network.encode()).unwrap(), value);
         encrypted.extend(network.is_encrypted().then(|| network.name.to_string()));
+        modes.extend(
+            network
+                .chosen_isolation()
+                .map(|it| format!("{} {it}", network.name)),
+        );
     }
     let (of_up, of_init) = encrypted.split_at(4);
     assert_eq!(of_up, ["secret", "converted"].repeat(2));
+    let (of_init, with_isolation) = of_init.split_at(5);
     assert_eq!(of_init, ["closed", "of-peer", "secret", "ranged", "app"]);
+    assert_eq!(with_isolation.len(), 8);
+    assert_eq!(modes, ["walled true", "watched watch", "reopened false"]);
     let services = assert_kept::<ServiceDefinition>("_cluster/services");
     let private = services.iter().find(|it| it.name.as_str() == "private");
     let rules = private.unwrap().all_ports().rules;
@@ -111,7 +123,10 @@ fn definitions_are_written_again_as_they_were() {
 
 #[test]
 fn changes_and_troubles_are_read_whole() {
-    assert_kept::<Change<NetworkDefinition>>("_cluster/network-changes");
+    for (_, value) in entries("_cluster/network-changes") {
+        let json = value.as_bytes();
+        read_whole::<Change<NetworkDefinition>>(isolation::unwrapped(json).unwrap_or(json));
+    }
     assert_kept::<Change<ServiceDefinition>>("_cluster/service-changes");
     assert_kept::<Trouble>("_cluster/service-troubles");
     assert_kept::<Exemptions>("_cluster/security/plain");
@@ -122,7 +137,18 @@ fn records_of_hosts_are_read_whole() {
     assert_kept::<HostRecord>("_cluster/hosts");
     assert_kept::<Profile>("_cluster/members");
     let ends = assert_kept::<End>("_cluster/former-members");
-    assert_eq!(ends, [End::Removed, End::Removed, End::Removed]);
+    assert_eq!(ends, [End::Removed; 4]);
+    let lists = assert_kept::<Inventory>("_cluster/containers");
+    assert!(lists[0].containers.iter().any(|it| it.name == "twelve"));
+}
+
+#[test]
+fn records_of_an_isolated_network_have_their_identities() {
+    let records = entries("network/overlay_peer_table").into_iter();
+    let all = records.filter_map(|(_, value)| Access::of_record(&unescape(value)));
+    let mut identities = Vec::from_iter(all.map(|it| it.identity));
+    identities.sort();
+    assert_eq!(identities, ["shop/db", "shop/web"]);
 }
 
 #[test]
@@ -135,5 +161,5 @@ fn signed_statements_are_valid_and_name_the_host_behind_a_nat() {
         let site = statement.site.filter(|it| it.is_inner);
         inner.extend(site.map(|it| it.number.inner_address(false).to_string()));
     }
-    assert_eq!(inner, ["240.0.47.226", "240.0.6.120"]);
+    assert_eq!(inner, ["240.0.47.226", "240.0.6.120", "240.0.19.116"]);
 }

@@ -4,7 +4,8 @@
 #   RECORD=COMMIT CHECKOUT=DIR PATH=$PWD/target/debug:$PATH bats testkit/released/record.bats
 #
 # Afterwards, add the release to tests/released/programs.rs, libnetwork/src/released.rs, the tests of the join token, of the invitations
-# and of the stored address, and LAST_RELEASE in .ci/steps, where the release before it gets a nightly step.
+# and of the stored address, and LAST_RELEASE in .ci/steps, where the release before it gets a nightly step. Tag the cases that need
+# that one as `older`, and remove the single cases from differences.txt.
 
 load ../integration/helpers
 load ../integration/engine
@@ -51,6 +52,11 @@ attach_new() {
     old attach --name "$1" --netns "/run/netns/$1" "${@:2}"
 }
 
+# Succeeds if the stored list of the containers of host 1 has one: has_listed NAME
+has_listed() {
+    old table ls _cluster containers -o json | grep "$1"
+}
+
 @test "state directory, token and invitation" {
     old init
     join_as 3 peer
@@ -90,6 +96,14 @@ attach_new() {
     old service create --network secret --publish 127.0.0.1:5432:5432 --publish 192.168.0.0/16:5433:5432 private
     old service update --alias-add sql private
     old service create --network secret --scheduler near nearby
+    old network create walled --subnet 10.89.0.0/24 --isolated
+    old network create watched --subnet 10.90.0.0/24
+    old network update watched --isolated=watch
+    old network create reopened --subnet 10.91.0.0/24 --isolated
+    old network update reopened --isolated=false
+    attach_new eleven --network walled --identity shop/db --allow web:5432,edge/proxy
+    eventually at 1 docker network inspect walled
+    at 1 /usr/bin/docker run -d --name twelve --network walled --label networkdb.identity=shop/web --label networkdb.allow=all:80 box sleep 1000
     join_as 2 home
     ip netns add "$HOSTS-ten"
     eventually other 2 attach --network secret --name ten --netns "/run/netns/$HOSTS-ten"
@@ -103,6 +117,8 @@ attach_new() {
     old invite --expires 90d --uses 2 | sed 's/.* //' >"$FOLDER/invitation.txt"
     on 2 cat /var/lib/networkdb/address.json >"$FOLDER/inner-address.json"
     old token | sed 's/.* //' >"$FOLDER/token.txt"
+    # A host writes its list of containers half a minute after a change.
+    eventually has_listed twelve || eventually has_listed twelve
     old down
     at 1 cat "$STATE_DIR/invitations.json" >"$FOLDER/invitations.json"
     at 1 tar -C "$STATE_DIR" --owner 0 --group 0 --exclude 'agent.log*' --exclude lock -cz . >"$FOLDER/state.tar.gz"

@@ -191,6 +191,7 @@ mod tests {
         let of_releases = [
             "gGoEApYgAMwseMCP6kfJvP2iiHzRjzbLOeqWpYxtUfs=",
             "j5BawtDkRqA5tbtCij4LT1N8wud3jZJ9sR97c+Fn+tY=",
+            "bjzHoLD5esebvcPPzBMc4cTwbS480nljQ/3eOtFGxIA=",
         ]
         .map(|key| Ciphers::new(vec![key.into()]));
         let mut names = Vec::new();
@@ -203,7 +204,7 @@ mod tests {
             names.push(listing.name);
         }
         names.sort();
-        assert_eq!(names, ["eight", "eight", "nine", "nine"]);
+        assert_eq!(names, [["eight"; 3], ["nine"; 3]].concat());
     }
 
     #[test]

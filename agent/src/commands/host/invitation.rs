@@ -153,6 +153,22 @@ mod tests {
     }
 
     #[test]
+    fn invitation_of_b3d71a64_is_read_with_the_fingerprint_of_its_issuer() {
+        let text = include_str!("../../../../testkit/released/tests/b3d71a64/invitation.txt");
+        let Ok(Pass::Invitation(read)) = text.parse::<Pass>() else {
+            panic!("no invitation")
+        };
+        let keyring = Keyring::parse("bjzHoLD5esebvcPPzBMc4cTwbS480nljQ/3eOtFGxIA=").unwrap();
+        let issuer = networkdb::internal::NodeTag(0xff84_a20f_6c5f_1952);
+        assert_eq!(
+            read.guest,
+            Guest::of(1_483_552_848_273_130_057, issuer, &keyring)
+        );
+        assert!(read.issuer.is_some());
+        assert_eq!(read.to_string(), text.trim());
+    }
+
+    #[test]
     fn invitation_of_bb8fc22c_is_read_with_the_secret_that_its_issuer_derives() {
         let text = include_str!("../../../../testkit/released/tests/bb8fc22c/invitation.txt");
         let Ok(Pass::Invitation(read)) = text.parse::<Pass>() else {

@@ -276,6 +276,14 @@ mod tests {
     }
 
     #[test]
+    fn token_of_b3d71a64_is_read() {
+        let text = include_str!("../../../../testkit/released/tests/b3d71a64/token.txt");
+        let token: JoinToken = text.parse().unwrap();
+        assert_eq!(token.keys, ["bjzHoLD5esebvcPPzBMc4cTwbS480nljQ/3eOtFGxIA="]);
+        assert_eq!(token.to_string(), text.trim());
+    }
+
+    #[test]
     fn token_of_bb8fc22c_is_read_with_the_settings_of_init() {
         let text = include_str!("../../../../testkit/released/tests/bb8fc22c/token.txt");
         let token: JoinToken = text.parse().unwrap();

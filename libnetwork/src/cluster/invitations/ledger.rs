@@ -235,6 +235,15 @@ mod tests {
     }
 
     #[test]
+    fn file_of_b3d71a64_is_read_whole_and_stays_with_its_owner() {
+        let text = include_bytes!("../../../../testkit/released/tests/b3d71a64/invitations.json");
+        let mut ledger: Ledger = crate::released::read_whole(text);
+        let own = NodeTag(0xff84_a20f_6c5f_1952);
+        assert_eq!(ledger.adopt(own, "1799076677712181875 "), 0);
+        assert_eq!(ledger.adopt(own, "1 "), 8);
+    }
+
+    #[test]
     fn file_of_bb8fc22c_is_read_whole() {
         let text = include_bytes!("../../../../testkit/released/tests/bb8fc22c/invitations.json");
         let mut ledger: Ledger = crate::released::read_whole(text);

@@ -60,7 +60,7 @@ async fn agent_lists_the_invitations_and_admits_hosts_as_they_allow() -> Result<
     Ok(())
 }
 
-/// Shifts the times in the file as if the last invitation had just been issued, because none lasts over 90 days. Returns the seconds.
+/// Changes the file as if the last invitation had just been issued here, because none lasts over 90 days. Returns the shift in seconds.
 fn move_to_the_present(file: &Path) -> Result<u64> {
     let mut ledger: Value = serde_json::from_slice(&fs::read(file)?)?;
     let entries = ledger["invitations"].as_array_mut().context("a list")?;
@@ -75,6 +75,13 @@ fn move_to_the_present(file: &Path) -> Result<u64> {
             let time = &mut entry["record"][name];
             *time = (time.as_u64().context("a time")? + seconds).into();
         }
+    }
+    // Since 0.1.5, an agent drops the invitations of a copy. It knows its own file by the time of its creation, and by the machine.
+    if let Some((node, _)) = ledger["owner"].as_str().and_then(|it| it.split_once(' ')) {
+        let created = fs::metadata(file)?.created()?.duration_since(UNIX_EPOCH)?;
+        let machine = fs::read_to_string("/sys/class/dmi/id/product_uuid").unwrap_or_default();
+        let machine = machine.trim().to_lowercase();
+        ledger["owner"] = format!("{node} {} {machine}", created.as_nanos()).into();
     }
     fs::write(file, ledger.to_string())?;
     Ok(seconds)

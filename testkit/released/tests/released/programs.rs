@@ -31,6 +31,7 @@ items!(items_86a5d80, "../86a5d80/items.rs");
 items!(items_9e4c7d8, "../9e4c7d8/items.rs");
 items!(items_9dcd6c27, "../9dcd6c27/items.rs");
 items!(items_bb8fc22c, "../bb8fc22c/items.rs");
+items!(items_b3d71a64, "../b3d71a64/items.rs");
 
 #[path = "../86a5d80/examples"]
 mod examples_86a5d80 {
