@@ -212,6 +212,22 @@ answered_by() {
     eventually answered_by task1 web
 }
 
+@test "a sidecar without labels does not drain its owner" {
+    at 1 networkdb network create app
+    everywhere app
+    launch 1 client app
+    launch 1 only app -l networkdb.service=web
+    eventually answered_by only web
+    # Docker makes its first check after 30 s.
+    at 1 docker run -d --name side --network container:only --health-cmd false box sleep 1000
+    all_is_good
+    answered_by only web
+    # As the first process, it ignores the signal.
+    at 1 docker kill --signal TERM side
+    all_is_good
+    answered_by only web
+}
+
 @test "a sidecar starts after its refused owner" {
     at 1 networkdb network create app
     everywhere app

@@ -1,7 +1,8 @@
 //! Lets the containers of one network namespace count as one, like the members of a pod.
 //!
 //! The group has the name and the networks of the container that owns the namespace, and the labels of all. It is ready while that owner
-//! and the members that serve are. Those are the ones that add labels, or else all that run. If labels differ, the oldest container wins.
+//! and the members with labels are. Members without labels count only if the service can come from CNI alone, as for a group of Nomad.
+//! If labels differ, the oldest container wins.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use crate::services::{LABEL_PREFIX, Member, read_labels};
 const NOMAD_HOLDER: &str = "nomad_init_";
 
 /// Returns each group as one container, by the ids of its owner and of its members.
-pub(super) fn merge(snapshot: &Snapshot) -> BTreeMap<String, Container> {
+pub(super) fn merge(facts: Facts<'_>) -> BTreeMap<String, Container> {
+    let snapshot = facts.snapshot;
     let mut by_owner = BTreeMap::new();
     for member in &snapshot.containers {
         if let Some(owner) = chain(snapshot, member).pop() {
@@ -34,7 +36,9 @@ pub(super) fn merge(snapshot: &Snapshot) -> BTreeMap<String, Container> {
         // Docker leaves out the last zeros of a time.
         members.sort_by_key(|it| it.details.created.trim_end_matches('Z'));
         let first = service(owner).or_else(|| members.iter().find_map(|it| service(it)));
-        let all_serve = !owner.labels.is_empty() || members.iter().all(|it| it.labels.is_empty());
+        let is_unlabelled =
+            owner.labels.is_empty() && members.iter().all(|it| it.labels.is_empty());
+        let all_serve = is_unlabelled && !plugged(facts, owner).is_empty();
         let agrees = |it: &&&Container| service(it).is_none() || service(it) == first;
         for member in members.iter().filter(agrees) {
             // While the labels of a member may be unknown, the endpoints keep what they have.

@@ -215,7 +215,7 @@ pub(super) enum Action {
 /// Returns the steps that bring the engine, the cluster and this host in line.
 pub(super) fn plan(facts: Facts<'_>) -> Plan {
     let mut plan = Plan {
-        groups: groups::merge(facts.snapshot),
+        groups: groups::merge(facts),
         ..Plan::default()
     };
     moves::plan(facts, &mut plan);

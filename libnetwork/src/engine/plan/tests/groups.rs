@@ -67,6 +67,30 @@ proptest! {
             prop_assert!(!steps.any(|it| it.starts_with("labels/") || it.starts_with("endpoint/")));
         }
     }
+
+    #[test]
+    fn member_without_labels_never_changes_the_readiness_of_an_owner_with_labels(
+        is_plugged: bool,
+        is_ready: bool,
+        members in prop::collection::vec(any::<[bool; 2]>(), 1..4),
+    ) {
+        let mut host = host(is_plugged);
+        let owner = &mut host.snapshot.containers[0];
+        owner.is_ready = is_ready;
+        owner.labels.insert(SERVICE.to_owned(), "web".to_owned());
+        for [runs, is_well] in members {
+            let new = host.share(None);
+            (new.is_running, new.is_ready) = (runs, runs && is_well);
+        }
+        prop_assert_eq!(host.readiness(), Some(is_ready));
+    }
+}
+
+#[test]
+fn member_without_labels_does_not_drain_an_owner_that_has_none_either() {
+    let mut host = host(false);
+    host.share(None).is_ready = false;
+    assert!(host.plan_of("docker").groups["nomad_init_1"].is_ready);
 }
 
 #[test]
