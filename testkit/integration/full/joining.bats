@@ -87,3 +87,32 @@ admin_host() {
     on 1 networkdb status | grep 'sees 3 '
     in_system 3 test ! -e /usr/local/bin/networkdb
 }
+
+@test "add under sudo needs no answer if the keys of root are enough, and else takes those of the caller" {
+    routed_hosts 4
+    dir=$(mktemp -d /tmp/keys.XXXXXX)
+    ssh-keygen -q -t ed25519 -N '' -f "$dir/0"
+    ssh-keygen -q -t ed25519 -N '' -f "$dir/65534"
+    for host in 2 3 4; do
+        admin_host $host /bin/sh
+        in_system $host sh -c 'usermod --password "*" admin; ssh-keygen -A; systemctl start ssh'
+        in_system $host install -D -m 644 /dev/stdin /home/admin/.ssh/authorized_keys <"$dir/65534.pub"
+    done
+    for host in 2 3; do in_system $host install -D -m 600 /dev/stdin /root/.ssh/authorized_keys <"$dir/0.pub"; done
+    in_system 2 rm /etc/sudoers.d/admin
+    # The caller logs in as `admin`, except that its login to host3 waits for a password.
+    install /dev/stdin "$dir/ssh" <<END
+#!/bin/sh
+user=root
+[ "\$(id -u)" = 0 ] || case "\$*" in *host3*) exec sleep 600 ;; *) user=admin ;; esac
+exec $(command -v ssh) -F /dev/null -l \$user -i $dir/\$(id -u) -o UserKnownHostsFile=/dev/null -o StrictHostKeyChecking=no "\$@"
+END
+    chown -R 65534 "$dir"
+    chown 0 "$dir/0"
+    on 1 networkdb up 3>&-
+    run on 1 env SUDO_UID=65534 PATH="$dir:$PATH" timeout 100 "$PROGRAMS/networkdb" add host2 host3 host4
+    rm -r "$dir"
+    echo "$output"
+    ((status == 0))
+    on 1 networkdb status | grep 'sees 4 '
+}

@@ -46,13 +46,13 @@ const SCRIPT: &str = concat!(
 /// Exit code of the script if the host cannot run the program.
 const CANNOT_RUN: i32 = 126;
 
-/// Exit code of ssh itself.
-const NO_LOGIN: i32 = 255;
+/// Options with which ssh asks nothing, and soon gives up a host that the settings of another user may reach.
+const UNATTENDED: [&str; 2] = ["-oBatchMode=yes", "-oConnectTimeout=30"];
 
-/// ssh has not logged in. The text is its reason.
+/// The program has not run on the other host, because the login or sudo has failed there. The text is the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct NoLogin(String);
+struct NoAccess(String);
 
 /// Runs the command. This host becomes a member first.
 pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
@@ -171,29 +171,46 @@ fn resolve(host: &str) -> Option<IpAddr> {
     addrs.map(|addr| addr.ip()).min_by_key(IpAddr::is_ipv6)
 }
 
-/// Joins a host with the keys of the user who has called sudo, or else with those of root. Returns the sentences about it.
+/// Joins a host, and returns the sentences about it.
+///
+/// Under sudo, the keys of root come first if they work without a question, because the caller's own login could wait for a password.
+/// Then follow the keys of the caller, and last those of root with questions.
 fn join(host: &str, lines: &str, token: &str) -> Result<String> {
-    let as_root = || join_with(Command::new("ssh"), host, lines, token);
     let Some(caller) = env::var("SUDO_UID").ok().filter(|it| it != "0") else {
-        return as_root();
+        return join_with(Command::new("ssh"), host, lines, token);
     };
+    let lacks_access =
+        |joined: &Result<String>| joined.as_ref().is_err_and(anyhow::Error::is::<NoAccess>);
+    let mut unattended = Command::new("ssh");
+    unattended.args(UNATTENDED);
+    let joined = join_with(unattended, host, lines, token);
+    if !lacks_access(&joined) {
+        return joined;
+    }
+    let as_caller = join_with(ssh_of(&caller)?, host, lines, token);
+    if !lacks_access(&as_caller) {
+        return as_caller;
+    }
+    let as_root = join_with(Command::new("ssh"), host, lines, token);
+    match lacks_access(&as_root) {
+        true => as_caller.context(
+            "ssh gets the rights of root there neither with your keys nor with those of root",
+        ),
+        false => as_root,
+    }
+}
+
+/// Returns a command that runs ssh as the user who has called sudo.
+fn ssh_of(caller: &str) -> Result<Command> {
     let mut ssh = Command::new("ssh");
-    Account::find(&caller)?.apply(&mut ssh, false);
+    Account::find(caller)?.apply(&mut ssh, false);
     // sudo removes this variable, but still has it itself.
     let variables = fs::read(format!("/proc/{}/environ", parent_id())).unwrap_or_default();
     let mut variables = variables.split(|it| *it == 0);
     if let Some(socket) = variables.find_map(|it| it.strip_prefix(b"SSH_AUTH_SOCK=")) {
         ssh.env("SSH_AUTH_SOCK", OsStr::from_bytes(socket));
     }
-    match join_with(ssh, host, lines, token) {
-        Err(first) if first.is::<NoLogin>() => {
-            as_root().map_err(|error| match error.is::<NoLogin>() {
-                true => first.context("ssh logs in neither as you nor as root"),
-                false => error,
-            })
-        }
-        joined => joined,
-    }
+    Ok(ssh)
 }
 
 fn join_with(mut ssh: Command, host: &str, lines: &str, token: &str) -> Result<String> {
@@ -234,14 +251,16 @@ fn join_with(mut ssh: Command, host: &str, lines: &str, token: &str) -> Result<S
              {}-unknown-linux-musl",
             env::consts::ARCH
         ),
-        Err(_) if status.code() == Some(NO_LOGIN) => {
-            Err(NoLogin(format!("{errors} (ssh: {status})")).into())
+        Ok(_) | Err(_) if errors.lines().any(|it| it.starts_with("networkdb: ")) => {
+            bail!("{errors} (ssh: {status})")
         }
-        Ok(_) | Err(_) if errors.starts_with("sudo") => bail!(
-            "{errors}. This command cannot type a password for sudo there, so add the host as root@{name}, or run the command that \
+        Ok(_) | Err(_) if errors.lines().any(|it| it.starts_with("sudo")) => {
+            bail!(NoAccess(format!(
+                "{errors}. This command cannot type a password for sudo there, so add the host as root@{name}, or run the command that \
              `networkdb invite` prints on it"
-        ),
-        Ok(_) | Err(_) => bail!("{errors} (ssh: {status})"),
+            )))
+        }
+        Ok(_) | Err(_) => bail!(NoAccess(format!("{errors} (ssh: {status})"))),
     }
 }
 
