@@ -33,6 +33,21 @@ services: [{name: web, network: app, ports: ["8022:80"]}]' >"$file"
     prints_no wireguard-port on 2 networkdb config get --stored
 }
 
+@test "storing the output of config get changes nothing" {
+    plain form_cluster on 1 2
+    stored=$(on 2 networkdb config get --stored)
+    on 2 networkdb config get >"$BATS_TEST_TMPDIR/saved"
+    on 1 networkdb up --encrypted 3>&-
+    restore() { on 2 sh -ec 'networkdb down; cat >/var/lib/networkdb/agent.json; networkdb up' 3>&-; }
+    restore <"$BATS_TEST_TMPDIR/saved"
+    eventually on 2 sh -c 'networkdb config get encrypted | grep -x true'
+    [ "$(on 1 networkdb config get encrypted)" = true ]
+    [ "$(on 2 networkdb config get --stored)" = "$stored" ]
+    # A value that a script has edited is a setting.
+    jq '."log-level" = "debug"' "$BATS_TEST_TMPDIR/saved" | restore
+    [ "$(on 2 networkdb config get --stored | jq -S .)" = "$(jq -S '."log-level" = "debug"' <<<"$stored")" ]
+}
+
 @test "an invitation may be wrapped" {
     init_cluster on 1 | grep -x 'Its web page is http://127.0.0.1:2000/ui'
     read -ra words < <(on 1 networkdb invite | sed -E 's/(.{80})/\1 /; s/ -/- /')

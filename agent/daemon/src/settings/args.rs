@@ -194,6 +194,10 @@ pub struct AgentArgs {
     #[arg(long)]
     #[serde(deserialize_with = "lenient")]
     pub(crate) log_format: Option<LogFormat>,
+    /// It is no setting. The output of `config get` has it; see [`printed`](super::printed).
+    #[arg(skip)]
+    #[serde(skip_serializing)]
+    pub(crate) checksums_of_unset_values: Option<String>,
 }
 
 /// Protocol timing.
@@ -321,6 +325,7 @@ impl AgentArgs {
             overlay_networks: file.overlay_networks,
             log_level: self.log_level.or(file.log_level),
             log_format: self.log_format.or(file.log_format),
+            checksums_of_unset_values: None,
         }
     }
 

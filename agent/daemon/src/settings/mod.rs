@@ -2,6 +2,7 @@
 
 pub mod args;
 pub(crate) mod memory;
+pub mod printed;
 pub mod request;
 pub mod secrets;
 pub mod values;
@@ -59,7 +60,11 @@ pub fn parse_config(text: &str) -> Result<AgentArgs> {
         }
     })?;
     json.end()?;
-    Ok(args)
+    if args.checksums_of_unset_values.is_none() {
+        return Ok(args);
+    }
+    let settings = printed::settings_in(serde_json::from_str(text)?);
+    Ok(serde_json::from_str(&Value::from(settings).to_string())?)
 }
 
 /// Returns a setting in the spelling that every release reads.

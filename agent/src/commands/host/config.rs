@@ -11,7 +11,7 @@ use daemon::names::{line, shown};
 use daemon::private_file::sync_parent;
 use daemon::process::print_line;
 use daemon::settings::args::AgentArgs;
-use daemon::settings::{canonical, parse_config, read_config, secrets};
+use daemon::settings::{canonical, parse_config, printed, read_config, secrets};
 use daemon::supervisor::check_settings;
 use networkdb::internal::input::{SmallFile, hide_secrets};
 use rustix::process::{Signal, kill_process};
@@ -97,11 +97,15 @@ async fn get(
     read_config(path)?;
     let mut config = read(path)?;
     config.retain(|_, value| !value.is_null());
-    let mut config = canonical_all(config)?;
-    if !is_stored {
-        config = effective::all(config, home).await?;
-    }
+    let stored = canonical_all(config)?;
+    let mut config = match is_stored {
+        true => stored.clone(),
+        false => effective::all(stored.clone(), home).await?,
+    };
     let Some(key) = key else {
+        if !is_stored {
+            printed::mark(&mut config, &stored);
+        }
         print_line(&hide_secrets(&serde_json::to_string_pretty(&config)?));
         return Ok(());
     };
@@ -130,7 +134,7 @@ fn read(path: &Path) -> Result<Config> {
         {
             Err(error)
         }
-        (Some(config), _) => Ok(config),
+        (Some(config), _) => Ok(printed::settings_in(config)),
         (None, Err(error)) => Err(error),
         (None, Ok(_)) => bail!("{} has changed while it was read", path.display()),
     }

@@ -219,9 +219,8 @@ impl Home {
         };
         // For its errors, which name the key.
         settings::read_config(&path).map_err(|error| anyhow!("{error:#}; {remedy}"))?;
-        Ok(Some(serde_json::from_str(
-            &SmallFile::open(&path)?.text()?,
-        )?))
+        let content = serde_json::from_str(&SmallFile::open(&path)?.text()?)?;
+        Ok(Some(settings::printed::settings_in(content)))
     }
 
     /// Returns true if a member has lost its config file, and has a backup of it.

@@ -1,0 +1,64 @@
+//! Makes the output of `config get` safe to store as the config file.
+//!
+//! That output has the values in effect, including the defaults and what the agent or the cluster has chosen. As settings, these would
+//! fix the address of the host, and overwrite the cluster's choice of encryption at each start. So a further member has a checksum of each
+//! such value. The value counts as not set while it has that checksum, and becomes a setting when the operator edits it.
+//!
+//! The member does not repeat the keys, because scripts search the output for them.
+
+use serde_json::{Map, Value};
+use sha2::{Digest as _, Sha256};
+
+/// Name of the member.
+const NOT_SET: &str = "checksums-of-unset-values";
+
+/// Marks the values in effect that differ from the `stored` settings.
+pub fn mark(in_effect: &mut Map<String, Value>, stored: &Map<String, Value>) {
+    let unset = in_effect
+        .iter()
+        .filter(|(key, value)| !value.is_null() && stored.get(*key) != Some(value));
+    let checksums = Vec::from_iter(unset.map(|(key, value)| checksum(key, value)));
+    in_effect.insert(NOT_SET.to_owned(), checksums.join(" ").into());
+}
+
+/// Returns the settings in the content of a config file, without the marked values.
+pub fn settings_in(mut content: Map<String, Value>) -> Map<String, Value> {
+    if let Some(Value::String(checksums)) = content.remove(NOT_SET) {
+        content.retain(|key, value| !value.is_null() && !checksums.contains(&checksum(key, value)));
+    }
+    content
+}
+
+fn checksum(key: &str, value: &Value) -> String {
+    hex::encode(&Sha256::digest(format!("{key}={value}"))[..3])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::settings::parse_config;
+
+    fn object(value: Value) -> Map<String, Value> {
+        serde_json::from_value(value).unwrap()
+    }
+
+    #[test]
+    fn only_stored_and_edited_values_are_settings() {
+        let stored = object(json!({"bind-port": 7947, "image-labels": false}));
+        let mut printed = stored.clone();
+        printed.extend(object(
+            json!({"encrypted": false, "fast-path": false, "join": [], "relay": null}),
+        ));
+        mark(&mut printed, &stored);
+        assert_eq!(settings_in(printed.clone()), stored);
+
+        printed["fast-path"] = json!(true);
+        let read = parse_config(&json!(printed).to_string()).unwrap();
+        assert_eq!(
+            (read.encrypted, read.fast_path, read.bind_port),
+            (None, Some(true), Some(7947))
+        );
+    }
+}
