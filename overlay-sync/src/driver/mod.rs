@@ -39,7 +39,7 @@ use crate::fast_path::FastPathReport;
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Kernel, KernelError, Notification, Op, RowKey};
 use crate::network::NetworkConfig;
-use crate::probe::report::Coverage;
+use crate::probe::report::{Coverage, TunnelReport};
 use crate::reconcile::report::{NetworkReport, PlanReport};
 use crate::reconcile::rows::{RowReport, RowsReport, cursor_before};
 use crate::reconcile::services::{Balanced, ServicesReport};
@@ -245,6 +245,14 @@ impl DataPath {
     #[must_use]
     pub fn probe_coverage(&self) -> Option<Coverage> {
         self.tunnels.as_ref().map(TunnelReports::coverage)
+    }
+
+    /// Returns the results of the probes to a host in a network; `None` if there are none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tunnel(&self, network: &NetworkId, host: &str) -> Option<TunnelReport> {
+        let (tunnels, _) = self.tunnels.as_ref()?.of(network.as_str());
+        tunnels.into_iter().find(|it| it.host == host)
     }
 
     /// Returns the state of all networks.

@@ -189,7 +189,7 @@ pub(super) fn start(
         tunnels: BTreeMap::new(),
         calm_from: clock().now(),
         unsent: BTreeMap::new(),
-        probes: Probes::new(rng.random()),
+        probes: Probes::of_host(local, rng.random()),
         traffic_read: (clock().now(), Duration::ZERO),
         epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
         reports: reports.clone(),

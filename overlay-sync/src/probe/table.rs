@@ -15,6 +15,9 @@ const REPLY_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 /// Interval between probes of a host whose state or MTU is being determined.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Time in which the first probe of another host can arrive before this one sends its own.
+const HEAD_START: Duration = Duration::from_millis(300);
+
 /// Lost probes in a row after which a host is unreachable or a size does not pass.
 const LOST_MAX: u32 = 3;
 
@@ -109,10 +112,13 @@ impl ProbeTable {
     }
 
     /// Sets the MTU of the network and the hosts to probe. If the MTU changed, all results are discarded.
+    ///
+    /// Two hosts begin to probe each other at the same moment. If their first handshakes of WireGuard cross, both fail. So a host with
+    /// a lower address than the `local` one goes first.
     pub(crate) fn set_hosts(
         &mut self,
         mtu: u32,
-        hosts: impl Iterator<Item = IpAddr>,
+        (hosts, local): (impl Iterator<Item = IpAddr>, Option<IpAddr>),
         now: Instant,
     ) {
         if mtu != self.mtu {
@@ -125,7 +131,13 @@ impl ProbeTable {
                 self.faulty.remove(host);
                 self.active.remove(host);
             } else {
-                self.hosts.insert(*host, Host::new(now));
+                let goes_first = local.is_some_and(|it| *host < it);
+                let wait = if goes_first {
+                    HEAD_START
+                } else {
+                    Duration::ZERO
+                };
+                self.hosts.insert(*host, Host::new(now + wait));
                 self.changed.insert(*host);
                 self.active.insert(*host);
             }
@@ -453,7 +465,7 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "start of simulated time")]
     fn table(mtu: u32) -> (ProbeTable, Instant) {
         let (mut table, now) = (ProbeTable::new(mtu), Instant::now());
-        table.set_hosts(mtu, [HOST].into_iter(), now);
+        table.set_hosts(mtu, ([HOST].into_iter(), None), now);
         (table, now)
     }
 
@@ -541,14 +553,26 @@ mod tests {
     fn bursts_are_limited_and_removed_hosts_are_forgotten() {
         let (mut table, now) = table(1_450);
         let hosts = || (0..100).map(|last| IpAddr::from([10, 0, 0, last]));
-        table.set_hosts(1_450, hosts(), now);
+        table.set_hosts(1_450, (hosts(), None), now);
         assert_eq!(table.start_due(now, 30, || 1).len(), 30);
         assert_eq!(table.start_due(now, 100, || 1).len(), 70);
         assert_eq!(table.start_due(now, 100, || 1).len(), 0);
-        table.set_hosts(1_450, hosts().take(3), now);
+        table.set_hosts(1_450, (hosts().take(3), None), now);
         assert_eq!(hosts().filter_map(|it| table.report(it)).count(), 3);
         assert_eq!(table.deadline(), Some(now + REPLY_TIMEOUT));
-        table.set_hosts(1_450, std::iter::empty(), now);
+        table.set_hosts(1_450, (std::iter::empty(), None), now);
         assert_eq!(table.deadline(), None);
+    }
+
+    #[test]
+    fn of_two_hosts_only_one_probes_at_once() {
+        let [low, high] = [1, 2].map(|it| IpAddr::from([192, 0, 2, it]));
+        let now = networkdb::internal::tasks::now().into_std();
+        let first = [(low, high), (high, low)].map(|(local, other)| {
+            let mut table = ProbeTable::new(1_450);
+            table.set_hosts(1_450, ([other].into_iter(), Some(local)), now);
+            table.deadline()
+        });
+        assert_eq!(first, [Some(now), Some(now + HEAD_START)]);
     }
 }

@@ -28,6 +28,8 @@ const REPORT_TIME: Duration = Duration::from_secs(10);
 /// The probes of this host.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
+    /// The address of this host, which decides who probes first.
+    local: Option<IpAddr>,
     tables: BTreeMap<NetworkId, ProbeTable>,
     budget: Budget,
     /// Time of the next beat; `None` without hosts.
@@ -50,6 +52,15 @@ impl Probes {
         }
     }
 
+    /// Returns the same for the host with an address.
+    pub(crate) fn of_host(local: IpAddr, seed: u64) -> Self {
+        let local = Some(local);
+        Self {
+            local,
+            ..Self::new(seed)
+        }
+    }
+
     /// Sets the networks with their MTUs and the hosts to probe. Results of other tunnels are discarded.
     pub(crate) fn set(
         &mut self,
@@ -61,7 +72,7 @@ impl Probes {
             all.extend(&hosts);
             let table = tables.remove(&network);
             let mut table = table.unwrap_or_else(|| ProbeTable::new(mtu));
-            table.set_hosts(mtu, hosts.into_iter(), now);
+            table.set_hosts(mtu, (hosts.into_iter(), self.local), now);
             self.tables.insert(network, table);
         }
         self.budget.set_hosts(all.into_iter().collect());

@@ -5,13 +5,15 @@ use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use ipnet::IpNet;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
+use parking_lot::Mutex;
 
-use super::plan::{Tries, plan};
+use super::plan::{PeerChange, Tries, plan};
 use super::relay::{self, Rules};
+use super::restarts::Restarts;
 use super::{
     Config, Implementation, PeerState, WireGuardError, available, netlink, overhead, userspace,
 };
@@ -97,7 +99,7 @@ impl Device {
     /// Repairs what differs. Returns the peers if it has read them, as it does `with_peers` and for a link that was down.
     pub(super) fn repair(
         &mut self,
-        (config, tries): (&Config, &Tries),
+        (config, tries, restarts): (&Config, &Tries, &Mutex<Restarts>),
         is_translated: bool,
         with_peers: bool,
     ) -> Result<(Implementation, Option<Peers>), WireGuardError> {
@@ -112,7 +114,7 @@ impl Device {
             self.probe(&link.name)?;
         }
         let peers = (with_peers || !link.is_up)
-            .then(|| self.configure(implementation, &link.name, (config, tries)));
+            .then(|| self.configure(implementation, &link.name, (config, tries, restarts)));
         let peers = peers.transpose()?;
         if !link.is_up || link.mtu != mtu {
             let up = links::set_up(link.index, vec![LinkAttribute::Mtu(mtu)]);
@@ -234,9 +236,9 @@ impl Device {
         &mut self,
         implementation: Implementation,
         name: &str,
-        (config, tries): (&Config, &Tries),
+        (config, tries, restarts): (&Config, &Tries, &Mutex<Restarts>),
     ) -> Result<Peers, WireGuardError> {
-        let actual = match implementation {
+        let mut actual = match implementation {
             Implementation::Kernel => netlink::read(&mut self.generic, name)?,
             Implementation::WireguardGo => match userspace::read(name) {
                 Ok(actual) => actual,
@@ -244,7 +246,12 @@ impl Device {
                 Err(error) => return self.remove().and(Err(error)).map_err(Into::into),
             },
         };
-        let changes = plan(config, tries, &actual);
+        let unix_time = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let (restarted, mut endpoints) = restarts.lock().take(config, &mut actual, unix_time);
+        endpoints.extend(tries);
+        let mut changes = plan(config, &endpoints, &actual);
+        let removals = restarted.into_iter().map(|key| (key, PeerChange::Remove));
+        changes.peers.splice(..0, removals);
         if !changes.is_empty() {
             let written = match implementation {
                 Implementation::Kernel => netlink::write(&mut self.generic, name, &changes),

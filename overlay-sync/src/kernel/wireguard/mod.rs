@@ -6,7 +6,7 @@
 //! Inside the tunnel each host has its tunnel address again. So rows and probes are those of a plain network.
 //!
 //! `plan` compares the configuration with the device, `device` keeps the link, and `netlink` and `userspace` speak to the kernel's
-//! WireGuard and to `wireguard-go`. `paths`, `pings` and `relay` are the I/O of [`crate::relay`].
+//! WireGuard and to `wireguard-go`. `restarts` repeats failed handshakes. `paths`, `pings` and `relay` are the I/O of [`crate::relay`].
 
 mod device;
 mod netlink;
@@ -14,6 +14,7 @@ mod paths;
 mod pings;
 mod plan;
 mod relay;
+mod restarts;
 mod userspace;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +35,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use self::device::Device;
+use self::restarts::Restarts;
 use super::KernelError;
 use super::sys::netns::{self, NamespaceId, Namespaces};
 use super::sys::socket::{RequestError, kernel_error};
@@ -143,6 +145,7 @@ struct Shared {
     /// Locked during a check.
     device: Mutex<Option<Device>>,
     state: Mutex<State>,
+    restarts: Mutex<Restarts>,
     /// `None` while all paths are fixed.
     paths: Mutex<Option<Paths>>,
     /// The paths may need a ping earlier than they have said.
@@ -324,7 +327,11 @@ impl WireGuard {
             let device = self.open(&mut device)?;
             let (rules, tries) = self.update_paths(config, device.namespace());
             let with_peers = with_peers || !tries.is_empty();
-            let repaired = device.repair((config, &tries), self.0.is_translated, with_peers)?;
+            let repaired = device.repair(
+                (config, &tries, &self.0.restarts),
+                self.0.is_translated,
+                with_peers,
+            )?;
             let relayed = device.repair_relay(rules, with_peers);
             self.0.state.lock().relay_error = relayed.err().map(|it| it.to_string());
             Ok(repaired)

@@ -41,8 +41,14 @@ impl WireGuard {
         self.0.observed.subscribe()
     }
 
-    /// Tests the direct path to a peer, because a packet for it was lost.
+    /// Tests the handshake and the direct path to a peer, because a packet for it was lost.
     pub fn doubt(&self, peer: IpAddr) {
+        let config = self.0.wanted.lock().config.clone();
+        if let Some(Ok(config)) = config.as_deref()
+            && self.0.restarts.lock().doubt(config.local.ip(), peer)
+        {
+            self.0.changed.notify_one();
+        }
         if let Some(paths) = &mut *self.0.paths.lock() {
             paths.doubt(peer, now().into_std());
             self.0.paths_due.notify_one();
