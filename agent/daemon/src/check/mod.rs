@@ -180,8 +180,9 @@ async fn path<'a>(
     let is_refused = isolation == Isolation::On && !admits(1, port);
     let tcp = port.filter(|(protocol, _)| *protocol == Protocol::Tcp && !is_refused);
     let connected = tcp.map(|(_, port)| connect(rpc, flow.from, (addresses[1], port).into()));
-    let (back, forth, connected) =
-        tokio::join!(exchange(0), exchange(1), OptionFuture::from(connected));
+    let (back, forth) = tokio::join!(exchange(0), exchange(1));
+    // A connection that began before the tunnel worked would blame the server.
+    let connected = OptionFuture::from(connected).await;
     path.received = back.zip(forth).map(<[_; 2]>::from);
     (path.port, path.connected) = (port, connected);
     path

@@ -7,14 +7,19 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use networkdb::internal::tasks::now;
 use overlay_sync::kernel::container::Namespace;
 use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
-use tokio::time::{interval, timeout};
+use tokio::time::{interval, sleep_until};
 
 /// Interval between two attempts, and the time for all.
 const PERIOD: Duration = Duration::from_millis(100);
 const EXCHANGE_MAX: Duration = Duration::from_secs(2);
+
+/// Time for the first packets through a tunnel that is not known to be broken. WireGuard repeats a handshake after 5 s, and the host
+/// needs about as long to probe the tunnel itself.
+const CONTACT_MAX: Duration = Duration::from_secs(7);
 
 /// Size of a small packet, and of the largest one that IP allows.
 const SMALL: u32 = 64;
@@ -38,6 +43,9 @@ pub(crate) struct Received {
     pub(crate) largest: u32,
     /// Why this end could not send.
     pub(crate) send_error: Option<String>,
+    /// The host of this end has lost its own probes to the other host, too. Agents before 0.1.6 do not report it.
+    #[serde(default)]
+    pub(crate) loses_probes: bool,
 }
 
 /// The sockets before the runtime has them.
@@ -66,33 +74,38 @@ impl Sockets {
     }
 
     /// Exchanges packets until each end has received one of the other's MTU, or until the time is over.
-    pub(crate) async fn exchange(self, peer_port: u16, peer_mark: u32, peer_mtu: u32) -> Received {
+    ///
+    /// If it `is_patient`, that time begins only when packets have passed in both directions.
+    pub(crate) async fn exchange(
+        self,
+        (peer_port, peer_mark, peer_mtu): (u16, u32, u32),
+        is_patient: bool,
+    ) -> Received {
         let (to, peer_mtu) = (SocketAddr::new(self.peer, peer_port), peer_mtu.min(LARGEST));
         let (mut received, mut confirmed) = (Received::default(), 0);
-        let exchanged = timeout(EXCHANGE_MAX, async {
-            let mut tick = interval(PERIOD);
-            loop {
-                let sizes = tokio::select! {
-                    _ = tick.tick() => sizes(confirmed, self.mtu),
-                    Ok(Some((size, seen))) = self.receive() => {
-                        let is_news = size > received.largest || seen > confirmed;
-                        (received.largest, confirmed) = (received.largest.max(size), confirmed.max(seen));
-                        Vec::from_iter(is_news.then_some(SMALL))
-                    }
-                };
-                for size in sizes {
-                    let sent = self.send(to, [peer_mark, received.largest], size).await;
-                    if size == SMALL {
-                        received.send_error = sent.err().map(|error| error.to_string());
-                    }
+        let (mut tick, mut waits) = (interval(PERIOD), is_patient);
+        let mut end = now() + if waits { CONTACT_MAX } else { EXCHANGE_MAX };
+        while received.largest < peer_mtu || confirmed < self.mtu {
+            let sizes = tokio::select! {
+                // The sizes show what is missing.
+                () = sleep_until(end) => break,
+                _ = tick.tick() => sizes(confirmed, self.mtu),
+                Ok(Some((size, seen))) = self.receive() => {
+                    let is_news = size > received.largest || seen > confirmed;
+                    (received.largest, confirmed) = (received.largest.max(size), confirmed.max(seen));
+                    Vec::from_iter(is_news.then_some(SMALL))
                 }
-                if received.largest >= peer_mtu && confirmed >= self.mtu {
-                    return;
+            };
+            for size in sizes {
+                let sent = self.send(to, [peer_mark, received.largest], size).await;
+                if size == SMALL {
+                    received.send_error = sent.err().map(|error| error.to_string());
                 }
             }
-        });
-        // The sizes show what is missing.
-        drop(exchanged.await);
+            if waits && confirmed > 0 {
+                (waits, end) = (false, now() + EXCHANGE_MAX);
+            }
+        }
         received
     }
 

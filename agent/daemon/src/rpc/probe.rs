@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use libnetwork::controller::Endpoint;
+use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use overlay_sync::driver::Balancing;
 use overlay_sync::kernel::RowKey;
 use overlay_sync::kernel::container::Namespace;
+use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::rows::RowReport;
 use overlay_sync::record::Protocol;
 use overlay_sync::relay::paths::Route;
@@ -42,6 +44,15 @@ const OPEN_MAX: usize = 128;
 
 /// Largest number of listeners in an answer.
 const LISTENERS_MAX: usize = 4_096;
+
+/// The sockets of an end that wait for their exchange.
+#[derive(Debug)]
+struct Waiting {
+    sockets: Sockets,
+    network: NetworkId,
+    /// Tunnel address of the host of the other end; `None` if that is this host.
+    peer_host: Option<String>,
+}
 
 /// A container of the asked host, in one network.
 #[derive(Debug, Deserialize, Serialize)]
@@ -143,7 +154,7 @@ pub(crate) enum Frontend {
 pub(crate) struct Prober {
     parts: Parts,
     /// Sockets that wait for their exchange, by mark.
-    open: Arc<Mutex<BTreeMap<u32, Sockets>>>,
+    open: Arc<Mutex<BTreeMap<u32, Waiting>>>,
 }
 
 impl Prober {
@@ -292,7 +303,13 @@ impl Prober {
             let open = Arc::clone(&self.open);
             side.socket = Some(sockets.port()?);
             ensure!(open.lock().len() < OPEN_MAX, "too many checks run at once");
-            open.lock().insert(mark, sockets);
+            let [_, forwarding] = &side.rows;
+            let waiting = Waiting {
+                sockets,
+                network: endpoint.network,
+                peer_host: forwarding.as_ref().and_then(|it| it.desired.clone()),
+            };
+            open.lock().insert(mark, waiting);
             tasks::spawn_request(async move {
                 sleep(OPEN_TIME).await;
                 open.lock().remove(&mark);
@@ -321,14 +338,28 @@ impl Prober {
         Ok([neighbour, forwarding])
     }
 
-    async fn exchange(
-        &self,
-        mark: u32,
-        (port, peer_mark, mtu): (u16, u32, u32),
-    ) -> Result<Received> {
-        let sockets = self.open.lock().remove(&mark);
-        let sockets = sockets.context("the check has taken too long")?;
-        Ok(sockets.exchange(port, peer_mark, mtu).await)
+    async fn exchange(&self, mark: u32, peer: (u16, u32, u32)) -> Result<Received> {
+        let waiting = self.open.lock().remove(&mark);
+        let Waiting {
+            sockets,
+            network,
+            peer_host,
+        } = waiting.context("the check has taken too long")?;
+        let tunnel = || {
+            self.parts
+                .data_path
+                .as_ref()?
+                .path
+                .tunnel(&network, peer_host.as_ref()?)
+        };
+        let (before, is_broken) = (tunnel(), |it: &TunnelReport| {
+            it.state == TunnelState::Unreachable
+        });
+        let is_patient = peer_host.is_some() && !before.as_ref().is_some_and(is_broken);
+        let mut received = sockets.exchange(peer, is_patient).await;
+        let lost_before = before.map_or(0, |it| it.lost);
+        received.loses_probes = tunnel().is_some_and(|it| is_broken(&it) || it.lost > lost_before);
+        Ok(received)
     }
 
     async fn connect(&self, end: &End, to: SocketAddr) -> Result<Connected> {

@@ -262,7 +262,12 @@ async fn show_service(first: &Host, others: &[Host], has_nft: bool) -> Result<()
         client.show(&format!("networkdb {command}"));
         let args: Vec<&str> = command.split(' ').collect();
         let (error, output) = client.output(&args).await?;
-        print_line((output + &error.unwrap_or_default()).trim_end());
+        let printed = output + &error.unwrap_or_default();
+        // Notes advise changes to a host, and nobody can change these.
+        printed
+            .lines()
+            .filter(|it| !it.starts_with("note: "))
+            .for_each(print_line);
     }
     Ok(())
 }

@@ -300,6 +300,14 @@ impl<'a> Observed<'a> {
                 return self.fail(step, ends[at], text, &remedy);
             }
         }
+        // The probes of the hosts take the same port, and no container can filter them.
+        if !self.received(step, path)?.iter().any(|it| it.loses_probes) {
+            let text = format!(
+                "{observed}, but neither host reports that its own probes of the tunnel are lost, so the cause is unknown"
+            );
+            let remedy = "look for filters in both containers, and for the tunnels of the hosts run: networkdb status --all";
+            return self.fail(step, ends[receiver], text, remedy);
+        }
         let place = if is_both {
             "between them".to_owned()
         } else {

@@ -50,7 +50,7 @@ fn last_step_in(cluster: &Cluster, change: impl FnOnce(&mut Observed<'_>)) -> Ch
     });
     let received = Ok(Received {
         largest: 1_450,
-        send_error: None,
+        ..Received::default()
     });
     let mut observed = Observed {
         paths: vec![Path {
@@ -152,6 +152,7 @@ fn broken_tunnel(observed: &mut Observed<'_>, cause: &Coded, has_code: bool) {
     observed.paths[0].connected = Some(Ok(Connected::Timeout));
     for at in 0..2 {
         received(observed, at).largest = 0;
+        received(observed, at).loses_probes = true;
         side(observed, at).wireguard_port = Some(4_788);
     }
     let mut found = Located::new(cause, &str::to_owned);
@@ -161,6 +162,24 @@ fn broken_tunnel(observed: &mut Observed<'_>, cause: &Coded, has_code: bool) {
         false => (found.code, found.place.usual_port) = (None, None),
     }
     observed.findings.push(("h2", found));
+}
+
+#[test]
+fn port_is_called_blocked_only_if_a_host_has_lost_probes_too() {
+    for (loses_probes, expected) in [
+        (true, "UDP port 4789 is blocked"),
+        (false, "the cause is unknown"),
+    ] {
+        let step = last_step(|observed| {
+            observed.paths[0].connected = Some(Ok(Connected::Timeout));
+            received(observed, 0).loses_probes = loses_probes;
+            (0..2).for_each(|at| received(observed, at).largest = 0);
+        });
+        assert!(
+            step.starts_with("tunnel failed") && step.contains(expected),
+            "{step}"
+        );
+    }
 }
 
 #[test]
