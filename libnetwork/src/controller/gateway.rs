@@ -121,8 +121,13 @@ impl Host {
 
     /// Keeps a container from the others on its gateway bridge, whichever that is.
     pub(super) async fn confine(&self, container: &Endpoint) -> Result<(), AttachError> {
-        let own = self.networks.find(GATEWAY).map(|it| bridge_name(&it.id));
-        let confined = self.namespaces.confine(container, own).await;
+        let network = self.networks.find(GATEWAY).map(|it| it.id);
+        let is_gateway = |it: &Endpoint| {
+            Some(&it.network) == network.as_ref() && it.is_in(&container.namespace_id)
+        };
+        let gateway = self.endpoints.filter(is_gateway).pop();
+        let bridge = network.as_ref().map(bridge_name);
+        let confined = self.namespaces.confine(container, bridge, gateway).await;
         confined.or_else(|error| {
             (self.phase(container) != Phase::Running)
                 .then_some(())

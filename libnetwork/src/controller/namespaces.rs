@@ -18,6 +18,7 @@ use networkdb::BoxError;
 use overlay_sync::Mac;
 use overlay_sync::kernel::container::{Kept, Namespace};
 use overlay_sync::kernel::exposed;
+use overlay_sync::kernel::firewall::Assigned;
 use overlay_sync::kernel::host_bridge::DOCKER_GATEWAY;
 use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::kernel::routes::{Route, Routes};
@@ -27,7 +28,7 @@ use tokio::net::TcpSocket;
 
 use super::reconciler::Sender;
 use super::{AttachError, Endpoint};
-use crate::drivers::{Driver, Network, blocking, open, open_container};
+use crate::drivers::{Driver, Network, blocking, open, open_container, port_name};
 
 /// The network namespaces of a host.
 #[async_trait]
@@ -93,8 +94,15 @@ pub trait Namespaces: fmt::Debug + Send + Sync {
         Ok(())
     }
 
-    /// Keeps the container of an endpoint from the others on Docker's gateway bridge, and on our `own`. Simulated ones have no bridges.
-    async fn confine(&self, _endpoint: &Endpoint, _own: Option<String>) -> Result<(), AttachError> {
+    /// Keeps the container of an endpoint from the others on Docker's gateway bridge, and on our own. Simulated ones have no bridges.
+    ///
+    /// `bridge` is the name of ours, and `gateway` the endpoint that the container has there.
+    async fn confine(
+        &self,
+        _endpoint: &Endpoint,
+        _bridge: Option<String>,
+        _gateway: Option<Endpoint>,
+    ) -> Result<(), AttachError> {
         Ok(())
     }
 }
@@ -239,11 +247,31 @@ impl Namespaces for OfKernel {
         Ok(blocking(move || exposed::guard(&network, None, &[])).await?)
     }
 
-    async fn confine(&self, endpoint: &Endpoint, own: Option<String>) -> Result<(), AttachError> {
+    async fn confine(
+        &self,
+        endpoint: &Endpoint,
+        bridge: Option<String>,
+        gateway: Option<Endpoint>,
+    ) -> Result<(), AttachError> {
         let endpoint = endpoint.clone();
         blocking(move || {
-            let bridges: Vec<&str> = own.as_deref().into_iter().chain([DOCKER_GATEWAY]).collect();
-            Ok(Namespace::host()?.confine(&mut open_container(&endpoint)?, &bridges)?)
+            let bridges: Vec<&str> = bridge
+                .as_deref()
+                .into_iter()
+                .chain([DOCKER_GATEWAY])
+                .collect();
+            let mut host = Namespace::host()?;
+            if let Some(gateway) = gateway {
+                let assigned = Assigned {
+                    mac: gateway.mac(),
+                    addresses: gateway.addresses.iter().map(IpNet::addr).collect(),
+                };
+                host.confine(&port_name(&gateway.id), Some(&assigned), &bridges)?;
+            }
+            if let Some(port) = host.port_to(DOCKER_GATEWAY, &mut open_container(&endpoint)?)? {
+                host.confine(&port, None, &bridges)?;
+            }
+            Ok(())
         })
         .await
     }

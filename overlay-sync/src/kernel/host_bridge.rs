@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use super::KernelError;
 use super::containers::namespace::Namespace;
-use super::firewall::{self, flows, forwarding, host, ports};
+use super::firewall::{self, Assigned, flows, forwarding, host, ports};
 use super::sys::links::{self, Link};
 use super::sys::socket::{RequestError, Socket, kernel_error};
 use super::sys::{addresses, netns};
@@ -75,18 +75,18 @@ impl Namespace {
         done.map_err(|error| kernel_error("configure a port of a bridge".to_owned(), error))
     }
 
-    /// Confines a container on the gateway `bridges` of this host: it has only its own addresses there, and reaches no other container.
+    /// Confines the container of a port on the gateway `bridges` of this host: it has only its own addresses there, and reaches no other
+    /// container. The `assigned` addresses are `None` on Docker's bridge, for which the [`Firewall`](firewall::Firewall) gets them.
     #[doc(hidden)]
-    pub fn confine(&mut self, container: &mut Self, bridges: &[&str]) -> Result<(), KernelError> {
-        for bridge in bridges {
-            if let Some(port) = self.port_to(bridge, container)? {
-                let confined = ports::confine(&mut self.socket, &port, bridges);
-                confined.map_err(|error| {
-                    kernel_error(format!("filter port {port} of {bridge}"), error)
-                })?;
-            }
-        }
-        Ok(())
+    pub fn confine(
+        &mut self,
+        port: &str,
+        assigned: Option<&Assigned>,
+        bridges: &[&str],
+    ) -> Result<(), KernelError> {
+        let confined = ports::confine(&mut self.socket, port, assigned, bridges);
+        confined
+            .map_err(|error| kernel_error(format!("filter port {port} of a gateway bridge"), error))
     }
 
     /// Removes a bridge with its rules. Does nothing if it does not exist.

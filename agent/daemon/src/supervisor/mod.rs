@@ -41,7 +41,7 @@ use crate::discovery::Discovery;
 use crate::engines::docker::Docker;
 use crate::engines::plugged::Plugged;
 use crate::findings::{ConfigFile, Losses, Monitor, Sources, System};
-use crate::parts::{DataPathParts, Parts, Started};
+use crate::parts::{Parts, Started};
 use crate::process::log::Log;
 use crate::process::signals::{SignalAction, Signals};
 use crate::process::{block_on, duplicate, heap, print_line, systemd};
@@ -460,9 +460,7 @@ async fn serve_containers(
         return Ok(());
     };
     started.send_modify(|it| it.addresses = Some(addresses.clone()));
-    let (Some((path, mut shim)), Some(DataPathParts { image_labels, .. })) =
-        (path, &parts.data_path)
-    else {
+    let (Some((path, mut shim)), Some(data_path)) = (path, &parts.data_path) else {
         return Ok(());
     };
     let of_docker = shim.as_mut().map(|(shim, held)| {
@@ -479,10 +477,10 @@ async fn serve_containers(
     let controller = Controller::start_in(db, drivers, shim, Arc::new(OfKernel), faults).await?;
     let balances = *path.balancing() == Balancing::On;
     let services = controller.follow_cluster(definitions, balances);
-    let (socket, labels) = (parts.socket.as_deref(), *image_labels);
+    let (socket, labels) = (parts.socket.as_deref(), data_path.image_labels);
     let docker = of_docker.map(|(shim, held)| {
         let socket = parts.socket.clone();
-        let docker = Docker::new((db, &controller), definitions, shim, socket, labels);
+        let docker = Docker::new((db, &controller), definitions, shim, socket, data_path);
         (docker, held)
     });
     let plugged = Plugged::new(&controller, definitions, socket, labels);

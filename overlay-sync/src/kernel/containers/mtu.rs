@@ -30,7 +30,11 @@ impl Namespace {
             for inner in links::list(&mut container.socket, InfoKind::Veth)? {
                 let port = links::get_index(&mut self.socket, inner.peer)?;
                 let port = port.filter(|it| it.master == bridge.index && it.peer == inner.index);
-                if let Some(port) = port {
+                // A container can create links with the indices of another container's pair.
+                if let Some(port) = port
+                    && port.peer_namespace
+                        == links::namespace_number(&mut self.socket, container.file())?
+                {
                     return Ok(Some(port.name));
                 }
             }

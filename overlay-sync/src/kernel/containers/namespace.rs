@@ -18,10 +18,10 @@ use rustix::io::Errno;
 
 pub use super::kept::Kept;
 use crate::kernel::KernelError;
-use crate::kernel::sys::addresses;
 use crate::kernel::sys::links::{self, ContainerEnd, LOOPBACK, Link};
 use crate::kernel::sys::netns::{self, HostView, NamespaceId};
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
+use crate::kernel::sys::{addresses, tc};
 use crate::mac::Mac;
 
 /// Start of the names of interfaces in containers. A number follows.
@@ -182,6 +182,7 @@ impl Namespace {
         if let Some(port) = links::get_named(&mut self.socket, &interface.port)? {
             self.socket
                 .request(addresses::without_link_local(port.index))?;
+            tc::prepare(&mut self.socket, port.index);
         }
         container.configure(&name, &interface.addresses, &interface.gateways, Vec::new())?;
         Ok(name)
@@ -204,7 +205,11 @@ impl Namespace {
                 namespace: host.file().as_fd(),
             };
             let request = links::connect_container(&interface.port, &bridge, &end);
-            self.socket.request(request)
+            self.socket.request(request)?;
+            if let Some(port) = links::get_named(&mut self.socket, &interface.port)? {
+                tc::prepare(&mut self.socket, port.index);
+            }
+            Ok(())
         };
         connect().map_err(|error| kernel_error(format!("connect {name} to {bridge}"), error))
     }

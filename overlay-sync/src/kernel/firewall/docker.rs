@@ -3,17 +3,21 @@
 //! Docker does that too, but it does not restore its rules after a reload of the firewall. The containers of swarm's own networks
 //! share the bridge, so each port gets the filter of its sources here.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::PathBuf;
 
 use ipnet::IpNet;
 use netlink_packet_route::link::InfoKind;
+use rustix::io::Errno;
 
-use super::ports::{self, DOCKER_GATEWAY};
+use super::ports::{self, Assigned, DOCKER_GATEWAY};
 use super::{bridge, engines};
 use crate::kernel::host::watch::Ports;
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table::{self, LastSet, Table, header};
-use crate::kernel::sys::links;
+use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{RequestError, Socket};
 
 pub(super) const TABLE: &str = "networkdb-docker";
@@ -26,6 +30,10 @@ pub(super) struct Guard {
     /// The index of that bridge while it is guarded, and those of its ports that lack their filter.
     gateway: Option<u32>,
     unpinned: BTreeSet<u32>,
+    /// The addresses that Docker has assigned on that bridge, by the index of the port.
+    assigned: BTreeMap<u32, Assigned>,
+    /// A newer list of them, by the namespace of the container.
+    pub(super) reported: Option<BTreeMap<PathBuf, Assigned>>,
     /// Another program may have removed filters.
     pub(super) is_doubtful: bool,
     table: LastSet,
@@ -69,7 +77,7 @@ impl Guard {
         for index in std::mem::take(&mut self.unpinned) {
             let port =
                 links::get_index(socket, index)?.filter(|it| Some(it.master) == self.gateway);
-            match port.map(|it| ports::pin_sources(socket, &it)) {
+            match port.map(|it| ports::pin_sources(socket, &it, self.assigned.get(&index))) {
                 Some(Ok(true)) => self.pinned.get_or_insert_default().extend([index]),
                 Some(Ok(false)) => self.unpinned.extend([index]),
                 Some(Err(error)) if links::get_index(socket, index)?.is_some() => {
@@ -82,16 +90,47 @@ impl Guard {
         outcome
     }
 
+    /// Finds the ports for the addresses that Docker has reported. Each of them gets its filter again.
+    fn find_assigned_ports(
+        &mut self,
+        socket: &mut Socket,
+        ports: &[Link],
+    ) -> Result<(), RequestError> {
+        for (path, assigned) in self.reported.iter().flatten() {
+            let number = match File::open(path) {
+                Ok(namespace) => links::namespace_number(socket, &namespace),
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                Err(error) => Err(error.into()),
+            };
+            // The file of a container that has ended stays for a while, without its namespace.
+            let number =
+                number.or_else(|error| error.is(Errno::INVAL).then_some(None).ok_or(error))?;
+            for port in ports
+                .iter()
+                .filter(|it| number.is_some() && it.peer_namespace == number)
+            {
+                self.assigned.insert(port.index, assigned.clone());
+                self.pinned.as_mut().map(|it| it.remove(&port.index));
+            }
+        }
+        self.reported = None;
+        self.assigned
+            .retain(|index, _| ports.iter().any(|it| it.index == *index));
+        Ok(())
+    }
+
     fn guard_docker(&mut self, socket: &mut Socket, is_needed: bool) -> Result<(), RequestError> {
         self.gateway = None;
         let Some(gateway) = links::get_named(socket, DOCKER_GATEWAY)? else {
             return table::remove(INET, TABLE);
         };
-        if !is_needed && self.pinned.as_ref().is_some_and(BTreeSet::is_empty) {
+        let is_released = self.pinned.as_ref().is_some_and(BTreeSet::is_empty);
+        if !is_needed && is_released && self.reported.is_none() {
             return table::remove(INET, TABLE);
         }
         let mut all = links::list(socket, InfoKind::Veth)?;
         all.retain(|link| link.master == gateway.index);
+        self.find_assigned_ports(socket, &all)?;
         if !is_needed {
             all.iter()
                 .try_for_each(|port| ports::release(socket, port))?;

@@ -47,6 +47,8 @@ mod tunnels;
 pub use self::forwarding::needs_advertisements;
 pub use self::ingress::open_ports;
 pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation};
+#[doc(hidden)]
+pub use self::ports::Assigned;
 pub use self::reconciler::{Firewall, Members, clear};
 #[doc(hidden)]
 pub use self::rules::{RefusedPacket, Rules, isolation_obstacle};

@@ -50,10 +50,20 @@ const REDIRECT: u8 = 137;
 /// Extension headers of IPv6, behind which such a message could hide.
 const EXTENSIONS: [u8; 5] = [0, 43, 44, 51, 60];
 
+/// The addresses that a container was given on a gateway bridge.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Assigned {
+    /// Its MAC address.
+    pub mac: Mac,
+    /// Its IP addresses.
+    pub addresses: Vec<IpAddr>,
+}
+
 /// Sets both filters of a port. Its container reaches nothing on the gateway `bridges` but the host.
 pub(in crate::kernel) fn confine(
     socket: &mut Socket,
     port: &str,
+    assigned: Option<&Assigned>,
     bridges: &[&str],
 ) -> Result<(), RequestError> {
     let Some(port) = links::get_named(socket, port)? else {
@@ -69,27 +79,59 @@ pub(in crate::kernel) fn confine(
     let host = host.ok_or_else(|| RequestError::custom("it has left its bridge"))?;
     let program = only_to_host(host, &gateways);
     set(socket, port.index, DESTINATIONS, program)?;
-    pin_sources(socket, &port).map(drop)
+    pin_sources(socket, &port, assigned).map(drop)
 }
 
-/// Keeps the container of a port from using the addresses of others. Returns false if its interface is not up yet.
-pub(super) fn pin_sources(socket: &mut Socket, port: &Link) -> Result<bool, RequestError> {
+/// Keeps the container of a port from using the addresses of others.
+///
+/// Without `assigned` addresses, the port keeps its filter, also one of an earlier run. Only a port that never had one gets it from the
+/// addresses that its container has now. The result is false if the interface of that container is not up yet.
+pub(super) fn pin_sources(
+    socket: &mut Socket,
+    port: &Link,
+    assigned: Option<&Assigned>,
+) -> Result<bool, RequestError> {
+    // Under the lock, a filter from the inside of the container cannot replace one from its assigned addresses.
+    let (mut filters, key) = (FILTERS.lock(), (port.index, SOURCES));
+    let held = tc::read(socket, port.index, tc::INGRESS, SOURCES)?;
+    let program = match (assigned, filters.get(&key).or(held.as_ref())) {
+        (Some(assigned), _) => only_assigned(socket, port, assigned)?,
+        (None, Some(known)) => known.clone(),
+        (None, None) => match found_inside(socket, port)? {
+            Some(found) => only_assigned(socket, port, &found)?,
+            None => return Ok(false),
+        },
+    };
+    if held.as_ref() != Some(&program) {
+        let set = program
+            .clone()
+            .set(socket, port.index, tc::INGRESS, SOURCES);
+        set.map_err(explained)?;
+        forget_neighbours(socket, port.master)?;
+    }
+    filters.insert(key, program);
+    Ok(true)
+}
+
+/// Returns the addresses that the container of a port has now, `None` until its interface is up. One with `CAP_NET_ADMIN` can change them.
+fn found_inside(socket: &mut Socket, port: &Link) -> Result<Option<Assigned>, RequestError> {
     let peer = links::peer(socket, port)?.filter(|it| it.is_up);
     let Some(mac) = peer.and_then(|it| it.mac()) else {
-        return Ok(false);
+        return Ok(None);
     };
     let own = global_addresses(socket, port.peer, port.peer_namespace)?;
-    if own.is_empty() {
-        return Ok(false);
-    }
+    let addresses = Vec::from_iter(own.iter().map(IpNet::addr));
+    Ok((!addresses.is_empty()).then_some(Assigned { mac, addresses }))
+}
+
+/// Returns the filter of sources for a port of a gateway bridge.
+fn only_assigned(
+    socket: &mut Socket,
+    port: &Link,
+    assigned: &Assigned,
+) -> Result<Program, RequestError> {
     let subnets = global_addresses(socket, port.master, None)?;
-    let program = only_from(mac, &own, &subnets);
-    let is_known = FILTERS.lock().get(&(port.index, SOURCES)) == Some(&program);
-    if is_known && tc::has(socket, port.index, tc::INGRESS, SOURCES)? {
-        return Ok(true);
-    }
-    set(socket, port.index, SOURCES, program)?;
-    forget_neighbours(socket, port.master).map(|()| true)
+    Ok(only_from(assigned.mac, &assigned.addresses, &subnets))
 }
 
 /// Keeps the packets of a bridge from the subnets of other `gateways`, unless their mark has a bit. Without gateways, it ends that.
@@ -218,7 +260,7 @@ pub(super) fn global_addresses(
 }
 
 /// Returns the filter for a container that has a MAC address, and its `own` addresses in the `subnets`. It may route for others.
-fn only_from(mac: Mac, own: &[IpNet], subnets: &[IpNet]) -> Program {
+fn only_from(mac: Mac, own: &[IpAddr], subnets: &[IpNet]) -> Program {
     let (mut program, sender) = (Program::default(), Match::at(6, &mac.bytes()));
     let [arp, v4, v6] = [ARP, IPV4, IPV6].map(|it| Match::at(TYPE, &it));
     for header in EXTENSIONS {
@@ -241,14 +283,13 @@ fn only_from(mac: Mac, own: &[IpNet], subnets: &[IpNet]) -> Program {
         (&[&v6, &icmp, &advertisement], ADVERTISED, true),
         (&[&v6], 22, true),
     ] {
-        let of_version = |net: &&IpNet| net.addr().is_ipv6() == is_v6;
-        for net in own.iter().filter(of_version) {
+        for ip in own.iter().filter(|it| it.is_ipv6() == is_v6) {
             program.rule(
-                &[frame, &[&sender, &prefix(offset, net.addr().into())]].concat(),
+                &[frame, &[&sender, &prefix(offset, (*ip).into())]].concat(),
                 Verdict::Pass,
             );
         }
-        for net in subnets.iter().filter(of_version) {
+        for net in subnets.iter().filter(|it| it.addr().is_ipv6() == is_v6) {
             program.rule(&[frame, &[&prefix(offset, *net)]].concat(), Verdict::Drop);
         }
     }
@@ -262,7 +303,7 @@ fn only_from(mac: Mac, own: &[IpNet], subnets: &[IpNet]) -> Program {
 pub(super) fn only_own(mac: Mac, ips: &[IpAddr]) -> Program {
     let own = ips.iter().copied().chain([link_local(mac.bytes()).into()]);
     let all = [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())];
-    only_from(mac, &Vec::from_iter(own.map(IpNet::from)), &all)
+    only_from(mac, &Vec::from_iter(own), &all)
 }
 
 /// Returns the filter that passes ARP and neighbour discovery.

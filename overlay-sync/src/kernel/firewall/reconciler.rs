@@ -2,9 +2,10 @@
 //!
 //! It acts on notifications, so an idle host runs no program. Only the older interface of iptables reports nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use tracing::warn;
 
 use super::iptables::Iptables;
 use super::paths::HostPaths;
+use super::ports::Assigned;
 use super::tunnels::{self, Filter, Refused, Tunnels};
 use super::{docker, host, ingress, source};
 use crate::kernel::KernelError;
@@ -50,6 +52,8 @@ struct State {
     /// Last errors of the filter, of the source of WireGuard, of the rest, and of the gateway bridges.
     errors: Mutex<[Option<KernelError>; 4]>,
     docker: Mutex<docker::Guard>,
+    /// Docker's last list, until the guard takes it. The lock of the guard is held during its requests.
+    docker_addresses: Mutex<Option<BTreeMap<PathBuf, Assigned>>>,
     paths: Mutex<HostPaths>,
     /// Another program may have changed our tables, or removed filters of links.
     is_doubtful: Notify,
@@ -115,6 +119,13 @@ impl Firewall {
             cluster.members = Some(members);
             self.tunnels.changed.notify_one();
         }
+    }
+
+    /// Sets the addresses that Docker has assigned on its gateway bridge, by the namespaces of the containers.
+    #[doc(hidden)]
+    pub fn set_docker_addresses(&self, assigned: BTreeMap<PathBuf, Assigned>) {
+        *self.state.docker_addresses.lock() = Some(assigned);
+        self.state.has_changed.notify_one();
     }
 
     /// Keeps the rules right. It never returns; the rules stay when it is dropped.
@@ -231,6 +242,11 @@ impl Firewall {
             let is_removed = state.is_removed.lock();
             let mut guard = state.docker.lock();
             guard.is_doubtful |= is_doubtful;
+            guard.reported = state
+                .docker_addresses
+                .lock()
+                .take()
+                .or(guard.reported.take());
             guard.reconcile(is_needed && !*is_removed)
         };
         let operation = "keep the containers on the gateway bridges apart";

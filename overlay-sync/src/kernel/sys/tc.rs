@@ -6,7 +6,7 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use rustix::io::Errno;
 
 use super::links::parse_u32;
-use super::socket::{NESTED, Raw, Request, RequestError, Socket, push_attribute};
+use super::socket::{NESTED, Raw, Request, RequestError, Socket, find_attribute, push_attribute};
 
 // Types of messages.
 pub(crate) const NEW_QDISC: u16 = 36;
@@ -16,6 +16,9 @@ pub(crate) const DELETE_FILTER: u16 = 45;
 pub(crate) const GET_FILTER: u16 = 46;
 pub(crate) const NEW_CHAIN: u16 = 100;
 pub(crate) const DELETE_CHAIN: u16 = 101;
+
+/// Size of the header of a message (`struct tcmsg`).
+const HEADER: usize = 20;
 
 // Attributes, and those within the options.
 pub(crate) const KIND: u16 = 1;
@@ -148,6 +151,16 @@ impl Program {
     }
 }
 
+/// Adds the queueing discipline for filters to an interface that has no traffic yet. The kernel drops packets while it adds one.
+pub(crate) fn prepare(socket: &mut Socket, link: u32) {
+    // An open network works without it. `Program::set` tries again, and returns the error.
+    drop(send(
+        socket,
+        clsact(NEW_QDISC, link),
+        NLM_F_CREATE | NLM_F_EXCL,
+    ));
+}
+
 /// Removes the filter with a priority, if the interface has it.
 pub(crate) fn remove(socket: &mut Socket, link: u32, priority: u16) -> Result<(), RequestError> {
     let filter = message(
@@ -174,6 +187,33 @@ pub(crate) fn has(
     let found = socket.dump(list, |_, it| parse_u32(it.get(8..)?).filter(|it| *it != 0));
     let found = found.or_else(|error| error.is(Errno::OPNOTSUPP).then(Vec::new).ok_or(error));
     Ok(!found?.is_empty())
+}
+
+/// Returns the program of the filter with a priority, as [`Program::set`] has got it. Returns `None` for a filter of another kind.
+pub(crate) fn read(
+    socket: &mut Socket,
+    link: u32,
+    side: u32,
+    priority: u16,
+) -> Result<Option<Program>, RequestError> {
+    let list = message(GET_FILTER, [link, 0, side, place(priority)], &[]);
+    let found = socket.dump(list, |_, answer| {
+        let options = find_attribute(answer.get(HEADER..)?, OPTIONS)?;
+        let (_last_drop, code) = find_attribute(options, BPF_OPS)?
+            .as_chunks()
+            .0
+            .split_last()?;
+        let parse = |&[low, high, _, otherwise, a, b, c, d]: &[u8; 8]| {
+            (
+                u16::from_ne_bytes([low, high]),
+                otherwise,
+                u32::from_ne_bytes([a, b, c, d]),
+            )
+        };
+        Some(Program(code.iter().map(parse).collect()))
+    });
+    let found = found.or_else(|error| error.is(Errno::OPNOTSUPP).then(Vec::new).ok_or(error));
+    Ok(found?.pop())
 }
 
 /// Removes the queueing discipline `clsact`, unless it has filters.

@@ -16,6 +16,7 @@ use libnetwork::engine::{Engine, EngineError, Snapshot, SwarmChange};
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, NetworkDefinition};
 use networkdb::Table;
+use overlay_sync::kernel::firewall::Firewall;
 use overlay_sync::pace::until_beat;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -26,6 +27,7 @@ use super::images::Images;
 use super::observer::Observer;
 use super::process::{SOCKET, process};
 use super::{SEARCH_PERIOD, describe, placeholders};
+use crate::parts::DataPathParts;
 use crate::process::unix_time;
 
 /// Longest wait for an answer, in seconds.
@@ -39,6 +41,7 @@ pub(super) struct Client {
     /// The subnets of networks for which the user gave only a size, by id. Docker before version 29 shows them as `0.0.0.0/24`.
     subnets: Table<Vec<IpNet>>,
     definitions: Definitions,
+    firewall: Firewall,
     image_labels: ImageLabels,
     images: Table<BTreeMap<String, String>>,
 }
@@ -47,10 +50,11 @@ impl Client {
     pub(super) fn new(
         controller: &Controller,
         definitions: &Definitions,
-        image_labels: ImageLabels,
+        data_path: &DataPathParts,
     ) -> Self {
         Self {
-            image_labels,
+            firewall: data_path.firewall.clone(),
+            image_labels: data_path.image_labels,
             observer: Mutex::default(),
             changed: Arc::default(),
             definitions: definitions.clone(),
@@ -129,6 +133,9 @@ impl Engine for Client {
             .swarm
             .set_wanted(known.iter().any(|it| it.swarm().is_some()));
         let mut snapshot = daemon.snapshot(refresh).await.map_err(failure)?;
+        if let Some(assigned) = daemon.gateway_addresses().await.map_err(failure)? {
+            self.firewall.set_docker_addresses(assigned);
+        }
         for network in &mut snapshot.networks {
             if let Ok(Some(stored)) = self.subnets.get(&network.id) {
                 network.settings.subnets = stored.value;

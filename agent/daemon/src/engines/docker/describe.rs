@@ -13,6 +13,7 @@ use libnetwork::NetworkDefinition;
 use libnetwork::engine::{Attachment, Container, Health, Network, Settings, Task};
 use libnetwork::services::image::SWARM_SERVICE;
 use libnetwork::services::is_own_label;
+use overlay_sync::kernel::firewall::Assigned;
 use serde_json::{Value, json};
 
 use super::swarm::PLUGIN;
@@ -281,6 +282,23 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
         container.error = container.namespace.is_none().then(error);
     }
     (container, has_policy)
+}
+
+/// Returns true if a container has `CAP_NET_ADMIN`.
+pub(super) fn has_net_admin(found: &ContainerInspectResponse) -> bool {
+    found.host_config.as_ref().is_some_and(|host| {
+        let mut added = host.cap_add.iter().flatten().map(|it| it.to_uppercase());
+        host.privileged == Some(true) || added.any(|it| it == "ALL" || it.ends_with("NET_ADMIN"))
+    })
+}
+
+/// Returns the addresses of a container in the description of a network.
+pub(super) fn assigned(found: &models::EndpointResource) -> Option<Assigned> {
+    let addresses = found.ipv4_address.iter().chain(&found.ipv6_address);
+    Some(Assigned {
+        mac: found.mac_address.as_ref()?.parse().ok()?,
+        addresses: addresses.filter_map(|it| address(it)).collect(),
+    })
 }
 
 /// Returns the container that a network mode names.

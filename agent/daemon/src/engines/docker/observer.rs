@@ -15,6 +15,7 @@ use bollard::query_parameters::{EventsOptions, ListContainersOptions};
 use futures_util::StreamExt as _;
 use libnetwork::engine::{Container, Health, Network, Snapshot};
 use networkdb::internal::tasks;
+use overlay_sync::kernel::firewall::Assigned;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -98,6 +99,8 @@ struct State {
     networks_listed: u64,
     removed: VecDeque<(String, Remover)>,
     containers: BTreeMap<String, Known>,
+    /// Time of the last request for the containers on the gateway bridge, and their ids.
+    gateway: Option<(u64, BTreeSet<String>)>,
     /// The signals that containers have got since they started, each with its last Unix time in nanoseconds.
     signals: BTreeMap<String, BTreeMap<u32, i64>>,
     /// The containers that were paused at a signal. Docker lets them run so that they can end, and may report no `unpause`.
@@ -108,6 +111,8 @@ struct State {
 struct Known {
     container: Option<Container>,
     has_policy: bool,
+    /// It can change the addresses of its interfaces.
+    has_net_admin: bool,
     stop_signal: Option<String>,
     service_with_volume: Option<String>,
     /// Time of the last reason to inspect it, and of the last change of the description.
@@ -120,6 +125,18 @@ impl State {
     fn tick(&mut self) -> u64 {
         self.clock += 1;
         self.clock
+    }
+
+    /// Returns true if the addresses on the gateway bridge must be requested. They can differ from those inside the containers that
+    /// ran before this agent, or can change them. A request for each start would take Docker a time that grows with its containers.
+    fn doubts_gateway(&self) -> bool {
+        let Some((asked, listed)) = &self.gateway else {
+            return true;
+        };
+        self.containers.iter().any(|(id, known)| {
+            let is_running = known.container.as_ref().is_some_and(|it| it.is_running);
+            is_running && known.described > *asked && (known.has_net_admin || listed.contains(id))
+        })
     }
 
     fn blame(&mut self, remover: Remover) {
@@ -311,6 +328,7 @@ impl Observer {
             let found = self.api.inspect_container(&id, None).await;
             let config = found.as_ref().ok().and_then(|it| it.config.as_ref());
             let stop_signal = config.and_then(|it| it.stop_signal.clone());
+            let has_net_admin = found.as_ref().is_ok_and(describe::has_net_admin);
             let with_volume = found.as_ref().ok().and_then(describe::service_with_volume);
             let described = async {
                 let mut found = found?;
@@ -333,6 +351,7 @@ impl Observer {
             match found {
                 Ok((container, has_policy)) => {
                     (known.container, known.has_policy) = (Some(container), has_policy);
+                    known.has_net_admin = has_net_admin;
                     known.stop_signal = stop_signal;
                     known.service_with_volume = with_volume;
                 }
@@ -445,6 +464,38 @@ impl Observer {
         });
         snapshot.containers = containers.collect();
         Ok(snapshot)
+    }
+
+    /// Returns the addresses that Docker has assigned on its gateway bridge, by namespace. Returns `None` if there is no reason to ask.
+    pub(super) async fn gateway_addresses(
+        &self,
+    ) -> Result<Option<BTreeMap<PathBuf, Assigned>>, Error> {
+        let (asked, gateway) = {
+            let mut state = self.state.lock();
+            let gateway = state.networks.iter().find(|it| it.is_gateway);
+            let Some(gateway) = gateway.filter(|_| state.doubts_gateway()) else {
+                return Ok(None);
+            };
+            let gateway = gateway.id.clone();
+            (state.tick(), gateway)
+        };
+        // With the name in place of the id, a manager of swarm would wait for its quorum.
+        let listed = self.api.inspect_network(&gateway, None).await?.containers;
+        let assigned = BTreeMap::from_iter(listed.unwrap_or_default());
+        let mut state = self.state.lock();
+        let by_namespace = assigned.iter().filter_map(|(id, endpoint)| {
+            let namespace = state
+                .containers
+                .get(id)?
+                .container
+                .as_ref()?
+                .namespace
+                .clone();
+            namespace.zip(describe::assigned(endpoint))
+        });
+        let by_namespace = by_namespace.collect();
+        state.gateway = Some((asked, assigned.into_keys().collect()));
+        Ok(Some(by_namespace))
     }
 
     async fn list_networks(&self) -> Result<(), Error> {
