@@ -501,6 +501,11 @@ impl Overlay {
         claim.filter(|claim| claim.origin == Origin::Visible)
     }
 
+    /// Returns the record under a key, also if its owner has failed.
+    pub(crate) fn any_claim(&self, key: &Key) -> Option<&Claim> {
+        self.claims.get(key)
+    }
+
     /// Returns all records.
     pub fn claims(&self) -> impl Iterator<Item = (&Key, &Claim)> {
         self.claims.iter()

@@ -15,6 +15,7 @@ use super::fast_path::FastPath;
 use super::fast_path::memory::MemoryFastPath;
 use super::firewall::{RefusedPacket, Rules};
 use super::{Actual, Device, Interface, Kernel, KernelError, Op, OpFailure, PortOf};
+use crate::Isolation;
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::memory::Trouble;
@@ -72,6 +73,8 @@ struct State {
     applied: Vec<Op>,
     /// Errors of the next dumps.
     dump_errors: VecDeque<KernelError>,
+    /// Mode of the rules of each network.
+    isolation: BTreeMap<NetworkId, Isolation>,
     /// Error of each reading of the refused connections.
     refusals_error: Option<KernelError>,
     /// Errors of the next calls of `underlay_mtu`.
@@ -93,6 +96,7 @@ impl Default for MemoryKernel {
             port_mtu: None,
             applied: Vec::new(),
             dump_errors: VecDeque::new(),
+            isolation: BTreeMap::new(),
             refusals_error: None,
             underlay_errors: VecDeque::new(),
             call_errors: VecDeque::new(),
@@ -147,6 +151,15 @@ impl MemoryKernel {
     #[cfg(test)]
     pub(crate) fn fail_refusals(&self, error: Option<KernelError>) {
         self.state().refusals_error = error;
+    }
+
+    /// Returns the mode of the rules of a network.
+    pub(crate) fn isolation(&self, network: &NetworkId) -> Isolation {
+        self.state()
+            .isolation
+            .get(network)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Makes the next call of `underlay_mtu` fail. Errors of several calls are queued.
@@ -278,9 +291,16 @@ impl State {
 }
 
 impl Kernel for MemoryKernel {
-    // It carries no packets, so there is nothing to filter.
-    fn set_rules(&mut self, _: &NetworkId, _: &Rules<'_>) -> Result<(), KernelError> {
+    // It carries no packets, so it keeps only the mode.
+    fn set_rules(&mut self, network: &NetworkId, rules: &Rules<'_>) -> Result<(), KernelError> {
+        self.state()
+            .isolation
+            .insert(network.clone(), rules.isolation);
         Ok(())
+    }
+
+    fn has_rules(&mut self, network: &NetworkId) -> Result<bool, KernelError> {
+        Ok(!self.isolation(network).is_off())
     }
 
     fn take_refused(&mut self, _: &NetworkId) -> Result<Vec<RefusedPacket>, KernelError> {
@@ -361,6 +381,7 @@ mod tests {
     use super::*;
     use crate::kernel::Flavour;
     use crate::mac::Mac;
+    use crate::rules::Isolation;
     use crate::vni::Vni;
 
     fn id(name: &str) -> NetworkId {

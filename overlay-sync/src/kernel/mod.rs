@@ -313,6 +313,12 @@ pub trait Kernel: Send {
         Err(unsupported(format!("isolate network {network}")))
     }
 
+    /// Returns true if a network has those rules, in any mode.
+    #[doc(hidden)]
+    fn has_rules(&mut self, _: &NetworkId) -> Result<bool, KernelError> {
+        Ok(false)
+    }
+
     /// Returns the packets that those rules have noted since the last call.
     #[doc(hidden)]
     fn take_refused(&mut self, _: &NetworkId) -> Result<Vec<firewall::RefusedPacket>, KernelError> {

@@ -9,7 +9,7 @@ use networkdb::{NetworkId, NodeId};
 use super::network::Network;
 use super::services::ServicesReport;
 use super::{Reconciler, running_mut};
-use crate::kernel::Kernel;
+use crate::kernel::{Kernel, RowKey};
 use crate::mac::Mac;
 use crate::service::source::record_key;
 use crate::service::{DefinedService, DefinedServices, ReturnPaths};
@@ -113,6 +113,8 @@ impl Network {
     }
 
     /// Returns the ways of replies, `None` unless a defined service has published ports. Its network has one segment.
+    ///
+    /// A host that has failed keeps its way, as it keeps its rows. It sends packets as soon as it returns, before this one knows that.
     pub(super) fn return_paths(&self) -> Option<ReturnPaths> {
         let services = &self.service_sync.as_ref()?.services;
         let segment = self.config.segments.first();
@@ -122,9 +124,15 @@ impl Network {
         let owners = self.overlay.hosts().values().flat_map(BTreeMap::keys);
         for owner in owners.filter(|owner| *owner.name() != self.node) {
             for subnet in &subnets {
-                let claim = self.overlay.claim(&record_key(owner.name(), subnet));
+                let key = record_key(owner.name(), subnet);
+                let claim = self.overlay.any_claim(&key);
                 if let Some(record) = claim.and_then(|claim| claim.record.as_ref().ok())
                     && subnet.contains(&record.endpoint.addr())
+                    && let row = RowKey::Neighbour(segment.vni, record.endpoint.addr())
+                    && self
+                        .overlay
+                        .winner(row)
+                        .is_some_and(|(winner, _)| *winner == key)
                 {
                     let of_host = balancers.entry(record.mac).or_default();
                     of_host.insert(record.endpoint.addr());

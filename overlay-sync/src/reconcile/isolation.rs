@@ -12,11 +12,10 @@ impl<K: Kernel> Reconciler<K> {
     /// Replaces the modes. A running network without one keeps its rules: its definition may be missing for a moment.
     pub(crate) fn set_isolation(&mut self, modes: BTreeMap<NetworkId, Isolation>) {
         let now = self.clock.now();
-        for (id, mode) in &modes {
-            let network = self.running_network(id);
-            network
-                .into_iter()
-                .for_each(|it| it.set_isolation(*mode, now));
+        for (id, network) in running_mut(&mut self.networks) {
+            if let Some(mode) = modes.get(id) {
+                network.change_isolation(&mut self.kernel, *mode, now);
+            }
         }
         self.isolation = modes;
     }

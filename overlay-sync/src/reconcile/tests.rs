@@ -403,6 +403,32 @@ fn new_change_does_not_wait_for_a_retry() {
 }
 
 #[test]
+fn open_network_is_watched_until_its_records_have_their_identities() {
+    use crate::rules::{Access, Isolation};
+
+    for (identified, milliseconds) in [(12..16, 1_000), (12..15, 3_000)] {
+        let mut rig = Rig::synced();
+        let modes = BTreeMap::from([(rig.network.clone(), Isolation::On)]);
+        let running = rig.reconciler.running_network(&rig.network).unwrap();
+        // The records of other hosts can arrive before the definition.
+        identified.for_each(|it| running.set_access(&key(it), Some(Access::new("web", None))));
+        for _ in 0..milliseconds / 100 - 1 {
+            rig.reconciler.set_isolation(modes.clone());
+            rig.pass(Duration::from_millis(100));
+            assert_eq!(rig.kernel.isolation(&rig.network), Isolation::Watch);
+        }
+        rig.pass(Duration::from_millis(400));
+        assert_eq!(rig.kernel.isolation(&rig.network), Isolation::On);
+
+        // The next run gets the mode late, and must not open the network.
+        let mut rig = Rig::start(rig.kernel.clone());
+        rig.reconciler.set_isolation(modes);
+        rig.pass(Duration::from_millis(100));
+        assert_eq!(rig.kernel.isolation(&rig.network), Isolation::On);
+    }
+}
+
+#[test]
 fn refusals_that_cannot_be_read_are_reported_until_they_can() {
     let mut rig = Rig::synced();
     let modes = [(rig.network.clone(), "watch".parse().unwrap())];

@@ -19,7 +19,7 @@ use netlink_packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 use crate::kernel::firewall::can_rewrite_headers;
 use crate::kernel::host::uplink::{NAMESPACE_END, UPLINK_RANGES};
 use crate::kernel::nft::netlink::{self, BRIDGE, INET};
-use crate::kernel::nft::table::{self, Table, header, set_of};
+use crate::kernel::nft::table::{self, Table, element_scripts, header, set_of};
 use crate::kernel::overlay::devices::OpenNamespace;
 use crate::kernel::sys::links::{self, bridge_name, vxlan_name};
 use crate::kernel::sys::netns;
@@ -38,8 +38,11 @@ const PRIORITY: u32 = 100;
 /// Set in each mark, so that it is no slot, no mark of IPVS and no table of the kernel.
 const MARK_FLAG: u32 = 1 << 30;
 
-/// The connections that a release before 0.1.3 has tracked. They stay outside of the zones.
-const EARLIER: &str = "\
+/// The maps have the mark and the zone of each other host. They have names, because a rule that is being replaced finds nothing in its
+/// anonymous map. The sets have the connections that a release before 0.1.3 has tracked, which stay outside of the zones.
+const OBJECTS: &str = "\
+map marks { type ether_addr : mark; }
+map zones { typeof ether saddr : ct zone; }
 set earlier-ip { type inet_proto . ipv4_addr . inet_service . ipv4_addr . inet_service; flags dynamic; size 1048576; }
 set earlier-ip6 { type inet_proto . ipv6_addr . inet_service . ipv6_addr . inet_service; flags dynamic; size 1048576; }";
 
@@ -97,7 +100,7 @@ pub(super) fn set(
                 note_earlier_connections(paths, &marks)?;
             }
             let table = with_zones(routing_table(paths, &marks), paths, &marks);
-            if has_ipvs { past_ipvs(table) } else { table }.set()
+            write(&if has_ipvs { past_ipvs(table) } else { table }, &marks)
         }
         None => table::remove(INET, TABLE).and(table::remove(BRIDGE, TABLE)),
     };
@@ -117,6 +120,28 @@ fn marks(paths: &ReturnPaths) -> BTreeMap<Mac, u32> {
         (*mac, mark)
     });
     marks.collect()
+}
+
+/// Writes the table of the family `inet`, with the mark and the zone of each other host.
+fn write(table: &Table, marks: &BTreeMap<Mac, u32>) -> Result<(), RequestError> {
+    let (mut held, mut wanted) = (BTreeMap::new(), BTreeMap::new());
+    for map in ["marks", "zones"] {
+        held.extend(netlink::elements_if_any((TABLE, map), |key, value| {
+            let number = match *value {
+                [first, second] => u16::from_ne_bytes([first, second]).into(),
+                _ => u32::from_ne_bytes(*value.first_chunk()?),
+            };
+            Some(((map, Mac::new(*key.first_chunk()?).ok()?), number))
+        })?);
+    }
+    for (mac, mark) in marks {
+        wanted.insert(("marks", *mac), *mark);
+        wanted.insert(("zones", *mac), mark % u32::from(u16::MAX) + 1);
+    }
+    let [changes, all] = element_scripts(TABLE, &held, &wanted, |(map, mac), number| {
+        [(*map).to_owned(), mac.to_string(), number.to_string()]
+    });
+    table.update(&changes, &all).map(drop)
 }
 
 /// Same as `ip link set DEV promisc on`, or `off`.
@@ -182,10 +207,9 @@ fn bridge_table(paths: &ReturnPaths) -> Table {
 /// Returns the table that marks connections, and keeps the addresses of clients.
 fn routing_table(paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
     let bridge = bridge_name(paths.vni);
-    let by_mac = set_of(marks.iter().map(|(mac, mark)| format!("{mac} : {mark}")));
     let outside = from_outside(paths).filter(|_| !marks.is_empty());
     let marking = outside.map(|(_, outside)| {
-        format!("iifname \"{bridge}\" ct direction original {outside} ct mark set ether saddr map {by_mac}")
+        format!("iifname \"{bridge}\" ct direction original {outside} ct mark set ether saddr map @marks")
     });
     let restoring = "ct direction reply ct mark != 0 meta mark set ct mark".to_owned();
     // The first translation of a connection counts.
@@ -198,13 +222,13 @@ fn routing_table(paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
     let marking = marking.chain([restoring]);
     // The mark would also select the route of the tunnel.
     let forward = ["meta mark set 0", &refusal];
-    Table::new(INET, TABLE, EARLIER)
+    Table::new(INET, TABLE, OBJECTS)
         .base_chain("filter hook prerouting priority mangle", marking)
         .base_chain("filter hook forward priority filter", forward)
         .base_chain("nat hook postrouting priority 99", keeping)
 }
 
-/// Returns the key of a packet in the sets of [`EARLIER`].
+/// Returns the key of a packet in the sets of earlier connections.
 fn connection(ip: &str) -> String {
     format!("meta l4proto . {ip} saddr . th sport . {ip} daddr . th dport")
 }
@@ -213,17 +237,12 @@ fn connection(ip: &str) -> String {
 /// apart.
 fn with_zones(table: Table, paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
     let bridge = bridge_name(paths.vni);
-    let zones = set_of(
-        marks
-            .iter()
-            .map(|(mac, mark)| format!("{mac} : {}", mark % u32::from(u16::MAX) + 1)),
-    );
     let outside = from_outside(paths).filter(|_| !marks.is_empty());
     let rules = outside.flat_map(|(ip, outside)| {
         let from = format!("iifname \"{bridge}\" {outside}");
         [
             format!("{from} {} @earlier-{ip} return", connection(ip)),
-            format!("{from} ct original zone set ether saddr map {zones}"),
+            format!("{from} ct original zone set ether saddr map @zones"),
         ]
     });
     table.chain(ZONES, "filter hook prerouting priority raw", rules)
@@ -246,7 +265,7 @@ fn past_ipvs(table: Table) -> Table {
         )
 }
 
-/// Fills the sets of [`EARLIER`]. Rules add the connections that begin in the meantime.
+/// Fills the sets of earlier connections. Rules add the connections that begin in the meantime.
 fn note_earlier_connections(
     paths: &ReturnPaths,
     marks: &BTreeMap<Mac, u32>,
@@ -256,9 +275,11 @@ fn note_earlier_connections(
         let key = connection(ip);
         format!("iifname \"{bridge}\" {outside} add @earlier-{ip} {{ {key} }}")
     });
-    routing_table(paths, marks)
-        .chain("noting", "filter hook prerouting priority raw", rules)
-        .set()?;
+    let hook = "filter hook prerouting priority raw";
+    write(
+        &routing_table(paths, marks).chain("noting", hook, rules),
+        marks,
+    )?;
     let flows = conntrack::inside(&netns::current()?, |it| it.flows(None, |_| true))?;
     let is_inside = |ip| paths.subnets.iter().any(|it| it.contains(&ip));
     let outside = flows

@@ -12,7 +12,7 @@ use crate::kernel::conntrack::{self, Connections};
 use crate::kernel::host::uplink::UPLINK_RANGES;
 use crate::kernel::nft;
 use crate::kernel::nft::netlink::{INET, chains, held_elements};
-use crate::kernel::nft::table::{self, Table, element_changes, set_for, set_of};
+use crate::kernel::nft::table::{self, Table, element_scripts, set_for, set_of};
 use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::socket::RequestError;
 use crate::record::Protocol;
@@ -144,7 +144,7 @@ impl Ranges {
             table = table.chain(&name, "", range.rule(ip));
         }
         // A single port of the selector comes first.
-        table.base_chain("nat hook prerouting priority dstnat + 1", choose)
+        table.nat_chains("nat hook prerouting priority dstnat + 1", &choose)
     }
 }
 
@@ -277,11 +277,9 @@ impl Change {
             }
             let held = held_elements(TABLE, "targets", parse_element)?;
             let wanted = self.after.elements();
-            let [changes, all] = [&held, &BTreeMap::new()].map(|held| {
-                element_changes(TABLE, held, &wanted, |(first, ip), weight| {
-                    let key = format!("{} . {} . {ip}", first.protocol.name(), first.port);
-                    [set_for("targets", *ip), key, weight.to_string()]
-                })
+            let [changes, all] = element_scripts(TABLE, &held, &wanted, |(first, ip), weight| {
+                let key = format!("{} . {} . {ip}", first.protocol.name(), first.port);
+                [set_for("targets", *ip), key, weight.to_string()]
             });
             self.after.table().update(&changes, &all).map(drop)
         })?;

@@ -104,9 +104,9 @@ impl Ingress {
 
     /// Like [`Ingress::write`], but leaves the tracked flows alone.
     fn update(&self, known: &Ports, wanted: &Ports) -> Result<bool, RequestError> {
-        let inside = elements::inside(&self.subnets);
-        let [changes, all] =
-            [known, &Ports::new()].map(|held| elements::script(held, wanted) + &inside);
+        let [mut changes, mut all] = elements::inside(&self.subnets)?;
+        changes += &elements::script(known, wanted);
+        all += &elements::script(&Ports::new(), wanted);
         let is_new = self.table(wanted)?.update(&changes, &all)?;
         if is_new {
             follow_addresses()?;
@@ -260,8 +260,8 @@ fn with_translation(
     }
     Ok(table
         .chain("choose", "", choose)
-        .base_chain("nat hook prerouting priority dstnat", arriving)
-        .base_chain("nat hook output priority -100", ["jump choose"]))
+        .nat_chains("nat hook prerouting priority dstnat", &arriving)
+        .nat_chains("nat hook output priority -100", &["jump choose".to_owned()]))
 }
 
 /// Returns the matches for packets that may reach a limited port: those that arrive at the interface with their destination, those of

@@ -21,9 +21,10 @@ use super::can_rewrite_headers;
 use super::exposed::FROM_HOST;
 use super::paths::{HostPaths, Paths};
 use crate::kernel::host::uplink::UPLINK_PREFIX;
-use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::netlink::{INET, held_elements};
 use crate::kernel::nft::sets;
-use crate::kernel::nft::table::{self, Table, set_of};
+use crate::kernel::nft::table::{self, Table, element_scripts, set_for, set_of};
+use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::socket::RequestError;
 use crate::kernel::{ActualSegment, Op, nft};
 use crate::mac::Mac;
@@ -237,25 +238,19 @@ impl Filter {
         if let Some(Self { members, .. }) = written.filter(|it| it.has_rules_of(self)) {
             let gone = members.difference(&self.members);
             let new = self.members.difference(members);
-            // After an error, the whole table is written.
+            // After an error, the table is read again.
             if *members == self.members
                 || sets::change_addresses((TABLE, "members"), gone, new).is_ok()
             {
                 return Ok(());
             }
         }
-        let mut script = String::new();
-        for (set, is_v6) in [("members4", false), ("members6", true)] {
-            script.push_str(&format!("flush set inet {TABLE} {set}\n"));
-            let members = self.members.iter().filter(|ip| ip.is_ipv6() == is_v6);
-            if members.clone().next().is_some() {
-                script.push_str(&format!(
-                    "add element inet {TABLE} {set} {}\n",
-                    set_of(members)
-                ));
-            }
-        }
-        self.table().update(&script, &script).map(drop)
+        let held = held_elements(TABLE, "members", |key, _| Some((parse_ip(key)?, ())))?;
+        let wanted = self.members.iter().map(|ip| (*ip, ())).collect();
+        let [changes, all] = element_scripts(TABLE, &held, &wanted, |ip, ()| {
+            [set_for("members", *ip), ip.to_string(), String::new()]
+        });
+        self.table().update(&changes, &all).map(drop)
     }
 
     fn has_rules_of(&self, other: &Self) -> bool {

@@ -45,6 +45,7 @@ pub(super) const MAP: u16 = 2;
 pub(super) const ELEMENTS: u16 = 3;
 pub(super) const KEY: u16 = 1;
 pub(super) const DATA: u16 = 2;
+const KEY_END: u16 = 10;
 pub(super) const VALUE: u16 = 1;
 const VERDICT: u16 = 2;
 const VERDICT_CHAIN: u16 = 2;
@@ -129,7 +130,8 @@ pub(crate) fn transact(requests: impl IntoIterator<Item = (Raw, u16)>) -> Result
     Socket::open_netfilter()?.transact(begin, requests, end)
 }
 
-/// Reads the elements of a map. `parse` gets the bytes of a key, and those of its value or the chain of its verdict.
+/// Reads the elements of a map. `parse` gets the bytes of a key, and those of its value or the chain of its verdict. In a set of
+/// concatenated ranges, the value is the end of the range.
 pub(in crate::kernel) fn elements<T>(
     (table, map): (&str, &str),
     parse: impl Fn(&[u8], &[u8]) -> Option<T>,
@@ -139,7 +141,8 @@ pub(in crate::kernel) fn elements<T>(
             Some(data) => find_attribute(data, VALUE)
                 .or_else(|| find_attribute(find_attribute(data, VERDICT)?, VERDICT_CHAIN))?,
             // It is the element of a set.
-            None => &[],
+            None => find_attribute(element, KEY_END)
+                .map_or(Some(&[][..]), |end| find_attribute(end, VALUE))?,
         };
         parse(find_attribute(find_attribute(element, KEY)?, VALUE)?, value)
     };
@@ -151,7 +154,18 @@ pub(in crate::kernel) fn elements<T>(
     Ok(found?.into_iter().flatten().collect())
 }
 
-/// Does the same for the maps `NAME4` and `NAME6`. A missing one is empty.
+/// Does the same for a map that may be missing. It then has no elements.
+pub(in crate::kernel) fn elements_if_any<T>(
+    map: (&str, &str),
+    parse: impl Fn(&[u8], &[u8]) -> Option<T>,
+) -> Result<Vec<T>, RequestError> {
+    match elements(map, parse) {
+        Err(error) if error.is(Errno::NOENT) => Ok(Vec::new()),
+        found => found,
+    }
+}
+
+/// Does the same for the maps `NAME4` and `NAME6`.
 pub(in crate::kernel) fn held_elements<K: Ord, V>(
     table: &str,
     name: &str,
@@ -159,10 +173,10 @@ pub(in crate::kernel) fn held_elements<K: Ord, V>(
 ) -> Result<BTreeMap<K, V>, RequestError> {
     let mut held = BTreeMap::new();
     for version in [4, 6] {
-        match elements((table, &format!("{name}{version}")), &parse) {
-            Err(error) if error.is(Errno::NOENT) => {}
-            found => held.extend(found?),
-        }
+        held.extend(elements_if_any(
+            (table, &format!("{name}{version}")),
+            &parse,
+        )?);
     }
     Ok(held)
 }

@@ -82,6 +82,12 @@ impl Table {
         self.chain(name, hook, rules)
     }
 
+    /// Adds the base chains that translate the destination of a new connection. See [`nat_chains`] for why there are two.
+    pub(in crate::kernel) fn nat_chains(self, hook: &str, rules: &[String]) -> Self {
+        let chains = nat_chains(hook).into_iter();
+        chains.fold(self, |table, name| table.chain(&name, hook, rules))
+    }
+
     /// Adds a chain unless it has no rules. Even an empty one takes time for each packet.
     pub(in crate::kernel) fn chain_if_used(self, name: &str, hook: &str, rules: &[String]) -> Self {
         match rules {
@@ -179,6 +185,16 @@ impl Table {
     }
 }
 
+/// Returns the names of two equal base chains for a hook such as `nat hook output priority -100`.
+///
+/// A transaction is not atomic for a packet. The kernel selects the generation of the rules once for each base chain, and that of the
+/// elements at each lookup (`nft_do_chain` in net/netfilter/nf_tables_core.c). So old rules can look for an element that a commit has
+/// just deleted. The second chain runs only if the first has translated nothing, and it has the new rules.
+pub(in crate::kernel) fn nat_chains(hook: &str) -> [String; 2] {
+    let name = hook.split(' ').nth(2).expect("a type and a hook");
+    [name.to_owned(), format!("{name}-again")]
+}
+
 /// Removes a table if it exists.
 pub(in crate::kernel) fn remove(family: u8, table: &str) -> Result<(), RequestError> {
     super::remove(None, family, &[table])
@@ -215,6 +231,16 @@ pub(in crate::kernel) fn element_changes<K: Ord, V: PartialEq>(
         }
     }
     script
+}
+
+/// Returns the two scripts of [`Table::update`]. An element that stays is not written again, because a packet could miss it meanwhile.
+pub(in crate::kernel) fn element_scripts<K: Ord, V: PartialEq>(
+    table: &str,
+    held: &BTreeMap<K, V>,
+    wanted: &BTreeMap<K, V>,
+    describe: impl Fn(&K, &V) -> [String; 3],
+) -> [String; 2] {
+    [held, &BTreeMap::new()].map(|held| element_changes(table, held, wanted, &describe))
 }
 
 /// Returns the name of the set for the IP version of an address, such as `members4`.

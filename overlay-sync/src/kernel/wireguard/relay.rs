@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::IpAddr;
 
-use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::netlink::{INET, elements_if_any};
 use crate::kernel::nft::sets::{AddressMaps, Set, change_maps};
-use crate::kernel::nft::table::{self, Table, element_changes, header};
+use crate::kernel::nft::table::{self, Table, element_scripts, header};
 use crate::kernel::nft::{self, inside};
+use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::netns::set_sysctl;
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::relay::Number;
@@ -120,13 +121,17 @@ impl Rules {
         Ok(false)
     }
 
-    /// Returns commands that replace all elements.
-    fn script(&self) -> String {
-        let flush = MAPS.map(|it| format!("flush map inet {TABLE} {it}\n"));
-        let describe = |(map, key): &(&str, IpAddr), value: &IpAddr| {
+    /// Writes the table, and the elements that differ from those of the kernel.
+    fn write(&self, table: &Table) -> Result<(), RequestError> {
+        let mut held = BTreeMap::new();
+        for map in MAPS {
+            let parse = |key: &[u8], value: &[u8]| Some(((map, parse_ip(key)?), parse_ip(value)?));
+            held.extend(elements_if_any((TABLE, map), parse)?);
+        }
+        let [changes, all] = element_scripts(TABLE, &held, &self.elements, |(map, key), value| {
             [(*map).to_owned(), key.to_string(), value.to_string()]
-        };
-        flush.concat() + &element_changes(TABLE, &BTreeMap::new(), &self.elements, describe)
+        });
+        table.update(&changes, &all).map(drop)
     }
 }
 
@@ -142,14 +147,13 @@ pub(super) fn repair(
             return table::remove(INET, TABLE);
         };
         let table = rules.table();
-        // After an error, all elements are written.
+        // After an error, the elements are read again.
         let update = |held: &Rules| {
             held.elements == rules.elements
                 || change_maps(TABLE, &held.elements, &rules.elements).is_ok()
         };
         if !(table.is_intact()? && held.is_some_and(update)) || rules.has_flushed_map()? {
-            let script = rules.script();
-            table.update(&script, &script)?;
+            rules.write(&table)?;
         }
         set_forwarding(device, Some(rules.address))
     })

@@ -21,11 +21,20 @@ const PORTS_MAX: usize = 16;
 /// Pause after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// Shortest and longest time for which an open network is only watched before its rules drop packets.
+const WATCH_MIN: Duration = Duration::from_secs(1);
+const WATCH_MAX: Duration = Duration::from_secs(3);
+
+/// Interval between two looks at the records during that time.
+const WATCH_PERIOD: Duration = Duration::from_millis(200);
+
 /// The isolation of a network.
 #[derive(Debug, Default)]
 pub(in crate::reconcile) struct Isolating {
     /// `None` if the kernel stays as it is: the network was never isolated, or its definition is not known.
     pub(in crate::reconcile) mode: Option<Isolation>,
+    /// The time since which the mode is `Watch` on the way from `Off` to `On`.
+    closing_since: Option<Instant>,
     records: BTreeMap<Key, Access>,
     /// The owners of the addresses at the last sync, each with its MAC address if it is on this host.
     parties: BTreeMap<IpAddr, (Access, Option<Mac>)>,
@@ -39,7 +48,29 @@ pub(in crate::reconcile) struct Isolating {
 }
 
 impl Network {
+    /// Changes the mode of a network that may have traffic.
+    ///
+    /// An open network passes through `Watch`. Meanwhile all hosts add the identities to their records, and the rules learn the UDP flows
+    /// that wait for an answer. Until then, the rules would drop packets that the labels admit.
+    pub(in crate::reconcile) fn change_isolation(
+        &mut self,
+        kernel: &mut dyn Kernel,
+        mode: Isolation,
+        now: Instant,
+    ) {
+        let is_on = mode == Isolation::On;
+        // After an error, the network may be closed already, and must stay so.
+        if is_on && !self.is_isolated() && kernel.has_rules(&self.id) == Ok(false) {
+            self.set_isolation(Isolation::Watch, now);
+            self.rules.closing_since = Some(now);
+        } else if !is_on || self.rules.closing_since.is_none() {
+            self.set_isolation(mode, now);
+        }
+    }
+
+    /// Sets the mode at once.
     pub(in crate::reconcile) fn set_isolation(&mut self, mode: Isolation, now: Instant) {
+        self.rules.closing_since = None;
         if self.rules.mode.replace(mode) != Some(mode) {
             self.rules.due = Some(now);
             self.fast.is_changed = true;
@@ -89,9 +120,12 @@ impl Network {
         clock: &Clock,
         is_full: bool,
     ) -> Result<(), KernelError> {
-        let (began, mode) = (clock.now(), self.rules.mode);
+        let began = clock.now();
+        if self.has_watched_enough(began) {
+            self.set_isolation(Isolation::On, began);
+        }
         self.rules.due = None;
-        let Some(isolation) = mode else {
+        let Some(isolation) = self.rules.mode else {
             return Ok(());
         };
         // The addresses in the kernel still belong to the containers of the last sync.
@@ -106,7 +140,10 @@ impl Network {
         };
         let (done, ended) = (kernel.set_rules(&self.id, &rules), clock.now());
         self.rules.paused_until = Some(ended + self.timing.batch_window.max(ended - began));
-        self.rules.due = done.is_err().then_some(ended + RETRY_DELAY);
+        self.rules.due = match self.rules.closing_since {
+            Some(_) => Some(ended + WATCH_PERIOD),
+            None => done.is_err().then_some(ended + RETRY_DELAY),
+        };
         // The sets may have been missing until now.
         if self.rules.read_error.is_some() {
             self.read_refused(kernel, ended);
@@ -115,6 +152,20 @@ impl Network {
             self.schedule_address_selection(ended);
         }
         done
+    }
+
+    /// Returns true if a network that is being closed can drop packets now. A record of another program may never get an identity.
+    fn has_watched_enough(&self, now: Instant) -> bool {
+        let Some(since) = self.rules.closing_since else {
+            return false;
+        };
+        let mut visible = self
+            .overlay
+            .claims()
+            .filter(|(_, it)| it.origin == Origin::Visible);
+        now >= since + WATCH_MAX
+            || now >= since + WATCH_MIN
+                && visible.all(|(key, _)| self.rules.records.contains_key(key))
     }
 
     /// Adds the connections that the kernel has noted, and forgets those that are old or admitted by now.

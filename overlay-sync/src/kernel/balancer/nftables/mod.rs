@@ -4,8 +4,8 @@
 //! target that is removed from them therefore keeps its connections, and those to a removed endpoint must be deleted
 //! explicitly.
 //!
-//! All changes of a call are one transaction, so packets never see an intermediate state. The table is read again only
-//! after another program has changed rules.
+//! All changes of a call are one transaction. A packet that meets its commit finds a target in the
+//! [second base chain](crate::kernel::nft::table::nat_chains). The table is read again only after another program has changed rules.
 
 mod compat;
 mod read;
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
 pub(super) use self::table::SEED;
-use self::table::{SLOTS_MAX, ServicesTable, TABLE};
+use self::table::{SLOTS_MAX, ServicesTable, TABLE, base_chains};
 use super::{Place, TargetSelector};
 use crate::kernel::conntrack::{self, Connections};
 use crate::kernel::nft;
@@ -144,6 +144,10 @@ impl Nftables {
             {
                 opened.insert(*frontend);
             }
+        }
+        // They need a transaction of their own, to be in place during the next one.
+        if std::mem::take(&mut table.lacks_second_chains) {
+            nft::apply(Some(namespace), &base_chains()[1])?;
         }
         let changes = table.apply(ops);
         opened.retain(|frontend| table.has_targets(frontend));

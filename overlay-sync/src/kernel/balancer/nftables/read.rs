@@ -6,9 +6,10 @@ use rustix::io::Errno;
 
 use super::super::INDEX_MIN;
 use super::compat;
-use super::table::{Entry, OWN_CHAINS, RULES, ServicesTable, TABLE};
+use super::table::{Entry, HOOKS, OWN_CHAINS, RULES, ServicesTable, TABLE};
 use crate::kernel::nft;
 use crate::kernel::nft::netlink::{INET, chains, count_rules, elements};
+use crate::kernel::nft::table::nat_chains;
 use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::socket::{RequestError, parse_text};
 use crate::record::Protocol;
@@ -30,8 +31,8 @@ pub(super) fn table() -> Result<ServicesTable, RequestError> {
         let services = compat::parse(&nft::list(None, TABLE)?.unwrap_or_default()).into_iter();
         let entries = services.map(|(at, (index, service))| (at, Entry::new(index, &service, &[])));
         return Ok(ServicesTable {
-            is_intact: false,
             entries: entries.collect(),
+            ..ServicesTable::default()
         });
     }
     if !has(&RULES) {
@@ -85,10 +86,14 @@ pub(super) fn table() -> Result<ServicesTable, RequestError> {
         table.entries.extend(entry.map(|entry| (*frontend, entry)));
         used.insert(chain);
     }
-    table.is_intact = table.entries.len() == verdicts.len()
-        && slots.is_empty()
-        && !has_leftovers
-        && chains(INET, TABLE)?.len() == RULES.len() + used.len();
+    let others = chains(INET, TABLE)?
+        .len()
+        .checked_sub(RULES.len() + used.len());
+    let has_second = |hook: &&str| counts.get(&nat_chains(hook)[1]) == Some(&1);
+    let is_complete = table.entries.len() == verdicts.len() && slots.is_empty() && !has_leftovers;
+    table.lacks_second_chains = is_complete && others == Some(0);
+    table.is_intact = table.lacks_second_chains
+        || is_complete && others == Some(HOOKS.len()) && HOOKS.iter().all(has_second);
     Ok(table)
 }
 

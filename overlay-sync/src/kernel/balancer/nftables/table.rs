@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 
 use super::super::INDEX_MIN;
 use crate::kernel::host::uplink::UPLINK_RANGES;
-use crate::kernel::nft::table::ELEMENTS_MAX;
+use crate::kernel::nft::table::{ELEMENTS_MAX, nat_chains};
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, Scheduler, Target, VirtualService};
 
@@ -28,7 +28,7 @@ pub(super) const OWN_CHAINS: u32 = 256;
 /// Seed of the hash over client addresses. It is constant, so that clients keep their target after a restart.
 pub(in crate::kernel::balancer) const SEED: u32 = 0x6e_6462;
 
-/// Number of rules in each fixed chain. Release 86a5d80 has fewer in `choose`, so it replaces this table.
+/// Number of rules in each fixed chain, without the second base chains. Release 86a5d80 has fewer in `choose`, so it replaces this table.
 pub(super) const RULES: [(&str, usize); 8] = [
     ("choose", 5),
     ("prerouting", 1),
@@ -40,11 +40,19 @@ pub(super) const RULES: [(&str, usize); 8] = [
     ("to-ports6", 1),
 ];
 
+/// The hooks at which a connection gets its target.
+pub(super) const HOOKS: [&str; 2] = [
+    "nat hook prerouting priority dstnat",
+    "nat hook output priority -100",
+];
+
 /// Contents of the table in one namespace.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServicesTable {
     /// False if the kernel has anything else. The next change then creates the table again.
     pub(super) is_intact: bool,
+    /// It is intact, except that it lacks the second base chains. Release 0.1.5 has written it.
+    pub(super) lacks_second_chains: bool,
     pub(super) entries: BTreeMap<Frontend, Entry>,
 }
 
@@ -331,6 +339,7 @@ fn definition() -> String {
         )
     });
     let versions = versions.concat();
+    let [first, second] = base_chains();
     format!(
         "table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n{versions}  chain choose {{
     meta l4proto != {{ tcp, udp, sctp }} return
@@ -339,11 +348,22 @@ fn definition() -> String {
     ip daddr vmap @vips4
     ip6 daddr vmap @vips6
   }}
-  chain prerouting {{ type nat hook prerouting priority dstnat; policy accept; jump choose; }}
-  chain output {{ type nat hook output priority -100; policy accept; jump choose; }}
   chain postrouting {{ type filter hook postrouting priority filter; policy accept; meta mark set 0; }}
-}}\n"
+}}\n{first}{second}"
     )
+}
+
+/// Returns commands that add the first base chain of each hook, and commands that add the second.
+pub(super) fn base_chains() -> [String; 2] {
+    let mut scripts = [String::new(), String::new()];
+    for hook in HOOKS {
+        for (script, name) in scripts.iter_mut().zip(nat_chains(hook)) {
+            *script +=
+                &format!("add chain inet {TABLE} {name} {{ type {hook}; policy accept; }}\n");
+            *script += &format!("add rule inet {TABLE} {name} jump choose\n");
+        }
+    }
+    scripts
 }
 
 #[cfg(test)]
@@ -370,7 +390,12 @@ mod tests {
         let mut table = ServicesTable::default();
         let ops = (0..1_000).map(|number| set(number, (1..=50).map(|last| (last, 1))));
         let loaded = table.apply(&ops.collect::<Vec<_>>());
-        assert_eq!(loaded.matches("add chain").count(), 257);
+        assert_eq!(
+            loaded
+                .matches("add chain inet networkdb-services rr-")
+                .count(),
+            257
+        );
         let expected = "\
 add chain inet networkdb-services rr-vips4-49
 add rule inet networkdb-services rr-vips4-49 meta mark set numgen random mod 49 goto to-vips4

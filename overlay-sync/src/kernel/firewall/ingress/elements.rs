@@ -7,12 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use rustix::io::Errno;
 
 use super::TABLE;
 use crate::kernel::host::uplink::UplinkNumber;
-use crate::kernel::nft::netlink::{INET, chains, elements};
-use crate::kernel::nft::table::{element_changes, header, set_for};
+use crate::kernel::nft::netlink::{INET, chains, elements_if_any, held_elements};
+use crate::kernel::nft::table::{element_changes, element_scripts, header, set_for};
 use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::socket::RequestError;
 use crate::record::Protocol;
@@ -153,7 +152,7 @@ pub(super) fn definitions(subnets: &BTreeSet<IpNet>) -> String {
 
 /// Reads the keys of a map or a set that begin with a port. Each part takes four bytes.
 fn read(name: &str, is_v6: bool) -> Result<Vec<Element>, RequestError> {
-    let found = elements((TABLE, name), |key, value| {
+    elements_if_any((TABLE, name), |key, value| {
         let ([protocol, _, _, _, high, low, _, _], rest) = key.split_first_chunk()?;
         let port = Published {
             is_v6,
@@ -161,8 +160,7 @@ fn read(name: &str, is_v6: bool) -> Result<Vec<Element>, RequestError> {
             port: u16::from_be_bytes([*high, *low]),
         };
         Some((port, [rest, value].map(<[u8]>::to_vec)))
-    });
-    found.or_else(|error| error.is(Errno::NOENT).then(Vec::new).ok_or(error))
+    })
 }
 
 /// Reads the ports.
@@ -236,20 +234,42 @@ pub(super) fn script(known: &Ports, wanted: &Ports) -> String {
     )
 }
 
-/// Returns commands that set the subnets behind the links.
-pub(super) fn inside(subnets: &BTreeMap<UplinkNumber, Vec<IpNet>>) -> String {
-    let mut script = format!("flush set inet {TABLE} inside4\nflush set inet {TABLE} inside6\n");
-    for (link, subnet) in subnets
-        .iter()
-        .flat_map(|(link, all)| all.iter().map(move |it| (link, it)))
-    {
-        let to = link.inner(subnet.addr().is_ipv6());
-        script += &format!(
-            "add element inet {TABLE} {} {{ {to} . {subnet} }}\n",
-            set_for("inside", to)
-        );
+/// Returns the two scripts of [`Table::update`](crate::kernel::nft::table::Table::update) for the subnets behind the links.
+pub(super) fn inside(
+    subnets: &BTreeMap<UplinkNumber, Vec<IpNet>>,
+) -> Result<[String; 2], RequestError> {
+    let pair = |key: &[u8]| {
+        let (link, address) = key.split_at(key.len() / 2);
+        parse_ip(link).zip(parse_ip(address))
+    };
+    let held = held_elements(TABLE, "inside", |start, end| {
+        let (link, first) = pair(start)?;
+        let (_, last) = pair(end)?;
+        Some(((link, first, last), ()))
+    })?;
+    let mut wanted = BTreeMap::new();
+    for (link, subnets) in subnets {
+        let element = |it: &IpNet| {
+            (
+                link.inner(it.addr().is_ipv6()),
+                it.network(),
+                it.broadcast(),
+            )
+        };
+        wanted.extend(subnets.iter().map(|it| (element(it), ())));
     }
-    script
+    Ok(element_scripts(
+        TABLE,
+        &held,
+        &wanted,
+        |(link, first, last), ()| {
+            [
+                set_for("inside", *link),
+                format!("{link} . {first}-{last}"),
+                String::new(),
+            ]
+        },
+    ))
 }
 
 #[cfg(test)]

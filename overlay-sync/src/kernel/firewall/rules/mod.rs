@@ -67,12 +67,9 @@ impl Held {
             .retain(|index, _| ports.iter().any(|it| it.index == *index));
         let held = self.tables.take().filter(|it| it.0 == rules.isolation);
         if rules.isolation.is_off() {
-            if inside(Some(namespace), || has_table(BRIDGE, TABLE))? {
+            if has_tables(namespace)? {
                 self.bind(socket, &ports, rules)?;
-                let remove = |family| table::remove(family, TABLE);
-                inside(Some(namespace), || {
-                    remove(INET).and_then(|()| remove(BRIDGE))
-                })?;
+                inside(Some(namespace), remove_tables)?;
             }
             return Ok(());
         }
@@ -168,6 +165,20 @@ impl Rules<'_> {
             None => self.kept.is_none(),
         }
     }
+}
+
+/// Returns true if a namespace has the tables.
+pub(in crate::kernel) fn has_tables(namespace: &File) -> Result<bool, RequestError> {
+    inside(Some(namespace), || has_table(BRIDGE, TABLE))
+}
+
+/// Removes both tables. The rules go first, because they would drop a packet that meets the removal of their maps.
+fn remove_tables() -> Result<(), RequestError> {
+    let flush =
+        ["inet", "bridge"].map(|it| format!("table {it} {TABLE}\nflush table {it} {TABLE}\n"));
+    nft::apply(None, &flush.concat())?;
+    table::remove(INET, TABLE)?;
+    table::remove(BRIDGE, TABLE)
 }
 
 /// Removes the packets that the rules of a namespace have noted, and returns them.

@@ -16,7 +16,7 @@ use super::devices::{Carrier, DeviceError, OpenNamespace};
 use super::interfaces;
 use super::monitor::{Monitor, Unreported};
 use crate::kernel::fast_path::{FastPath, KernelFastPath};
-use crate::kernel::firewall::rules::take_refused;
+use crate::kernel::firewall::rules::{has_tables, take_refused};
 use crate::kernel::firewall::{Firewall, RefusedPacket, Rules, Tunnels};
 use crate::kernel::sys::links::{self, Link, vxlan_name};
 use crate::kernel::sys::mounts::are_private;
@@ -451,6 +451,12 @@ impl Kernel for NetlinkKernel {
         let set = self.namespace(network)?.map(|it| it.set_rules(rules));
         let to_error = |error| kernel_error(format!("isolate network {network}"), error);
         set.unwrap_or(Ok(())).map_err(to_error)
+    }
+
+    fn has_rules(&mut self, network: &NetworkId) -> Result<bool, KernelError> {
+        let found = self.namespace(network)?.map(|it| has_tables(it.file()));
+        let to_error = |error| kernel_error(read_operation(network), error);
+        found.unwrap_or(Ok(false)).map_err(to_error)
     }
 
     fn take_refused(&mut self, network: &NetworkId) -> Result<Vec<RefusedPacket>, KernelError> {
