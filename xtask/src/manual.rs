@@ -20,7 +20,7 @@ const PAGES: [(&str, usize); 28] = [
     ("docs/services.md", 1_060),
     ("docs/troubleshooting.md", 1_050),
     ("docs/tutorial.md", 1_100),
-    ("docs/upgrading.md", 1_080),
+    ("docs/upgrading.md", 1_200),
     ("docs/guides/compose.md", 390),
     ("docs/guides/fast-path.md", 510),
     ("docs/guides/isolation.md", 400),
@@ -39,10 +39,10 @@ const PAGES: [(&str, usize); 28] = [
 ];
 
 /// Limit of the sum of [`PAGES`].
-const PAGES_MAX: usize = 16_980;
+const PAGES_MAX: usize = 17_100;
 
 /// Budget of all pages in `docs/reference`.
-const REFERENCE_MAX: usize = 36_520;
+const REFERENCE_MAX: usize = 36_800;
 
 /// Returns the findings of a checkout.
 pub(crate) fn check(root: &Path) -> io::Result<Vec<String>> {
@@ -91,7 +91,7 @@ mod tests {
         };
         write("README.md", 720);
         write("docs/reference/a.md", 30_000);
-        write("docs/reference/b.md", 6_520);
+        write("docs/reference/b.md", 6_800);
         write("docs/internals/a.md", 50_000);
         assert_eq!(check(root.path()).unwrap(), [""; 0]);
         write("README.md", 721);
@@ -100,7 +100,7 @@ mod tests {
         let wanted = [
             "README.md: 721 words, the budget is 720",
             "docs/guides/new.md: no budget in xtask/src/manual.rs",
-            "docs/reference: 36521 words in all, the limit is 36520",
+            "docs/reference: 36801 words in all, the limit is 36800",
         ];
         assert_eq!(check(root.path()).unwrap(), wanted);
     }
