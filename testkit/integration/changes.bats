@@ -155,11 +155,11 @@ no_number_is_lost() {
     for host in 1 2; do eventually outside_gets "r1 $OUTSIDE,r2 $OUTSIDE" tcp "10.77.0.$((host + 1))" 8080; done
     eventually outside_gets "r3 $OUTSIDE" tcp 10.77.0.4 8080
     ip netns exec "tk-$HOSTS-sw" python3 "$TRAFFIC" connect "$BATS_TEST_TMPDIR/stop" "$OUTSIDE" 8080 10.77.0.{2,3,4} >"$BATS_TEST_TMPDIR/stalled" 3>&- &
-    clients=$!
+    sender=$!
     eventually grep begun "$BATS_TEST_TMPDIR/stalled"
     testkit hosts fault clear "$HOSTS"
     eventually everyone_serves
     touch "$BATS_TEST_TMPDIR/stop"
-    wait $clients
+    wait $sender
     diff <(echo begun) "$BATS_TEST_TMPDIR/stalled"
 }

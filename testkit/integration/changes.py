@@ -25,7 +25,7 @@ def flood(*targets: str) -> None:
 
 
 def move(count: str, network: str, endpoint: str, vip: str, service: str, spare: str) -> None:
-    """Moves an endpoint of this host out of a service and back. Waits each time until the kernel has the new targets of the VIP."""
+    """Moves an endpoint of this host out of a service and back. Waits each time until the kernel has the new targets."""
     agent = http.client.HTTPConnection("localhost")
     agent.sock = socket.socket(socket.AF_UNIX)
     agent.sock.connect("/run/networkdb/networkdb.sock")
@@ -83,7 +83,7 @@ def number(stop: str, port: str, *addresses: str) -> None:
 
 
 def connect(stop: str, source: str, port: str, *addresses: str) -> None:
-    """Begins 100 connections a second to each address until a file exists. Prints the start of each that has sent its SYN twice."""
+    """Begins 100 connections a second to each address until a file exists. Prints each that has sent its SYN twice."""
     def attempt(address: str) -> None:
         began = time.time()
         with socket.socket() as own:
