@@ -381,7 +381,6 @@ mod tests {
     use super::*;
     use crate::kernel::Flavour;
     use crate::mac::Mac;
-    use crate::rules::Isolation;
     use crate::vni::Vni;
 
     fn id(name: &str) -> NetworkId {
