@@ -263,7 +263,7 @@ async fn show_service(first: &Host, others: &[Host], has_nft: bool) -> Result<()
         let args: Vec<&str> = command.split(' ').collect();
         let (error, output) = client.output(&args).await?;
         let printed = output + &error.unwrap_or_default();
-        // Notes advise changes to a host, and nobody can change these.
+        // Notes advise changes to a host, and the user cannot change a simulated one.
         printed
             .lines()
             .filter(|it| !it.starts_with("note: "))

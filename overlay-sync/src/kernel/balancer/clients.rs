@@ -19,7 +19,8 @@ use netlink_packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 use crate::kernel::firewall::can_rewrite_headers;
 use crate::kernel::host::uplink::{NAMESPACE_END, UPLINK_RANGES};
 use crate::kernel::nft::netlink::{self, BRIDGE, INET};
-use crate::kernel::nft::table::{self, Table, element_scripts, header, set_of};
+use crate::kernel::nft::sets::{self, Elements, Set};
+use crate::kernel::nft::table::{self, Table, header, set_of};
 use crate::kernel::overlay::devices::OpenNamespace;
 use crate::kernel::sys::links::{self, bridge_name, vxlan_name};
 use crate::kernel::sys::netns;
@@ -122,26 +123,28 @@ fn marks(paths: &ReturnPaths) -> BTreeMap<Mac, u32> {
     marks.collect()
 }
 
-/// Writes the table of the family `inet`, with the mark and the zone of each other host.
+/// Writes the table of the family `inet`. Its maps get their elements before a rule uses them.
 fn write(table: &Table, marks: &BTreeMap<Mac, u32>) -> Result<(), RequestError> {
-    let (mut held, mut wanted) = (BTreeMap::new(), BTreeMap::new());
-    for map in ["marks", "zones"] {
-        held.extend(netlink::elements_if_any((TABLE, map), |key, value| {
-            let number = match *value {
-                [first, second] => u16::from_ne_bytes([first, second]).into(),
-                _ => u32::from_ne_bytes(*value.first_chunk()?),
-            };
-            Some(((map, Mac::new(*key.first_chunk()?).ok()?), number))
-        })?);
+    if !table.is_intact()? {
+        let objects = Table::new(INET, TABLE, OBJECTS).definition();
+        // It fails if a map has another type. The table is then created again, without elements.
+        drop(nft::apply(None, &objects).and_then(|()| fill_maps(marks)));
+        table.set()?;
     }
+    fill_maps(marks)
+}
+
+/// Sets the mark and the zone of each other host. It uses netlink, because nft 0.9.8 would swap the bytes of a zone.
+fn fill_maps(marks: &BTreeMap<Mac, u32>) -> Result<(), RequestError> {
+    let [of_marks, of_zones] = ["marks", "zones"].map(|name| Set::inet(TABLE, name));
+    let mut wanted = Elements::new();
     for (mac, mark) in marks {
-        wanted.insert(("marks", *mac), *mark);
-        wanted.insert(("zones", *mac), mark % u32::from(u16::MAX) + 1);
+        let zone = u16::try_from(mark % u32::from(u16::MAX) + 1).expect("at most u16::MAX");
+        let key = mac.bytes().to_vec();
+        wanted.insert((of_marks.clone(), key.clone()), mark.to_ne_bytes().into());
+        wanted.insert((of_zones.clone(), key), zone.to_ne_bytes().into());
     }
-    let [changes, all] = element_scripts(TABLE, &held, &wanted, |(map, mac), number| {
-        [(*map).to_owned(), mac.to_string(), number.to_string()]
-    });
-    table.update(&changes, &all).map(drop)
+    sets::change(&sets::read([of_marks, of_zones].into_iter())?, &wanted)
 }
 
 /// Same as `ip link set DEV promisc on`, or `off`.

@@ -45,7 +45,7 @@ impl Set {
     }
 
     /// Returns a set of a table in the family `inet`.
-    fn inet(table: &str, name: &str) -> Self {
+    pub(in crate::kernel) fn inet(table: &str, name: &str) -> Self {
         Self {
             family: INET,
             table: table.to_owned(),

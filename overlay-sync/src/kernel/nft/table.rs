@@ -233,7 +233,7 @@ pub(in crate::kernel) fn element_changes<K: Ord, V: PartialEq>(
     script
 }
 
-/// Returns the two scripts of [`Table::update`]. An element that stays is not written again, because a packet could miss it meanwhile.
+/// Returns the two scripts of [`Table::update`]. An element that stays is not written again, because a packet could miss it during the commit.
 pub(in crate::kernel) fn element_scripts<K: Ord, V: PartialEq>(
     table: &str,
     held: &BTreeMap<K, V>,

@@ -50,7 +50,7 @@ pub(in crate::reconcile) struct Isolating {
 impl Network {
     /// Changes the mode of a network that may have traffic.
     ///
-    /// An open network passes through `Watch`. Meanwhile all hosts add the identities to their records, and the rules learn the UDP flows
+    /// An open network passes through `Watch`. During that time all hosts add the identities to their records, and the rules learn the UDP flows
     /// that wait for an answer. Until then, the rules would drop packets that the labels admit.
     pub(in crate::reconcile) fn change_isolation(
         &mut self,
