@@ -2,6 +2,7 @@
 #
 # Clusters come from `init` and `join`. With TESTKIT_PLAIN, they do not encrypt.
 # With TESTKIT_FAST_PATH, the hosts have the fast path, and each container has a control group.
+# TESTKIT_SLOWNESS is a factor for the time that `eventually` and `patiently` wait.
 
 bats_require_minimum_version 1.5.0
 # shellcheck disable=SC2034 # The tests read them. Only the socket accepts changes.
@@ -10,6 +11,8 @@ NAME_SERVER=10.77.0.1
 # `.ci/sweep` finds the hosts of an interrupted check by their owner.
 HOSTS=${HOSTS:-${TESTKIT_OWNER:-bats}$$}
 HAS_GROUPS=${TESTKIT_FAST_PATH:-}
+SLOWNESS=${TESTKIT_SLOWNESS:-1}
+[[ $SLOWNESS =~ ^[1-9][0-9]*$ ]] || { echo "TESTKIT_SLOWNESS must be a whole number above 0, not '$SLOWNESS'" >&2; return 1; }
 
 # Runs a command on a host: on HOST COMMAND...
 on() {
@@ -146,10 +149,10 @@ prints_no() {
 # Repeats a command for up to 30 s until it succeeds: eventually COMMAND...
 # Bash ignores `set -e` in the command. In a function, each check but the last one needs `|| return`.
 eventually() {
-    local end=$((SECONDS + 30))
+    local end=$((SECONDS + 30 * SLOWNESS))
     until "$@" >/dev/null 2>&1; do
         if ((SECONDS >= end)); then
-            echo "still failing after 30 s: $*"
+            echo "still failing after $((30 * SLOWNESS)) s: $*"
             "$@"
             return
         fi

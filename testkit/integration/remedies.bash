@@ -3,10 +3,11 @@
 
 # Repeats a command for up to PATIENCE seconds, by default 120, until it succeeds: patiently COMMAND...
 patiently() {
-    local end=$((SECONDS + ${PATIENCE:-120}))
+    local seconds=$((${PATIENCE:-120} * SLOWNESS))
+    local end=$((SECONDS + seconds))
     until "$@" >/dev/null 2>&1; do
         if ((SECONDS >= end)); then
-            echo "still failing after ${PATIENCE:-120} s: $*"
+            echo "still failing after $seconds s: $*"
             "$@"
             return
         fi

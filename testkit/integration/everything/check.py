@@ -1,8 +1,9 @@
 """Tries every feature of cluster.bash with real traffic, and compares `status` and `check` with the result.
 
-    check.py WORK SWITCH SECONDS ADDRESS...
+    check.py WORK SWITCH SECONDS SLOWNESS ADDRESS...
 
 A probe is a shell command and the set of words that it must print. One that fails is repeated for some seconds.
+SLOWNESS is a factor for all time limits.
 """
 
 import shlex
@@ -23,16 +24,16 @@ SITE = "site1 site2 site3"
 
 # The commands of a container. Each prints `closed` if nothing answers, so that an error of its own cannot pass for that.
 IN_CONTAINER = """
-get() { timeout 4 wget -qO- "http://$1" || echo closed; }
+get() { timeout $((4 * SLOWNESS)) wget -qO- "http://$1" || echo closed; }
 pings() {
-    case $(ping -c 1 -W 2 "$@" 2>&1) in
+    case $(ping -c 1 -W $((2 * SLOWNESS)) "$@" 2>&1) in
     *' 1 packets received'*) echo open;;
     *' 0 packets received'*|*unreachable*) echo closed;;
     esac
 }
 """
 ON_HOST = """
-get() { curl -gsf -m 3 "http://$1" || echo closed; }
+get() { curl -gsf -m $((3 * SLOWNESS)) "http://$1" || echo closed; }
 checks() { networkdb check "$@" >&2 && echo passes || echo "fails$?"; }
 """
 # Asks until each container of a service has had its turn, although other clients take turns too.
@@ -139,13 +140,13 @@ def verdicts(n: int) -> Iterator[Probe]:
 
 
 class Cluster:
-    def __init__(self, work: Path, switch: str) -> None:
-        self.work, self.switch = work, switch
+    def __init__(self, work: Path, switch: str, slowness: int) -> None:
+        self.work, self.switch, self.slowness = work, switch, slowness
 
     def run(self, probes: list[Probe]) -> dict[Probe, str]:
         """Runs the probes of one place at the same time. Returns those that fail, with what they have printed."""
         host, place = probes[0].host, probes[0].place
-        script = (IN_CONTAINER if place else ON_HOST) + TURNS
+        script = f"SLOWNESS={self.slowness}" + (IN_CONTAINER if place else ON_HOST) + TURNS
         for number, probe in enumerate(probes):
             script += f"""{{ {{ ({probe.command}) | while read -r it; do echo "{number} $it"; done; }} 2>&1 >&4 |
                 while read -r it; do echo "{number}! $it"; done; }} 4>&1 &\n"""
@@ -156,7 +157,8 @@ class Cluster:
         if host:
             pid = (self.work / f"system{host}.system").read_text().strip()
             enter = ["nsenter", "-t", pid, "--all", "env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin", "HOME=/root"]
-        ran = subprocess.run(["timeout", "90", *enter, "bash", "-c", script], capture_output=True, text=True, errors="replace")
+        limit = ["timeout", str(90 * self.slowness)]
+        ran = subprocess.run([*limit, *enter, "bash", "-c", script], capture_output=True, text=True, errors="replace")
         printed: dict[str, list[str]] = defaultdict(list)
         for line in ran.stdout.splitlines():
             number, _, text = line.partition(" ")
@@ -183,8 +185,8 @@ class Cluster:
 
 
 def main() -> int:
-    work, switch, patience, *addresses = sys.argv[1:]
-    cluster, seconds = Cluster(Path(work), switch), float(patience)
+    work, switch, patience, slowness, *addresses = sys.argv[1:]
+    cluster, seconds = Cluster(Path(work), switch, int(slowness)), float(patience) * int(slowness)
     traffic = [it for n in HOSTS for it in (*between_containers(n), *on_host(n))]
     traffic += from_outside(dict(enumerate(addresses, 1)))
     # What must stay closed gets no second chance.
