@@ -6,7 +6,7 @@
 #define NETWORKS_MAX 8
 #define BACKENDS_MAX 254
 
-enum { TRANSLATED };
+enum { TRANSLATED, WITHOUT_MEMORY };
 
 // The container of a control group.
 struct client {
@@ -59,6 +59,8 @@ INLINE __be32 choose(struct bpf_sock_addr *call, const struct address *from, con
         __u64 slot = service->turn++ % service->count;
         asm volatile("" : "+r"(slot));
         struct peer *peer = bpf_sk_storage_get(&ndb_peers, call->sk, 0, BPF_SK_STORAGE_GET_F_CREATE);
+        // On some architectures the kernel never has memory here, and a small net.core.optmem_max has the same effect.
+        if (!peer) count(WITHOUT_MEMORY);
         if (!peer || slot >= BACKENDS_MAX) break;
         *peer = (struct peer){vip, service->backends[slot]};
         count(TRANSLATED);

@@ -3,6 +3,7 @@
 //! It runs after the syncs of the networks, and copies the services that their balancers have. So readiness, draining and the hold
 //! after a start need no rules of their own.
 
+mod shortage;
 #[cfg(test)]
 mod tests;
 
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 use networkdb::{NetworkId, NodeId};
 use tracing::{info, warn};
 
+use self::shortage::Shortage;
 use super::backoff::Backoff;
 use super::network::Network;
 use super::{Clock, Reconciler, Timing, running_mut};
@@ -41,6 +43,7 @@ pub(super) struct FastSync {
     /// Kernel state at the last read, with the operations applied since; `None` if a full sync must read it first.
     last_known: Option<State>,
     obstacles: Obstacles,
+    shortage: Shortage,
     /// A network has changed.
     is_changed: bool,
     batch_until: Instant,
@@ -184,6 +187,7 @@ impl FastSync {
         Self {
             last_known: None,
             obstacles: Obstacles::default(),
+            shortage: Shortage::default(),
             is_changed: false,
             batch_until: now,
             full_due: Some(now),
@@ -219,6 +223,7 @@ impl FastSync {
         if path.is_on() && now >= self.check_due {
             self.check_due = now + Pace::every(CHECK_PERIOD).pause(turn);
             self.set_obstacles(path.obstacles());
+            self.shortage.read(path, now);
             if !path.are_hooks_intact() {
                 full_due = now;
             }
@@ -312,6 +317,7 @@ impl FastSync {
     fn problems(&self) -> Vec<String> {
         let all = [
             ("VIPs are not translated", &self.obstacles.connect),
+            ("some VIPs are not translated", &self.shortage.reason()),
             ("packets are not received with BPF", &self.obstacles.receive),
             ("it is incomplete", &self.last_error),
         ];

@@ -19,8 +19,9 @@ agent_on() {
     done
 }
 
-# Succeeds if `up` on host 1 and `node ls` on host 2 print a text.
-both_say() {
+# Succeeds if `up` and `status` on host 1, and `node ls` on host 2, print a text.
+all_say() {
+    on 1 networkdb status | grep -F "note: the fast path is limited, because $1" || return
     on 1 networkdb up | grep -F "The fast path is limited, because $1" || return
     on 2 networkdb node ls | grep -F "it is limited, because $1"
 }
@@ -213,7 +214,7 @@ both_say() {
     inside client ip link del tap0
     are_fast 1 || are_fast 1
     in_network 1 'ip xfrm policy add src 192.0.2.1 dst 10.77.0.2 dir in action block'
-    eventually both_say 'packets are not received with BPF: the host has IPsec policies'
+    eventually all_say 'packets are not received with BPF: the host has IPsec policies'
     prints_no . hooks 1
     gets "far 10.50.0.11 $VIP" "$VIP"
     in_network 1 'ip xfrm policy flush'
@@ -225,10 +226,27 @@ both_say() {
     start
     server 2 app far 10.50.0.22 --service web
     on 1 unshare --mount sh -ec 'umount --all --types cgroup2; networkdb up --fast-path' 3>&-
-    both_say 'VIPs are not translated: control groups of version 2 are not mounted'
+    eventually all_say 'VIPs are not translated: control groups of version 2 are not mounted'
     eventually served_through_balancer
     keep one talk 10.50.0.22
     are_fast 1
+}
+
+@test "a kernel without memory for the sockets of clients is a note, which ends with its cause" {
+    local before
+    with_backend
+    prints_no 'fast path' on 1 networkdb status
+    # Before Linux 6.8, all namespaces share this setting.
+    inside client test -e /proc/sys/net/core/optmem_max || lacks 'this kernel is older than Linux 6.8'
+    before=$(inside client sysctl -n net.core.optmem_max)
+    inside client sysctl -qw net.core.optmem_max=1
+    served_through_balancer
+    eventually all_say 'some VIPs are not translated: the kernel gives BPF no memory'
+    inside client sysctl -qw "net.core.optmem_max=$before"
+    has_recovered() {
+        gets "far 10.50.0.11 $VIP" "$VIP" && prints_no 'fast path' on 1 networkdb status
+    }
+    eventually has_recovered
 }
 
 served_through_balancer() {

@@ -446,6 +446,8 @@ libnetwork::codes! {
     tunnels_take_turns(seconds: Number) in "note":
         "in a cluster of this size, tunnels without traffic take turns, and some were last tested {seconds} s ago",
         run("networkdb check FROM TO").when("to test a path now").on(ANY);
+    fast_path_limited(reason: Phrase) in "note":
+        "the fast path is limited, because {reason}", tell("nothing is needed, because that traffic takes the ordinary path");
 
     // The shim.
     shim_absent(reason: Phrase, stuck: Phrase, log: Command, kill: Command) in "kernel":

@@ -139,6 +139,8 @@ pub struct DataPathFacts {
     pub(super) differences: Vec<Difference>,
     /// The tunnel address, if this host has tunnels and keeps receiving UDP packets with wrong checksums.
     pub(super) wrong_checksums: Option<IpAddr>,
+    /// The parts of the fast path that do not work, each with its reason.
+    pub(super) fast_path_problems: Vec<String>,
     pub(super) shim: Health,
     /// Log file of the shim, `None` if it logs to the journal.
     pub(super) shim_log: Option<PathBuf>,

@@ -102,6 +102,11 @@ impl Connect {
         self.loaded().map_or(0, |it| it.counts.get(0))
     }
 
+    /// Returns the number of connections whose sockets got no value in [`PEERS`].
+    pub(super) fn count_without_memory(&self) -> u64 {
+        self.loaded().map_or(0, |it| it.counts.get(1))
+    }
+
     pub(super) fn read(&mut self, state: &mut State) -> Result<(), RequestError> {
         let (known, is_search) = match &self.groups {
             Some(known) => (known.iter().cloned().collect(), false),

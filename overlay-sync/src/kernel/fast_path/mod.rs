@@ -77,6 +77,11 @@ pub trait FastPath: fmt::Debug + Send {
 
     /// Counts translated connections, and the packets on the fast and on the ordinary path.
     fn counts(&self) -> [u64; 3];
+
+    /// Counts the connections that it has left to the balancer, because the kernel had no memory to keep their VIP.
+    fn count_without_memory(&self) -> u64 {
+        0
+    }
 }
 
 /// The fast path in the kernel of this host.
@@ -231,6 +236,10 @@ impl FastPath for KernelFastPath {
         let [fast, ordinary] = self.receive.counts();
         let more = self.wireguard.as_ref().map_or([0; 2], |it| it.1.counts());
         [self.connect.count(), fast + more[0], ordinary + more[1]]
+    }
+
+    fn count_without_memory(&self) -> u64 {
+        self.connect.count_without_memory()
     }
 }
 

@@ -80,14 +80,16 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     }
 }
 
-/// Returns what the verdict leaves open about the tunnels.
+/// Returns what the verdict leaves open about the tunnels, and the limits of the fast path.
 pub(super) fn notes(facts: &Facts) -> impl Iterator<Item = Coded> {
     let coverage = facts.data_path.as_ref().map(|it| it.coverage);
     let coverage = coverage.unwrap_or_default();
     let unchecked = (coverage.unchecked > 0).then(|| codes::tunnels_unchecked(coverage.unchecked));
     let old = coverage.oldest.filter(|_| unchecked.is_none());
     let old = old.map(|age| codes::tunnels_take_turns(age.as_secs()));
-    unchecked.into_iter().chain(old)
+    let limits = facts.data_path.iter().flat_map(|it| &it.fast_path_problems);
+    let limits = limits.map(codes::fast_path_limited);
+    unchecked.into_iter().chain(old).chain(limits)
 }
 
 /// Returns the options of the command that removes the namespace of a network.

@@ -32,6 +32,8 @@ pub(super) struct Inspector {
     history: History,
     services_due: Option<Instant>,
     leftovers_due: Option<Instant>,
+    /// Only a restart turns the fast path on.
+    lacks_fast_path: bool,
 }
 
 impl Inspector {
@@ -79,6 +81,13 @@ impl Inspector {
                 .all(|it| it.services.is_empty() && it.rejected.is_empty() && it.reason.is_none());
             self.services_due =
                 Some(SLOW_CHECK.next(Turn::among(hosts, is_well).with_cost(stopwatch.cost())));
+        }
+        if !self.lacks_fast_path
+            && let Ok(Ok(report)) = timeout(DATA_PATH_TIMEOUT, path.fast_path()).await
+        {
+            self.lacks_fast_path = !report.on;
+            facts.fast_path_problems = report.problems;
+            facts.fast_path_problems.retain(|_| report.on);
         }
         let start = now();
         if is_full
