@@ -1,4 +1,4 @@
-//! Finds the bats cases that no check runs, that a release runs twice, or that can skip unnoticed.
+//! Finds the bats cases that no check runs, that a release runs twice on one kernel, or that can skip unnoticed.
 //!
 //! It reads the commands that the scripts print with `--dry-run`, so a file in a comment or in an unused function does not count.
 
@@ -7,6 +7,9 @@ use std::{fs, io};
 
 /// The one file that is no test. It records a release.
 const RECORDER: &str = "testkit/released/record.bats";
+
+/// The program that runs a command on a kernel with IPVS and WireGuard.
+const OTHER_KERNEL: &str = "testkit/integration/kernel/run ";
 
 /// The commands of the three checks.
 #[derive(Debug, Default)]
@@ -47,7 +50,11 @@ pub(crate) fn check(root: &Path) -> io::Result<Vec<String>> {
 fn check_file(checks: &Checks, name: &str, text: &str) -> Vec<String> {
     let mut findings = Vec::new();
     for case in cases(text) {
-        let runs = |commands: &str| commands.lines().filter(|it| runs(it, name, &case)).count();
+        let runs = |commands: &str| {
+            let all = commands.lines().filter(|it| runs(it, name, &case));
+            let (other, own): (Vec<_>, Vec<_>) = all.partition(|it| it.contains(OTHER_KERNEL));
+            own.len().max(other.len())
+        };
         let problem = match (runs(&checks.push), runs(&checks.release)) {
             (_, 2..) => ".ci/release runs this case more than once",
             (1.., 0) => ".ci/run runs this case, but .ci/release does not",
@@ -155,6 +162,14 @@ mod tests {
         assert_eq!(check("bats t/a.bats"), "");
         assert!(check("").contains(".ci/release does not"));
         assert!(check(&format!("{push}\nbats t/a.bats")).contains("more than once"));
+    }
+
+    #[test]
+    fn release_runs_a_case_once_on_each_kernel() {
+        let check = |release: &str| findings("", release, "", CASE);
+        let other = "testkit/integration/kernel/run bats t/a.bats\n";
+        assert_eq!(check(&format!("{other}bats t/a.bats")), "");
+        assert!(check(&other.repeat(2)).contains("more than once"));
     }
 
     #[test]
