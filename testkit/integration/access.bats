@@ -17,6 +17,7 @@ projects() {
     eventually admitted web db 10.50.0.11
 }
 
+# bats test_tags=kernel
 @test "random projects reach exactly what their labels admit" {
     edge 2 --isolated
     model "${SEED:-1}" "${CHANGES:-3}" 1 2
@@ -60,6 +61,7 @@ END
     eventually on 1 networkdb status --all
 }
 
+# bats test_tags=kernel
 @test "isolation stops the open connections of a client that admits all, and the streams of a VIP" {
     edge 2
     on 1 networkdb service create --network edge --vip 10.50.0.200 feed

@@ -17,7 +17,7 @@ gets_clear_frame() {
     grep -x "$1" "$BATS_TEST_TMPDIR/received"
 }
 
-# bats test_tags=push
+# bats test_tags=push, kernel
 @test "a plain network shows its packets and takes clear frames, and after the conversion it does neither" {
     run -0 plain init_cluster on 1
     [[ $output == *'is not encrypted.'* && $output != *--encrypted* ]]
@@ -59,6 +59,7 @@ gets_clear_frame() {
     eventually prints 'directions, encrypted' on 3 networkdb check c1 c2
 }
 
+# bats test_tags=kernel
 @test "restarts and rotations lose no packet, end the tokens, and show no key" {
     # An operator's own tunnel may have any port.
     on 3 python3 "$BATS_TEST_DIRNAME/packets.py" answer other 4788 >"$BATS_TEST_TMPDIR/other" 2>&1 3>&- &
@@ -94,6 +95,7 @@ gets_clear_frame() {
     done
 }
 
+# bats test_tags=kernel
 @test "a removed host reaches nothing, and one that was left out returns with its state" {
     cluster
     fails_with 'cannot remove itself' on 1 networkdb key rotate --remove "$(id_of 1)"
@@ -126,6 +128,7 @@ gets_clear_frame() {
     works 1 2 3
 }
 
+# bats test_tags=wireguard-go
 @test "a host without WireGuard refuses containers, and a closed port is a finding" {
     needs_wireguard_go
     init_cluster on 1

@@ -7,6 +7,7 @@ load system
 load podman
 load isolation
 
+# bats test_tags=kernel
 @test "the table holds while the agents run" {
     all_is_well
 }

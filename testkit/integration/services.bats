@@ -36,6 +36,7 @@ all_are_good() {
     done
 }
 
+# bats test_tags=kernel
 @test "containers see the client behind a port of any host" {
     start --subnet fd50::/64
     vip=$(on 3 networkdb service create --network app --publish 8080:80 -p 8053:80/udp --alias www web)
@@ -76,6 +77,7 @@ all_are_good() {
     eventually outside_gets "a $OUTSIDE,b $OUTSIDE" tcp 10.77.0.4 8080
 }
 
+# bats test_tags=kernel
 @test "only containers that pass the check get requests" {
     start
     vip=$(on 1 networkdb service create --network app -p 8080:80 --check http:80/health web)
@@ -127,6 +129,7 @@ all_are_good() {
     eventually is_as "$before"
 }
 
+# bats test_tags=kernel
 @test "a UDP client that keeps its socket follows the containers" {
     local answers=$BATS_TEST_TMPDIR/answers
     start

@@ -74,6 +74,7 @@ paste_remedy() {
     typed 'networkdb init; sudo networkdb status'
 }
 
+# bats test_tags=wireguard-go
 @test "wg show works without wireguard-go, and its unit runs it once it is installed" {
     needs_wireguard_go
     in_system 1 mv /usr/bin/wireguard-go /root/

@@ -62,6 +62,7 @@ load ../journey
     journey server ipv4-only ipv6-guest
 }
 
+# bats test_tags=kernel
 @test "homes: an MTU of 1492" {
     journey server pppoe random-ports
 }

@@ -75,6 +75,7 @@ reaches_first() {
     for host in 2 3 4; do patiently reaches_first $host; done
 }
 
+# bats test_tags=wireguard-go
 @test "wireguard-go is replaced if it hangs" {
     needs_wireguard_go
     in_system 1 pkill -STOP wireguard-go

@@ -121,6 +121,7 @@ END
     eventually answers 1 fragile sturdy
 }
 
+# bats test_tags=wireguard-go
 @test "a host that cannot encrypt keeps its bridge" {
     needs_wireguard_go
     at 1 docker network create app

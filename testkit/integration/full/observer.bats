@@ -11,6 +11,7 @@ OBSERVE=(python3 "$BATS_TEST_DIRNAME/../kernel/observe.py")
     [[ $output == *'no connections through IPVS'* && $output != *'no packets'* ]]
 }
 
+# bats test_tags=wireguard-go
 @test "wireguard-go and the load balancer of nftables are named, but not those of other tests" {
     needs_wireguard_go
     testkit hosts up "$HOSTS" --hosts 1

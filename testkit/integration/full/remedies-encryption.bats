@@ -33,6 +33,7 @@ interrupt_rotation() {
     fails_with 'uses a gossip key that this one does not have' on 3 sh -c "$earlier"
 }
 
+# bats test_tags=wireguard-go
 @test "wireguard-go is not installed" {
     needs_wireguard_go
     program=$(command -v wireguard-go)

@@ -49,6 +49,7 @@ hang() {
     eventually finds_web
 }
 
+# bats test_tags=wireguard-go
 @test "wireguard-go does not start" {
     needs_wireguard_go
     plain start

@@ -44,6 +44,7 @@ keeps_c2() {
     reaches c1 10.50.0.12
 }
 
+# bats test_tags=wireguard-go
 @test "wireguard-go is replaced if it hangs" {
     needs_wireguard_go
     cluster
