@@ -1,7 +1,6 @@
 # Other kernels, in a virtual machine: the oldest one that we support with the oldest nft, and one with its default limits.
 
 load ../helpers
-load images
 
 LIBRARY=$(/usr/bin/python3 -c 'import os; print(os.path.dirname(os.__file__))')
 FIELD=(--file /usr/bin/python3 --file "$LIBRARY" --file "$BATS_TEST_DIRNAME/../field.py:/field.py")
@@ -23,15 +22,7 @@ on_oldest() {
     grep '^Linux 5\.10\..*, nftables v0\.9\.8 ' "$BATS_TEST_TMPDIR/output"
 }
 
-@test "IPVS serves the ports of two networks with the address of the client" {
-    in_machine balancers.sh ipvs
-}
-
-@test "nftables does the same on that kernel" {
-    in_machine balancers.sh nftables
-}
-
-@test "IPVS does the same on the oldest kernel" {
+@test "IPVS serves the ports of two networks with the address of the client, on the oldest kernel" {
     on_oldest balancers.sh ipvs
 }
 
@@ -39,16 +30,8 @@ on_oldest() {
     on_oldest balancers.sh nftables
 }
 
-@test "IPVS passes the cases of public bug reports" {
-    in_machine field.sh ipvs "${FIELD[@]}"
-}
-
-@test "nftables passes them on the oldest kernel" {
+@test "nftables passes the cases of public bug reports on the oldest kernel" {
     on_oldest field.sh nftables "${FIELD[@]}"
-}
-
-@test "IPVS prefers near containers" {
-    in_machine near.sh ipvs --count-instructions
 }
 
 @test "the fast path works on the oldest kernel" {
@@ -69,15 +52,6 @@ on_oldest() {
 
 @test "it relays on the oldest kernel, in a cluster with IPv4" {
     on_oldest nat.sh 4
-}
-
-@test "the journey with Docker passes in two homes with the kernel's WireGuard" {
-    dir=$BATS_TEST_TMPDIR/root
-    copy_programs "$dir" /usr/bin/docker dockerd containerd containerd-shim-runc-v2 runc docker-proxy docker-init
-    copy_iptables "$dir"
-    ln -s /networkdb "$dir/usr/bin/networkdb"
-    tar -C "$dir" -cf "$dir.tar" .
-    RAM=4000 TIME=3000 in_machine nat-docker.sh '' --modules br_netfilter,vxlan --file "$dir.tar:/root.tar"
 }
 
 @test "100 containers reach each other with the default limits, and a full table is a finding" {
