@@ -1,4 +1,5 @@
-# No packet sees half of a change. A service changes 300 times, or for 90 s on a slow machine. CHANGES sets a number without that limit.
+# No packet sees half of a change. A service changes as often as it can for 90 s, or for CHANGE_SECONDS.
+# Rules with one base chain miss a datagram in about one of 100 changes, if the sender has a CPU for itself.
 
 load helpers
 load profiles
@@ -61,8 +62,8 @@ no_number_is_lost() {
     eventually outside_gets "a $OUTSIDE,b $OUTSIDE,c $OUTSIDE" tcp 10.77.0.2 8080
     count_datagrams
     inside client python3 "$TRAFFIC" flood 10.50.0.200:53 10.77.0.2:8053 10.77.0.2:20050 3>&- &
-    end=$((SECONDS + 90))
-    while ((made < ${CHANGES:-300} && (SECONDS < end || ${CHANGES:-0} > 0) && $(counted missed) == 0)); do
+    end=$((SECONDS + ${CHANGE_SECONDS:-90}))
+    while ((SECONDS < end && $(counted missed) == 0)); do
         on 1 python3 "$TRAFFIC" move 20 "$(network_id edge)" c 10.50.0.200 web spare
         made=$((made + 20))
     done

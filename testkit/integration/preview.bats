@@ -46,6 +46,10 @@ services: [{name: web, network: app, ports: ["8022:80"]}]' >"$file"
     # A value that a script has edited is a setting.
     jq '."log-level" = "debug"' "$BATS_TEST_TMPDIR/saved" | restore
     [ "$(on 2 networkdb config get --stored | jq -S .)" = "$(jq -S '."log-level" = "debug"' <<<"$stored")" ]
+    # It stays one when it gets the printed value again.
+    on 2 jq '."log-level" = "info"' /var/lib/networkdb/agent.json >"$BATS_TEST_TMPDIR/reverted"
+    restore <"$BATS_TEST_TMPDIR/reverted"
+    [ "$(on 2 networkdb config get --stored log-level)" = info ]
 }
 
 @test "an invitation may be wrapped" {

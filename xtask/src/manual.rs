@@ -20,7 +20,7 @@ const PAGES: [(&str, usize); 28] = [
     ("docs/services.md", 1_060),
     ("docs/troubleshooting.md", 1_050),
     ("docs/tutorial.md", 1_100),
-    ("docs/upgrading.md", 1_200),
+    ("docs/upgrading.md", 1_300),
     ("docs/guides/compose.md", 390),
     ("docs/guides/fast-path.md", 510),
     ("docs/guides/isolation.md", 400),

@@ -6,8 +6,14 @@
 //!
 //! The member does not repeat the keys, because scripts search the output for them.
 
+use std::path::Path;
+
+use anyhow::Result;
+use networkdb::internal::input::SmallFile;
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
+
+use crate::private_file::write_private;
 
 /// Name of the member.
 const NOT_SET: &str = "checksums-of-unset-values";
@@ -27,6 +33,28 @@ pub fn settings_in(mut content: Map<String, Value>) -> Map<String, Value> {
         content.retain(|key, value| !value.is_null() && !checksums.contains(&checksum(key, value)));
     }
     content
+}
+
+/// Removes the checksums of edited values from a config file. Otherwise a value that is edited back would count as not set, and the
+/// cluster would stay plain although the file requests encryption.
+pub(crate) fn unmark_edited(config: &Path) -> Result<()> {
+    // A pipe can be read only once.
+    if !config.is_file() {
+        return Ok(());
+    }
+    let mut content: Map<String, Value> = serde_json::from_str(&SmallFile::open(config)?.text()?)?;
+    let Some(Value::String(marked)) = content.get(NOT_SET) else {
+        return Ok(());
+    };
+    let present = Vec::from_iter(content.iter().map(|(key, value)| checksum(key, value)));
+    let (kept, edited): (Vec<&str>, Vec<&str>) = marked
+        .split_whitespace()
+        .partition(|it| present.iter().any(|sum| sum == it));
+    if edited.is_empty() {
+        return Ok(());
+    }
+    content[NOT_SET] = kept.join(" ").into();
+    write_private(config, &(serde_json::to_string_pretty(&content)? + "\n"))
 }
 
 fn checksum(key: &str, value: &Value) -> String {

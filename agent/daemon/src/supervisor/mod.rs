@@ -480,7 +480,15 @@ async fn serve_containers(
     let (socket, labels) = (parts.socket.as_deref(), data_path.image_labels);
     let docker = of_docker.map(|(shim, held)| {
         let socket = parts.socket.clone();
-        let docker = Docker::new((db, &controller), definitions, shim, socket, data_path);
+        let firewall = data_path.firewall.clone();
+        let docker = Docker::new(
+            (db, &controller),
+            definitions,
+            shim,
+            socket,
+            labels,
+            firewall,
+        );
         (docker, held)
     });
     let plugged = Plugged::new(&controller, definitions, socket, labels);

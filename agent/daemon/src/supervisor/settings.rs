@@ -19,10 +19,11 @@ use serde_json::Value;
 use crate::datapath::DataPathSettings;
 use crate::names::shown;
 use crate::private_file::read_secret;
+use crate::process::print_error;
 use crate::routes::info::PublicSettings;
 use crate::routes::server::{ServerSettings, SocketSettings};
 use crate::settings::args::{AgentArgs, LogFormat, LogLevel, Preset};
-use crate::settings::{read_config, secrets, system_hostname};
+use crate::settings::{printed, read_config, secrets, system_hostname};
 
 /// Default gossip port.
 const GOSSIP_PORT: u16 = 7946;
@@ -68,6 +69,11 @@ impl Settings {
         let dir = settings.node.state_dir.as_ref();
         if !dir.is_some_and(|it| it.join("node.json").exists()) {
             flags.config.as_deref().map_or(Ok(()), secrets::refuse)?;
+        }
+        if let Some(Err(error)) = flags.config.as_deref().map(printed::unmark_edited) {
+            print_error(&format!(
+                "{error:#}; a value that you edit back to the output of config get will count as not set"
+            ));
         }
         Ok(settings)
     }

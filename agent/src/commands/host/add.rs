@@ -193,9 +193,7 @@ fn join(host: &str, lines: &str, token: &str) -> Result<String> {
     }
     let as_root = join_with(Command::new("ssh"), host, lines, token);
     match lacks_access(&as_root) {
-        true => as_caller.context(
-            "ssh gets the rights of root there neither with your keys nor with those of root",
-        ),
+        true => as_caller.context("ssh has failed both as you and as root"),
         false => as_root,
     }
 }

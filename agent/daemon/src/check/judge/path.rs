@@ -241,6 +241,29 @@ impl<'a> Observed<'a> {
         }
     }
 
+    /// Explains a tunnel whose hosts have different VXLAN ports.
+    fn ports_differ(&self, path: &Path<'a>, (sender, receiver): (usize, usize)) -> Judged {
+        let (step, ends) = (Step::Tunnel, self.ends(path));
+        let (sides, hosts) = (self.sides(step, path)?, ends.map(|it| self.host(it)));
+        let (port, from, to) = (sides[sender].tunnel_port, hosts[sender], hosts[receiver]);
+        let text = format!(
+            "{from} has the VXLAN port {port} and {to} has {}",
+            sides[receiver].tunnel_port
+        );
+        let found = self.finding(ends[receiver], |it| it.is(Name::tunnel_port_differs));
+        let usual = found.and_then(Located::usual_port);
+        let blamed = [sender, receiver]
+            .into_iter()
+            .find(|at| usual != Some(sides[*at].tunnel_port));
+        let blamed = blamed.unwrap_or(receiver);
+        let remedy = format!(
+            "on {} run: networkdb up --data-path-port {}",
+            shown(hosts[blamed]),
+            sides[1 - blamed].tunnel_port
+        );
+        self.fail(step, ends[blamed], text, &remedy)
+    }
+
     /// Explains a tunnel that loses all packets of a direction, or of both.
     fn blocked(
         &self,
@@ -252,22 +275,7 @@ impl<'a> Observed<'a> {
         let (sides, hosts) = (self.sides(step, path)?, ends.map(|it| self.host(it)));
         let (port, from, to) = (sides[sender].tunnel_port, hosts[sender], hosts[receiver]);
         if port != sides[receiver].tunnel_port {
-            let text = format!(
-                "{from} has the VXLAN port {port} and {to} has {}",
-                sides[receiver].tunnel_port
-            );
-            let found = self.finding(ends[receiver], |it| it.is(Name::tunnel_port_differs));
-            let usual = found.and_then(Located::usual_port);
-            let blamed = [sender, receiver]
-                .into_iter()
-                .find(|at| usual != Some(sides[*at].tunnel_port));
-            let blamed = blamed.unwrap_or(receiver);
-            let remedy = format!(
-                "on {} run: networkdb up --data-path-port {}",
-                shown(hosts[blamed]),
-                sides[1 - blamed].tunnel_port
-            );
-            return self.fail(step, ends[blamed], text, &remedy);
+            return self.ports_differ(path, (sender, receiver));
         }
         let observed = match is_both {
             true => format!("no packet passes between {from} and {to}"),
@@ -303,7 +311,8 @@ impl<'a> Observed<'a> {
         // The probes of the hosts take the same port, and no container can filter them.
         if !self.received(step, path)?.iter().any(|it| it.loses_probes) {
             let text = format!(
-                "{observed}, but neither host reports that its own probes of the tunnel are lost, so the cause is unknown"
+                "{observed}, but neither host reports that its own probes of the tunnel are lost, so the cause is unknown; the \
+                 tunnel uses UDP port {port}"
             );
             let remedy = "look for filters in both containers, and for the tunnels of the hosts run: networkdb status --all";
             return self.fail(step, ends[receiver], text, remedy);

@@ -27,7 +27,6 @@ use super::images::Images;
 use super::observer::Observer;
 use super::process::{SOCKET, process};
 use super::{SEARCH_PERIOD, describe, placeholders};
-use crate::parts::DataPathParts;
 use crate::process::unix_time;
 
 /// Longest wait for an answer, in seconds.
@@ -50,11 +49,12 @@ impl Client {
     pub(super) fn new(
         controller: &Controller,
         definitions: &Definitions,
-        data_path: &DataPathParts,
+        image_labels: ImageLabels,
+        firewall: Firewall,
     ) -> Self {
         Self {
-            firewall: data_path.firewall.clone(),
-            image_labels: data_path.image_labels,
+            firewall,
+            image_labels,
             observer: Mutex::default(),
             changed: Arc::default(),
             definitions: definitions.clone(),

@@ -52,9 +52,11 @@ use libnetwork::cluster::Definitions;
 use libnetwork::controller::Endpoint;
 use libnetwork::engine::{Engine as _, Network, Reconciler, SwarmChange};
 use libnetwork::fault::codes;
+use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, Subject};
 use networkdb::internal::NetworkDb;
 use networkdb::{NetworkId, Table, WriteError};
+use overlay_sync::kernel::firewall::Firewall;
 use overlay_sync::pace::Pace;
 use overlay_sync::shim::{Entry, Shim};
 use parking_lot::Mutex;
@@ -69,7 +71,6 @@ pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
 pub(crate) use self::probe::probe_driver;
 use crate::SHARED_SOCKET;
 use crate::api::engines::{Engine as Status, EngineState};
-use crate::parts::DataPathParts;
 use crate::private_file;
 
 /// Start of each refusal. It shows in the state of a container that this agent has kept from starting.
@@ -145,12 +146,13 @@ impl Docker {
         definitions: &Definitions,
         shim: Shim,
         socket: Option<PathBuf>,
-        data_path: &DataPathParts,
+        image_labels: ImageLabels,
+        firewall: Firewall,
     ) -> Self {
         let setting = controller.table("engines");
         let stored = setting.get(DRIVER).ok().flatten();
         let is_connected = stored.is_none_or(|stored| stored.value);
-        let client = Arc::new(Client::new(controller, definitions, data_path));
+        let client = Arc::new(Client::new(controller, definitions, image_labels, firewall));
         Self {
             db: db.clone(),
             reconciler: Reconciler::new(client.clone(), controller, definitions),
