@@ -39,7 +39,7 @@ const PAGES: [(&str, usize); 28] = [
 ];
 
 /// Limit of the sum of [`PAGES`].
-const PAGES_MAX: usize = 17_100;
+const PAGES_MAX: usize = 17_200;
 
 /// Budget of all pages in `docs/reference`.
 const REFERENCE_MAX: usize = 36_800;
