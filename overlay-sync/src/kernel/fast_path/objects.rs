@@ -134,7 +134,10 @@ impl Earlier {
             }
             Err(_) => None,
         }) {
-            if let Some(program) = program.filter(|it| it.name().starts_with(PREFIX.as_bytes()))
+            // aya gives programs no names on a kernel without BPF for tracepoints. Their maps have names in any case.
+            let may_be_ours =
+                |it: &ProgramInfo| it.name().is_empty() || it.name().starts_with(PREFIX.as_bytes());
+            if let Some(program) = program.filter(may_be_ours)
                 && let Err(error) = found.add(&program, host)
             {
                 debug!(%error, id = program.id(), "a program cannot be read");
