@@ -79,6 +79,16 @@ async fn move_to(client: &Client, network: &Name, is_dry_run: bool) -> Result<()
     root::require()?;
     let moved = agent::call(client, &Engines::move_to(network.as_str(), is_dry_run)).await?;
     let verb = if is_dry_run { "would move" } else { "moved" };
+    // Compose names its networks `PROJECT_NAME`, and numbers its containers.
+    let is_numbered = |it: &String| {
+        it.rsplit_once(['-', '_'])
+            .is_some_and(|it| it.1.parse::<u32>().is_ok())
+    };
+    if network.as_str().contains('_') || moved.iter().any(is_numbered) {
+        print_error(&format!(
+            "warning: if Compose has created the bridge, its next `up` fails unless that network has these keys in its file: {{name: {network}, external: true}}"
+        ));
+    }
     let names = moved.into_iter().reduce(|all, it| format!("{all}, {it}"));
     let names = line(names.as_deref().unwrap_or("no containers"));
     print_line(&format!("{verb} {names}"));

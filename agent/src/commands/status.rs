@@ -10,9 +10,11 @@ use daemon::directory;
 use daemon::names::{foreign, line, phrase};
 use daemon::process::print_line;
 use daemon::process::sudo::for_reader;
+use diagnostic::Client;
 use networkdb::internal::input::abridged;
+use networkdb::internal::tasks::now;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::report::{no_answer, print_json};
 use super::{cluster, remedy};
@@ -20,6 +22,9 @@ use crate::commands::args::{OutputFormat, StatusArgs};
 
 /// Time after which an agent counts as one that does not answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Time in which an agent restarts.
+const RESTART: Duration = Duration::from_secs(3);
 
 /// Largest number of hosts that a line names.
 const NAMED_MAX: usize = 5;
@@ -32,7 +37,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
         directory::load(&client).await;
         let (is_well, mut lines, mut json) = match args.all {
             true => {
-                let cluster = cluster::read(&client, true).await?;
+                let cluster = read_cluster(&client).await?;
                 // An agent before 0.1.5 leaves its own notes out.
                 status
                     .notes
@@ -68,6 +73,20 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
         lines.iter().for_each(|text| print_line(&line(text)));
     }
     Ok(ExitCode::from(u8::from(!is_well)))
+}
+
+/// Reads the cluster. While only the reports of hosts are missing, it asks again, because their agents may just be restarting.
+async fn read_cluster(client: &Client) -> Result<Cluster> {
+    let end = now() + RESTART;
+    loop {
+        let cluster = cluster::read(client, true).await?;
+        let mut codes = cluster.findings.iter().map(|it| it.code.as_deref());
+        let lacks_reports = codes.all(|it| it.is_some_and(|it| it.starts_with("report-")));
+        if cluster.findings.is_empty() || !lacks_reports || now() >= end {
+            return Ok(cluster);
+        }
+        sleep(RESTART / 10).await;
+    }
 }
 
 /// Formats a status: one line if all is well, else one for each finding.

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use daemon::private_file;
 pub(super) use daemon::private_file::remove_file;
 use daemon::process::install::{AGENT_UNIT, DIR, install_program, is_written, link_for_sudo};
@@ -84,6 +84,9 @@ const END_PERIOD: Duration = Duration::from_millis(20);
 
 /// Start of the line with which a program of ours reports its error.
 const ERROR: &str = "networkdb: ";
+
+/// Limit on the lines of the journal in an error.
+const LINES_MAX: usize = 4;
 
 /// An agent that was started.
 #[derive(Debug)]
@@ -194,14 +197,37 @@ fn has_units() -> bool {
 
 fn start_unit(home: &Home, args: &[&str]) -> Result<Started> {
     let cursor = journal_cursor();
-    let mut started = Started::Unit { cursor };
+    let mut started = Started::Unit {
+        cursor: cursor.clone(),
+    };
     if let Err(error) = run("systemctl", args) {
         // Without it, the last lines may be missing.
         drop(run("journalctl", &["--sync"]));
         started.check(home)?;
-        return Err(error);
+        return Err(failure_of_unit(&journal(cursor.as_deref())).map_or(error, |it| anyhow!(it)));
     }
     Ok(started)
+}
+
+/// Returns what systemd has logged about a unit that has failed before the agent could say why.
+fn failure_of_unit(log: &str) -> Option<String> {
+    // The unit ignores an error of `modprobe`.
+    let lines = log
+        .lines()
+        .filter(|it| !it.starts_with("Starting ") && !it.contains("modprobe"));
+    let lines = Vec::from_iter(
+        lines
+            .take_while(|it| !it.contains("Failed with result"))
+            .take(LINES_MAX),
+    );
+    let mut text = format!(
+        "systemd cannot start the agent: {}",
+        lines.first().map(|_| lines.join("; "))?
+    );
+    if text.contains("step EXEC") && Path::new("/sys/fs/selinux/enforce").exists() {
+        text += "; if the program was moved here, it has kept its SELinux label, so run: restorecon $(which networkdb)";
+    }
+    Some(text)
 }
 
 fn spawn(home: &Home) -> Result<Started> {
@@ -361,6 +387,18 @@ mod tests {
     use std::io::Write as _;
 
     use super::*;
+
+    #[test]
+    fn unit_that_fails_before_the_agent_runs_has_the_reason_of_systemd() {
+        let log = "Starting networkdb.service - NetworkDB agent...
+networkdb.service: Unable to locate executable '/sbin/modprobe': No such file or directory
+Failed to execute /usr/local/bin/networkdb: Permission denied
+networkdb.service: Failed with result 'exit-code'.
+Failed to start networkdb.service - NetworkDB agent.";
+        let expected = "systemd cannot start the agent: Failed to execute /usr/local/bin/networkdb: Permission denied";
+        assert_eq!(failure_of_unit(log).as_deref(), Some(expected));
+        assert_eq!(failure_of_unit(""), None);
+    }
 
     #[test]
     fn systemd_accepts_the_units() {
