@@ -91,7 +91,9 @@ pub enum FixedAddressError {
         service: String,
     },
     /// An endpoint has it.
-    #[error("host {owner} has the address {ip}")]
+    #[error(
+        "host {owner} has the address {ip}; if that host is down for good, `networkdb node rm` frees it"
+    )]
     InUse {
         /// The address.
         ip: IpAddr,

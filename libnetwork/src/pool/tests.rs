@@ -103,11 +103,13 @@ fn fixed_address_is_assigned_or_requested() {
             "10.0.0.240",
             "10.0.0.240 is reserved: it is the gateway, the network address or the broadcast address",
         ),
-        ("10.0.0.9", "host n1 has the address 10.0.0.9"),
-        ("10.0.0.17", "host n2 has the address 10.0.0.17"),
-        ("10.0.0.18", "host n3 has the address 10.0.0.18"),
     ] {
         assert_eq!(fixed(ip), Err(error.to_owned()));
+    }
+    for (ip, host) in [("10.0.0.9", "n1"), ("10.0.0.17", "n2"), ("10.0.0.18", "n3")] {
+        let advice = "if that host is down for good, `networkdb node rm` frees it";
+        let error = format!("host {host} has the address {ip}; {advice}");
+        assert_eq!(fixed(ip), Err(error));
     }
 }
 

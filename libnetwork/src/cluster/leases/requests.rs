@@ -412,8 +412,9 @@ impl Host {
         let answers = loop {
             match leases.create_with_consent(key.as_str(), &value).await {
                 // A crash has interrupted an earlier request, and another host has sent its record back.
-                Err(ConsentError::Write(WriteError::Exists { .. }))
-                    if self.leases.delete(key.as_str()).await.is_ok() => {}
+                Err(ConsentError::Write(WriteError::Exists { .. })) => {
+                    self.leases.delete(key.as_str()).await?;
+                }
                 answers => break answers?,
             }
         };

@@ -77,7 +77,15 @@ pub fn lock_directory(dir: &Path, patience: Duration) -> Result<(), LockError> {
     fs::create_dir_all(dir)?;
     let lock = || {
         wait(patience, || {
-            open(dir)?.map_err(|user| LockError::Directory(user, dir.to_owned()))
+            let named = |error: io::Error| {
+                io::Error::new(
+                    error.kind(),
+                    format!("{}: {error}", dir.join(FILE).display()),
+                )
+            };
+            open(dir)
+                .map_err(named)?
+                .map_err(|user| LockError::Directory(user, dir.to_owned()))
         })
     };
     let mut locked = lock();
