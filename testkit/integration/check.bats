@@ -232,6 +232,15 @@ listening() {
     blames balancer 1 'client reaches the containers, but not their virtual IP' client api:80
 }
 
+@test "a backend listens, but not on the target of its service" {
+    on 1 networkdb service create --network app --publish 8099:81 astray
+    replica 2 app astray other
+    # It has 30 s to open that port.
+    sleep 30
+    eventually blames balancer 2 'other does not listen on 81/tcp, the target' client astray:80
+    on 1 networkdb service rm astray
+}
+
 @test "a backend that has stopped listening is not ready" {
     on 1 networkdb service create --network app pair
     replica 2 app pair steady

@@ -408,6 +408,12 @@ impl<'a> Observed<'a> {
             {
                 (cause.text, cause.remedy.unwrap_or_default())
             }
+            (Some(Health::Failing), _) if let Some(target) = self.closed_target(path) => (
+                format!("{to} does not listen on {target}, the target of its published port"),
+                format!(
+                    "correct the server or the target; for the ports, run: networkdb service inspect --network {network} {name}"
+                ),
+            ),
             (Some(Health::Failing), _) => (
                 format!("{to} does not pass the check of the service"),
                 format!(

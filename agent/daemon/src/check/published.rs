@@ -181,7 +181,9 @@ impl Observed {
             return Err(fail(
                 Step::Balancer,
                 text,
-                &format!("give the network a subnet of that version; or, {ASK_HOST}"),
+                &format!(
+                    "if the network has no subnet of that version, use an address of the other one; otherwise, {ASK_HOST}"
+                ),
             ));
         };
         add(

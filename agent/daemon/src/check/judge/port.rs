@@ -92,6 +92,16 @@ impl<'a> Observed<'a> {
         self.fail(step, to, text, &remedy)
     }
 
+    /// Returns a target of the published ports on which the container of a path does not listen.
+    pub(super) fn closed_target(&self, path: &Path<'a>) -> Option<String> {
+        let [_, side] = self.sides(Step::Port, path).ok()?;
+        let servers = side.servers().filter(|(_, addr)| !addr.ip().is_loopback());
+        let open = Vec::from_iter(servers.map(|(protocol, addr)| (*protocol, addr.port())));
+        let mut targets = self.flow.published().map(|(_, target)| target);
+        let (protocol, port) = targets.find(|it| !open.contains(it))?;
+        Some(format!("{port}/{}", protocol.name()))
+    }
+
     /// Ends a check that leads to a port of an exposed host.
     fn check_host(&self, path: &Path<'a>) -> Result<(), Box<CheckStep>> {
         if !is_host(path.to) || path.port.is_none() || path.to == self.flow.from {
