@@ -192,6 +192,20 @@ impl Endpoint {
             .any(|(_, labels)| labels.is_some_and(|it| it.check.is_some()))
     }
 
+    /// Returns true if a container has it, and not the host, and that container has begun to run.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_of_container(&self) -> bool {
+        !self.is_exposed && !self.is_starting
+    }
+
+    /// Returns true if its engine or the controller gives its container a default route, unless the network is internal.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_gateway(&self) -> bool {
+        self.uses_gateway || self.is_of_engine
+    }
+
     /// Opens the network namespace of its container. Returns `None` if that has ended.
     #[doc(hidden)]
     #[must_use]

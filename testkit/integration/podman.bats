@@ -302,6 +302,31 @@ answers() {
     eventually prints again:podman listed
 }
 
+@test "a container and a member of a pod that Podman could not restart run when the cause has ended" {
+    local name
+    in_system 2 mkdir /srv/data
+    podman pod create --name group --network app
+    podman run -d --name alone --network app --restart always -v /srv/data:/data box sleep 1000
+    podman run -d --name member --pod group --restart always -v /srv/data:/data box sleep 1000
+    podman run -d --name resting --network app --restart always --stop-signal KILL box sleep 1000
+    eventually prints 'alone:podman group:podman resting:podman' listed
+    podman stop resting
+    in_system 2 rmdir /srv/data
+    for name in alone member; do
+        in_system 2 kill -9 "$(podman inspect --format '{{.State.Pid}}' $name)"
+    done
+    for name in alone member; do
+        patiently read_finding "container $name has a restart policy, but does not start" in_system 2
+    done
+    in_system 2 mkdir /srv/data
+    eventually prints 'true true false' podman_runs alone member resting
+    eventually in_system 2 networkdb status
+}
+
+podman_runs() {
+    podman inspect --format '{{.State.Running}}' "$@" | xargs
+}
+
 @test "running containers are taken back after a loss of state" {
     podman run -d --name kept --network app:interface_name=lan0 --network-alias old -p 8086:80 box sh -c "$(server kept)"
     in_system 2 sh -c 'systemctl stop networkdb && cd /var/lib/networkdb && cp -a . /root/backup && systemctl start networkdb'

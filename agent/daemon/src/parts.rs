@@ -1,6 +1,6 @@
 //! The handle of all parts of a running agent. The daemon starts them one by one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use diagnostic::api::Problem;
@@ -130,6 +130,13 @@ impl Parts {
             "podman" => started.plugged?.podman.health(name),
             _ => None,
         }
+    }
+
+    /// Returns the running services of Compose that have a volume, each with the id of a network that it is in.
+    pub(crate) fn services_with_volumes(&self) -> BTreeSet<(String, String)> {
+        let of_docker = self.docker().map(|it| it.services_with_volumes());
+        let of_podman = self.plugged().map(|it| it.podman.services_with_volumes());
+        of_docker.into_iter().chain(of_podman).flatten().collect()
     }
 
     /// Returns what does not work for the containers of this host.

@@ -20,8 +20,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    Failure, WORK_MAX, await_agent, block_on, call, parse, read_input, read_ports, require_root,
-    unplug,
+    WORK_MAX, await_agent, block_on, call, parse, read_input, read_ports, require_root, unplug,
 };
 
 const ENGINE: PluginEngine = PluginEngine::Podman;
@@ -162,14 +161,14 @@ async fn setup(request: Request, namespace: &Path) -> Result<Value, String> {
         Ok(_) => call(&ENGINE.plug(&container, &interface, &new), WORK_MAX).await,
         Err(failure) => Err(failure),
     };
-    if let Err(Failure::NoAgent(_)) = plugged {
+    if plugged.is_err() {
         let note = Note {
             engine: ENGINE,
             container,
             interface,
             is_refused: true,
         };
-        // The missing agent is the error to report.
+        // The refusal is the error to report.
         drop(note.leave());
     }
     let endpoint = plugged?;

@@ -64,17 +64,18 @@ impl From<ServiceRecord> for Replica {
     }
 }
 
-/// Returns why no container of a service answers on a port. Returns `None` if one does, and if none runs.
+/// Returns why no container of a service answers on a port, or on any. Returns `None` if one does, and if none runs.
 pub(crate) fn obstacle(
     key: &str,
-    port: &Port,
+    port: Option<&Port>,
     replicas: &[Replica],
     troubles: &Troubles,
 ) -> Option<String> {
-    let target = (port.config.protocol, port.target());
+    let target = port.map(|it| (it.config.protocol, it.target()));
+    let is_closed = |ports: &BTreeSet<_>| target.is_some_and(|it| ports.contains(&it));
     let causes = replicas.iter().filter(|it| it.is_visible).map(|replica| {
         let trouble = troubles.get(&(key.to_owned(), replica.address));
-        let trouble = trouble.filter(|it| it.ports.as_ref().is_none_or(|it| it.contains(&target)));
+        let trouble = trouble.filter(|it| it.ports.as_ref().is_none_or(is_closed));
         let unready = (!replica.is_ready).then_some(
             "is not ready: it starts, stops, is paused, or its engine finds it unhealthy",
         );
@@ -163,7 +164,7 @@ impl Definitions {
             .remove(&service.key());
         let replicas: Vec<Replica> = records.into_iter().flatten().map(Replica::from).collect();
         match replicas.iter().any(|it| it.is_visible) {
-            true => obstacle(&service.key(), port, &replicas, &self.troubles()),
+            true => obstacle(&service.key(), Some(port), &replicas, &self.troubles()),
             false => Some("the service has no running container".to_owned()),
         }
     }

@@ -21,14 +21,17 @@ const SELECTORS: [&str; 3] = [
 ];
 
 /// Adds the notes to a plan.
-pub(super) fn add(snapshot: &Snapshot, definitions: &Networks, plan: &mut Plan) {
+pub(super) fn add(engine: &str, snapshot: &Snapshot, definitions: &Networks, plan: &mut Plan) {
     let of_services = snapshot.swarm.services.iter().filter_map(|service| {
         let (label, network) = expected_address(snapshot, service)?;
         let ours = definitions.get(plan.bound.get(&network.id)?)?;
         let cause = codes::swarm_api_without_address(&service.name, label, &ours.name);
         Some(cause.of(Subject::Service(service.name.clone())))
     });
-    for (number, fault) in of_services.chain(hairpin(snapshot)).enumerate() {
+    let all = of_services
+        .chain(hairpin(snapshot))
+        .chain(overlaps(engine, snapshot));
+    for (number, fault) in all.enumerate() {
         let step = Step {
             subject: fault.subject.clone(),
             action: Action::Report(fault),
@@ -62,6 +65,26 @@ fn is_disabled(labels: &BTreeMap<String, String>, prefix: &str) -> bool {
     value.is_some_and(|it| it.eq_ignore_ascii_case("false"))
 }
 
+/// Reports the bridges that have a subnet of a network of the cluster. An engine does not know that these are taken.
+fn overlaps<'a>(engine: &'a str, snapshot: &'a Snapshot) -> impl Iterator<Item = Fault> + 'a {
+    let is_bridge =
+        |it: &&Network| it.is_movable || snapshot.has_plugin && !it.is_ours && !it.is_permanent;
+    snapshot
+        .networks
+        .iter()
+        .filter(is_bridge)
+        .filter_map(move |bridge| {
+            let mut ours = snapshot
+                .networks
+                .iter()
+                .filter(|it| it.is_ours && it.placeholder.is_none());
+            let (network, (subnet, theirs)) =
+                ours.find_map(|it| Some((it, it.settings.overlap(&bridge.settings.subnets)?)))?;
+            let cause = codes::bridge_overlaps(&bridge.name, engine, theirs, &network.name, subnet);
+            Some(cause.of(Subject::Network(bridge.name.clone())))
+        })
+}
+
 /// Reports a container whose published ports are closed to the others on the gateway bridge.
 fn hairpin(snapshot: &Snapshot) -> Option<Fault> {
     let gateway = snapshot.networks.iter().find(|it| it.drops_hairpins)?;
@@ -70,7 +93,10 @@ fn hairpin(snapshot: &Snapshot) -> Option<Fault> {
         let mut networks = attachments.clone().filter_map(|it| snapshot.network_of(it));
         networks.any(|it| it.is_ours) && !attachments.clone().any(|it| it.has_gateway)
     };
-    let mut published = snapshot.containers.iter().filter(|it| it.has_host_ports);
+    let mut published = snapshot
+        .containers
+        .iter()
+        .filter(|it| !it.host_ports.is_empty());
     let cause = codes::ports_need_userland_proxy(&published.find(uses_gateway)?.name);
     Some(cause.of(Subject::Network(gateway.name.clone())))
 }

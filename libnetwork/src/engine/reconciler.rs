@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 
 use super::apply::fault;
 use super::plan::{Facts, Memory, Pool, Requested, Step, plan};
-use super::{Engine, Network, Snapshot, SwarmChange};
+use super::{Container, Engine, Network, Snapshot, SwarmChange};
 use crate::cluster::Definitions;
 use crate::controller::{Controller, Endpoint, Locks};
 use crate::endpoint::{CNI, Phase};
@@ -64,8 +64,8 @@ pub(super) struct State {
     pub(super) memory: Memory,
     /// The networks of the last snapshot.
     pub(super) networks: Vec<Network>,
-    /// The health of its containers, by name.
-    health: BTreeMap<String, super::Health>,
+    /// Its containers, by name. One that shares its namespace stands for the whole group.
+    containers: BTreeMap<String, Container>,
     /// The endpoints that were running in a plan since the last full reading, each with the start of its container.
     running: BTreeSet<(Key, NamespaceId, String)>,
     /// `None` until the engine has answered.
@@ -235,7 +235,12 @@ impl Reconciler {
             with_ipv6: &with_ipv6.map(|it| it.id.clone()).collect(),
             memory: &state.memory,
         });
-        super::notes::add(&snapshot, &shared.definitions.known_networks(), &mut plan);
+        super::notes::add(
+            engine,
+            &snapshot,
+            &shared.definitions.known_networks(),
+            &mut plan,
+        );
         let ids: BTreeSet<_> = endpoints.into_iter().map(|(it, _)| it.id).collect();
         state.memory.update(&plan, &ids, now);
         for (key, step) in state.schedule.update(plan.steps, now) {
@@ -256,8 +261,7 @@ impl Reconciler {
         state.networks = snapshot.networks;
         let groups = plan.groups.into_values();
         let containers = snapshot.containers.into_iter().chain(groups);
-        let health = containers.filter_map(|it| Some((it.name, it.health?)));
-        state.health = health.collect();
+        state.containers = containers.map(|it| (it.name.clone(), it)).collect();
     }
 
     /// Returns all endpoints with their phases. It does not read the namespace of a container again while that runs.
@@ -409,7 +413,26 @@ impl Reconciler {
     /// Returns the health of a container when the engine was last read.
     #[must_use]
     pub fn health(&self, container: &str) -> Option<super::Health> {
-        self.state().health.get(container).copied()
+        self.state().containers.get(container)?.health
+    }
+
+    /// Returns what `select` finds in the containers that ran when the engine was last read.
+    #[doc(hidden)]
+    pub fn select<T, C: FromIterator<T>>(&self, select: impl FnMut(&Container) -> Option<T>) -> C {
+        let state = self.state();
+        let running = state.containers.values().filter(|it| it.is_running);
+        running.filter_map(select).collect()
+    }
+
+    /// Returns the running services of Compose that have a volume, each with the id of a network that it is in.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn services_with_volumes(&self) -> BTreeSet<(String, String)> {
+        let services: BTreeMap<_, _> =
+            self.select(|it| it.namespace.clone().zip(it.service_with_volume.clone()));
+        let located =
+            |it: Endpoint| Some((services.get(&it.namespace)?.clone(), it.network.to_string()));
+        self.endpoints().into_iter().filter_map(located).collect()
     }
 
     /// Returns the endpoints of the engine's containers.

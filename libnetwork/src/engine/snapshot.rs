@@ -121,6 +121,10 @@ pub struct Network {
     /// It is the gateway, and drops the connections of its containers to each other's published ports.
     #[doc(hidden)]
     pub drops_hairpins: bool,
+    /// It is a bridge whose containers should get the address of the host when they connect to the outside. The flag is true if a
+    /// program of the engine also relays their published ports.
+    #[doc(hidden)]
+    pub masquerade: Option<bool>,
     /// The engine refuses to remove it.
     pub is_permanent: bool,
     /// It is a bridge whose containers can move to a network of the cluster.
@@ -180,7 +184,7 @@ pub struct Container {
     pub namespace: Option<PathBuf>,
     /// Its networks.
     pub attachments: Vec<Attachment>,
-    /// It has a restart policy, but is down because a request for its network failed. The engine does not try again.
+    /// It has a restart policy, but is down because its start failed. The engine does not try again.
     pub is_refused: bool,
     /// Its labels that begin with `networkdb.`.
     pub labels: BTreeMap<String, String>,
@@ -192,9 +196,12 @@ pub struct Container {
     pub health: Option<Health>,
     /// Its published ports, if the engine has a plugin.
     pub ports: Vec<PublishedPort>,
-    /// An engine without a plugin has published ports for it.
+    /// The ports that an engine without a plugin has published for it.
     #[doc(hidden)]
-    pub has_host_ports: bool,
+    pub host_ports: Vec<PublishedPort>,
+    /// Its service as `PROJECT/SERVICE`, if Compose has created it and it writes to a volume or a folder of its host.
+    #[doc(hidden)]
+    pub service_with_volume: Option<String>,
     /// The engine has chosen one of its ports on the host, and chooses again when its networks change.
     pub has_random_port: bool,
     /// Its host name is its name. Docker then leaves its address in its `/etc/hosts` when it is disconnected.

@@ -172,6 +172,10 @@ crate::codes! {
     port_serves_nobody(port: Text, service: Text, network: Text, cause: Phrase) in "service":
         "port {port} of service {service} in network {network} serves nobody: {cause}",
         tell("repair the container, or correct the target of the port or the check");
+    service_not_ready(service: Word, network: Word, cause: Phrase) in "service":
+        "service {service} of network {network} has running containers, but none is ready: {cause}",
+        tell("repair the container, or correct its check; one that is no server needs no service"),
+        run("networkdb service inspect --network {network} {service}").when("to see all its containers");
     port_shared(service: Text, port: Text, address: Ip) in "note":
         "another program of this host has port {port} at {address}, so service {service} does not",
         tell("clients have to use another address");
@@ -241,6 +245,10 @@ crate::codes! {
     engine_gateway_overlaps(network: Text, subnet: Net, theirs: Net, other: Word, engine: Word) in "definition" after 1:
         "containers cannot start in network {network}: its subnet {subnet} overlaps {theirs} of {other}",
         tell("stop the containers in {other}").when("so that it returns with another subnet").run("{engine} network rm {other}");
+    bridge_overlaps(other: Word, engine: Word, theirs: Net, network: Text, subnet: Net) in "note":
+        "network {other} of {engine} has the subnet {theirs}, which overlaps {subnet} of network {network}, so no container can be in both",
+        tell("give it another subnet, and keep {subnet} out of the address pools of {engine}").when("if a container needs both"),
+        REMOVE_OTHER;
     engine_network_not_encrypted(network: Text, engine: Word, ours: Word) in "definition" after 1:
         "network {network} is encrypted in {engine}, but not in the cluster", run("networkdb network update {ours} --encrypted").on(ANY);
     engine_network_differs(network: Text, setting: Phrase, engine: Word) in "definition" after 1:
@@ -278,6 +286,8 @@ crate::codes! {
         "container {container} does not reach the outside and publishes no ports: {engine} uses the gateway of the internal network {network}",
         run("{engine} network connect bridge {target}"),
         tell("upgrade to Docker 25").when("so that it does not happen again");
+    container_lost_namespace(container: Text, owner: Text, engine: Word, target: Word) in "endpoint" after 1:
+        "container {container} has no network: it shared that of {owner}, which has started again", RESTART;
     gateway_without_ipv6(network: Text, gateway: Word, engine: Word) in "note":
         "containers of {engine} in network {network} do not reach the outside over IPv6, because {gateway} has only IPv4",
         tell("set accept_ra to 2").when("if this host has its route from router advertisements"),
@@ -289,7 +299,8 @@ crate::codes! {
     container_not_started(container: Text, error: Text, engine: Word, target: Word) in "endpoint" after 1:
         "container {container} has a restart policy, but does not start: {error}",
         RETRIED,
-        run("{engine} rm {target}").when("if it is no longer needed");
+        run("{engine} rm {target}").when("if it is no longer needed"),
+        run("{engine} update --restart no {target}").when("if it should stay stopped");
     container_lost_network(container: Text, network: Text, error: Text) in "endpoint" after 1:
         "container {container} has lost network {network}: {error}",
         tell("create the container again"),

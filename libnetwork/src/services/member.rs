@@ -30,6 +30,9 @@ pub(crate) struct Member {
     /// CNI has made the endpoint, but the labels are those of an engine's containers in its namespace, and end with them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_of_group: bool,
+    /// It is a task of swarm without labels. Each task gets a service, so this one need not be a server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_implicit: bool,
 }
 
 /// Settings in the labels of a container.
@@ -58,6 +61,7 @@ impl Member {
             is_ready,
             labels,
             is_of_group: false,
+            is_implicit: false,
         }
     }
 

@@ -8,3 +8,4 @@ pub mod docker;
 pub mod links;
 pub mod plugged;
 pub mod podman;
+mod shared;

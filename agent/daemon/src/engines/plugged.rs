@@ -23,14 +23,12 @@ use tracing::{debug, info};
 
 use super::cni;
 use super::podman::Podman;
+pub use super::shared::NO_AGENT;
 use crate::api::engines::{Engine as Status, EngineState};
 use crate::api::plugins::PluginEngine;
 
 /// Socket of the agent.
 pub const SOCKET: &str = "/run/networkdb/networkdb.sock";
-
-/// Start of the error without an agent. It shows in the state of a container that could not start.
-pub const NO_AGENT: &str = "the networkdb agent of this host does not answer";
 
 /// Directory of the notes.
 const NOTES: &str = "/run/networkdb/unplugged";
@@ -51,7 +49,7 @@ pub(crate) struct Plugged {
     reading: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// An interface that a container has lost, or has not got, while the agent did not answer.
+/// An interface that a container has lost while the agent did not answer, or that it has not got.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Note {
     pub engine: PluginEngine,
@@ -133,10 +131,12 @@ impl Plugged {
                     debug!(container, %error, "cannot remove an endpoint; trying again");
                     continue;
                 }
-                info!(
-                    engine = engine.name(),
-                    container, "container has left while the agent was down"
-                );
+                if !note.is_refused {
+                    info!(
+                        engine = engine.name(),
+                        container, "container has left while the agent was down"
+                    );
+                }
             }
             // If it stays, the next look repeats this.
             drop(fs::remove_file(file));

@@ -38,6 +38,10 @@ const ASK_OTHER: Advice = run("networkdb status")
     .on("{host}")
     .unless("command");
 
+const SHOW_RULES: Advice = run("nft list ruleset | grep -E 'table|chain|drop|reject'")
+    .when("to see the rules of this host that the agent may not understand")
+    .unless("command");
+
 const AWAIT_SHIM: Advice = tell("wait, because the agent starts another one").unless("stuck");
 const READ_SHIM_LOG: Advice = run("{log}").when("if this lasts").unless("stuck");
 const KILL_SHIM: Advice = run("{kill}")
@@ -52,6 +56,8 @@ const DELETE_UNUSED: Advice = DELETE.when("when it is no longer used");
 const RAISE: Advice =
     run("sysctl -w {setting} && echo {setting} >>/etc/sysctl.d/90-networkdb.conf")
         .when("outside of any container");
+const RESTART_DOCKER: Advice = run("systemctl restart docker")
+    .when("to restore the rules of Docker, which stops its containers unless it has live-restore");
 const SHOW_LOAD: Advice = run("top -b -n 1 | head -n 15; nstat -asz 'Udp*Errors'")
     .when("to see the load and the lost packets");
 
@@ -127,7 +133,8 @@ libnetwork::codes! {
         "{host} at {address} answers over {open} but not over {closed}: {closed} port {port} is blocked between it and this host",
         GIVEN.only("command"),
         OPEN,
-        ASK_OTHER;
+        ASK_OTHER,
+        SHOW_RULES;
     member_unreachable(host: Id, address: Ip, port: Number) in "port" after 5 unless starved:
         "{host} at {address} is up, but this host gets no answer from it over UDP or TCP port {port}",
         tell("correct the routes and firewalls between the two hosts"),
@@ -148,7 +155,7 @@ libnetwork::codes! {
         CALL_THIS,
         CALL_SERVER,
         run("networkdb node rm {address}").when("only if it will not return").on(ANY),
-        run("ping -c 3 {address}").when("to check the network");
+        run("ip -br address; ping -c 3 {address}").when("to check the network");
     host_displaced(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} is down: another host answers at its address, {address}{since}",
         LEAVE_OWN.on("{host}"),
         INVITE.when("after that, or if it was rebuilt"),
@@ -213,9 +220,11 @@ libnetwork::codes! {
         "this host runs late (score {score} of 8): its timers are delayed, as when it gets too little CPU time",
         tell("give the agent more CPU time: lower the load, or raise the limit of its cgroup"),
         run("top -b -n 1 | head -n 15").when("to see the load");
-    state_not_stored(error: Text) in "disk": "the state of this host is not stored: {error}",
-        tell("make room"),
-        run("df -h").when("to see which disk is full");
+    state_not_stored(error: Text, dir: Word, is_full: Flag) in "disk": "the state of this host is not stored: {error}",
+        tell("make room, or delete files if no inodes are left").only("is_full"),
+        run("df -h {dir}; df -i {dir}").when("to see which of the two has run out").only("is_full"),
+        tell("let the agent write there again").unless("is_full"),
+        run("findmnt -T {dir}; ls -la {dir}; dmesg | tail").when("to see the mount, the owners and errors of the disk").unless("is_full");
     settings_invalid(error: Text, file: Word) in "disk" after 2:
         "the agent of this host would not start again, because its settings are invalid: {error}",
         tell("correct the file").run("networkdb config check --config {file}");
@@ -231,6 +240,12 @@ libnetwork::codes! {
         "{file} was missing, so this host has a new identity: it has kept the networks and services, but lost its own entries and the containers of run, attach and CNI",
         tell("connect those containers again"),
         RESTART_AGENT.when("to end this finding");
+    socket_missing(file: Word) in "disk" after 10:
+        "{file} was removed, so Podman and CNI start no containers, and commands change nothing",
+        run("systemctl restart networkdb"),
+        tell("end the agent, and start it again").when("without systemd");
+    podman_plugin_missing() in "disk" after 10:
+        "Podman starts no containers in networks of the cluster, because its plugin networkdb was removed", run("networkdb up");
     memory_nearly_full(used: Number, limit: Number) in "memory":
         "the tables use {used} MiB of {limit} MiB (--memory-max); at the limit writes are refused",
         tell("delete entries"),
@@ -345,7 +360,8 @@ libnetwork::codes! {
         "network {network}: the containers of {host} cannot be reached: UDP port {port} is blocked between it and this host, or its probes are off",
         GIVEN.only("command"),
         OPEN,
-        ASK_OTHER;
+        ASK_OTHER,
+        SHOW_RULES;
     tunnel_port_differs(host: Phrase, port: Number, usual: Number) in "tunnel":
         "host {host} has the VXLAN port {port} and the cluster {usual}, so their containers do not reach each other",
         run("networkdb up --data-path-port {usual}").on("that host");
@@ -372,7 +388,8 @@ libnetwork::codes! {
         "network {network}: the containers of {host} cannot be reached: {observed}: {ports}, or it cannot encrypt",
         GIVEN.only("command"),
         OPEN,
-        ASK_OTHER;
+        ASK_OTHER,
+        SHOW_RULES;
     mtu_differs(network: Id, mtu: Number, other: Number, host: Phrase, action: Words, command: Command) in "mtu" after 2:
         "network {network}: the MTU is {mtu} on this host and {other} on {host}", GIVEN;
     large_packets_lost(network: Id, mtu: Number, host: Phrase, passes: Number, action: Words, command: Command) in "mtu" after 2 unless starved:
@@ -408,6 +425,40 @@ libnetwork::codes! {
     nft_missing(error: Phrase, installer: Word) in "kernel" after 2:
         "this host cannot {error}", run("{installer} install -y nftables");
 
+    // The ways of containers through this host. An outcome says which container does not work.
+    way_closed(outcome: Phrase, link: Word, engine: Word, container: Word) in "kernel" after 10:
+        "{outcome}: its test packet does not arrive through {link}, and the cause is not known",
+        run("ip -d link show {link}; tc filter show dev {link} ingress; nft list ruleset bridge; nft list ruleset netdev").when("to see the interface and its filters"),
+        run("sysctl -a 2>/dev/null | grep -F -e .all. -e .{link}.").when("to see its settings"),
+        run("{engine} restart {container}").when("if the container has changed its addresses or its interface").only("engine");
+    way_disconnected(outcome: Phrase, port: Word, engine: Word, container: Word) in "kernel" after 10:
+        "{outcome}: it has no default route through a bridge of this host",
+        run("{engine} restart {container}").only("engine"),
+        tell("restart {engine} itself").when("if that fails because its bridge was removed").only("engine"),
+        tell("connect the container again").unless("engine"),
+        tell("keep other programs from changing {port}").when("if it happens again").only("port");
+    way_link_down(outcome: Phrase, link: Word) in "kernel" after 10:
+        "{outcome}: the interface {link} is down", run("ip link set {link} up");
+    way_without_address(outcome: Phrase, link: Word, gateway: Net) in "kernel" after 10:
+        "{outcome}: the interface {link} lacks the address {gateway}", run("ip address add {gateway} dev {link}");
+    way_not_forwarded(outcome: Phrase, setting: Word) in "kernel" after 10:
+        "{outcome}: forwarding was turned off with {setting}",
+        run("sysctl -w {setting}=1"),
+        run("grep -rs forward /etc/sysctl.conf /etc/sysctl.d /usr/lib/sysctl.d").when("to find the file that will turn it off again");
+    way_without_route(outcome: Phrase, to: Ip, from: Ip, link: Word, reason: Phrase, version: Number) in "kernel" after 10:
+        "{outcome}: this host has no usable route for packets from {from} to {to} that arrive at {link}: {reason}",
+        run("ip -{version} rule; ip -{version} route show table all").when("to find the rule or the route that catches them"),
+        run("sysctl -a 2>/dev/null | grep -F -e .all. -e .{link}.").when("if there is none, to see settings such as rp_filter");
+    way_filtered(outcome: Phrase, rule: Words, chain: Word, link: Word, listing: Command, is_of_docker: Flag) in "kernel" after 10:
+        "{outcome}: {rule} of the chain {chain} drops all such packets of {link}",
+        run("{listing}").when("to see the chain"),
+        RESTART_DOCKER.only("is_of_docker"),
+        tell("accept these packets before it, or make the network internal if its containers should stay inside").unless("is_of_docker");
+    way_not_translated(outcome: Phrase, what: Words) in "kernel" after 10:
+        "{outcome}: Docker's rule that translates {what} is missing, or an outdated one precedes it", RESTART_DOCKER;
+    ways_untested(error: Text) in "note":
+        "this host may not notice containers without a way out, or closed ports: {error}", RETRIED;
+
     // Load balancing.
     balancer_unavailable(reason: Phrase, installer: Word) in "balancer": "services are not balanced on this host: {reason}",
         run("{installer} install -y nftables && networkdb down && networkdb up");
@@ -435,7 +486,7 @@ libnetwork::codes! {
         "{server} admits {entry}, which no container in network {network} is at the moment",
         tell("correct its label networkdb.allow").when("if that is a typing error");
     volume_on_several_hosts(service: Id, hosts: Phrase) in "note":
-        "the Compose service {service} runs on {hosts}, and each of them has its own volume",
+        "the Compose service {service} runs on {hosts}, and each of them has its own volume or folder",
         tell("if it is a database, stop all but one, and start the services that depend on it with --no-deps");
     address_untested(address: Ip) in "note":
         "no other host has reached this one at {address} yet, so it may take another address", tell("wait some seconds");

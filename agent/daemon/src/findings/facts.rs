@@ -11,6 +11,7 @@ use libnetwork::hosts::is_up;
 use libnetwork::membership::address::AddressState;
 use networkdb::internal::node::{JoinProgress, MemberState, MemberStatus, NodeStatus};
 use networkdb::{NetworkId, NodeId};
+use overlay_sync::kernel::firewall::ways::{Block, Closed};
 use overlay_sync::kernel::firewall::{Obstacle, Refused};
 use overlay_sync::kernel::wireguard;
 use overlay_sync::probe::report::Coverage;
@@ -164,6 +165,11 @@ pub struct MachineFacts {
     pub faults: Vec<Fault>,
     pub(super) firewall: FirewallFacts,
     pub(super) kernel: KernelFacts,
+    pub(super) ways: WayFacts,
+    /// The socket of this agent, if its file was removed.
+    pub(super) lost_socket: Option<PathBuf>,
+    /// Podman has containers in our networks, but does not find the plugin.
+    pub(super) lacks_podman_plugin: bool,
     pub(super) losses: Losses,
     /// The config file, if something is wrong with it.
     pub(super) settings: Option<(PathBuf, SettingsFault)>,
@@ -176,11 +182,34 @@ pub(super) struct FirewallFacts {
     pub(super) files: Files,
     /// Reasons why our own rules are missing.
     pub(super) errors: Vec<String>,
+    /// Why the rules of other programs cannot be read.
+    pub(super) unread: Option<String>,
     pub(super) lacks_nft: bool,
-    pub(super) lacks_docker_nat: bool,
     pub(super) cannot_rewrite_headers: bool,
     /// A live host whose tunnel is broken, and what the filter has dropped.
     pub(super) refused: Option<(IpAddr, Refused)>,
+}
+
+/// Facts about the ways of containers through this host.
+#[derive(Clone, Debug, Default)]
+pub(super) struct WayFacts {
+    pub(super) closed: Vec<ClosedWay>,
+    /// Docker is set to write rules for its bridges.
+    pub(super) has_docker_rules: bool,
+    /// Why they were not tested.
+    pub(super) error: Option<String>,
+}
+
+/// A closed way, and the container that needs it.
+#[derive(Clone, Debug)]
+pub(super) struct ClosedWay {
+    /// Name of the container, or id of the network.
+    pub(super) name: String,
+    /// It is the way to the services of a network.
+    pub(super) is_of_network: bool,
+    /// The engine of the container; empty if it has none.
+    pub(super) engine: String,
+    pub(super) closed: Closed,
 }
 
 /// Facts about the tables of the kernel.
@@ -206,6 +235,18 @@ pub(super) enum SettingsFault {
 /// Returns true if a member is not up.
 pub(super) fn is_silent(member: &MemberStatus) -> bool {
     !is_up(member)
+}
+
+impl WayFacts {
+    /// Returns true if a way lacks only the rules that the operator has turned off in Docker. Its containers may be routed instead.
+    pub(super) fn is_deliberate(&self, way: &ClosedWay) -> bool {
+        !self.has_docker_rules && matches!(way.closed.block, Block::Masquerade | Block::Port(..))
+    }
+
+    /// Returns true if a way is closed that should be open.
+    pub(super) fn is_pending(&self) -> bool {
+        self.closed.iter().any(|it| !self.is_deliberate(it))
+    }
 }
 
 impl Facts {

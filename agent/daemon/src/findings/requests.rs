@@ -1,11 +1,13 @@
-//! The commands of remedies that send a request to this agent.
+//! The commands of remedies that change or read the tables. Only those for which `networkdb` has no command use `curl`.
 
 use diagnostic::UNRESERVED;
+use networkdb::internal::input::shell_word;
 use percent_encoding::utf8_percent_encode;
 
 /// Returns the command that deletes an entry.
 pub(super) fn delete_entry(network: &str, table: &str, key: &str) -> String {
-    delete(&["networks", network, "tables", table, "entries", key])
+    let words = [network, table, key].map(shell_word);
+    format!("networkdb table rm --force -- {}", words.join(" "))
 }
 
 /// Returns the command that deletes a resource of `/v1/`.

@@ -101,10 +101,7 @@ impl Rpc {
             wireguard: device.map(|it| it.to_string()),
             networks: networks.collect(),
             reserved,
-            with_volumes: parts
-                .docker()
-                .map(|it| it.services_with_volumes())
-                .unwrap_or_default(),
+            with_volumes: parts.services_with_volumes(),
             findings: monitor.latest().into_iter().take(FINDINGS_MAX).collect(),
             notes: monitor.notes().into_iter().take(FINDINGS_MAX).collect(),
             took: now() - start,

@@ -234,8 +234,12 @@ impl Reconciler {
         let known = shared.services.lock().clone();
         let mut services = None;
         if let Some((definitions, (known, balances))) = definitions.as_ref().zip(known.as_ref()) {
+            let members = host.endpoints.filter(|it| it.member.is_some());
             services = Some(Services {
-                census: self.counter.count((&host.db, definitions), known).await?,
+                census: self
+                    .counter
+                    .count((&host.db, definitions), known, &members)
+                    .await?,
                 held: controller.held(HOLDER),
                 attached: controller.attached(),
                 reported: definitions.own_troubles(),

@@ -29,7 +29,7 @@ pub(super) const HOLDER: &str = "services";
 /// A network is read again after this time. Its digest does not show that the records of a host have ended with its attachment.
 const READ_EVERY: Duration = Duration::from_secs(5);
 
-/// Reads the records in the networks with services of labels, or with published ports.
+/// Reads the records in the networks that the census needs.
 #[derive(Debug, Default)]
 pub(super) struct Counter {
     census: Census,
@@ -59,12 +59,14 @@ impl Counter {
         &mut self,
         (db, definitions): (&NetworkDb, &Definitions),
         known: &Known,
+        members: &[Endpoint],
     ) -> Result<&Census, Closed> {
         let networks = known
             .of_labels
             .iter()
             .chain(&known.published)
             .map(|key| &known.by_key[key].network);
+        let networks = networks.chain(members.iter().map(|it| &it.network));
         let Self { census, digests } = std::mem::take(self);
         let mut census = census.replicas;
         if !known.of_labels.is_empty() {

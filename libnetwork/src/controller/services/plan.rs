@@ -1,4 +1,4 @@
-//! Decides which services the labels of this host's containers define, when those end, and which ports serve nobody.
+//! Decides which services the labels of this host's containers define, when those end, and which services have no ready container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::services::{
     port_owners,
 };
 
-/// Time for which running containers may not answer on a published port.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Time for which running containers may not answer. A finding then follows within a minute.
+const PATIENCE: Duration = Duration::from_secs(50);
 
 /// The services of the cluster.
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub(in crate::controller) struct Known {
     spellings: BTreeMap<String, String>,
 }
 
-/// The containers of the services of labels, and of those with published ports.
+/// The containers of the services of labels, of those with published ports, and of those that this host serves.
 #[derive(Debug, Default)]
 pub(in crate::controller) struct Census {
     /// The running ones by the key of their service. A network is missing unless all are known.
@@ -227,14 +227,41 @@ pub(in crate::controller) fn plan(
         let replicas = census.of(service).unwrap_or_default();
         let mut ports = known.permanent[key].iter();
         if let Some((port, cause)) =
-            ports.find_map(|it| Some((it, obstacle(key, it, replicas, &census.troubles)?)))
+            ports.find_map(|it| Some((it, obstacle(key, Some(it), replicas, &census.troubles)?)))
         {
             let port = host_port_text(host_port(&port.config));
             let cause = codes::port_serves_nobody(port, name, &network, cause);
             plan.report(key, "", cause, PATIENCE);
         }
     }
+    report_unready(known, networks, members, census, &mut plan);
     plan
+}
+
+/// Reports the services of this host's containers that have no ready one. For those with a port, each host reports that port instead.
+fn report_unready(
+    known: &Known,
+    networks: &Networks,
+    members: &[Endpoint],
+    census: &Census,
+    plan: &mut Plan,
+) {
+    let is_asked = |it: &&Endpoint| it.member.as_ref().is_some_and(|it| !it.is_implicit);
+    let services = members
+        .iter()
+        .filter(is_asked)
+        .flat_map(|it| known.of(it))
+        .flatten();
+    for (key, service) in BTreeMap::from_iter(services.map(|it| (it.key(), it))) {
+        let replicas = census.of(service).unwrap_or_default();
+        if known.permanent.get(&key).is_none_or(Vec::is_empty)
+            && let Some(cause) = obstacle(&key, None, replicas, &census.troubles)
+        {
+            let network = network_name(networks, &service.network);
+            let cause = codes::service_not_ready(&service.name, network, cause);
+            plan.report(&key, "", cause, PATIENCE);
+        }
+    }
 }
 
 impl Plan {

@@ -37,6 +37,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         }
         super::labels::report(facts, container, plan);
         super::groups::plan(facts, container, plan);
+        super::groups::report_lost(facts, container, plan);
         report_way_out(facts, container, plan);
         for attachment in &container.attachments {
             let network = facts.snapshot.network_of(attachment);

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Action, Facts, Plan, containers};
+use super::{Action, Facts, LATE, Plan, argument, containers};
 use crate::controller::{Endpoint, Identity};
-use crate::engine::{Container, Snapshot};
-use crate::fault::Subject;
+use crate::engine::{Attachment, Container, Snapshot};
+use crate::fault::{Subject, codes};
 use crate::services::{LABEL_PREFIX, Member, read_labels};
 
 /// Start of the name of the container that only holds the namespace of a group of Nomad.
@@ -86,6 +86,28 @@ pub(super) fn plan(facts: Facts<'_>, owner: &Container, plan: &mut Plan) {
             let (key, name) = (containers::key(&endpoint.id), owner.name.clone());
             plan.add(key, Subject::Container(name), action, Duration::ZERO);
         }
+    }
+}
+
+/// Reports a container that has stayed in the old namespace of another one. Docker gives that one a new namespace at each start.
+pub(super) fn report_lost(facts: Facts<'_>, member: &Container, plan: &mut Plan) {
+    let start = |it: &'_ Container| it.details.started.trim_end_matches('Z').to_owned();
+    let has_started = |it: &Container| it.is_running && !it.details.is_entering;
+    let owner = chain(facts.snapshot, member).pop();
+    let owner =
+        owner.filter(|it| has_started(it) && has_started(member) && start(it) > start(member));
+    let is_ours = |it: &Attachment| facts.snapshot.network_of(it).is_some_and(|it| it.is_ours);
+    if let Some(owner) =
+        owner.filter(|it| !facts.snapshot.has_plugin && it.attachments.iter().any(is_ours))
+    {
+        let Container { id, name, .. } = member;
+        let cause =
+            codes::container_lost_namespace(name, &owner.name, facts.engine, argument(name, id));
+        plan.report(
+            format!("namespace/{id}"),
+            cause.of(Subject::Container(name.clone())),
+            LATE,
+        );
     }
 }
 

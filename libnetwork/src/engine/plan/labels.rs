@@ -37,7 +37,10 @@ pub(super) fn member(
         .further
         .iter_mut()
         .for_each(|(name, it)| keep_ports(name, it));
-    Some(Member::new(service, Some(labels), container.is_ready))
+    Some(Member {
+        is_implicit: container.labels.is_empty(),
+        ..Member::new(service, Some(labels), container.is_ready)
+    })
 }
 
 /// Returns the access of a container to the network of an endpoint, if that needs it or the container has labels for it.

@@ -342,7 +342,9 @@ fn find_end(socket: &mut Socket, name: &str, ips: &[IpAddr]) -> Result<Option<Li
         .iter()
         .filter(|ip| !held.iter().any(|(_, net)| net.addr() == **ip));
     let is_intact = missing.all(|ip| ip.is_ipv6() && !link.settings.has_ipv6);
-    Ok(is_intact.then_some(link))
+    let needs_link_local = link.settings.has_ipv6 && ips.iter().any(IpAddr::is_ipv6);
+    let can_resolve = !needs_link_local || addresses::has_link_local(&held);
+    Ok((is_intact && can_resolve).then_some(link))
 }
 
 /// Creates the link, or the missing parts of it. Returns true if it is new.
@@ -400,8 +402,11 @@ fn configure_end(socket: &mut Socket, name: &str, ips: &[IpAddr]) -> Result<Link
     let link = found
         .ok_or_else(|| RequestError::custom("link was removed externally while it was created"))?;
     socket.request(links::set_up(link.index, Vec::new()))?;
-    for ip in ips {
-        let add = addresses::add_address(link.index, with_prefix(*ip));
+    let lacks_link_local = ips.iter().any(IpAddr::is_ipv6)
+        && !addresses::has_link_local(&addresses::list(socket, Some(link.index))?);
+    let link_local = link.link_local_address().filter(|_| lacks_link_local);
+    for net in ips.iter().copied().map(with_prefix).chain(link_local) {
+        let add = addresses::add_address(link.index, net);
         socket.request(add.ignoring(NO_IPV6))?;
     }
     Ok(link)

@@ -35,6 +35,21 @@ pub(in crate::kernel) fn is_off(is_v6: bool) -> bool {
     forwarding(VERSIONS[usize::from(is_v6)], "all").is_some_and(|value| value == OFF)
 }
 
+/// Returns the setting that keeps the host from forwarding the packets that arrive at a link. With `is_new`, they begin a connection
+/// from a link of another program, which our table drops.
+pub(super) fn closing_setting(link: &str, is_v6: bool, is_new: bool) -> Option<String> {
+    let version = VERSIONS[usize::from(is_v6)];
+    let is_closed =
+        |link: &str| forwarding(version, link).is_some_and(|it| it == OFF || is_new && it == OURS);
+    // IPv6 has only the setting of the host, and IPv4 only those of the links.
+    match (is_v6, is_closed("all")) {
+        (true, is_closed) => is_closed.then(|| "net.ipv6.conf.all.forwarding".to_owned()),
+        (false, _) if !is_closed(link) => None,
+        (false, true) => Some("net.ipv4.ip_forward".to_owned()),
+        (false, false) => Some(format!("net/ipv4/conf/{link}/forwarding")),
+    }
+}
+
 /// Returns true if the host would lose its default route of IPv6 when another program turns forwarding on.
 #[doc(hidden)]
 #[must_use]

@@ -27,7 +27,7 @@ const LEGACY_TABLES: [&str; 2] = [
 ];
 
 /// A variant of the program `iptables`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Iptables {
     pub(super) name: &'static str,
     pub(super) is_v6: bool,
@@ -59,7 +59,7 @@ impl Iptables {
                     false,
                     chains.iter().any(|it| is_builtin(it) || it == CHAIN),
                 ),
-                (legacy, true, has_legacy_table(is_v6)),
+                (legacy, true, has_legacy_table(is_v6, "filter")),
             ];
             for (name, is_legacy, _) in variants.into_iter().filter(|(.., exists)| *exists) {
                 // The operator knows the default variant by its plain name.
@@ -84,14 +84,41 @@ impl Iptables {
 
     /// Returns true if rules exist whose changes the kernel does not report.
     pub(super) fn has_legacy_tables() -> bool {
-        has_legacy_table(false) || has_legacy_table(true)
+        has_legacy_table(false, "filter") || has_legacy_table(true, "filter")
     }
 
     /// Returns the table `filter` in the form of `iptables -S`. It is empty if `nft` has written rules that this program cannot show.
     pub(super) fn list(&self) -> Result<String, RequestError> {
-        match self.run(&["-S"]) {
+        self.list_with(&["-S"])
+    }
+
+    /// Returns the other tables that exist, by name.
+    pub(super) fn list_further(&self) -> Result<Vec<(&'static str, String)>, RequestError> {
+        let mut listed = Vec::new();
+        for table in ["raw", "mangle", "nat"] {
+            let exists = match self.is_legacy {
+                true => has_legacy_table(self.is_v6, table),
+                false => netlink::has_table(self.family(), table)?,
+            };
+            if exists {
+                listed.push((table, self.list_with(&["-t", table, "-S"])?));
+            }
+        }
+        Ok(listed)
+    }
+
+    fn list_with(&self, args: &[&str]) -> Result<String, RequestError> {
+        match self.run(args) {
             Err(error) if error.to_string().contains("incompatible") => Ok(String::new()),
             listed => listed,
+        }
+    }
+
+    fn family(&self) -> u8 {
+        if self.is_v6 {
+            netlink::IPV6
+        } else {
+            netlink::IPV4
         }
     }
 
@@ -112,20 +139,16 @@ fn is_blocked(error: &str) -> bool {
     error.contains("xtables lock") || error.contains("hangs, and was killed")
 }
 
-fn has_legacy_table(is_v6: bool) -> bool {
+fn has_legacy_table(is_v6: bool, table: &str) -> bool {
     let names = fs::read_to_string(LEGACY_TABLES[usize::from(is_v6)]);
-    names.is_ok_and(|names| names.lines().any(|name| name == "filter"))
+    names.is_ok_and(|names| names.lines().any(|name| name == table))
 }
 
 /// Accepts the packets of our links on a host with Docker. Removes our chain if there are no links or no Docker.
 pub(super) fn reconcile(own: &[OwnLink]) -> Result<(), RequestError> {
     let links: Vec<&str> = own.iter().map(|link| link.name.as_str()).collect();
     for program in Iptables::in_use()? {
-        let family = if program.is_v6 {
-            netlink::IPV6
-        } else {
-            netlink::IPV4
-        };
+        let family = program.family();
         let is_concerned = |name: &String| name == CHAIN || name == DOCKER_CHAIN && !own.is_empty();
         if !program.is_legacy && !netlink::chains(family, "filter")?.iter().any(is_concerned) {
             continue;

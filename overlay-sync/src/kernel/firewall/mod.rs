@@ -16,6 +16,7 @@
 //! | `forwarding` | the settings that forward packets, and the table `networkdb-forwarding`, which keeps the host from routing for others |
 //! | `iptables` | the one chain in a table of another program: it overrules the policy that Docker sets |
 //! | `others` | reads the rules of other programs |
+//! | `ways` | tests whether the packets of containers pass the host |
 //!
 //! Our tables only drop and translate. Packets that they accept must still pass the operator's rules. All state is in the kernel,
 //! so it works without an agent, and a later agent can take it over or remove it.
@@ -42,6 +43,8 @@ mod reconciler;
 pub(super) mod rules;
 mod source;
 mod tunnels;
+#[doc(hidden)]
+pub mod ways;
 
 #[doc(hidden)]
 pub use self::forwarding::needs_advertisements;

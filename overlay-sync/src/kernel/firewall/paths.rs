@@ -114,7 +114,9 @@ impl HostPaths {
 
 /// Returns `None` for the errors by which the kernel says that there is no route: none at all, one of the types `unreachable`,
 /// `prohibit` and `blackhole`, or no IPv6.
-fn without_route<T>(answer: Result<Option<T>, RequestError>) -> Result<Option<T>, RequestError> {
+pub(super) fn without_route<T>(
+    answer: Result<Option<T>, RequestError>,
+) -> Result<Option<T>, RequestError> {
     const NONE: [Errno; 6] = [
         Errno::NETUNREACH,
         Errno::HOSTUNREACH,

@@ -27,6 +27,7 @@ const IFA_LOCAL: u16 = 2;
 const RTM_NEWROUTE: u16 = 24;
 pub(crate) const RTM_DELROUTE: u16 = 25;
 const RTA_OIF: u16 = 4;
+const RTA_GATEWAY: u16 = 5;
 const RTA_PREFSRC: u16 = 7;
 
 /// Lists addresses with the indices of their links, optionally of one link only.
@@ -82,15 +83,42 @@ pub(crate) fn route_to(
     socket: &mut Socket,
     ip: IpAddr,
 ) -> Result<Option<(u32, Option<IpAddr>)>, RequestError> {
-    let message = RouteNetlinkMessage::GetRoute(route_query(ip));
-    socket.look_up(message, |kind, payload| {
+    Ok(find_route(socket, route_query(ip))?.map(|it| (it.link, it.source)))
+}
+
+/// The route that the kernel selects for a packet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Route {
+    pub(crate) link: u32,
+    pub(crate) source: Option<IpAddr>,
+    pub(crate) gateway: Option<IpAddr>,
+}
+
+/// Returns the answer to a [`route_query`] or a [`forwarding_query`].
+pub(crate) fn find_route(
+    socket: &mut Socket,
+    query: RouteMessage,
+) -> Result<Option<Route>, RequestError> {
+    socket.look_up(RouteNetlinkMessage::GetRoute(query), |kind, payload| {
         let attributes = payload.get(12..).filter(|_| kind == RTM_NEWROUTE)?;
         let find = |wanted| find_attribute(attributes, wanted);
-        Some((
-            parse_u32(find(RTA_OIF)?)?,
-            find(RTA_PREFSRC).and_then(parse_ip),
-        ))
+        Some(Route {
+            link: parse_u32(find(RTA_OIF)?)?,
+            source: find(RTA_PREFSRC).and_then(parse_ip),
+            gateway: find(RTA_GATEWAY).and_then(parse_ip),
+        })
     })
+}
+
+/// Returns the message of `ip route get TO from FROM iif LINK`.
+pub(crate) fn forwarding_query(to: IpAddr, from: IpAddr, link: u32) -> RouteMessage {
+    let mut message = route_query(to);
+    message.header.source_prefix_length = IpNet::from(from).prefix_len();
+    let source = RouteAttribute::Source(from.into());
+    message
+        .attributes
+        .extend([source, RouteAttribute::Iif(link)]);
+    message
 }
 
 /// Returns the message of `ip route get IP`.
@@ -127,21 +155,27 @@ pub(crate) fn parse_address(payload: &[u8]) -> Option<(u32, IpNet)> {
 }
 
 /// Returns the MTU of the interface that sends from a tunnel address. `is_translated` says that a router has the address.
+///
+/// No interface stands for the address before DHCP has answered, or behind a NAT without a default route. Containers must start
+/// then, too. So the `last` result counts, or else the largest MTU of the host, until the address is there.
 pub(crate) fn underlay_mtu(
     socket: &mut Socket,
     local: IpAddr,
     is_translated: bool,
+    last: &mut Option<u32>,
 ) -> Result<u32, RequestError> {
     if let Some(mtu) = crate::relay::assumed_mtu(local).filter(|_| is_translated) {
         return Ok(mtu);
     }
-    mtu_of(socket, local).or_else(|error| {
-        // Behind NAT and without a default route, no interface stands for the address.
-        let links = links::list_all(socket)?.into_iter();
-        let links = links.filter(|link| link.is_up && link.index != links::LOOPBACK);
-        let largest = links.map(|link| link.mtu).max();
-        largest.filter(|_| is_translated).ok_or(error)
-    })
+    match (mtu_of(socket, local), *last) {
+        (Ok(mtu), _) | (Err(_), Some(mtu)) => Ok(*last.insert(mtu)),
+        (Err(error), None) => {
+            let links = links::list_all(socket)?.into_iter();
+            let links = links.filter(|link| link.index != links::LOOPBACK);
+            let largest = links.map(|link| (link.is_up, link.mtu)).max();
+            largest.map(|(_, mtu)| mtu).ok_or(error)
+        }
+    }
 }
 
 /// Adds an address that is usable at once. Same as `ip addr replace NET dev DEV nodad`.
@@ -177,6 +211,12 @@ fn address(index: u32, net: IpNet) -> AddressMessage {
 pub(crate) fn link_local(address: &[u8]) -> Option<IpNet> {
     let own = mac::link_local(address.try_into().ok()?);
     IpNet::new(own.into(), 64).ok()
+}
+
+/// Returns true if one of the addresses of a link is link-local. Without that, it resolves no IPv6 neighbour for a forwarded packet.
+pub(crate) fn has_link_local(held: &[(u32, IpNet)]) -> bool {
+    let mut nets = held.iter().map(|(_, net)| net);
+    nets.any(|it| matches!(it, IpNet::V6(it) if it.addr().is_unicast_link_local()))
 }
 
 /// Returns the address that stands for all addresses of an IP version.

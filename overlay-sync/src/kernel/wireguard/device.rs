@@ -52,6 +52,8 @@ pub(super) struct Device {
     generic: Socket,
     /// Probes in a row that `wireguard-go` has failed.
     failures: u32,
+    /// The MTU of the interface with the tunnel address, when it last had that.
+    last_mtu: Option<u32>,
     /// The rules for relays that the namespace has; `None` if that is not known.
     rules: Option<Option<Rules>>,
 }
@@ -69,6 +71,7 @@ impl Device {
             inside,
             generic,
             failures: 0,
+            last_mtu: None,
             rules: None,
         })
     }
@@ -149,7 +152,8 @@ impl Device {
     /// Returns the MTU that the link needs.
     fn mtu(&mut self, config: &Config, is_translated: bool) -> Result<u32, RequestError> {
         let local = config.local.ip();
-        let underlay = addresses::underlay_mtu(&mut self.host, local, is_translated)?;
+        let underlay =
+            addresses::underlay_mtu(&mut self.host, local, is_translated, &mut self.last_mtu)?;
         Ok(match is_translated && is_inner(local) {
             true => inner_mtu(underlay),
             false => underlay

@@ -6,10 +6,11 @@ use std::path::Path;
 
 use bollard::models::{
     self, ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum, EndpointSettings,
-    HealthStatusEnum, RestartPolicyNameEnum,
+    HealthStatusEnum,
 };
 use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
+use libnetwork::controller::PublishedPort;
 use libnetwork::engine::{Attachment, Container, Health, Network, Settings, Task};
 use libnetwork::services::image::SWARM_SERVICE;
 use libnetwork::services::is_own_label;
@@ -17,19 +18,8 @@ use overlay_sync::kernel::firewall::Assigned;
 use serde_json::{Value, json};
 
 use super::swarm::PLUGIN;
-use super::{DRIVER, REFUSED, options, placeholders, process};
-
-/// Texts in Docker's errors that mean that a container could not start because of a driver: in refusals of this agent and of
-/// its earlier versions, and if Docker did not reach the socket. The sidecars of such a container cannot join its network.
-const REFUSALS: [&str; 6] = [
-    REFUSED,
-    // The agent has removed the endpoint during the start.
-    "failed to add interface dk",
-    "cannot join network",
-    "remote: ",
-    "plugins/networkdb.sock",
-    "plugin \"networkdb\"",
-];
+use super::{DRIVER, options, placeholders, process};
+use crate::engines::shared::{Stopped, service_with_volume};
 
 /// The bridge that Docker adds to each container whose networks have no gateway.
 const GATEWAY: &str = "docker_gwbridge";
@@ -68,6 +58,13 @@ pub(super) fn network(found: models::Network) -> Network {
         settings.options.reserved.extend(reserved);
     }
     let options: BTreeMap<String, String> = found.options.into_iter().flatten().collect();
+    let option = |name: &str| options.get(&format!("com.docker.network.bridge.{name}"));
+    let is_routed = option("enable_ip_masquerade").is_some_and(|it| !is_true(it))
+        || option("gateway_mode_ipv4").is_some_and(|it| it == "routed");
+    if found.driver.as_deref() == Some("bridge") && !is_routed && !settings.internal {
+        let usual = format!("br-{:.12}", network.id);
+        network.masquerade = Some(!process::lacks_proxy(option("name").unwrap_or(&usual)));
+    }
     network.drops_hairpins = network.is_gateway
         && options.get(ICC).is_some_and(|it| it == "false")
         && process::lacks_proxy(GATEWAY);
@@ -76,6 +73,11 @@ pub(super) fn network(found: models::Network) -> Network {
     network.is_declared = is_never_compared(&network.settings.labels);
     network.placeholder = placeholders::read(&network);
     network
+}
+
+/// Reads a flag as Go does.
+fn is_true(text: &str) -> bool {
+    ["1", "t", "true"].contains(&text.to_lowercase().as_str())
 }
 
 /// Adds a subnet to the settings of a network. A gateway at the first address is the default, and is left out.
@@ -224,15 +226,18 @@ pub(super) fn listed(found: ContainerSummary) -> Container {
 }
 
 /// Describes a container of the daemon `process`. Also returns true if it has a restart policy.
-pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Container, bool) {
+///
+/// `is_stopped` returns true if a command has ended the run that began at a time.
+pub(super) fn inspected(
+    found: ContainerInspectResponse,
+    process: &Path,
+    is_stopped: impl Fn(&str) -> bool,
+) -> (Container, bool) {
     let state = found.state.unwrap_or_default();
     let settings = found.network_settings.unwrap_or_default();
     let host = found.host_config.unwrap_or_default();
     let policy = host.restart_policy.and_then(|it| it.name);
-    let has_policy = !matches!(
-        policy,
-        None | Some(RestartPolicyNameEnum::EMPTY | RestartPolicyNameEnum::NO)
-    );
+    let policy = policy.map(|it| it.to_string()).unwrap_or_default();
     let error = state.error.unwrap_or_default();
     let mut container = Container::default();
     container.id = found.id.unwrap_or_default();
@@ -269,11 +274,27 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
     container.labels = details.labels.clone();
     container.task = task(&container.labels);
     container.labels.retain(|key, _| is_own_label(key));
-    container.is_refused =
-        has_policy && state.running != Some(true) && REFUSALS.iter().any(|it| error.contains(it));
-    let mut ports = settings.ports.iter().flatten();
-    container.has_host_ports =
-        ports.any(|(_, bound)| bound.as_ref().is_some_and(|it| !it.is_empty()));
+    let stopped = Stopped {
+        policy: &policy,
+        error: &error,
+        // Go writes the year 1 for a time that is not set.
+        has_crashed: container.details.started.as_str() > "1"
+            && !is_stopped(&container.details.started),
+    };
+    container.is_refused = state.running != Some(true) && stopped.is_refused();
+    container.host_ports = host_ports(settings.ports.into_iter().flatten());
+    let written = found
+        .mounts
+        .iter()
+        .flatten()
+        .filter(|it| it.rw == Some(true));
+    let written = written.filter(|it| {
+        it.driver
+            .as_deref()
+            .is_none_or(|it| ["", "local"].contains(&it))
+    });
+    let sources = written.filter_map(|it| it.source.as_deref());
+    container.service_with_volume = service_with_volume(&container.details.labels, sources);
     container.attachments = attachments(settings.networks.into_iter().flatten());
     if container.is_running && container.details.shares.is_none() {
         let key = settings.sandbox_key.unwrap_or_default();
@@ -281,7 +302,7 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
         let error = || format!("its network namespace {key:?} is not visible to the agent");
         container.error = container.namespace.is_none().then(error);
     }
-    (container, has_policy)
+    (container, stopped.has_policy())
 }
 
 /// Returns true if a container has `CAP_NET_ADMIN`.
@@ -306,16 +327,20 @@ fn shared(mode: Option<String>) -> Option<String> {
     Some(mode?.strip_prefix("container:")?.to_owned())
 }
 
-/// Returns `PROJECT/SERVICE` for a container of Compose that writes to a volume of its host.
-pub(super) fn service_with_volume(found: &ContainerInspectResponse) -> Option<String> {
-    let labels = found.config.as_ref()?.labels.as_ref()?;
-    let label = |name| labels.get(&format!("com.docker.compose.{name}"));
-    let mut mounts = found.mounts.iter().flatten();
-    mounts.find(|it| it.driver.as_deref() == Some("local") && it.rw == Some(true))?;
-    let name = format!("{}/{}", label("project")?, label("service")?);
-    label("oneoff")
-        .is_none_or(|it| it != "True")
-        .then_some(name)
+/// Returns the published ports in the description of a container.
+fn host_ports(
+    all: impl Iterator<Item = (String, Option<Vec<models::PortBinding>>)>,
+) -> Vec<PublishedPort> {
+    let mut ports = Vec::new();
+    for (port, bindings) in all {
+        ports.extend(bindings.into_iter().flatten().filter_map(|it| {
+            let port: PublishedPort = format!("{}:{port}", it.host_port?).parse().ok()?;
+            let host_ip = it.host_ip.as_deref().and_then(address);
+            Some(PublishedPort { host_ip, ..port })
+        }));
+    }
+    ports.sort();
+    ports
 }
 
 /// Returns the service of swarm in the labels of a container.
@@ -370,6 +395,7 @@ mod tests {
         inspected(
             serde_json::from_value(description).unwrap(),
             "/proc/self".as_ref(),
+            |started| started.starts_with("2025"),
         )
         .0
     }
@@ -391,37 +417,36 @@ mod tests {
     }
 
     #[test]
-    fn only_a_container_with_a_policy_that_a_driver_has_refused_is_started() {
-        for (policy, error, expected) in [
+    fn container_with_a_policy_is_started_if_a_driver_has_refused_it_or_it_has_crashed() {
+        let (never, once) = ("0001-01-01T00:00:00Z", "2026-01-01T00:00:00Z");
+        let stopped = "2025-01-01T00:00:00Z";
+        let of_agent = "remote: networkdb agent: no address could be requested";
+        let of_program = "exec: \"networkdb-test\": executable file not found";
+        for (policy, started, error, expected) in [
+            ("always", never, of_agent, true),
+            ("on-failure", never, "plugin \"networkdb\" not found", true),
+            ("no", once, of_agent, false),
+            ("always", never, of_program, false),
+            ("always", once, of_program, true),
+            ("on-failure", once, of_program, false),
+            ("always", stopped, of_program, false),
+            ("always", stopped, of_agent, true),
             (
                 "always",
-                "remote: networkdb agent: no address could be requested",
-                true,
-            ),
-            ("on-failure", "plugin \"networkdb\" not found", true),
-            (
-                "no",
-                "remote: networkdb agent: no address could be requested",
-                false,
-            ),
-            (
-                "always",
-                "exec: \"networkdb-test\": executable file not found",
-                false,
-            ),
-            (
-                "always",
-                "failed to add interface dk60488287c43a to sandbox: Link not found",
+                never,
+                "failed to add interface dk60488287c43a to sandbox",
                 true,
             ),
             (
                 "always",
-                "failed to add interface veth6048828 to sandbox: Link not found",
+                never,
+                "failed to add interface veth6048828 to sandbox",
                 false,
             ),
-            ("unless-stopped", "", false),
+            ("unless-stopped", once, "", false),
         ] {
-            let found = json!({"State": {"Error": error}, "HostConfig": {"RestartPolicy": {"Name": policy}}});
+            let state = json!({"Error": error, "StartedAt": started});
+            let found = json!({"State": state, "HostConfig": {"RestartPolicy": {"Name": policy}}});
             assert_eq!(container(found).is_refused, expected, "{policy}: {error}");
         }
     }

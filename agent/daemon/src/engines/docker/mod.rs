@@ -49,7 +49,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use libnetwork::cluster::Definitions;
-use libnetwork::controller::Endpoint;
+use libnetwork::controller::{Endpoint, PublishedPort};
 use libnetwork::engine::{Engine as _, Network, Reconciler, SwarmChange};
 use libnetwork::fault::codes;
 use libnetwork::services::image::ImageLabels;
@@ -57,6 +57,7 @@ use libnetwork::{Controller, Subject};
 use networkdb::internal::NetworkDb;
 use networkdb::{NetworkId, Table, WriteError};
 use overlay_sync::kernel::firewall::Firewall;
+use overlay_sync::kernel::firewall::ways::Translated;
 use overlay_sync::pace::Pace;
 use overlay_sync::shim::{Entry, Shim};
 use parking_lot::Mutex;
@@ -69,12 +70,10 @@ use self::client::Client;
 use self::ipam::Ipam;
 pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
 pub(crate) use self::probe::probe_driver;
+use super::shared::REFUSED;
 use crate::SHARED_SOCKET;
 use crate::api::engines::{Engine as Status, EngineState};
 use crate::private_file;
-
-/// Start of each refusal. It shows in the state of a container that this agent has kept from starting.
-const REFUSED: &str = "networkdb agent";
 
 /// Length of the ids in the output of Docker.
 pub(crate) const ID_MIN: usize = 12;
@@ -332,18 +331,30 @@ impl Docker {
 
     /// Returns the running services of Compose that have a volume, each with the id of a network that it is in.
     pub(crate) fn services_with_volumes(&self) -> BTreeSet<(String, String)> {
-        let endpoints = self.reconciler.endpoints();
-        let daemon = endpoints.first().and_then(|_| self.client.daemon().ok());
-        let services = daemon
-            .map(|it| it.services_with_volumes())
-            .unwrap_or_default();
-        let located = |it: &Endpoint| {
-            Some((
-                services.get(it.name.as_str())?.clone(),
-                it.network.to_string(),
-            ))
-        };
-        endpoints.iter().filter_map(located).collect()
+        self.reconciler.services_with_volumes()
+    }
+
+    /// Returns the published ports of its containers, by their namespaces.
+    pub(crate) fn host_ports(&self) -> BTreeMap<PathBuf, Vec<PublishedPort>> {
+        self.reconciler
+            .select(|it| Some((it.namespace.clone()?, it.host_ports.clone())))
+    }
+
+    /// Returns the IPv4 subnets of the bridges that should translate addresses. For IPv6, that depends on the version of Docker.
+    pub(crate) fn translated(&self) -> Vec<Translated> {
+        let networks = self.reconciler.networks().into_iter();
+        let translated = networks.filter_map(|(it, _)| {
+            Some(Translated {
+                has_proxy: it.masquerade?,
+                subnet: it.settings.pool()?,
+            })
+        });
+        translated.collect()
+    }
+
+    /// Returns false if the operator has turned the rules of Docker off.
+    pub(crate) fn writes_rules(&self) -> bool {
+        process::process().is_some_and(|it| process::writes_rules(&it))
     }
 
     pub(crate) fn health(&self, container: &str) -> Option<libnetwork::engine::Health> {

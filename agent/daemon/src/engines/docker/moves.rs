@@ -76,7 +76,7 @@ impl Docker {
         drop(self.client.remove_network(TRIAL).await);
         let mut request = describe::gateway(&[self.free_subnet(false, None).await?]);
         request["Name"] = TRIAL.into();
-        // A chain for that would hide the note about Docker's missing rules.
+        // The trial needs no such rule.
         request["Options"] = json!({"com.docker.network.bridge.enable_ip_masquerade": "false"});
         let id = self.client.create(&request).await?;
         Ok(self.client.remove_network(&id).await?)
@@ -86,12 +86,12 @@ impl Docker {
     async fn check_moved(&self, before: &Container, after: &Container) -> Result<()> {
         let (name, is_same_run) = (&after.name, before.namespace == after.namespace);
         ensure!(is_same_run, "container {name} {RESTARTED}");
-        if before.has_host_ports {
+        if !before.host_ports.is_empty() {
             // A snapshot can be late.
             let daemon = self.client.daemon()?;
             let found = daemon.api.inspect_container(&after.id, None).await?;
-            let (found, _) = describe::inspected(found, &daemon.process);
-            ensure!(found.has_host_ports, "container {name} {NO_PORTS}");
+            let (found, _) = describe::inspected(found, &daemon.process, |_| false);
+            ensure!(!found.host_ports.is_empty(), "container {name} {NO_PORTS}");
         }
         Ok(())
     }

@@ -114,7 +114,6 @@ struct Known {
     /// It can change the addresses of its interfaces.
     has_net_admin: bool,
     stop_signal: Option<String>,
-    service_with_volume: Option<String>,
     /// Time of the last reason to inspect it, and of the last change of the description.
     changed: u64,
     described: u64,
@@ -136,6 +135,14 @@ impl State {
         self.containers.iter().any(|(id, known)| {
             let is_running = known.container.as_ref().is_some_and(|it| it.is_running);
             is_running && known.described > *asked && (known.has_net_admin || listed.contains(id))
+        })
+    }
+
+    /// Returns true if a container has got a signal that ends the run which began at `started`.
+    fn is_stopped(&self, id: &str, own_signal: Option<&str>, started: &str) -> bool {
+        let mut got = self.signals.get(id).into_iter().flatten();
+        got.any(|(signal, time)| {
+            signals::stops(*signal, own_signal) && !signals::is_before(*time, started)
         })
     }
 
@@ -289,16 +296,6 @@ impl Observer {
         }
     }
 
-    /// Returns the services of Compose that have a volume, by the names of their containers.
-    pub(super) fn services_with_volumes(&self) -> BTreeMap<String, String> {
-        let named = |it: &Known| {
-            let service = it.service_with_volume.clone()?;
-            Some((it.container.as_ref()?.name.clone(), service))
-        };
-        let state = self.state.lock();
-        state.containers.values().filter_map(named).collect()
-    }
-
     /// Lists the networks again for the next snapshot.
     pub(super) fn networks_changed(&self) {
         let mut state = self.state.lock();
@@ -329,7 +326,6 @@ impl Observer {
             let config = found.as_ref().ok().and_then(|it| it.config.as_ref());
             let stop_signal = config.and_then(|it| it.stop_signal.clone());
             let has_net_admin = found.as_ref().is_ok_and(describe::has_net_admin);
-            let with_volume = found.as_ref().ok().and_then(describe::service_with_volume);
             let described = async {
                 let mut found = found?;
                 let config = found.config.get_or_insert_default();
@@ -338,7 +334,13 @@ impl Observer {
                     [&found.image, &config.image].map(|it| it.as_deref().unwrap_or_default());
                 let (claimed, inherited) = self.images.separate(&mut labels, image.into()).await?;
                 config.labels = Some(labels.into_iter().collect());
-                let (mut container, has_policy) = describe::inspected(found, &self.process);
+                let is_stopped = |started: &str| {
+                    self.state
+                        .lock()
+                        .is_stopped(&id, stop_signal.as_deref(), started)
+                };
+                let (mut container, has_policy) =
+                    describe::inspected(found, &self.process, is_stopped);
                 container.inherited.extend(inherited);
                 container.claimed = Some(claimed);
                 Ok((container, has_policy))
@@ -353,7 +355,6 @@ impl Observer {
                     (known.container, known.has_policy) = (Some(container), has_policy);
                     known.has_net_admin = has_net_admin;
                     known.stop_signal = stop_signal;
-                    known.service_with_volume = with_volume;
                 }
                 Err(Error::DockerResponseServerError {
                     status_code: 404, ..
@@ -448,11 +449,7 @@ impl Observer {
         snapshot.perhaps_pruned = state.removed_by(Remover::Unknown);
         let containers = state.containers.iter().filter_map(|(id, known)| {
             let mut container = known.container.clone()?;
-            let mut got = state.signals.get(id).into_iter().flatten();
-            let (own, started) = (known.stop_signal.as_deref(), &container.details.started);
-            if got.any(|(signal, time)| {
-                signals::stops(*signal, own) && !signals::is_before(*time, started)
-            }) {
+            if state.is_stopped(id, known.stop_signal.as_deref(), &container.details.started) {
                 let health = if state.signalled_in_pause.contains(id) {
                     Health::Paused
                 } else {

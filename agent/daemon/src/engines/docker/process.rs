@@ -66,3 +66,17 @@ pub(super) fn lacks_proxy(bridge: &str) -> bool {
     let mut modes = modes.peekable();
     modes.peek().is_some() && modes.all(|it| it.trim() == "1")
 }
+
+/// Returns false if a flag or the config file of a daemon turns `iptables` off, or if that is not known. Its API lacks this setting, too.
+pub(super) fn writes_rules(process: &Path) -> bool {
+    let Ok(line) = fs::read_to_string(process.join("cmdline")) else {
+        return false;
+    };
+    let words: Vec<&str> = line.split(['\0', '=']).collect();
+    let value = |flag: &str| words.windows(2).find(|it| it[0] == flag).map(|it| it[1]);
+    let file = value("--config-file").unwrap_or("/etc/docker/daemon.json");
+    let config = fs::read(process.join("root").join(file.trim_start_matches('/')));
+    let config = serde_json::from_slice::<serde_json::Value>(&config.unwrap_or_default());
+    let is_off = |it: &str| ["false", "f", "0"].contains(&it.to_lowercase().as_str());
+    !value("--iptables").is_some_and(is_off) && !config.is_ok_and(|it| it["iptables"] == false)
+}

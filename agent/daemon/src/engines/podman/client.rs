@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use super::changes::{Files, follow_events};
-use super::describe::{self, Image, Inspected, Listed};
+use super::describe::{self, Image, Inspected, Listed, Seen};
 use super::network::{DRIVER, Network};
 use super::service::{self, Info, SETTINGS, get, require, send};
 
@@ -37,6 +37,9 @@ const HINT_PACE: Pace = Pace::share(20, Duration::from_secs(3));
 
 /// Time for which the removal of a network is reported.
 const REMOVED_MAX: Duration = Duration::from_secs(30);
+
+/// Time in which Podman restarts a container by its policy.
+const RESTART_MAX: Duration = Duration::from_secs(8);
 
 /// The API of this host's Podman.
 #[derive(Debug)]
@@ -65,6 +68,8 @@ struct Reading {
     seen: BTreeMap<String, Instant>,
     /// Networks that a user has removed, by id.
     removed: BTreeMap<String, Removed>,
+    /// Time at which each container that has run was first listed as stopped, by id.
+    ended: BTreeMap<String, Instant>,
     /// Time of the last full reading.
     refreshed: Option<Instant>,
 }
@@ -288,6 +293,7 @@ impl Reading {
             self.separate_labels(container, setting).await?;
         }
         let earlier = std::mem::replace(&mut self.listed, listed);
+        self.note_ends(&earlier);
         let key = |it: &Listed| {
             (
                 it.id.clone(),
@@ -312,7 +318,7 @@ impl Reading {
         let mut unknown = BTreeMap::new();
         for listed @ Listed { id, networks, .. } in &self.listed {
             let matters = networks.iter().any(|it| shared.contains(it))
-                || !shared.is_empty() && listed.may_share();
+                || !shared.is_empty() && (listed.may_share() || listed.is_stopped_member());
             if matters && !self.inspected.contains_key(id) {
                 match get(&format!("/containers/{id}/json")).await {
                     Ok(found) => self.inspected.extend(found.map(|it| (id.clone(), it))),
@@ -330,6 +336,15 @@ impl Reading {
         // Their order varies.
         self.listed.iter_mut().for_each(|it| it.networks.sort());
         Ok((earlier != self.listed, unknown.into_values().collect()))
+    }
+
+    /// Notes the containers that have ended since an earlier list, and forgets those that run again.
+    fn note_ends(&mut self, earlier: &[Listed]) {
+        let running = earlier.iter().filter(|it| it.is_running());
+        self.ended.extend(running.map(|it| (it.id.clone(), now())));
+        let stopped = self.listed.iter().filter(|it| !it.is_running());
+        let stopped = BTreeSet::from_iter(stopped.map(|it| &it.id));
+        self.ended.retain(|id, _| stopped.contains(id));
     }
 
     /// Removes the labels of a container that have no effect, and notes those that it has from its image.
@@ -413,7 +428,16 @@ impl Engine for Client {
                 .iter()
                 .any(|it| it.id == *id && !it.is_running())
         });
-        snapshot.containers = describe::containers(&reading.listed, &reading.inspected, refused);
+        let overdue = reading
+            .ended
+            .iter()
+            .filter(|(_, at)| now() - **at >= RESTART_MAX);
+        let seen = Seen {
+            refused: refused.clone(),
+            overdue: overdue.map(|(id, _)| id.clone()).collect(),
+            reports_stops: info.is_at_least([5, 0]),
+        };
+        snapshot.containers = describe::containers(&reading.listed, &reading.inspected, &seen);
         snapshot.removed = reading.removed.keys().cloned().collect();
         // Podman does not tell a prune from `podman network rm`.
         snapshot.pruned.clone_from(&snapshot.removed);

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::network::{DRIVER, Network, PortMapping, or_default};
-use crate::engines::plugged::NO_AGENT;
+use crate::engines::shared::{Stopped, service_with_volume};
 
 /// Id of Podman's default network, whatever its name is.
 const DEFAULT_NETWORK: &str = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9";
@@ -69,6 +69,17 @@ pub(super) struct Inspected {
     created: String,
     #[serde(deserialize_with = "or_default")]
     config: Config,
+    #[serde(deserialize_with = "or_default")]
+    mounts: Vec<Mount>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Mount {
+    source: String,
+    driver: String,
+    #[serde(rename = "RW")]
+    is_writable: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -125,6 +136,17 @@ struct RestartPolicy {
     name: String,
 }
 
+/// Facts about the containers that do not run, which their descriptions lack. The sets have ids.
+#[derive(Debug, Default)]
+pub(super) struct Seen {
+    /// They have got no network.
+    pub(super) refused: BTreeSet<String>,
+    /// They have ended long enough ago for Podman to restart them.
+    pub(super) overdue: BTreeSet<String>,
+    /// This version of Podman is known to say whether a command has stopped a container.
+    pub(super) reports_stops: bool,
+}
+
 impl Listed {
     /// Returns true if it has its network namespace.
     pub(super) fn is_running(&self) -> bool {
@@ -145,6 +167,11 @@ impl Listed {
     /// Returns true if it runs, and may use the network of another container.
     pub(super) fn may_share(&self) -> bool {
         self.is_running() && self.pod.is_empty() && self.networks.is_empty()
+    }
+
+    /// Returns true if it is a member of a pod, and does not run.
+    pub(super) fn is_stopped_member(&self) -> bool {
+        self.is_member() && !self.is_running()
     }
 
     /// Returns true if it uses the namespace of a pod.
@@ -184,17 +211,22 @@ pub(super) fn network(found: &Network, known: &Networks) -> engine::Network {
     network
 }
 
-/// Describes all containers and pods. `inspected` has the details of those that matter, by id. Those in `refused` could not
-/// start without the agent.
+/// Describes all containers and pods. `inspected` has the details of those that matter, by id.
 pub(super) fn containers(
     all: &[Listed],
     inspected: &BTreeMap<String, Inspected>,
-    refused: &BTreeSet<String>,
+    seen: &Seen,
 ) -> Vec<Container> {
     let none = Inspected::default();
+    let describe = |it: &Listed| container(it, inspected.get(&it.id).unwrap_or(&none), seen);
+    // A member that must be started counts as a sidecar of its pod, without labels.
+    let members = all.iter().filter(|it| it.is_member()).map(describe);
+    let refused = members.filter(|it| it.is_refused).map(|mut it| {
+        it.labels.clear();
+        it
+    });
     let described = all.iter().filter(|it| !it.is_member()).map(|listed| {
-        let inspected = inspected.get(&listed.id).unwrap_or(&none);
-        let mut container = container(listed, inspected, refused.contains(&listed.id));
+        let mut container = describe(listed);
         if listed.is_infra {
             let members: Vec<_> = all
                 .iter()
@@ -207,16 +239,17 @@ pub(super) fn containers(
             container.is_running && matches!(container.health, None | Some(Health::Healthy));
         container
     });
-    described.collect()
+    described.chain(refused).collect()
 }
 
-fn container(listed: &Listed, inspected: &Inspected, is_refused: bool) -> Container {
+fn container(listed: &Listed, inspected: &Inspected, seen: &Seen) -> Container {
     let Inspected {
-        state,
         network_settings,
         host_config,
         created,
         config,
+        mounts,
+        ..
     } = inspected;
     let mut container = Container::default();
     container.id.clone_from(&listed.id);
@@ -256,11 +289,12 @@ fn container(listed: &Listed, inspected: &Inspected, is_refused: bool) -> Contai
         .collect();
     let ports = listed.ports.iter().flat_map(PortMapping::texts);
     container.ports = ports.filter_map(|it| it.parse().ok()).collect();
-    let has_policy = !["", "no"].contains(&host_config.restart_policy.name.as_str());
-    container.is_refused = has_policy
-        && !container.is_running
-        && !state.stopped_by_user
-        && (is_refused || state.error.contains(NO_AGENT));
+    let written = mounts
+        .iter()
+        .filter(|it| it.is_writable && ["", "local"].contains(&it.driver.as_str()));
+    container.service_with_volume =
+        service_with_volume(&listed.labels, written.map(|it| it.source.as_str()));
+    container.is_refused = is_refused(listed, inspected, seen);
     for name in &listed.networks {
         let found = network_settings
             .networks
@@ -275,6 +309,21 @@ fn container(listed: &Listed, inspected: &Inspected, is_refused: bool) -> Contai
         container.attachments.push(attachment);
     }
     container
+}
+
+/// Returns true if a container does not run although its restart policy says so.
+fn is_refused(listed: &Listed, inspected: &Inspected, seen: &Seen) -> bool {
+    let stopped = Stopped {
+        policy: &inspected.host_config.restart_policy.name,
+        error: &inspected.state.error,
+        has_crashed: seen.reports_stops && listed.started_at > 0,
+    };
+    // Podman keeps no error of a restart by the policy.
+    let is_overdue =
+        stopped.has_crashed && stopped.is_permanent() && seen.overdue.contains(&listed.id);
+    let is_noted = stopped.has_policy() && seen.refused.contains(&listed.id);
+    let is_down = !listed.is_running() && !inspected.state.stopped_by_user;
+    is_down && (stopped.is_refused() || is_overdue || is_noted)
 }
 
 /// Gives a pod the labels of its members, and the health of those that serve: the ones with labels, or else all that run.
@@ -316,10 +365,31 @@ mod tests {
         let infra = json!({"Pod": "1", "PodName": "shop", "IsInfra": true, "State": "running", "Networks": ["app"], "Labels": labels});
         let members = members.iter().map(|(state, health, labels)| json!({"Pod": "1", "State": state, "Status": health, "Labels": labels}));
         let all: Vec<Listed> = serde_json::from_value(members.chain([infra]).collect()).unwrap();
-        let [pod] = containers(&all, &BTreeMap::new(), &BTreeSet::new())
+        let [pod] = containers(&all, &BTreeMap::new(), &Seen::default())
             .try_into()
             .unwrap();
         pod
+    }
+
+    #[test]
+    fn member_that_podman_has_not_restarted_is_started_unless_a_command_has_stopped_it() {
+        for (policy, is_stopped, reports_stops, expected) in [
+            ("always", false, true, true),
+            ("always", true, true, false),
+            ("always", false, false, false),
+            ("on-failure", false, true, false),
+        ] {
+            let listed = json!([{"Id": "a", "Pod": "1", "State": "exited", "StartedAt": 1}]);
+            let all: Vec<Listed> = serde_json::from_value(listed).unwrap();
+            let inspected = json!({"a": {"State": {"StoppedByUser": is_stopped}, "HostConfig": {"RestartPolicy": {"Name": policy}}}});
+            let seen = Seen {
+                overdue: ["a".to_owned()].into(),
+                reports_stops,
+                ..Seen::default()
+            };
+            let found = containers(&all, &serde_json::from_value(inspected).unwrap(), &seen);
+            assert_eq!(found.iter().any(|it| it.is_refused), expected, "{policy}");
+        }
     }
 
     #[test]

@@ -109,7 +109,7 @@ impl Podman {
         unplugged
     }
 
-    /// Notes that a container could not start without the agent. It is started if it has a restart policy.
+    /// Notes that a container has got no network. It is started if it has a restart policy.
     pub(crate) fn note_refusal(&self, container: &str) {
         self.client.note_refusal(container);
     }
@@ -195,6 +195,19 @@ impl Podman {
     pub(crate) fn networks(&self) -> Option<Vec<libnetwork::engine::Network>> {
         let networks = Vec::from_iter(self.reconciler.networks().into_iter().map(|it| it.0));
         (!networks.is_empty()).then_some(networks)
+    }
+
+    /// Returns true if Podman has containers in our networks, but could not start them again.
+    pub(crate) fn lacks_plugin(&self) -> bool {
+        self.is_reached
+            && !service::has_plugin()
+            && service::program().is_some()
+            && !self.reconciler.endpoints().is_empty()
+    }
+
+    /// Returns the running services of Compose that have a volume, each with the id of a network that it is in.
+    pub(crate) fn services_with_volumes(&self) -> BTreeSet<(String, String)> {
+        self.reconciler.services_with_volumes()
     }
 
     pub(crate) fn health(&self, container: &str) -> Option<Health> {

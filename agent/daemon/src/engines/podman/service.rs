@@ -88,12 +88,16 @@ struct Refusal {
 impl Info {
     /// Returns true if it starts plugins of netavark, as it does from version 4.5 on.
     pub(super) fn has_plugins(&self) -> bool {
+        self.host.network_backend == "netavark" && self.is_at_least([4, 5])
+    }
+
+    pub(super) fn is_at_least(&self, version: [u32; 2]) -> bool {
         let numbers = self
             .version
             .version
             .split('.')
             .map_while(|it| it.parse::<u32>().ok());
-        self.host.network_backend == "netavark" && numbers.ge([4, 5])
+        numbers.ge(version)
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) -> Reach {
             lost_address(ip, lost.interface.as_deref().unwrap_or_default(), state)
         }
         Some(Trouble::NeedsRestart(new)) => codes::address_changed(ip, new),
-        Some(Trouble::NotStored(error)) => codes::state_not_stored(error),
+        Some(Trouble::NotStored(error)) => super::machine::not_stored(error, facts),
         Some(Trouble::Replaced(new)) => {
             let wanted = new.wanted.as_ref().map(ToString::to_string);
             let cause = codes::address_replaced(wanted.unwrap_or_default(), ip);

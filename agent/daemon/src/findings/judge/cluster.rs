@@ -361,7 +361,7 @@ pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
     }
     let is_known = matches!(facts.address.state.trouble, Some(Trouble::NotStored(_)));
     if let Some(error) = node.store_error.as_ref().filter(|_| !is_known) {
-        add("", codes::state_not_stored(error));
+        add("", super::machine::not_stored(error, facts));
     }
     let (used, limit) = (node.memory, node.memory_max);
     if used >= limit / 5 * 4 {

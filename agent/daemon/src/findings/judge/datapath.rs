@@ -6,9 +6,10 @@ use std::path::Path;
 use libnetwork::fault::Coded;
 use overlay_sync::kernel::netns;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
-use overlay_sync::reconcile::report::{ConflictReport, NetworkReport};
+use overlay_sync::reconcile::report::{ConflictReport, FaultKind, NetworkReport};
 use overlay_sync::record::{PEER_TABLE, Protocol};
 
+use super::firewall::BUSY_SECONDS;
 use super::{encryption, firewall};
 use crate::findings::codes;
 use crate::findings::facts::{DataPathFacts, Facts, is_silent};
@@ -37,7 +38,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     );
     causes.extend(encryption::device(path, firewall::installer(facts)));
     for report in &path.networks {
-        network(report, path, causes);
+        network(report, path, facts.is_full, causes);
         tunnels(report, path, facts, causes);
         records(report, causes);
     }
@@ -141,7 +142,7 @@ fn shim(path: &DataPathFacts, causes: &mut Vec<Cause>) {
     }
 }
 
-fn network(report: &NetworkReport, path: &DataPathFacts, causes: &mut Vec<Cause>) {
+fn network(report: &NetworkReport, path: &DataPathFacts, is_full: bool, causes: &mut Vec<Cause>) {
     let (id, pid) = (&report.network, path.pid);
     if let Some(reason) = &report.reason {
         // A larger MTU is refused until the containers have followed.
@@ -159,10 +160,11 @@ fn network(report: &NetworkReport, path: &DataPathFacts, causes: &mut Vec<Cause>
         add("drift", codes::changed_externally(id));
     }
     for fault in &report.faults {
-        add(
-            &fault.cause,
-            codes::not_repairable(id, &fault.cause, &fault.command),
-        );
+        let cause = codes::not_repairable(id, &fault.cause, &fault.command);
+        // After a boot, the records of the containers last until their engine has answered.
+        let may_end = fault.kind == FaultKind::NoInterface && !is_full;
+        let cause = Cause::new(format!("{id}/{}", fault.cause), cause);
+        causes.push(cause.after(if may_end { BUSY_SECONDS } else { 0 }));
     }
 }
 

@@ -16,8 +16,9 @@ use crate::findings::read::Files;
 use crate::findings::tracker::Cause;
 use crate::names::line;
 
-/// Seconds in which the agent repairs its own rules.
+/// Seconds in which the agent repairs its own rules: usually, and on a busy host, as during a boot. Only the log waits for the latter.
 const REPAIR_SECONDS: u64 = 2;
+pub(super) const BUSY_SECONDS: u64 = 15;
 
 /// Seconds in which a new host behind a NAT takes its inner address.
 const JOIN_SECONDS: u64 = 10;
@@ -65,7 +66,8 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         let cause = cause.about(own, &ports.collect::<Vec<_>>());
         let may_end = obstacles.iter().all(|it| is_optional(it));
         causes.push(cause.after(match (is_repaired, may_end) {
-            (true, _) => REPAIR_SECONDS,
+            (true, _) if facts.is_full => REPAIR_SECONDS,
+            (true, _) => BUSY_SECONDS,
             (false, true) => JOIN_SECONDS,
             (false, false) => 0,
         }));
@@ -80,14 +82,17 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     refused(facts, causes);
 }
 
-/// Returns the notes about rules that the kernel refuses, and about Docker's missing ones. The operator may route its containers instead.
+/// Returns the notes about rules that the kernel refuses, and about those that cannot be read.
 pub(super) fn notes(facts: &Facts) -> impl Iterator<Item = Coded> {
     let firewall = &facts.machine.firewall;
-    let docker = firewall.lacks_docker_nat.then(codes::docker_rules_missing);
+    let unread = firewall
+        .unread
+        .as_ref()
+        .filter(|_| facts.data_path.is_some());
     let headers = firewall
         .cannot_rewrite_headers
         .then(codes::headers_not_rewritten);
-    docker.into_iter().chain(headers)
+    unread.map(codes::ways_untested).into_iter().chain(headers)
 }
 
 /// Returns the cause for a rule that drops the packets of services because of their translated addresses.

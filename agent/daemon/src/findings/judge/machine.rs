@@ -2,6 +2,7 @@
 
 use libnetwork::fault::Coded;
 use overlay_sync::kernel::limits;
+use rustix::io::Errno;
 
 use crate::findings::codes;
 use crate::findings::facts::{Facts, KernelFacts, SettingsFault};
@@ -30,10 +31,25 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     if machine.losses.has_lost_key {
         add(codes::node_key_lost(dir.join("key").display()));
     }
+    if let Some(path) = &machine.lost_socket {
+        add(codes::socket_missing(path.display()));
+    }
+    if machine.lacks_podman_plugin {
+        add(codes::podman_plugin_missing());
+    }
     if facts.misses_lost_tables {
         add(codes::tables_lost(dir.display()));
     }
     kernel(&machine.kernel, causes);
+}
+
+/// Returns the cause for an error of the state directory. Its number selects the remedy.
+pub(super) fn not_stored(error: impl ToString, facts: &Facts) -> Coded {
+    let error = error.to_string();
+    let is_full = [Errno::NOSPC, Errno::DQUOT]
+        .iter()
+        .any(|it| error.contains(&it.to_string()));
+    codes::state_not_stored(error, facts.machine.losses.dir.display(), is_full)
 }
 
 /// Finds the tables of the kernel that are full.

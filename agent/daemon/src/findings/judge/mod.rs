@@ -8,6 +8,7 @@ mod firewall;
 mod machine;
 mod remedy;
 mod services;
+mod ways;
 
 use libnetwork::fault::Coded;
 
@@ -29,6 +30,7 @@ pub(super) struct Verdict {
 pub(super) fn judge(facts: &Facts) -> Verdict {
     let mut causes = of_cluster(facts);
     machine::causes(facts, &mut causes);
+    ways::causes(facts, &mut causes);
     let new = || Cause::new("new", codes::only_new_members());
     causes.extend(facts.has_only_new_members.then(new));
     explain_by_starvation(facts, &mut causes);
@@ -38,6 +40,7 @@ pub(super) fn judge(facts: &Facts) -> Verdict {
     let notes = faults.filter(|it| it.code.is_note()).cloned();
     let notes = notes
         .chain(datapath::notes(facts))
+        .chain(ways::notes(facts))
         .chain(firewall::notes(facts))
         .chain(address::note(facts))
         .chain(noted.map(|it| it.coded))

@@ -65,7 +65,6 @@ pub(crate) struct Inspector {
     read: (Option<u32>, Vec<Ports>),
     due: Option<Instant>,
     running: Option<(Instant, JoinHandle<Result<Reading, KernelError>>)>,
-    has_failed: bool,
     refused_due: Option<Instant>,
 }
 
@@ -147,6 +146,11 @@ impl Inspector {
         self.facts.clone()
     }
 
+    /// Returns the rules of the last reading, `None` if it has failed.
+    pub(super) fn rules(&self) -> Option<Arc<OtherRules>> {
+        self.rules.clone()
+    }
+
     fn start(&mut self, ports: Vec<Ports>, is_full: bool) {
         if self.running.is_some() || !is_full && self.due.is_some_and(|due| now() < due) {
             return;
@@ -157,7 +161,7 @@ impl Inspector {
             return;
         }
         self.read = (generation, ports.clone());
-        let known = self.rules.take();
+        let known = self.rules.clone();
         let task = spawn_blocking(move || {
             let known = known.filter(|it| is_same || it.is_current());
             let rules = known.map_or_else(|| OtherRules::read().map(Arc::new), Ok)?;
@@ -183,16 +187,16 @@ impl Inspector {
         self.running = None;
         match tasks::joined(done).await {
             Ok((rules, obstacles, files)) => {
-                self.facts.lacks_docker_nat = rules.lacks_docker_nat();
-                (self.rules, self.has_failed) = (Some(rules), false);
+                (self.rules, self.facts.unread) = (Some(rules), None);
                 (self.facts.obstacles, self.facts.files) = (obstacles, files);
             }
-            Err(error) if !self.has_failed => {
-                warn!(%error, "cannot check the firewall of this host");
-                self.has_failed = true;
+            Err(error) => {
+                self.rules = None;
                 self.facts.obstacles.clear();
+                if self.facts.unread.replace(error.to_string()).is_none() {
+                    warn!(%error, "cannot check the firewall of this host");
+                }
             }
-            Err(_) => {}
         }
         let is_well = self.facts.obstacles.iter().all(|it| !it.is_certain);
         let unreported = (is_well && self.read.0.is_none()).then(|| now() + PERIOD);

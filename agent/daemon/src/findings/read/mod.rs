@@ -17,6 +17,7 @@ mod saved;
 mod silence;
 mod system;
 mod tcp;
+mod ways;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use async_trait::async_trait;
 
-use super::{ConfigFile, Losses, Machine, datapath, firewall, limits};
+use super::{ConfigFile, Losses, Machine, datapath, firewall, limits, ways};
 use crate::directory;
-use crate::findings::facts::{DataPathFacts, Facts, KernelFacts, MachineFacts};
+use crate::findings::facts::{DataPathFacts, Facts, KernelFacts, MachineFacts, WayFacts};
 use crate::parts::Parts;
 use crate::process::heap::Heap;
 
@@ -19,6 +19,7 @@ pub(crate) struct System {
     data_path: datapath::Inspector,
     firewall: firewall::Inspector,
     limits: limits::Inspector,
+    ways: ways::Inspector,
     heap: Heap,
 }
 
@@ -31,6 +32,7 @@ impl System {
             data_path: datapath::Inspector::default(),
             firewall: firewall::Inspector::default(),
             limits: limits::Inspector::default(),
+            ways: ways::Inspector::default(),
             heap: Heap::default(),
         }
     }
@@ -52,10 +54,26 @@ impl Machine for System {
                 .firewall
                 .read(self.parts.data_path.as_ref(), facts)
                 .await,
+            ways: match &self.parts.data_path {
+                Some(source) => {
+                    let place = (&self.parts, source.dir.clone());
+                    self.ways.read(place, self.firewall.rules(), facts).await
+                }
+                None => WayFacts::default(),
+            },
             settings: match &mut self.config {
                 Some(config) => config.read().await,
                 None => None,
             },
+            lost_socket: self
+                .parts
+                .socket
+                .clone()
+                .filter(|it| matches!(it.try_exists(), Ok(false))),
+            lacks_podman_plugin: self
+                .parts
+                .plugged()
+                .is_ok_and(|it| it.podman.lacks_plugin()),
             faults: self.parts.faults(),
             losses: self.losses.clone(),
             kernel: match &self.parts.data_path {

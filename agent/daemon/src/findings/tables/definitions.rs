@@ -7,7 +7,7 @@ use libnetwork::cluster::leases::Disconnected;
 use libnetwork::definitions::Conflict;
 use libnetwork::hosts::UpgradeNeeded;
 use libnetwork::{NetworkDefinition, Networks, ServiceDefinition};
-use networkdb::internal::input::has_secret;
+use networkdb::internal::input::{has_secret, shell_word};
 
 use super::records::{Records, address};
 use crate::findings::codes;
@@ -18,7 +18,7 @@ use crate::names::shown;
 /// Finds networks that were defined in two parts of the cluster while these could not reach each other.
 pub(in crate::findings) fn conflicts(networks: &Networks, causes: &mut Vec<Cause>) {
     for (id, conflict) in networks.conflicts() {
-        let request = delete(&["definitions", "networks", id.as_str()]);
+        let request = format!("networkdb network rm {}", shell_word(id.as_str()));
         let cause = match &conflict {
             Conflict::Name { name, id: first } => {
                 codes::network_name_shared(name, first, &id, request)
@@ -40,7 +40,11 @@ pub(in crate::findings) fn orphans(
         |service: &&ServiceDefinition| networks.find(service.network.as_str()).is_none();
     for service in services.iter().filter(is_orphan) {
         let (network, name) = (service.network.as_str(), service.name.as_str());
-        let request = delete(&["definitions", "services", network, name]);
+        let request = format!(
+            "networkdb service rm --network {} {}",
+            shell_word(network),
+            shell_word(name)
+        );
         let cause = codes::service_without_network(name, network, request);
         causes.push(Cause::new(format!("{network}/{name}"), cause));
     }

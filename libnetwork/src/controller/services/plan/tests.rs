@@ -230,3 +230,23 @@ fn ports_move_while_the_containers_of_the_former_network_still_serve() {
         "another application with these names"
     );
 }
+
+#[test]
+fn service_without_ports_is_a_fault_if_none_of_its_containers_is_ready() {
+    let known = Known::new(vec![service("web", "", true)]);
+    for (ready, is_implicit, expected) in [
+        ([false, true], false, None),
+        ([false, false], false, Some("service-not-ready")),
+        ([false, false], true, None),
+    ] {
+        let (mut census, mut own) = (census(Some(&["", ""])), member(""));
+        let replicas = census.replicas.values_mut().flat_map(|it| it.values_mut());
+        for (replica, is_ready) in replicas.flatten().zip(ready) {
+            replica.is_ready = is_ready;
+        }
+        own.member.as_mut().unwrap().is_implicit = is_implicit;
+        let faults = plan(&known, &Networks::default(), &[own], &census).faults;
+        let code = faults.values().map(|it| it.0.code()).next();
+        assert_eq!(code.as_deref(), expected, "{ready:?}");
+    }
+}

@@ -1,5 +1,7 @@
 //! Parses the output of `iptables -S`. `nft` does not show the options of its extensions.
 
+use std::net::{IpAddr, SocketAddr};
+
 use super::ruleset::{Chain, Chains, Field, Hook, Match, Rule, Value, Verdict};
 
 /// Extensions whose options are all compared one by one.
@@ -26,8 +28,11 @@ pub(super) fn parse(text: &str) -> Chains {
                         "INPUT" => Some(Hook::Input),
                         "FORWARD" => Some(Hook::Forward),
                         "OUTPUT" => Some(Hook::Output),
+                        "PREROUTING" => Some(Hook::Prerouting),
+                        "POSTROUTING" => Some(Hook::Postrouting),
                         _ => None,
                     },
+                    is_nat: false,
                     has_drop_policy: policy == ["DROP"],
                     rules: Vec::new(),
                 };
@@ -71,7 +76,8 @@ fn parse_rule(mut options: &[&str], chains: &Chains) -> Rule {
                 continue;
             }
             "-j" | "-g" => {
-                rule.verdict = parse_target(option, argument, chains);
+                let translated = parse_destination(options).map(Verdict::Translate);
+                rule.verdict = translated.unwrap_or_else(|| parse_target(option, argument, chains));
                 break;
             }
             "-m" if PLAIN.contains(&argument) => continue,
@@ -119,10 +125,18 @@ fn parse_values(field: Field, text: &str) -> Vec<Value> {
     }
 }
 
+/// Parses the options of the target `DNAT`, if they have a single address and port.
+fn parse_destination(options: &[&str]) -> Option<IpAddr> {
+    let to = options.strip_prefix(&["--to-destination"])?.first()?;
+    to.parse().ok().map(|it: SocketAddr| it.ip())
+}
+
 fn parse_target(option: &str, target: &str, chains: &Chains) -> Verdict {
     match target {
         // A program decides about packets in a queue.
         "ACCEPT" | "NFQUEUE" | "QUEUE" => Verdict::Accept,
+        "MASQUERADE" | "SNAT" | "DNAT" | "REDIRECT" | "NETMAP" | "TPROXY" => Verdict::Accept,
+        "TTL" | "HL" => Verdict::SetHopLimit,
         "DROP" | "REJECT" => Verdict::Drop,
         "RETURN" => Verdict::Return,
         _ if !chains.0.contains_key(target) => Verdict::Continue,

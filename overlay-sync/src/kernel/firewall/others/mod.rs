@@ -4,6 +4,7 @@
 
 mod iptables;
 mod nftables;
+mod passage;
 mod ruleset;
 #[cfg(test)]
 mod tests;
@@ -15,9 +16,10 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use rustix::io::Errno;
 
+pub use self::passage::Dropping;
+pub(super) use self::passage::Passage;
 pub use self::ruleset::Hook;
 use self::ruleset::{Chains, Packet, Value};
-use super::docker;
 use super::host::{OUTSIDE, OwnLink, own_links};
 use super::iptables::Iptables;
 use crate::kernel::KernelError;
@@ -43,7 +45,8 @@ pub struct OtherRules {
     listings: BTreeMap<&'static str, String>,
     /// Our links that forward packets.
     links: Vec<OwnLink>,
-    lacks_docker_nat: bool,
+    /// The tables of iptables other than `filter`, each with its name.
+    further: Vec<(&'static str, Iptables, Chains)>,
     /// The port of VXLAN, if our rules exclude it from connection tracking.
     untracked: Option<u16>,
     /// The changes since the rules were read, if the kernel reports them, and the sets whose elements were read with them.
@@ -116,11 +119,6 @@ impl OtherRules {
             let mut chains = objects.iter().filter_map(|it| it["chain"]["name"].as_str());
             all.untracked =
                 chains.find_map(|it| it.strip_prefix("tunnels-prerouting-")?.parse().ok());
-            all.lacks_docker_nat = objects
-                .iter()
-                .any(|it| it["table"]["name"] == docker::TABLE)
-                && !nftables::translates_sources(&objects)
-                && !Iptables::has_legacy_tables();
             for program in Iptables::in_use()? {
                 let listing = program.list()?;
                 let chains = iptables::parse(&listing);
@@ -131,6 +129,18 @@ impl OtherRules {
                     same.0.retain(|name, _| !chains.0.contains_key(name));
                 }
                 all.add(Owner::Iptables(program.name), Some(program.is_v6), chains);
+                for (table, listing) in program.list_further()? {
+                    let mut chains = iptables::parse(&listing);
+                    chains
+                        .0
+                        .values_mut()
+                        .for_each(|it| it.is_nat = table == "nat");
+                    // This listing has the addresses to which the rules translate.
+                    if table == "nat" && !program.is_legacy && !chains.0.is_empty() {
+                        tables.remove(&(family.to_owned(), table.to_owned()));
+                    }
+                    all.further.push((table, program.clone(), chains));
+                }
             }
             all.add_tables(tables);
             Ok(all)
@@ -147,13 +157,6 @@ impl OtherRules {
             .as_ref()
             .filter(|_| !Iptables::has_legacy_tables());
         changes.is_some_and(|(changes, read)| changes.only_of_sets(|it| !read.contains(it)))
-    }
-
-    /// Returns true if our containers use `docker_gwbridge`, and no other program has a chain that could give them the address of the host.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn lacks_docker_nat(&self) -> bool {
-        self.lacks_docker_nat
     }
 
     /// Returns the rule of an obstacle as iptables prints it.
@@ -246,12 +249,7 @@ impl OtherRules {
             for (dropper, is_certain) in chains.droppers(packet) {
                 let is_intended = intended.iter().flatten().any(|(it, _)| *it == dropper);
                 // A rule that selects forwarded packets is the operator's decision about the containers.
-                // So is `StrictForwardPorts` of firewalld. But its version 2.3 selects the default of each zone by interface.
-                let is_default = match dropper.chain.as_str() {
-                    "filter_FORWARD_dnat" => false,
-                    "filter_FORWARD_POLICIES" => true,
-                    _ => dropper.is_default,
-                };
+                let is_default = dropper.is_default_of_firewall();
                 if !is_intended && (packet.hook != Hook::Forward || is_default || is_translated) {
                     found.push(Obstacle {
                         owner: owner.of_chain(chains, &dropper.chain, dropper.rule.is_none()),
@@ -365,6 +363,7 @@ impl Routes {
                     is_v6,
                     source: peer,
                     destination: here,
+                    subnet: None,
                     protocol: *protocol,
                     port: Some(*port),
                     from_link: link.clone(),
@@ -396,6 +395,7 @@ impl Routes {
                 is_v6,
                 source: None,
                 destination: Some(uplink.inner(is_v6)),
+                subnet: None,
                 protocol: Protocol::Tcp,
                 port: None,
                 from_link: self.link_to(OUTSIDE[usize::from(is_v6)]),
@@ -434,6 +434,7 @@ impl Routes {
                 is_v6,
                 source: net.hosts().find(|ip| *ip > net.addr()),
                 destination: None,
+                subnet: None,
                 protocol: Protocol::Tcp,
                 port: Some(WEB),
                 from_link: Some(link.name.clone()),

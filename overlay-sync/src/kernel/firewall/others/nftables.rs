@@ -96,10 +96,13 @@ pub(super) fn parse(objects: &[Json]) -> BTreeMap<TableId, Chains> {
             ("filter", "input") => Some(Hook::Input),
             ("filter", "forward") => Some(Hook::Forward),
             ("filter", "output") => Some(Hook::Output),
+            (_, "prerouting") => Some(Hook::Prerouting),
+            (_, "postrouting") => Some(Hook::Postrouting),
             _ => None,
         };
         let parsed = Chain {
             hook,
+            is_nat: chain["type"] == "nat",
             has_drop_policy: chain["policy"] == "drop",
             rules: Vec::new(),
         };
@@ -112,20 +115,15 @@ pub(super) fn parse(objects: &[Json]) -> BTreeMap<TableId, Chains> {
         let chains = tables.get_mut(&table);
         if let Some(chain) = chains.and_then(|chains| chains.0.get_mut(text(&rule["chain"]))) {
             let named = |name: &str| sets.get(&(table.clone(), name)).copied();
-            chain.rules.extend(parse_rule(list(&rule["expr"]), &named));
+            let statements = list(&rule["expr"]);
+            // Before version 1.0.6, `nft` does not name the targets of iptables, such as `MASQUERADE`.
+            let has_target = statements.last().is_some_and(|it| it.get("xt").is_some());
+            let accept = (has_target && table.1 == "nat").then(|| json!({"accept": null}));
+            let statements = [statements, accept.as_slice()].concat();
+            chain.rules.extend(parse_rule(&statements, &named));
         }
     }
     tables
-}
-
-/// Returns true if another program has a chain that can translate the sources of packets.
-pub(super) fn translates_sources(objects: &[Json]) -> bool {
-    let mut chains = objects.iter().map(|it| &it["chain"]);
-    chains.any(|it| {
-        it["type"] == "nat"
-            && it["hook"] == "postrouting"
-            && !text(&it["table"]).starts_with(TABLE_PREFIX)
-    })
 }
 
 fn text(value: &Json) -> &str {
@@ -144,21 +142,30 @@ fn elements<'a>(value: &'a Json, named: &dyn Fn(&str) -> Option<&'a [Json]>) -> 
     of_name.or(of_list).unwrap_or(std::slice::from_ref(value))
 }
 
-/// Parses a rule. One with a map of verdicts becomes a rule for each element.
+/// Parses a rule. One with a map of verdicts becomes a rule for each element, and a new hop limit is a rule of its own.
 fn parse_rule<'a>(statements: &'a [Json], named: &dyn Fn(&str) -> Option<&'a [Json]>) -> Vec<Rule> {
     let mut matches = Vec::new();
+    let mut rules = Vec::new();
     for statement in statements {
         if let Some(verdict) = parse_verdict(statement) {
-            return vec![Rule { matches, verdict }];
+            rules.push(Rule { matches, verdict });
+            break;
+        } else if ["ttl", "hoplimit"]
+            .contains(&text(&statement["mangle"]["key"]["payload"]["field"]))
+        {
+            rules.push(Rule {
+                matches: matches.clone(),
+                verdict: Verdict::SetHopLimit,
+            });
         } else if let Some(map) = statement.get("vmap") {
-            let rules = elements(&map["data"], named).iter().map(|element| {
+            rules.extend(elements(&map["data"], named).iter().map(|element| {
                 let key = parse_match(&map["key"], "==", elements(&element[0], named));
                 Rule {
                     matches: [matches.clone(), key].concat(),
                     verdict: parse_verdict(&element[1]).unwrap_or(Verdict::Accept),
                 }
-            });
-            return rules.collect();
+            }));
+            break;
         } else if let Some(one) = statement.get("match") {
             let values = elements(&one["right"], named);
             matches.extend(parse_match(&one["left"], text(&one["op"]), values));
@@ -166,7 +173,7 @@ fn parse_rule<'a>(statements: &'a [Json], named: &dyn Fn(&str) -> Option<&'a [Js
             matches.push(Match::UNKNOWN);
         }
     }
-    Vec::new()
+    rules
 }
 
 fn parse_verdict(statement: &Json) -> Option<Verdict> {
@@ -175,6 +182,10 @@ fn parse_verdict(statement: &Json) -> Option<Verdict> {
     Some(match kind.as_str() {
         // A program decides about packets in a queue.
         "accept" | "queue" => Verdict::Accept,
+        "masquerade" | "snat" | "redirect" | "tproxy" => Verdict::Accept,
+        "dnat" => text(&value["addr"])
+            .parse()
+            .map_or(Verdict::Accept, Verdict::Translate),
         "drop" | "reject" => Verdict::Drop,
         "continue" => Verdict::Continue,
         "return" => Verdict::Return,

@@ -9,6 +9,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use crate::kernel::host::link_names::is_of_engine;
+use crate::kernel::host::uplink::UPLINK_PREFIX;
 use crate::kernel::nft::sets::Set;
 
 /// Limit on nested jumps, as in the kernel (`NFT_JUMP_STACK_SIZE`), with room for `goto`.
@@ -24,6 +26,10 @@ pub enum Hook {
     Forward,
     /// Packets of this host.
     Output,
+    /// All packets that arrive.
+    Prerouting,
+    /// All packets that leave.
+    Postrouting,
 }
 
 /// The chains of one table.
@@ -34,6 +40,8 @@ pub(super) struct Chains(pub(super) BTreeMap<String, Chain>);
 pub(super) struct Chain {
     /// `None` if only rules lead to it.
     pub(super) hook: Option<Hook>,
+    /// It sees only the first packet of a connection. A rule that translates counts as one that accepts.
+    pub(super) is_nat: bool,
     pub(super) has_drop_policy: bool,
     pub(super) rules: Vec<Rule>,
 }
@@ -48,6 +56,10 @@ pub(super) struct Rule {
 pub(super) enum Verdict {
     Continue,
     Accept,
+    /// It accepts the packet with this destination.
+    Translate(IpAddr),
+    /// It continues with another hop limit.
+    SetHopLimit,
     Drop,
     Return,
     Jump(String),
@@ -97,6 +109,8 @@ pub(super) struct Packet {
     pub(super) is_v6: bool,
     pub(super) source: Option<IpAddr>,
     pub(super) destination: Option<IpAddr>,
+    /// An address in this subnet stands for any of its addresses.
+    pub(super) subnet: Option<IpNet>,
     pub(super) protocol: crate::record::Protocol,
     pub(super) port: Option<u16>,
     pub(super) from_link: Option<String>,
@@ -120,9 +134,23 @@ pub(super) struct Dropper {
 /// All that can become of a packet in a chain.
 #[derive(Clone, Debug, Default)]
 struct Outcomes {
-    is_accepted: bool,
+    /// The destinations with which it can be accepted. `None` stands for its own, and for one that is not known.
+    accepted: BTreeSet<Option<IpAddr>>,
+    has_new_hop_limit: bool,
     returns: bool,
     droppers: BTreeSet<Dropper>,
+}
+
+impl Dropper {
+    /// Returns true if it is the default of a firewall, and no decision about certain packets.
+    pub(super) fn is_default_of_firewall(&self) -> bool {
+        // `StrictForwardPorts` of firewalld is a decision. But its version 2.3 selects the default of each zone by interface.
+        match self.chain.as_str() {
+            "filter_FORWARD_dnat" => false,
+            "filter_FORWARD_POLICIES" => true,
+            _ => self.is_default,
+        }
+    }
 }
 
 impl Value {
@@ -200,7 +228,13 @@ impl Packet {
         };
         let is_address = |own: Option<IpAddr>| match value {
             Value::Addresses(first, last) => match own {
-                Some(own) => Some((*first..=*last).contains(&own)),
+                Some(own) => {
+                    let subnet = self.subnet.filter(|it| it.contains(&own));
+                    let own = subnet.unwrap_or_else(|| own.into());
+                    let has_all = *first <= own.network() && own.broadcast() <= *last;
+                    let has_none = *last < own.network() || own.broadcast() < *first;
+                    (has_all || has_none).then_some(has_all)
+                }
                 // The unknown address is that of a host in the cluster.
                 None if first.is_multicast() || first.is_loopback() => Some(false),
                 None if first.to_canonical() == IpAddr::from([127, 0, 0, 0]) => Some(false),
@@ -215,21 +249,27 @@ impl Packet {
         };
         let is_link = |own: &Option<String>| match own {
             Some(own) => is_word(own),
-            None => is_word("lo")
-                .filter(|is_loopback| *is_loopback)
-                .map(|_| false),
+            // The unknown link leads to other machines.
+            None => {
+                let is_inner = |name: &str| is_of_engine(name) || name.starts_with(UPLINK_PREFIX);
+                let is_local =
+                    is_word("lo") == Some(true) || matches!(value, Value::Word(it) if is_inner(it));
+                is_local.then_some(false)
+            }
         };
         match (field, self.hook) {
             (Field::Version, _) => is_word(if self.is_v6 { "ipv6" } else { "ipv4" }),
             (Field::Source, _) => is_address(self.source),
             (Field::Destination, _) => is_address(self.destination),
             (Field::DestinationType, Hook::Input) => is_word("local"),
-            (Field::DestinationType, Hook::Forward | Hook::Output) => is_word("unicast"),
+            // A packet for a container arrives with the address of the host, so it is the one whose source is open.
+            (Field::DestinationType, Hook::Prerouting) if self.source.is_none() => is_word("local"),
+            (Field::DestinationType, _) => is_word("unicast"),
             (Field::Protocol, _) => {
                 is_word(self.protocol.name()).or_else(|| is_number(self.protocol.number().into()))
             }
             (Field::Port, _) => is_number(self.port?.into()),
-            (Field::In, Hook::Output) | (Field::Out, Hook::Input) => Some(false),
+            (Field::In, Hook::Output) | (Field::Out, Hook::Input | Hook::Prerouting) => Some(false),
             (Field::In, _) => is_link(&self.from_link),
             (Field::Out, _) => is_link(&self.to_link),
             (Field::State, _) => {
@@ -285,8 +325,7 @@ impl Chains {
     /// Returns what drops a packet, for each chain of its hook, and true if that is certain.
     pub(super) fn droppers(&self, packet: &Packet) -> Vec<(Dropper, bool)> {
         let mut known = BTreeMap::new();
-        let hooked = self.0.iter().filter(|(_, it)| it.hook == Some(packet.hook));
-        let found = hooked.filter_map(|(name, chain)| {
+        let found = self.at_hook(packet).filter_map(|(name, chain)| {
             let mut outcomes = self.follow(name, packet, &mut known, 0);
             if outcomes.returns && chain.has_drop_policy {
                 outcomes.droppers.insert(Dropper {
@@ -296,12 +335,38 @@ impl Chains {
                     is_direct: true,
                 });
             }
-            let may_pass = outcomes.is_accepted || outcomes.returns && !chain.has_drop_policy;
+            let may_pass =
+                !outcomes.accepted.is_empty() || outcomes.returns && !chain.has_drop_policy;
             let likely = outcomes.droppers.into_iter();
             let likely = likely.max_by_key(|it| (it.is_direct, it.is_default))?;
             (likely.is_direct || !may_pass).then_some((likely, !may_pass))
         });
         found.collect()
+    }
+
+    /// Returns the destinations with which the rules for NAT can translate a packet, or exempt it from that.
+    pub(super) fn translations(&self, packet: &Packet) -> BTreeSet<Option<IpAddr>> {
+        let mut known = BTreeMap::new();
+        let chains = self.at_hook(packet).filter(|(_, it)| it.is_nat);
+        let outcomes = chains.map(|(name, _)| self.follow(name, packet, &mut known, 0));
+        outcomes.flat_map(|it| it.accepted).collect()
+    }
+
+    /// Returns true if any rule or policy can drop a packet, or change its hop limit.
+    pub(super) fn may_disturb(&self, packet: &Packet) -> bool {
+        let mut known = BTreeMap::new();
+        self.at_hook(packet).any(|(name, chain)| {
+            let outcomes = self.follow(name, packet, &mut known, 0);
+            let meets_policy = outcomes.returns && chain.has_drop_policy;
+            meets_policy || outcomes.has_new_hop_limit || !outcomes.droppers.is_empty()
+        })
+    }
+
+    /// Returns the base chains that see a packet.
+    fn at_hook(&self, packet: &Packet) -> impl Iterator<Item = (&String, &Chain)> {
+        let sees = |it: &Chain| !it.is_nat || packet.state.contains(&"new");
+        let chains = self.0.iter();
+        chains.filter(move |(_, it)| it.hook == Some(packet.hook) && sees(it))
     }
 
     fn follow<'a>(
@@ -316,7 +381,7 @@ impl Chains {
         }
         let mut all = Outcomes::default();
         let Some(chain) = self.0.get(name).filter(|_| depth < DEPTH_MAX) else {
-            all.is_accepted = true;
+            all.accepted.insert(None);
             return all;
         };
         let mut reaches_end = true;
@@ -329,7 +394,9 @@ impl Chains {
             let mut continues = false;
             match &rule.verdict {
                 Verdict::Continue => continues = true,
-                Verdict::Accept => one.is_accepted = true,
+                Verdict::SetHopLimit => (continues, one.has_new_hop_limit) = (true, true),
+                Verdict::Accept => one.accepted = [None].into(),
+                Verdict::Translate(to) => one.accepted = [Some(*to)].into(),
                 Verdict::Return => one.returns = true,
                 Verdict::Drop => drop(one.droppers.insert(Dropper {
                     is_default: rule.matches.is_empty(),
@@ -343,7 +410,8 @@ impl Chains {
                     continues = std::mem::take(&mut one.returns);
                 }
             }
-            all.is_accepted |= one.is_accepted;
+            all.accepted.extend(one.accepted);
+            all.has_new_hop_limit |= one.has_new_hop_limit;
             all.returns |= one.returns;
             all.droppers
                 .extend(one.droppers.into_iter().map(|it| Dropper {

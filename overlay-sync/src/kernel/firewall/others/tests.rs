@@ -9,6 +9,7 @@ fn packet(port: u16, source: Option<&str>) -> Packet {
         is_v6: false,
         source: source.map(|ip| ip.parse().unwrap()),
         destination: None,
+        subnet: None,
         protocol: Protocol::Udp,
         port: Some(port),
         from_link: Some("eth0".to_owned()),

@@ -44,6 +44,8 @@ pub struct NetlinkKernel {
     monitor: Option<Monitor>,
     /// The tunnel address, if no interface of this host has it.
     translated: Option<IpAddr>,
+    /// The MTU of the interface with the tunnel address, when it last had that.
+    last_mtu: Option<u32>,
     /// Devices and rows for the firewall. `None` until [`Self::firewall`] is called.
     tunnels: Option<Tunnels>,
     /// `None` until [`Self::wireguard`] is called.
@@ -62,6 +64,7 @@ impl NetlinkKernel {
             in_use: BTreeMap::new(),
             monitor: None,
             translated: None,
+            last_mtu: None,
             tunnels: None,
             wireguard: None,
             fast_path: None,
@@ -425,7 +428,9 @@ impl Kernel for NetlinkKernel {
 
     fn underlay_mtu(&mut self, local: IpAddr) -> Result<u32, KernelError> {
         let operation = format!("read the MTU of the interface with {local}");
-        let found = addresses::underlay_mtu(&mut self.host, local, self.translated.is_some());
+        let is_translated = self.translated.is_some();
+        let found =
+            addresses::underlay_mtu(&mut self.host, local, is_translated, &mut self.last_mtu);
         found.map_err(|error| kernel_error(operation, error))
     }
 

@@ -1,0 +1,157 @@
+//! Tests whether the containers of this host reach the outside, and whether their published ports lead to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use libnetwork::controller::{Endpoint, PublishedPort};
+use networkdb::NetworkId;
+use networkdb::internal::tasks::{self, now};
+use overlay_sync::kernel::KernelError;
+use overlay_sync::kernel::firewall::OtherRules;
+use overlay_sync::kernel::firewall::ways::{Needs, Tester, Translated, namespace_of};
+use overlay_sync::pace::{Pace, Stopwatch, Turn};
+use overlay_sync::record::Protocol;
+use overlay_sync::relay::is_inner;
+use tokio::time::Instant;
+
+use super::PAUSE_MAX;
+use crate::findings::facts::{ClosedWay, Facts, WayFacts};
+use crate::parts::Parts;
+
+/// The pace of the tests while all ways are open, and while one is closed.
+const PACE: Pace = Pace::share(3_000, PAUSE_MAX).with_period(Duration::from_secs(15));
+const ALERT_PERIOD: Duration = Duration::from_secs(2);
+
+/// Limit on the closed ways that a test looks for. Each can take half a second, and one bridge closes those of all its containers.
+const CLOSED_MAX: usize = 3;
+
+/// The last facts, and the time of the next test.
+#[derive(Debug, Default)]
+pub(super) struct Inspector {
+    facts: WayFacts,
+    due: Option<Instant>,
+}
+
+/// All that a test needs, so that another thread can make it.
+#[derive(Debug)]
+struct Test {
+    containers: Vec<(Endpoint, Needs)>,
+    /// The networks with published services, and the directory of their namespaces.
+    published: (BTreeSet<NetworkId>, PathBuf),
+    members: Vec<IpAddr>,
+    rules: Option<Arc<OtherRules>>,
+    translated: Vec<Translated>,
+}
+
+impl Inspector {
+    /// Tests the ways if that is due. `dir` has the namespaces of the networks.
+    pub(super) async fn read(
+        &mut self,
+        (parts, dir): (&Parts, PathBuf),
+        rules: Option<Arc<OtherRules>>,
+        facts: &Facts,
+    ) -> WayFacts {
+        if !facts.is_full && self.due.is_some_and(|due| now() < due) {
+            return self.facts.clone();
+        }
+        let stopwatch = Stopwatch::start();
+        let services = parts.definitions.known_services().into_iter();
+        let published = services
+            .filter(|it| !it.all_ports().is_empty())
+            .map(|it| it.network);
+        let members = facts.others().filter_map(|it| Some(it.addr?.ip()));
+        let docker = parts.docker().ok();
+        let test = Test {
+            containers: containers(parts),
+            published: (published.collect(), dir),
+            members: members.filter(|ip| !is_inner(*ip)).collect(),
+            translated: docker
+                .as_ref()
+                .map(|it| it.translated())
+                .unwrap_or_default(),
+            rules,
+        };
+        let tested = tasks::blocking(move || test.run()).await;
+        self.facts = WayFacts {
+            error: tested.as_ref().err().map(ToString::to_string),
+            closed: tested.unwrap_or_default(),
+            has_docker_rules: docker.is_some_and(|it| it.writes_rules()),
+        };
+        self.due = Some(match self.facts.is_pending() {
+            false => PACE.next(Turn::costing(stopwatch.cost())),
+            true => now() + ALERT_PERIOD,
+        });
+        self.facts.clone()
+    }
+}
+
+impl Test {
+    /// Returns the closed ways, at most one for each link. It blocks.
+    fn run(self) -> Result<Vec<ClosedWay>, KernelError> {
+        let (networks, dir) = &self.published;
+        if self.containers.is_empty() && networks.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut tester = Tester::new(&self.members, self.rules.as_deref(), &self.translated)?;
+        let mut found = Vec::new();
+        // The rules of the agent do not need the number of a port.
+        let of_services = Needs {
+            ports: [(Protocol::Tcp, 0)].into(),
+            ..Needs::default()
+        };
+        let of_networks = networks
+            .iter()
+            .filter_map(|id| Some((namespace_of(dir, id)?, &of_services, id.to_string(), None)));
+        let of_containers = self.containers.iter().filter_map(|(it, needs)| {
+            Some((
+                it.open_namespace()?,
+                needs,
+                it.name.to_string(),
+                it.engine(),
+            ))
+        });
+        for (mut namespace, needs, name, engine) in of_containers.chain(of_networks) {
+            found.extend(tester.test(&mut namespace, needs)?.map(|closed| ClosedWay {
+                is_of_network: std::ptr::eq(needs, &of_services),
+                engine: engine.unwrap_or_default().to_owned(),
+                name,
+                closed,
+            }));
+            if found.len() == CLOSED_MAX {
+                break;
+            }
+        }
+        let mut links = BTreeSet::new();
+        found.retain(|it| links.insert(it.closed.link.clone()));
+        Ok(found)
+    }
+}
+
+/// Returns one endpoint of each running container in a network of the cluster that is not internal.
+fn containers(parts: &Parts) -> Vec<(Endpoint, Needs)> {
+    let networks = parts.definitions.known_networks();
+    let of_docker = parts.docker().map(|it| it.host_ports()).unwrap_or_default();
+    let mut all: BTreeMap<PathBuf, (Endpoint, Needs)> = BTreeMap::new();
+    for endpoint in parts.controller().iter().flat_map(|it| it.endpoints()) {
+        let is_open = networks
+            .find(endpoint.network.as_str())
+            .is_some_and(|it| !it.internal);
+        if !is_open || !endpoint.is_of_container() {
+            continue;
+        }
+        let of_engine = of_docker.get(&endpoint.namespace).into_iter().flatten();
+        let is_public = |it: &&PublishedPort| !it.host_ip.is_some_and(|ip| ip.is_loopback());
+        let ports = endpoint.ports.iter().chain(of_engine).filter(is_public);
+        let ports = Vec::from_iter(ports.map(|it| (it.protocol, it.host_port)));
+        let has_gateway = endpoint.has_gateway();
+        let entry = all.entry(endpoint.namespace.clone());
+        let (_, needs) = entry.or_insert((endpoint, Needs::default()));
+        needs.has_way_out = true;
+        needs.has_gateway |= has_gateway;
+        needs.ports.extend(ports);
+    }
+    all.into_values().collect()
+}
