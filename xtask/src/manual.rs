@@ -18,9 +18,9 @@ const PAGES: [(&str, usize); 28] = [
     ("docs/podman.md", 540),
     ("docs/security.md", 760),
     ("docs/services.md", 1_060),
-    ("docs/troubleshooting.md", 1_050),
+    ("docs/troubleshooting.md", 1_190),
     ("docs/tutorial.md", 1_100),
-    ("docs/upgrading.md", 1_300),
+    ("docs/upgrading.md", 1_340),
     ("docs/guides/compose.md", 390),
     ("docs/guides/fast-path.md", 510),
     ("docs/guides/isolation.md", 400),
@@ -39,10 +39,10 @@ const PAGES: [(&str, usize); 28] = [
 ];
 
 /// Limit of the sum of [`PAGES`].
-const PAGES_MAX: usize = 17_200;
+const PAGES_MAX: usize = 17_380;
 
 /// Budget of all pages in `docs/reference`.
-const REFERENCE_MAX: usize = 36_800;
+const REFERENCE_MAX: usize = 37_700;
 
 /// Returns the findings of a checkout.
 pub(crate) fn check(root: &Path) -> io::Result<Vec<String>> {
