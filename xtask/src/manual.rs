@@ -91,7 +91,7 @@ mod tests {
         };
         write("README.md", 720);
         write("docs/reference/a.md", 30_000);
-        write("docs/reference/b.md", 6_800);
+        write("docs/reference/b.md", REFERENCE_MAX - 30_000);
         write("docs/internals/a.md", 50_000);
         assert_eq!(check(root.path()).unwrap(), [""; 0]);
         write("README.md", 721);
@@ -100,7 +100,10 @@ mod tests {
         let wanted = [
             "README.md: 721 words, the budget is 720",
             "docs/guides/new.md: no budget in xtask/src/manual.rs",
-            "docs/reference: 36801 words in all, the limit is 36800",
+            &format!(
+                "docs/reference: {} words in all, the limit is {REFERENCE_MAX}",
+                REFERENCE_MAX + 1
+            ),
         ];
         assert_eq!(check(root.path()).unwrap(), wanted);
     }
