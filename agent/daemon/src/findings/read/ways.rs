@@ -28,11 +28,15 @@ const ALERT_PERIOD: Duration = Duration::from_secs(2);
 /// Limit on the closed ways that a test looks for. Each can take half a second, and one bridge closes those of all its containers.
 const CLOSED_MAX: usize = 3;
 
+/// The containers, and the networks, that a turn tests in addition to one of each kind. A test costs about 1 ms.
+const SHARE: usize = 8;
+
 /// The last facts, and the time of the next test.
 #[derive(Debug, Default)]
 pub(super) struct Inspector {
     facts: WayFacts,
     due: Option<Instant>,
+    turn: usize,
 }
 
 /// All that a test needs, so that another thread can make it.
@@ -40,7 +44,7 @@ pub(super) struct Inspector {
 struct Test {
     containers: Vec<(Endpoint, Needs)>,
     /// The networks with published services, and the directory of their namespaces.
-    published: (BTreeSet<NetworkId>, PathBuf),
+    published: (Vec<NetworkId>, PathBuf),
     members: Vec<IpAddr>,
     rules: Option<Arc<OtherRules>>,
     translated: Vec<Translated>,
@@ -64,9 +68,18 @@ impl Inspector {
             .map(|it| it.network);
         let members = facts.others().filter_map(|it| Some(it.addr?.ip()));
         let docker = parts.docker().ok();
+        let mut published = Vec::from_iter(BTreeSet::from_iter(published));
+        let mut containers = containers(parts);
+        if !facts.is_full && self.facts.closed.is_empty() {
+            self.turn += 1;
+            keep_share(&mut published, self.turn, |_| ());
+            keep_share(&mut containers, self.turn, |(it, needs)| {
+                (it.engine().map(str::to_owned), needs.ports.is_empty())
+            });
+        }
         let test = Test {
-            containers: containers(parts),
-            published: (published.collect(), dir),
+            containers,
+            published: (published, dir),
             members: members.filter(|ip| !is_inner(*ip)).collect(),
             translated: docker
                 .as_ref()
@@ -130,6 +143,16 @@ impl Test {
     }
 }
 
+/// Keeps the items that `turn` tests: its share, and the first of each kind, which shows a fault of the host at once.
+fn keep_share<T, K: Ord>(items: &mut Vec<T>, turn: usize, kind: impl Fn(&T) -> K) {
+    let shares = items.len().div_ceil(SHARE).max(1);
+    let (mut kinds, mut index) = (BTreeSet::new(), 0);
+    items.retain(|it| {
+        index += 1;
+        kinds.insert(kind(it)) || index % shares == turn % shares
+    });
+}
+
 /// Returns one endpoint of each running container in a network of the cluster that is not internal.
 fn containers(parts: &Parts) -> Vec<(Endpoint, Needs)> {
     let networks = parts.definitions.known_networks();
@@ -154,4 +177,25 @@ fn containers(parts: &Parts) -> Vec<(Endpoint, Needs)> {
         needs.ports.extend(ports);
     }
     all.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn turns_test_each_kind_at_once_and_every_item_in_time() {
+        for count in 0..130_usize {
+            let kind = |it: &usize| *it == 77;
+            let mut tested = BTreeSet::new();
+            for turn in (5..).take(count.div_ceil(SHARE)) {
+                let mut items = Vec::from_iter(0..count);
+                keep_share(&mut items, turn, kind);
+                assert!(items.len() <= SHARE + 2, "{items:?}");
+                assert_eq!(items.contains(&77), count > 77, "{items:?}");
+                tested.extend(items);
+            }
+            assert_eq!(tested.len(), count);
+        }
+    }
 }
