@@ -370,15 +370,18 @@ fn underlay_mtu_is_read_from_the_route() -> Result<()> {
     let locals = [bed.local_v4(), bed.hosts.address_v6(1).into()];
     // This address belongs to no interface, as behind NAT.
     let nat = ip("203.0.113.5");
+    ensure!(bed.kernel.underlay_mtu(ip("127.0.0.1"))? > 9_000);
     for mtu in [1_500, 1_400, 9_000] {
         bed.on_host(&format!("ip link set eth0 mtu {mtu}"))?;
         for local in locals.iter().chain([&nat]) {
             ensure!(bed.kernel.underlay_mtu(*local)? == mtu, "{local}");
         }
     }
-    ensure!(bed.kernel.underlay_mtu(ip("127.0.0.1"))? > 9_000);
+    // Containers must start without a route, too, so the last result stands until one is back.
     bed.on_host("ip route del default")?;
-    ensure!(bed.kernel.underlay_mtu(nat).is_err());
+    bed.on_host("ip link set eth0 mtu 1300")?;
+    ensure!(bed.kernel.underlay_mtu(nat)? == 9_000);
+    ensure!(bed.kernel.underlay_mtu(bed.local_v4())? == 1_300);
     Ok(())
 }
 
