@@ -50,8 +50,8 @@ pub struct Config {
     /// cost the writer bandwidth; smaller values send each write to each peer twice, over more hops. Default 64.
     pub push_direct_max: usize,
     /// Number of random peers that one round of a relayed push reaches. Above `push_direct_max` peers, such rounds
-    /// spread the records of nodes and attachments. They also spread the writes of a network in which some node runs
-    /// 0.1.2 or older. Larger values send more copies; smaller values need more rounds. Default 4.
+    /// spread the records of nodes and attachments. Larger values send more copies; smaller values need more
+    /// rounds. Default 4.
     pub push_fanout: NonZeroUsize,
     /// Minimum number of rounds in which a node sends a relayed event. For N nodes, rounds are added until
     /// `push_fanout` times the number of rounds reaches ln N + 5. With the defaults, this adds rounds above 1,096
@@ -191,8 +191,6 @@ pub enum Rule {
     CountHidden,
     /// A node that has just started decides about new entries only after it has received the entries of its peers.
     Ready,
-    /// Writes to large networks follow broadcast trees. A node without this rule behaves like one of 0.1.2.
-    Trees,
 }
 
 /// Invalid field of a [`Config`].

@@ -13,8 +13,6 @@ use twox_hash::XxHash3_128;
 
 mod table_name;
 
-#[expect(deprecated, reason = "a path of fdc4a37")]
-pub use crate::compat::Generation;
 pub use table_name::{TableName, TableOptions};
 
 /// Maximum length of a name in bytes.

@@ -178,10 +178,6 @@ pub struct NodeStatement {
     pub left: bool,
     /// The highest protocol version that the node supports.
     pub protocol: u8,
-    /// True if the node forwards writes along broadcast trees.
-    pub has_trees: bool,
-    /// True if the node sends its statement and its attachments directly to every member.
-    pub tells_all: bool,
 }
 
 /// A [`NodeStatement`] with its encoding and signature. Cheap to clone.

@@ -56,73 +56,26 @@
 //! In the repository, `docs/internals/protocol.md` states the rules of the protocol, and `docs/internals/architecture.md` shows where to change
 //! what.
 
-mod compat;
-#[cfg(doc)]
 mod config;
 #[cfg(feature = "node")]
 mod db;
-#[cfg(doc)]
 mod engine;
-#[cfg(doc)]
 mod histogram;
-#[cfg(doc)]
 mod id;
 mod identity;
 mod input;
 #[doc(hidden)]
 pub mod internal;
-#[cfg(doc)]
 mod keyring;
 #[cfg(feature = "node")]
-#[cfg(doc)]
 mod node;
 mod record;
-#[cfg(doc)]
 mod stats;
 mod sync;
 #[cfg(feature = "node")]
 mod tasks;
-#[cfg(doc)]
 mod wire;
 
-// These modules stay public, because programs written against the release fdc4a37 use them; see `compat`. When rustdoc
-// runs, the modules are private instead of hidden. Otherwise rustdoc's JSON would omit their items, even the items that
-// this file re-exports.
-#[cfg(not(doc))]
-#[doc(hidden)]
-pub mod config;
-#[cfg(not(doc))]
-#[doc(hidden)]
-pub mod engine;
-#[cfg(not(doc))]
-#[doc(hidden)]
-pub mod histogram;
-#[cfg(not(doc))]
-#[doc(hidden)]
-pub mod id;
-#[cfg(not(doc))]
-#[doc(hidden)]
-pub mod keyring;
-#[cfg(feature = "node")]
-#[cfg(not(doc))]
-#[doc(hidden)]
-pub mod node;
-#[cfg(not(doc))]
-#[doc(hidden)]
-pub mod stats;
-#[cfg(not(doc))]
-#[doc(hidden)]
-pub mod wire;
-
-#[cfg(feature = "node")]
-#[doc(hidden)]
-#[expect(deprecated, reason = "the paths of fdc4a37")]
-pub use compat::node::{NetworkDb, NodeConfig};
-#[doc(hidden)]
-#[expect(deprecated, reason = "the paths of fdc4a37")]
-pub use compat::{
-    CheckedConfig, Config, ConfigError, Generation, Histogram, LamportTime, Stamp, Stats, Version,
-};
 #[cfg(feature = "node")]
 pub use db::{
     BoxError, Builder, Change, Codec, Db, Entry, Member, MemberChange, MemberState, MemberWatch,

@@ -36,8 +36,6 @@ pub struct Stats {
     pub refused_clock: u64,
     /// Table events refused because this node is not attached to their network.
     pub refused_network: u64,
-    /// Always 0. Kept for clients that read it in `/v1/stats` or in the metrics.
-    pub refused_owner: u64,
     /// Records refused because they were too large, or because the limit for networks or nodes was reached.
     pub refused_limit: u64,
     /// Writes and records refused because their network had reached its limit for entries.

@@ -383,7 +383,6 @@ fn failures(families: &mut Families, stats: &Stats) {
             ("unknown_kind", stats.skipped_unknown),
             ("clock_ahead", stats.refused_clock),
             ("not_attached", stats.refused_network),
-            ("not_owner", stats.refused_owner),
             ("limit", stats.refused_limit),
             ("entries", stats.refused_entries),
             ("tables", stats.refused_tables),

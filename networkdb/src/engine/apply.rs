@@ -331,7 +331,7 @@ impl Engine {
     /// Returns true if a record is an announcement: it came directly from the node that it describes, and that node
     /// sends the record to all members itself.
     fn is_announcement(&self, subject: &SignedNode, from: SocketAddr) -> bool {
-        subject.addr == from && self.broadcast.is_announced_by(subject, &self.io)
+        subject.addr == from && self.broadcast.is_within_reach(&self.io)
     }
 
     /// Applies records of attachments.

@@ -55,8 +55,7 @@ pub enum ConsentError {
         /// The reason.
         reason: String,
     },
-    /// Live nodes of the network have not replied in time. These nodes may have no rule for the table, or may run an
-    /// earlier version.
+    /// Live nodes of the network have not replied in time. These nodes may have no rule for the table.
     #[error("no reply from {}", names(missing))]
     Timeout {
         /// The nodes.

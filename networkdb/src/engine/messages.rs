@@ -43,7 +43,7 @@ impl Engine {
         stats.refused_malformed += decoded.malformed;
         // Forward along a broadcast tree only if the datagram has one message. Otherwise each message would be
         // forwarded separately, and one datagram would cause many.
-        let route = self.route_of(&body).filter(|_| decoded.messages.len() == 1);
+        let route = Route::read(&body).filter(|_| decoded.messages.len() == 1);
         for message in decoded.messages {
             match message {
                 Message::Table(record) => self.receive_writes(vec![record], route, now),
@@ -94,13 +94,9 @@ impl Engine {
         }
     }
 
-    fn route_of(&self, message: &Bytes) -> Option<Route> {
-        self.cluster.has_trees().then(|| Route::read(message))?
-    }
-
     /// Handles a frame of a stream.
     pub(super) fn receive_frame(&mut self, id: StreamId, payload: Bytes, now: Instant) {
-        let route = self.route_of(&payload);
+        let route = Route::read(&payload);
         for message in self.sessions.decode(id, payload, now, &mut self.io) {
             let (sessions, view, io) = self.sessions(now);
             if let Some(message) = sessions.receive_inspection(id, message, view, io) {

@@ -46,6 +46,7 @@ mod messages;
 mod requests;
 mod retention;
 mod sessions;
+#[cfg(feature = "simulation")]
 mod simulation;
 mod status;
 mod tables;
@@ -281,7 +282,7 @@ impl Engine {
             Event::Broadcast(record, class) => {
                 self.broadcast.push(record, class, now, &mut self.io);
             }
-            Event::Relay(record) if self.broadcast.is_announced_by(&record.signed, &self.io) => {}
+            Event::Relay(_) if self.broadcast.is_within_reach(&self.io) => {}
             Event::Relay(record) => {
                 let record = ClusterRecord::Node(record);
                 self.broadcast.relay(record, now, &mut self.io);

@@ -1,5 +1,4 @@
-//! Shortcuts for simulations and tests. The write methods are in every build, because programs written against the
-//! release fdc4a37 use them.
+//! Shortcuts for simulations and tests.
 
 use std::time::Instant;
 
@@ -11,7 +10,6 @@ use crate::id::{Key, NetworkId, TableName};
 impl Engine {
     /// Makes all these nodes members of one cluster that know each other and each other's attachments. This bypasses
     /// the failure detector, for simulations that are too large to run it.
-    #[cfg(feature = "simulation")]
     pub fn acquaint(engines: &mut [&mut Self], now: Instant) {
         let states = engines.iter_mut();
         let mut states: Vec<_> = states
@@ -25,7 +23,6 @@ impl Engine {
 
     /// Returns the time within which this node expects to detect a failure. The time grows with the measured round
     /// trips.
-    #[cfg(feature = "simulation")]
     #[must_use]
     pub fn detection_time(&self) -> std::time::Duration {
         self.cluster.detection_time()

@@ -92,12 +92,6 @@ impl Engine {
         self.cluster.seen_at()
     }
 
-    /// Returns true if a node has announced that it forwards writes along broadcast trees.
-    #[cfg(feature = "node")]
-    pub(crate) fn has_trees(&self, id: &NodeId) -> bool {
-        self.cluster.statement_of(id).is_some_and(|it| it.has_trees)
-    }
-
     /// Sets the largest datagram, within the limits of the configuration. Larger records are sent over streams.
     #[cfg(feature = "node")]
     pub(crate) fn limit_datagrams(&mut self, bytes: usize) {

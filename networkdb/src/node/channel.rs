@@ -24,8 +24,7 @@ use crate::id::NodeTag;
 use crate::keyring::KeyId;
 use crate::wire::frame::{FRAME_BYTES_MAX, SealError};
 
-/// First frame of a channel: a gossip message of type 140 without data. A node of an earlier version skips this
-/// message, and never responds.
+/// First frame of a channel: a gossip message of type 140 without data.
 pub(super) const OPENING: &[u8] = &[8, 140, 1];
 
 /// Time without a request after which the responding node closes a channel.

@@ -247,12 +247,7 @@ async fn read_frame(
 }
 
 fn failed(error: ConnectionError) -> GuestError {
-    // A release without guest support reads the guest's number as the tag of another node, and refuses with `Receiver`.
-    // So that error counts as a refusal too.
-    match matches!(
-        error,
-        ConnectionError::Seal(SealError::Key | SealError::Receiver)
-    ) {
+    match matches!(error, ConnectionError::Seal(SealError::Key)) {
         true => GuestError::Refused,
         false => GuestError::NoAnswer(error.to_string()),
     }

@@ -89,13 +89,6 @@ impl NetworkDb {
         self.request(Command::Members).await
     }
 
-    /// Returns true if a node is known to run release 0.1.3 or a later one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_recent_release(&self, id: &NodeId) -> bool {
-        self.engine.lock().has_trees(id)
-    }
-
     /// Returns this node's IP address as another node has last seen it. Behind a NAT, this is the address of the router
     /// and not of this host.
     #[must_use]

@@ -59,8 +59,6 @@ mod tunnel;
 mod udp;
 mod watch;
 
-#[expect(deprecated, reason = "the paths of fdc4a37")]
-pub use crate::compat::node::{Entry, ReadError, TableHandle, Told};
 pub use crate::engine::{
     Accepted, Difference, JoinProgress, MemberState, MemberStatus, NetworkStats, TableStats, Write,
     WriteAction,

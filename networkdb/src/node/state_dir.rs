@@ -2,11 +2,8 @@
 //!
 //! `key` has the secret key of the node. `node.json` has the node id and its epoch, a number that rises with each
 //! start. Both files are written to a temporary file, synced and renamed, so a crash leaves either the old or the new
-//! file. The rest of the state is in a database, see `state_file.rs`. Earlier versions and programs without the feature
-//! `disk` keep that state in `node.json`.
-//!
-//! A `node.json` of format 1 is copied to `node.json.v1` before it is replaced, so that a downgrade stays possible: the
-//! release that wrote format 1 cannot read a later format.
+//! file. The rest of the state is in a database, see `state_file.rs`. Programs without the feature `disk` keep that
+//! state in `node.json`, and so did format 1.
 //!
 //! A lock file prevents two processes from running the same node. Other users have no access to the lock file, because
 //! any process that can open the file could lock it and keep the node from starting.
@@ -88,7 +85,7 @@ const STATE_BYTES_MAX: usize = match cfg!(feature = "disk") {
 };
 
 const STATE_FILE: &str = "node.json";
-/// Copy of a [`STATE_FILE`] of format 1.
+/// Copy of a [`STATE_FILE`] of format 1, which releases up to 0.1.6 have stored when they migrated that file.
 const FORMAT_1_COPY: &str = "node.json.v1";
 const KEY_FILE: &str = "key";
 /// Database with all state that is not in [`KEY_FILE`] or [`STATE_FILE`].
@@ -164,8 +161,8 @@ impl State {
             return self;
         };
         if is_keyless {
-            // `node.json` has the old format, but a database exists, so an upgrade was interrupted or undone. The node
-            // may start again with the key pair from that upgrade, and its epoch and clocks must then not go back. So
+            // `node.json` has the old format, but a database exists, so a migration was interrupted. The node
+            // may start again with the key pair from that migration, and its epoch and clocks must then not go back. So
             // take these from the database, and only the list of networks from `node.json`.
             let networks = last.attachments.drain(..).map(|(network, _)| network);
             *last = attached_anew(networks, saved);
@@ -274,9 +271,6 @@ impl StateDir {
         let bytes = read(&path, STATE_BYTES_MAX, too_large)?;
         let parse = |bytes| serde_json::from_str::<State>(&decode_lossy(bytes));
         let state = bytes.as_deref().map(parse).transpose().map_err(damaged)?;
-        if let Some(bytes) = bytes.filter(|_| state.as_ref().is_some_and(State::is_keyless)) {
-            state_dir.replace(FORMAT_1_COPY, &bytes)?;
-        }
         Ok((state_dir, state))
     }
 
@@ -388,7 +382,7 @@ mod tests {
 
     #[test]
     fn state_of_format_1_continues_after_the_state_in_the_database() {
-        let old = include_str!("../../tests/fdc4a37/node.json");
+        let old = include_str!("../../tests/nodes/format_1.json");
         let old: State = serde_json::from_str(old).unwrap();
         let attached = |name: &str, time| (name.parse().unwrap(), Stamp(LamportTime(time)));
         let saved = Persistent {

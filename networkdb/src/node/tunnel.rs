@@ -140,7 +140,7 @@ impl Drop for InUse<'_> {
 }
 
 /// Creates a TCP socket in the tunnel with a small maximum segment size. TCP announces that size to the peer, so the
-/// peer sends small segments too, even if it runs an earlier release that sets no limit itself.
+/// peer sends small segments too.
 fn stream_socket(tunnel: &dyn Tunnel, addr: SocketAddr) -> io::Result<Socket> {
     let socket = tunnel.socket(Domain::for_address(addr), Type::STREAM)?;
     #[cfg(unix)]

@@ -41,8 +41,8 @@ pub fn sign_node(statement: NodeStatement, key: &NodeKey, cluster: &str) -> Sign
         port: statement.addr.port().into(),
         left: statement.left,
         protocol: statement.protocol.into(),
-        trees: statement.has_trees,
-        tells_all: statement.tells_all,
+        trees: true,
+        tells_all: true,
     };
     SignedNode::sign(statement, encoded.encode_to_vec().into(), key, cluster)
 }
@@ -72,8 +72,6 @@ fn signed(encoded: Bytes, signature: &[u8]) -> Converted<SignedNode> {
         addr: SocketAddr::new(ip, port),
         left: statement.left,
         protocol: u8::try_from(statement.protocol).or(invalid("protocol"))?,
-        has_trees: statement.trees,
-        tells_all: statement.tells_all,
     };
     let signature: Signature = array(signature, "signature")?;
     Ok(SignedNode::new(statement, encoded, signature))

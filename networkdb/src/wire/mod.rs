@@ -159,15 +159,14 @@ pub struct Answer {
     pub statement: Option<SignedNode>,
     /// Proof that the node has its key, if it was requested.
     pub proof: Option<Proof>,
-    /// Source address of the call as it arrived. Nodes of the release 86a5d80 do not send this field.
+    /// Source address of the call as it arrived.
     pub caller_address: Option<std::net::IpAddr>,
 }
 
 /// Signature over the nonce of a call and the time since which the answering node has had its address.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Proof {
-    /// Time since which the node has had its address, in microseconds since the Unix epoch. Releases before 0.1.3
-    /// send the start time of their process.
+    /// Time since which the node has had its address, in microseconds since the Unix epoch.
     pub started: u64,
     /// The signature.
     pub signature: Signature,

@@ -1,7 +1,7 @@
 //! Routes: the part of a broadcast tree for which the receiver of a message is responsible.
 //!
 //! A route is appended to an encoded message as further fields of its envelope. So the message is encoded only once for
-//! all branches of the tree, and nodes of earlier versions read the message as an ordinary broadcast.
+//! all branches of the tree.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;

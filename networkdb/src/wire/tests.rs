@@ -24,8 +24,6 @@ impl NodeStatement {
             addr,
             left: false,
             protocol: PROTOCOL_VERSION,
-            has_trees: false,
-            tells_all: false,
         }
     }
 

@@ -4,6 +4,7 @@ mod attack;
 mod cluster;
 mod db;
 mod first_read;
+mod format_1;
 mod identity;
 mod members;
 mod node;

@@ -79,29 +79,23 @@ pub(super) fn scale(mode: Mode, report: Report) -> Result<()> {
     Ok(())
 }
 
-/// Measures writes with 5 % loss and 5 % failed nodes, along trees and with the push of 0.1.2.
+/// Measures writes with 5 % loss and 5 % failed nodes.
 pub(super) fn faults(mode: Mode, report: Report) -> Result<()> {
-    let old = Setup {
-        is_old: |_, _| true,
-        ..Setup::new(1)
-    };
     for (nodes, writes) in [(100, mode.pick(1, 100, 100)), (1_000, 20), (10_000, 5)] {
         if nodes > nodes_max(mode).max(100) {
             break;
         }
-        for (setup, report) in [(Setup::new(1), report), (old.clone(), report.on("0.1.2"))] {
-            let spreads = spread(setup, nodes, FAULTS, writes);
-            for (at, share) in ["90 %", "99 %", "all"].into_iter().enumerate() {
-                let times: Vec<Duration> = spreads.iter().map(|it| it.reached[at]).collect();
-                report.times(format!("N={nodes}: virtual time to {share}"), &times);
-            }
-            let copies: Vec<f64> = spreads.iter().map(|it: &Spread| it.copies).collect();
-            report.add(
-                format!("N={nodes}: copies with faults"),
-                Unit::Number,
-                &copies,
-            );
+        let spreads = spread(Setup::new(1), nodes, FAULTS, writes);
+        for (at, share) in ["90 %", "99 %", "all"].into_iter().enumerate() {
+            let times: Vec<Duration> = spreads.iter().map(|it| it.reached[at]).collect();
+            report.times(format!("N={nodes}: virtual time to {share}"), &times);
         }
+        let copies: Vec<f64> = spreads.iter().map(|it: &Spread| it.copies).collect();
+        report.add(
+            format!("N={nodes}: copies with faults"),
+            Unit::Number,
+            &copies,
+        );
     }
     Ok(())
 }

@@ -5,9 +5,9 @@
 //!
 //! * With up to `push_direct_max` peers, this node sends its records to each peer directly, and no peer relays them.
 //! * With more peers, writes follow two broadcast trees (`routed.rs`).
-//! * Other records, and the writes of a network in which some node runs an earlier version, go to `push_fanout` random
-//!   peers in each of `push_rounds` rounds. Each receiver relays new records in the same way. Rounds are added while
-//!   fan-out times rounds is below ln N + 5.
+//! * Other records go to `push_fanout` random peers in each of `push_rounds` rounds. Each receiver relays new records
+//!   in the same way. So does the receiver of a write whose writer took the network for a small one. Rounds are added
+//!   while fan-out times rounds is below ln N + 5.
 //! * A node's records about itself are rare, so it sends them directly to up to [`ANNOUNCE_FACTOR`] times
 //!   `push_direct_max` peers.
 //!
@@ -30,9 +30,8 @@ use super::cluster::trees::Trees;
 use super::context::{Class, ClusterRecord, Io};
 use super::io::TimerKind;
 use super::tables::{Tables, WriteRef};
-use crate::config::{CheckedConfig, Rule};
+use crate::config::CheckedConfig;
 use crate::id::{LamportTime, NetworkId};
-use crate::identity::SignedNode;
 use crate::wire::{self, COMPOUND_OVERHEAD, Message};
 
 mod bucket;
@@ -141,13 +140,9 @@ impl Broadcast {
         io.roster.count_attached(network) > self.config.push_direct_max + 1
     }
 
-    /// Returns true if `node` sends the records about itself directly to all members. No other node then has to relay
-    /// these records.
-    pub(crate) fn is_announced_by(&self, node: &SignedNode, io: &Io) -> bool {
-        node.tells_all && self.is_within_reach(io)
-    }
-
-    fn is_within_reach(&self, io: &Io) -> bool {
+    /// Returns true if each node sends the records about itself directly to all members. No other node then has to
+    /// relay these records.
+    pub(crate) fn is_within_reach(&self, io: &Io) -> bool {
         let peers = io.roster.count(&Scope::Cluster).saturating_sub(1);
         peers <= self.config.push_direct_max.saturating_mul(ANNOUNCE_FACTOR)
     }
@@ -350,7 +345,6 @@ impl Broadcast {
             return Remaining::Nothing;
         }
         if !receivers.is_direct
-            && self.config.is_enabled(Rule::Trees)
             && self.is_within_reach(io)
             && self.cluster.peek(Class::Own).is_some()
         {

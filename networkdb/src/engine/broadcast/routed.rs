@@ -26,13 +26,10 @@ pub(crate) fn fanout_max(config: &CheckedConfig) -> usize {
 }
 
 impl Broadcast {
-    /// Returns the trees for this node's writes to a network. Returns `None` if the network is small, or if some of its
-    /// nodes run earlier versions.
+    /// Returns the trees for this node's writes to a network. Returns `None` if the network is small.
     pub(crate) fn trees(&self, network: &NetworkId, io: &Io) -> Option<Arc<Trees>> {
-        let trees = self
-            .relays_in(network, io)
-            .then(|| io.roster.trees(network));
-        trees.filter(|trees| !trees.has_old_nodes())
+        self.relays_in(network, io)
+            .then(|| io.roster.trees(network))
     }
 
     /// Sends queued own writes along both trees.

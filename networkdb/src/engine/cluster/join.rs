@@ -268,7 +268,6 @@ impl ClusterState {
         self.membership = Membership::new(self.own_member(), self.config.clone(), rng);
         self.calls = Calls::default();
         self.round_trips = RoundTrips::default();
-        self.down_notices.clear();
         self.probes = silent::HostProbes::default();
         self.clock_differences.clear();
         self.bootstrap.addrs.clear();

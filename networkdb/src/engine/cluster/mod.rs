@@ -18,7 +18,7 @@
 //! Implements `docs/internals/protocol.md`, sections "Nodes", "Attachments" and "Cluster state".
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Instant;
 
@@ -116,8 +116,6 @@ pub(crate) struct ClusterState {
     health: health::Health,
     isolation: isolation::Isolation,
     suspicions: suspicion::Suspicions,
-    /// Members that have sent this node one notice that it is down, and were asked to confirm the notice.
-    down_notices: BTreeSet<NodeTag>,
     probes: silent::HostProbes,
     /// Members that have announced that their process stops, each with the epoch in that notice.
     stopped: BTreeMap<NodeTag, Epoch>,
@@ -147,14 +145,11 @@ impl ClusterState {
             addr: identity.advertise,
             left: false,
             protocol: PROTOCOL_VERSION,
-            has_trees: config.is_enabled(Rule::Trees),
-            tells_all: config.is_enabled(Rule::Trees),
         };
         let own = wire::sign_node(statement, &identity.key, &config.cluster);
         let me = Node::up(own.clone()).member();
         let rng = StdRng::seed_from_u64(io.rng.random());
         io.roster.set_member(&io.me, Some(identity.advertise));
-        io.roster.set_has_trees(io.me.tag(), own.has_trees);
         let mut state = Self {
             key: identity.key.clone(),
             signed_at: None,
@@ -175,7 +170,6 @@ impl ClusterState {
             health: health::Health::default(),
             isolation: isolation::Isolation::default(),
             suspicions: suspicion::Suspicions::default(),
-            down_notices: BTreeSet::new(),
             probes: silent::HostProbes::default(),
             stopped: BTreeMap::new(),
             bootstrap: join::Bootstrap::default(),
@@ -191,11 +185,6 @@ impl ClusterState {
     /// Returns the epoch of this node's last statement.
     pub(crate) fn epoch(&self) -> Epoch {
         self.own.epoch
-    }
-
-    /// Returns true if this node forwards writes along broadcast trees. Only simulations turn this off.
-    pub(crate) fn has_trees(&self) -> bool {
-        self.own.has_trees
     }
 
     /// Returns the epoch of another node's last statement.
@@ -237,9 +226,6 @@ impl ClusterState {
         self.calls.heard(sender.tag, now);
         self.note_contact(now, io);
         self.stopped.remove(&sender.tag);
-        if !self.believes(sender, turn, io) {
-            return;
-        }
         let is_answer =
             matches!(turn, Turn::Ack(number) if self.round_trips.answered(sender.tag, number, now));
         let mut doubted = Vec::new();
@@ -384,7 +370,6 @@ impl ClusterState {
         self.stopped.remove(&id.tag());
         if was_up {
             io.roster.set_member(&id, None);
-            self.down_notices.remove(&id.tag());
             self.clock_differences.remove(&id.tag());
             let left = status != Status::Failed;
             io.emit(Event::Output(Output::MemberDown { node: id, left }));
@@ -542,8 +527,6 @@ impl ClusterState {
         } else if before.and_then(Node::last_addr) != node.last_addr() {
             io.emit(Event::Output(Output::SaveRecords));
         }
-        let has_trees = node.status == Status::Up && node.signed.has_trees;
-        io.roster.set_has_trees(id.tag(), has_trees);
         self.nodes.set(node);
         self.update_sum(&id);
         self.update_owner(&id, io);

@@ -194,7 +194,6 @@ impl ClusterState {
         };
         self.own = wire::sign_node(statement, &self.key, &self.config.cluster);
         self.signed_at = Some(now);
-        self.down_notices.clear();
         if !left {
             self.set_node(Node::up(self.own.clone()), io);
         }

@@ -38,8 +38,6 @@ struct Inner {
     /// The nodes of each scope as a list, for drawing random nodes. A list is sorted by id, and is built at its first
     /// use.
     lists: BTreeMap<Scope, Vec<(NodeId, SocketAddr)>>,
-    /// The members that pass on writes along broadcast trees.
-    with_trees: BTreeSet<NodeTag>,
     /// The broadcast trees of each network. They are built at their first use.
     trees: BTreeMap<NetworkId, Arc<Trees>>,
 }
@@ -56,15 +54,7 @@ impl Inner {
             && let Some(trees) = self.trees.get_mut(network)
         {
             let tag = node.tag();
-            let has_trees = self.with_trees.contains(&node.tag());
-            Arc::make_mut(trees).set(
-                tag,
-                addr.map(|addr| Peer {
-                    tag,
-                    addr,
-                    has_trees,
-                }),
-            );
+            Arc::make_mut(trees).set(tag, addr.map(|addr| Peer { tag, addr }));
         }
     }
 }
@@ -195,7 +185,6 @@ impl Roster {
             Some(Peer {
                 tag: id.tag(),
                 addr: *inner.members.get(id)?,
-                has_trees: inner.with_trees.contains(&id.tag()),
             })
         };
         let Some(ids) = inner.attached.get(network) else {
@@ -204,20 +193,6 @@ impl Roster {
         let trees = Arc::new(Trees::new(ids.iter().filter_map(peer).collect()));
         inner.trees.insert(network.clone(), Arc::clone(&trees));
         trees
-    }
-
-    /// Records whether a node is a member that passes on writes along broadcast trees.
-    pub(super) fn set_has_trees(&self, node: NodeTag, has_trees: bool) {
-        let mut inner = self.inner.write();
-        let is_changed = match has_trees {
-            true => inner.with_trees.insert(node),
-            false => inner.with_trees.remove(&node),
-        };
-        for trees in inner.trees.values_mut().filter(|_| is_changed) {
-            if let Some(peer) = trees.get(node) {
-                Arc::make_mut(trees).set(node, Some(Peer { has_trees, ..peer }));
-            }
-        }
     }
 
     /// Adds a member that is up, or removes it when `addr` is `None`.
@@ -283,7 +258,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn updated_lists_and_trees_equal_new_ones(steps in proptest::collection::vec((0..3, 1..6_u8, 0..3_u8), 0..60)) {
+        fn updated_lists_and_trees_equal_new_ones(steps in proptest::collection::vec((0..2, 1..6_u8, 0..3_u8), 0..60)) {
             let roster = Roster::default();
             let network = NetworkId::new("net").unwrap();
             let read = || {
@@ -293,8 +268,7 @@ mod tests {
             for (kind, number, value) in steps {
                 match kind {
                     0 => roster.set_member(&node(number), (value > 0).then(|| addr(10 * value + number))),
-                    1 => roster.set_attached(&network, &node(number), value > 0),
-                    _ => roster.set_has_trees(node(number).tag(), value > 0),
+                    _ => roster.set_attached(&network, &node(number), value > 0),
                 }
                 let updated = read();
                 roster.inner.write().lists.clear();

@@ -13,19 +13,15 @@
 //! with the member's next incarnation. A live member refutes at once. A dead member fails its next probe, which starts
 //! a new timer. The node again waits twice the usual time before the next renewal, so that this timer can fire first.
 //!
-//! Nodes of releases up to 0.1.2 can notify a suspect that it is down although the suspect has refuted the suspicion.
-//! So a node that gets such a notice from a live member contacts that member again. The member repeats the notice only
-//! if it really considers the node down.
-//!
 //! At most one suspicion is stored for each live member. Implements `docs/internals/protocol.md`, section "Members".
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::{ClusterState, Status, Wait};
+use super::{ClusterState, Wait};
 use crate::config::Rule;
 use crate::engine::context::Io;
-use crate::engine::membership::{Member, Turn};
+use crate::engine::membership::Member;
 
 /// Age at which a suspicion is renewed, as a multiple of its usual time.
 const PATIENCE: u32 = 2;
@@ -58,28 +54,6 @@ impl Suspicions {
 }
 
 impl ClusterState {
-    /// Returns true if the failure detector may handle a packet. Returns false for a live member's first notice that
-    /// this node is down, and contacts the member for a confirmation.
-    pub(super) fn believes(&mut self, sender: Member, turn: Turn, io: &mut Io) -> bool {
-        match turn {
-            Turn::Down => {
-                let known = self.nodes.with_tag(sender.tag);
-                let is_up = known.is_some_and(|known| known.status == Status::Up);
-                if is_up && self.down_notices.insert(sender.tag) {
-                    self.detector(io, |detector| detector.call(sender));
-                    return false;
-                }
-            }
-            // Most packets show that the sender considers this node up, and so cancel its first notice. An announcement
-            // does not, because members also send announcements to nodes that they consider down.
-            Turn::Announce => {}
-            Turn::Ping(_) | Turn::Ack(_) | Turn::Other => {
-                self.down_notices.remove(&sender.tag);
-            }
-        }
-        true
-    }
-
     /// Returns the time that a member has to refute a suspicion.
     pub(super) fn suspicion_of(&self, member: Member) -> Duration {
         let far = self.wait_for(member.tag, Wait::Suspicion);

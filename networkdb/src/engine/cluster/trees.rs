@@ -30,8 +30,6 @@ const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
 pub(crate) struct Peer {
     pub tag: NodeTag,
     pub addr: SocketAddr,
-    /// True if the node forwards messages along trees. Nodes of earlier versions do not.
-    pub has_trees: bool,
 }
 
 /// A receiver, and the positions for which it is responsible.
@@ -46,7 +44,6 @@ pub(crate) struct Branch {
 pub(crate) struct Trees {
     first: Vec<Peer>,
     second: Vec<Peer>,
-    has_old_nodes: bool,
 }
 
 impl Trees {
@@ -54,11 +51,7 @@ impl Trees {
         let mut second = first.clone();
         first.sort_unstable_by_key(|peer| position(Tree::First, peer.tag));
         second.sort_unstable_by_key(|peer| position(Tree::Second, peer.tag));
-        Self {
-            has_old_nodes: first.iter().any(|peer| !peer.has_trees),
-            first,
-            second,
-        }
+        Self { first, second }
     }
 
     /// Adds a node, replaces it, or removes it.
@@ -71,23 +64,12 @@ impl Trees {
                 order.binary_search_by_key(&position(tree, tag), |it| position(tree, it.tag));
             order.splice(found.map_or_else(|at| at..at, |at| at..at + 1), peer);
         }
-        self.has_old_nodes = self.first.iter().any(|peer| !peer.has_trees);
-    }
-
-    /// Returns a node if it is live and attached.
-    pub(super) fn get(&self, tag: NodeTag) -> Option<Peer> {
-        let found = self.first.binary_search_by_key(&tag, |peer| peer.tag);
-        found.ok().map(|at| self.first[at])
-    }
-
-    /// Returns true if any node runs an earlier version that does not forward messages along trees.
-    pub(crate) fn has_old_nodes(&self) -> bool {
-        self.has_old_nodes
     }
 
     /// Returns true if a node is live and attached.
     pub(crate) fn contains(&self, tag: NodeTag) -> bool {
-        self.get(tag).is_some()
+        let found = self.first.binary_search_by_key(&tag, |peer| peer.tag);
+        found.is_ok()
     }
 
     /// Splits a route into about `fanout_max` parts at most, and chooses a receiver for each.
@@ -107,8 +89,7 @@ impl Trees {
         for side in sides {
             for (route, peers) in split(side, self.within(side), size) {
                 let usable = peers.iter().filter(|peer| is_usable(peer));
-                let relays =
-                    usable.filter(|peer| peer.has_trees && tree_of(peer.tag) == route.tree);
+                let relays = usable.filter(|peer| tree_of(peer.tag) == route.tree);
                 // The choice depends on the sender's tag, so that different senders spread the load over the relays.
                 match relays.max_by_key(|peer| (peer.tag.0 ^ me.0).wrapping_mul(MIX)) {
                     Some(&to) => branches.push(Branch { to, route }),
@@ -223,7 +204,6 @@ mod tests {
         let peer = |tag| Peer {
             tag: NodeTag(tag),
             addr: ([127, 0, 0, 1], 1).into(),
-            has_trees: true,
         };
         Trees::new(tags.into_iter().map(peer).collect())
     }
@@ -324,15 +304,13 @@ mod tests {
     }
 
     #[test]
-    fn old_and_unusable_nodes_get_no_children() {
+    fn unusable_nodes_get_no_children() {
         let peer = |number: u64| Peer {
             tag: NodeTag(number << 40),
             addr: ([127, 0, 0, 1], 1).into(),
-            has_trees: !number.is_multiple_of(3),
         };
         let all = Trees::new((1..=90).map(peer).collect());
-        assert!(all.has_old_nodes());
-        let is_usable = |peer: &Peer| (peer.tag.0 >> 40) % 3 != 1;
+        let is_usable = |peer: &Peer| (peer.tag.0 >> 40) % 3 == 2;
         let branches = all.branches(Route::whole(Tree::First), NodeTag(1), 32, is_usable);
         assert_eq!(branches.len(), 10);
         assert!(

@@ -38,8 +38,6 @@ pub(crate) enum Turn {
     Ack(u8),
     /// The sender considers this node down.
     Down,
-    /// The sender requests a sign of life.
-    Announce,
     Other,
 }
 
@@ -269,8 +267,8 @@ impl Packet {
             Message::Ping(number) => Turn::Ping(number),
             Message::Ack(number) => Turn::Ack(number),
             Message::TurnUndead => Turn::Down,
-            Message::Announce => Turn::Announce,
-            Message::PingReq { .. }
+            Message::Announce
+            | Message::PingReq { .. }
             | Message::IndirectPing { .. }
             | Message::IndirectAck { .. }
             | Message::ForwardedAck { .. }

@@ -8,8 +8,9 @@
 //!
 //! With more than `push_direct_max` peers, the feeds go to the writer's children in one broadcast tree, and the
 //! children forward the writes (`relay.rs`). Each such feed has a *route*, the part of the tree that the child has to
-//! serve. If a feed breaks, other nodes within its route take over the route. A large network has no feeds if some of
-//! its nodes run earlier versions. Implements `docs/internals/protocol.md`, section "Push".
+//! serve. If a feed breaks, other nodes within its route take over the route.
+//!
+//! Implements `docs/internals/protocol.md`, section "Push".
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

@@ -12,8 +12,7 @@
 //! A question is repeated until the member answers or goes down. The whole search ends after
 //! `join_network_timeout`, or later if a member has a long round trip.
 //!
-//! A member that answers no question is asked over streams, because the member may run an
-//! earlier version or may receive no datagrams.
+//! A member that answers no question is asked over streams, because the member may receive no datagrams.
 //!
 //! `questions.rs` limits the rate of questions.
 //!

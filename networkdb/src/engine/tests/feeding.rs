@@ -242,21 +242,6 @@ fn peer_whose_feed_broke_is_left_to_digests_for_a_second() {
 }
 
 #[test]
-fn large_network_with_old_nodes_has_no_feeds() {
-    let config = Config {
-        push_direct_max: 1,
-        disabled_rules: [Rule::Trees].into(),
-        ..config()
-    };
-    let mut net = Net::attached(3, &config);
-    exhaust(&mut net);
-    net.run(100);
-    burst(&mut net, 0..50);
-    net.run(10);
-    assert_eq!(net.stats(0).feeds_opened, 0);
-}
-
-#[test]
 fn full_queue_closes_the_feed_that_is_furthest_behind() {
     let mut net = nodes(3);
     burst(&mut net, 0..10);

@@ -17,10 +17,7 @@ const FEED: StreamId = StreamId::Incoming(1);
 fn relay() -> Rig {
     let mut rig = Rig::new();
     for (number, name) in ["p", "q"].into_iter().enumerate() {
-        let statement = NodeStatement {
-            has_trees: true,
-            ..NodeStatement::of_test(name, addr(number), 1)
-        };
+        let statement = NodeStatement::of_test(name, addr(number), 1);
         rig.meet_attached(&statement.signed());
     }
     rig.outputs();
@@ -162,17 +159,13 @@ fn frame_that_has_waited_for_the_stream_timeout_is_not_sent() {
 
 #[test]
 fn record_is_relayed_unless_its_node_has_sent_it_to_all() {
-    for (tells_all, from, members, is_relayed) in [
-        (true, addr(0), 70, false),
-        (false, addr(0), 70, true),
-        (true, addr(1), 70, true),
-        (true, addr(0), 1_030, true),
+    for (from, members, is_relayed) in [
+        (addr(0), 70, false),
+        (addr(1), 70, true),
+        (addr(0), 1_030, true),
     ] {
         let mut rig = Rig::new();
-        let statement = NodeStatement {
-            tells_all,
-            ..NodeStatement::of_test("p", addr(0), 1)
-        };
+        let statement = NodeStatement::of_test("p", addr(0), 1);
         rig.meet(&statement.signed());
         for number in 1..members {
             let at = ([127, 1, 0, 1], number).into();
@@ -192,7 +185,7 @@ fn record_is_relayed_unless_its_node_has_sent_it_to_all() {
         assert_eq!(
             rig.outputs().iter().any(has_it),
             is_relayed,
-            "{tells_all} {from} {members}"
+            "{from} {members}"
         );
     }
 }

@@ -247,8 +247,6 @@ impl Hostile<'_> {
             addr,
             left: self.rng.random_bool(0.3),
             protocol: self.rng.random(),
-            has_trees: true,
-            tells_all: true,
         };
         let cluster = &self.sim.setup.config.cluster;
         NodeRecord {
@@ -269,8 +267,6 @@ impl Hostile<'_> {
             addr: self.sim.nodes[node].addr,
             left: false,
             protocol: 2,
-            has_trees: true,
-            tells_all: true,
         };
         let key = if self.rng.random_bool(0.5) {
             // With the right key this is the node's own statement.

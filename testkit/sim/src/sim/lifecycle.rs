@@ -34,10 +34,7 @@ impl Sim {
             .config
             .disabled_rules
             .contains(&Rule::RunningTime);
-        let mut config = self.setup.config.clone();
-        let is_old = (self.setup.is_old)(number, self.nodes[number].run);
-        config.disabled_rules.extend(is_old.then_some(Rule::Trees));
-        let config = config.check();
+        let config = self.setup.config.clone().check();
         let config = config.expect("the settings of a simulation are valid");
         let node = &mut self.nodes[number];
         if node.disk.is_none() {

@@ -64,8 +64,6 @@ pub struct Setup {
     pub keyring: Option<Keyring>,
     /// Hosts probe each other when a node does not answer.
     pub has_data_path: bool,
-    /// Returns true if a node, in its run with this number, has no broadcast trees, like one of 0.1.2.
-    pub is_old: fn(usize, u64) -> bool,
 }
 
 impl Setup {
@@ -78,7 +76,6 @@ impl Setup {
             config: Config::lan(),
             keyring: None,
             has_data_path: false,
-            is_old: |_, _| false,
         }
     }
 }

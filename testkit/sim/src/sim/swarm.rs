@@ -204,11 +204,6 @@ impl Swarm {
             },
             keyring: is_sealed.then(|| Keyring::parse(key).expect("a valid key")),
             has_data_path: self.has(Fault::DeadHost),
-            // In a fifth of the seeds, each restart upgrades or downgrades two nodes.
-            is_old: match self.seed % 5 {
-                0 => |node, run| (2..4).contains(&node) && (node as u64 + run).is_multiple_of(2),
-                _ => |_, _| false,
-            },
             ..Setup::new(self.seed)
         }
     }

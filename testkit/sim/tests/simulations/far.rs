@@ -2,22 +2,18 @@
 
 use std::time::Duration;
 
-use networkdb::internal::engine::{Input, Member, MemberState, MemberStatus, forged_packet};
+use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::id::Epoch;
 use networkdb::{GossipKey, Keyring};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use simulate::sim::{FarLink, Setup, Sim};
 
-use crate::common::{BUDGET, agree, attach, attached, is_visible, members_agree, write};
+use crate::common::{BUDGET, agree, attach, attached, is_visible, write};
 use crate::consent::{propose, result, set_rules};
 
 /// Round trips in milliseconds: another continent, and two such ways through a relay.
 const ROUND_TRIPS: [u64; 2] = [300, 700];
-
-/// First byte of a packet of the failure detector, and the number of the message "you are down".
-const KIND_SWIM: u8 = 3;
-const DOWN_NOTICE: u8 = 10;
 
 #[test]
 fn far_node_joins_at_its_first_attempt() {
@@ -68,33 +64,6 @@ fn refuted_suspicion_is_no_failure() {
         assert_eq!(epochs(&sim), before, "seed {seed}");
         assert!(member(&sim, 0, 1).incarnation > Some(0), "seed {seed}");
     }
-}
-
-/// Releases up to 0.1.2 send the notice at the end of each suspicion, also of a refuted one.
-#[test]
-fn down_notice_counts_only_if_its_sender_confirms_it() {
-    let mut sim = attached(Setup::new(1), 3);
-    let before = epochs(&sim);
-    let [sender, receiver] = [0, 1].map(|node| Member {
-        tag: sim.id(node).tag(),
-        epoch: before[node],
-    });
-    let from = member(&sim, 1, 0).addr.expect("it is a member");
-    let notice = forged_packet((sender, receiver), DOWN_NOTICE, &[]);
-    for _ in 0..3 {
-        let payload = [&[KIND_SWIM], &notice[..]].concat().into();
-        sim.with(1, |engine, now| {
-            engine.handle(Input::Datagram { from, payload }, now);
-        });
-        sim.run_for(Duration::from_millis(100));
-    }
-    assert_eq!(epochs(&sim), before);
-    // A node that was really declared down returns.
-    sim.pause(1);
-    sim.run_for(Duration::from_secs(10));
-    sim.resume(1);
-    members_agree(&mut sim);
-    assert!(epochs(&sim)[1] > before[1]);
 }
 
 #[test]

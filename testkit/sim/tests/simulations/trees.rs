@@ -1,4 +1,4 @@
-//! Networks that are too large for direct pushes: broadcast trees, their feeds, and nodes of earlier versions.
+//! Networks that are too large for direct pushes: broadcast trees and their feeds.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use networkdb::Keyring;
 use simulate::sim::{Setup, Sim};
 use simulate::spread::spread;
 
-use crate::common::{agree, attached, is_visible, len, members_agree, network, sum, write};
+use crate::common::{agree, attached, is_visible, len, network, sum, write};
 
 /// Ten times the writes that start feeds here.
 const BURST: usize = 1_000;
@@ -181,31 +181,6 @@ fn paused_leaf_delays_no_other_node_and_catches_up() {
     sim.run_for(millis(8_000));
     sim.resume(leaf);
     agree(&mut sim);
-}
-
-#[test]
-fn network_uses_trees_from_the_upgrade_of_its_last_old_node_until_a_downgrade() {
-    let is_old = |node, run: u64| node == 7 && run != 1;
-    let mut sim = attached(Setup { is_old, ..deep(6) }, 20);
-    for (number, has_trees) in [false, true, false].into_iter().enumerate() {
-        let before = sum(&sim, |it| it.events_received);
-        write(&mut sim, 0, [number], "v");
-        sim.run_for(millis(1_000));
-        agree(&mut sim);
-        let copies = sum(&sim, |it| it.events_received) - before;
-        assert!(
-            if has_trees {
-                copies == 2 * 19
-            } else {
-                copies > 8 * 19
-            },
-            "{number}: {copies}"
-        );
-        sim.stop(7);
-        sim.start(7);
-        sim.run_for(millis(5_000));
-        members_agree(&mut sim);
-    }
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Nodes with other versions of the protocol: unknown messages and fields are skipped and counted.
+//! Nodes that differ from the others: messages and fields of a later version are skipped and counted, and a node that gets
+//! no questions is asked over streams.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::common::{
     BUDGET, agree, attach, attached, len, members_agree, network, sum, table, write, write_unpushed,
 };
 
-/// The node with another version.
+/// The node that differs.
 const OTHER: usize = 2;
 /// A message type that does not exist.
 const TYPE_UNKNOWN: i32 = 99;
@@ -43,22 +44,12 @@ fn from_newer(message: &InFlight) -> Option<Bytes> {
     Some(wire::compound(vec![news.clone(), message, news]))
 }
 
-/// Imitates an earlier version, which knows neither batches in datagrams, nor the narrowing of ranges, nor questions.
-fn to_older(message: &InFlight) -> Option<Bytes> {
+/// Drops the questions to one node.
+fn without_questions(message: &InFlight) -> Option<Bytes> {
     let GossipMessage { r#type: kind, data } = GossipMessage::decode(&message.bytes[..]).ok()?;
-    if message.to == OTHER && kind == i32::from(MessageType::Digests) {
-        let mut digests = Digests::decode(data).ok()?;
-        digests.question = 0;
-        return Some(encode(kind, digests.encode_to_vec().into()).into());
-    }
-    let is_unknown = match MessageType::try_from(kind) {
-        Ok(MessageType::TableBatch) => !message.is_frame,
-        kind => kind == Ok(MessageType::SyncNarrow),
-    };
-    if message.to == OTHER && is_unknown {
-        return Some(encode(TYPE_UNKNOWN, data).into());
-    }
-    Some(message.bytes.clone())
+    let is_digests = message.to == OTHER && kind == i32::from(MessageType::Digests);
+    let is_question = is_digests && Digests::decode(data).ok()?.question != 0;
+    (!is_question).then(|| message.bytes.clone())
 }
 
 #[test]
@@ -93,40 +84,11 @@ fn unknown_messages_and_fields_of_a_newer_node_are_skipped() {
 }
 
 #[test]
-fn older_node_is_synced_and_delays_no_others() {
-    let mut sim = attached(Setup::new(2), 4);
-    sim.set_interceptor(Some(to_older));
-    write(&mut sim, 0, 0..100, "old");
-    let took = agree(&mut sim);
-    assert!(took < Duration::from_secs(1), "{took:?}");
-    assert!(sim.engine(OTHER).stats().skipped_unknown > 0);
-    write(&mut sim, 0, 0..3_000, "old");
-    agree(&mut sim);
-    sim.run_for(Duration::from_secs(1));
-    // These differences are found by narrowing.
-    write_unpushed(&mut sim, 0, (0..3_000).step_by(100), "new");
-    let digest = |sim: &Sim, node: usize| {
-        let tables = sim.engine(node).store().network(&network());
-        tables.expect("attached").digest()
-    };
-    let others_agree = |sim: &Sim| {
-        [1, 3]
-            .iter()
-            .all(|node| digest(sim, *node) == digest(sim, 0))
-    };
-    let took = sim.run_until(BUDGET, others_agree);
-    assert!(took.expect("the others agree") < Duration::from_secs(15));
-    sim.set_interceptor(None);
-    let took = agree(&mut sim);
-    assert!(took < Duration::from_secs(15), "{took:?}");
-}
-
-#[test]
-fn older_node_that_answers_no_questions_does_not_make_a_join_incomplete() {
+fn node_that_receives_no_questions_does_not_make_a_join_incomplete() {
     let mut sim = attached(Setup::new(3), 4);
     write(&mut sim, 0, 0..100, "v");
     agree(&mut sim);
-    sim.set_interceptor(Some(to_older));
+    sim.set_interceptor(Some(without_questions));
     let late = sim.add_node();
     sim.join(late, 0);
     members_agree(&mut sim);

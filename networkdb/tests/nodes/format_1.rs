@@ -1,4 +1,5 @@
-//! A state directory of a node `old-host` that had joined the networks `blue`, `left` and `red`, and had left `left`.
+//! A state directory of format 1, as release fdc4a37 has written it. Its node `old-host` had joined the networks `blue`, `left` and
+//! `red`, and had left `left`.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +9,7 @@ use networkdb::internal::node::{NetworkDb, NodeConfig, StopReason};
 use networkdb::{Db, StartError};
 use tempfile::TempDir;
 
-const OLD: &str = include_str!("node.json");
+const OLD: &str = include_str!("format_1.json");
 
 #[tokio::test]
 async fn networks_are_attached_at_every_start() {
@@ -23,15 +24,13 @@ async fn networks_survive_a_crash_at_each_step_of_the_upgrade() {
     let upgraded = old_directory();
     check_start(upgraded.path()).await;
     // The first start creates the files in this order, and replaces `node.json` last.
-    let files = ["node.json.v1", "state.redb", "key"];
+    let files = ["state.redb", "key"];
     for written in 0..=files.len() {
         let dir = old_directory();
         for name in &files[..written] {
             fs::copy(upgraded.path().join(name), dir.path().join(name)).unwrap();
         }
-        for name in ["node.json.v1.tmp", "node.json.tmp"] {
-            fs::write(dir.path().join(name), "{").unwrap();
-        }
+        fs::write(dir.path().join("node.json.tmp"), "{").unwrap();
         check_start(dir.path()).await;
         check_start(dir.path()).await;
     }
@@ -73,10 +72,10 @@ async fn second_node_with_a_copy_of_the_directory_stops() {
 }
 
 #[tokio::test]
-async fn node_that_leaves_erases_the_copy() {
+async fn node_that_leaves_erases_a_copy_of_the_old_file() {
     let dir = old_directory();
     let node = start(Some(dir.path())).await;
-    assert!(dir.path().join("node.json.v1").exists());
+    fs::write(dir.path().join("node.json.v1"), OLD).unwrap();
     node.depart().await;
     assert!(!dir.path().join("node.json.v1").exists());
 }
@@ -90,19 +89,19 @@ fn old_directory() -> TempDir {
 async fn start(dir: Option<&Path>) -> NetworkDb {
     let config = NodeConfig {
         state_dir: dir.map(Path::to_owned),
-        ..super::handle::config()
+        bind: ([127, 0, 0, 1], 0).into(),
+        ..NodeConfig::default()
     };
     NetworkDb::start(config).await.expect("the node starts")
 }
 
-/// Starts and stops the node, and checks its id, its networks and the copy of the old file.
+/// Starts and stops the node, and checks its id and its networks.
 async fn check_start(dir: &Path) {
     let node = start(Some(dir)).await;
     assert_eq!(node.id().as_str(), "old-host");
     let networks: Vec<String> = node.networks().into_iter().map(Into::into).collect();
     assert_eq!(networks, ["blue", "red"]);
     node.close().await;
-    let read = |name| fs::read_to_string(dir.join(name)).expect("the file exists");
-    assert_eq!(read("node.json.v1"), OLD);
-    assert_ne!(read("node.json"), OLD);
+    let migrated = fs::read_to_string(dir.join("node.json")).expect("the file exists");
+    assert_ne!(migrated, OLD);
 }
