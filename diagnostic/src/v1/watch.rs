@@ -4,7 +4,8 @@
 //! event `create`, `update` or `delete`. `synced` and all later events have an id. A client that reconnects with the
 //! last id in `Last-Event-ID` receives the events after that id. If these events are no longer available, or if the
 //! client was too slow, the client receives `resync`. The client must then discard its state, and gets a new snapshot.
-//! An id is valid only for the path that returned the id.
+//! An id is valid only for the path that returned the id. The first event of a snapshot has an id that leads to
+//! `resync`, so that a client that was interrupted there discards the part that it has.
 //!
 //! A client that reads the entries page by page can omit the snapshot. Its stream starts with `synced`, and `resync` is
 //! followed by `synced` instead of a new snapshot.
@@ -81,8 +82,8 @@ pub(crate) struct LastEvent {
 pub(crate) struct ServerEvent {
     /// The kind of event.
     event: EventName,
-    /// Value for `Last-Event-ID` to continue after this event. If the value is empty, the stream cannot be continued
-    /// from here.
+    /// Value for `Last-Event-ID` to continue after this event. Within a snapshot and among merged events, the value leads
+    /// to `resync`.
     #[schema(nullable = false)]
     id: Option<String>,
     /// JSON text: a Change, LostEntry or MemberChange, or `{}`.
@@ -164,6 +165,8 @@ struct Events {
     scope: u64,
     /// False if the client omitted the snapshot.
     sends_snapshot: bool,
+    /// True if an event of this stream had an id.
+    has_id: bool,
     text: String,
 }
 
@@ -171,7 +174,9 @@ impl Events {
     fn push(&mut self, name: &str, id: Option<&str>, data: &impl Serialize) {
         let data = serde_json::to_string(data).expect("names and base64 are JSON");
         writeln!(self.text, "event: {name}").expect("writing to a string cannot fail");
-        if let Some(id) = id {
+        let first = (!self.has_id).then(|| self.id(Position::NOWHERE));
+        if let Some(id) = id.or(first.as_deref()) {
+            self.has_id = true;
             writeln!(self.text, "id: {id}").expect("writing to a string cannot fail");
         }
         write!(self.text, "data: {data}\n\n").expect("writing to a string cannot fail");
@@ -236,9 +241,11 @@ impl Events {
                 let state = if left { "left" } else { "down" };
                 self.member(node.to_string(), state, None, id);
             }
-            // Send an empty id, which clears the client's last id. If the client disconnects before the new snapshot is
-            // complete, it then starts from the beginning.
-            WatchEvent::Resync => self.push("resync", Some(""), &serde_json::json!({})),
+            // Replace the client's last id, which no longer describes its state.
+            WatchEvent::Resync => {
+                let id = self.id(Position::NOWHERE);
+                self.push("resync", Some(&id), &serde_json::json!({}));
+            }
         }
     }
 
@@ -394,6 +401,7 @@ async fn open(
     let mut events = Events {
         scope,
         sends_snapshot: query.snapshot.unwrap_or(true),
+        has_id: false,
         text: String::new(),
     };
     if is_unknown {

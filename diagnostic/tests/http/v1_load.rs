@@ -320,6 +320,42 @@ async fn reconnecting_watcher_continues_or_resyncs() {
 }
 
 #[tokio::test]
+async fn watcher_that_resumes_twice_gets_each_value_once_and_in_order() {
+    let rig = Rig::start().await;
+    let target = format!("{TABLE}/watch");
+    let (_, mut events) = rig.watch(&target, None).await;
+    let mut last = events.until("synced").await.1.id;
+    drop(events);
+    // Each key is written twice, and the events are more than a watch of the library queues without merging.
+    rig.fill("k", 3_000).await;
+    rig.fill("k", 3_000).await;
+    for name in ["create", "update"] {
+        let (_, mut events) = rig.watch(&target, last.as_deref()).await;
+        for _ in 0..3_000 {
+            let event = events.next().await.unwrap();
+            assert_eq!(event.name, name);
+            last = event.id;
+        }
+    }
+    rig.db.close().await;
+}
+
+#[tokio::test]
+async fn watcher_that_was_interrupted_in_a_snapshot_is_told_to_discard_it() {
+    let rig = Rig::start().await;
+    rig.fill("k", 3).await;
+    let target = format!("{TABLE}/watch");
+    let mut last = None;
+    for first in ["snapshot", "resync", "resync"] {
+        let (_, mut events) = rig.watch(&target, last.as_deref()).await;
+        let event = events.next().await.unwrap();
+        assert_eq!(event.name, first);
+        last = event.id;
+    }
+    rig.db.close().await;
+}
+
+#[tokio::test]
 async fn document_matches_the_endpoints() {
     let rig = Rig::start().await;
     rig.fill("k", 1).await;

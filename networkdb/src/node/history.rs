@@ -25,6 +25,14 @@ pub struct Position {
     pub(super) number: u64,
 }
 
+impl Position {
+    /// Position of a watcher whose state no event describes. A watch that resumes here begins with a new snapshot.
+    pub const NOWHERE: Self = Self {
+        run: 0,
+        number: u64::MAX,
+    };
+}
+
 /// Text that is not a [`Position`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("a position is two hex numbers separated by a dash")]

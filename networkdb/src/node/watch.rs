@@ -8,6 +8,10 @@
 //! The memory of a slow watcher is bounded. Above [`PENDING_EXACT`] queued events, changes of the same key are merged.
 //! Above [`PENDING_MAX`] queued events or [`PENDING_BYTES_MAX`] bytes, the queue is cleared. The watcher then receives
 //! [`WatchEvent::Resync`] and a new snapshot, which replaces everything that the watcher has received before.
+//!
+//! A position stands for all events up to it, and for no later one. No position describes a watcher that has read only
+//! a part of a merged queue, so such a watcher gets [`Position::NOWHERE`] until its queue is empty. A watch that can be
+//! resumed therefore merges only above [`HISTORY_EVENTS`] queued events, when it is too far behind to resume anyway.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -20,7 +24,7 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::{Notify, mpsc};
 
 use super::driver::Command;
-use super::history::{History, Position};
+use super::history::{HISTORY_EVENTS, History, Position};
 use super::{Closed, NetworkDb};
 use crate::engine::{LostEntry, Roster, Store, TableChange, key_position};
 use crate::id::{Key, NetworkId, NodeId, TableName};
@@ -178,6 +182,10 @@ struct Pending {
     bytes: usize,
     /// Sequence number of the queued change for each key. `None` unless changes are being merged.
     queued_changes: Option<BTreeMap<(NetworkId, TableName, Key), u64>>,
+    /// Number of queued events from which changes are merged.
+    exact_max: usize,
+    /// Number of the last event that was queued or merged.
+    last: u64,
     /// Number of items removed from the queue so far. This is also the sequence number of the first item in the queue.
     popped: u64,
     walk: Walk,
@@ -195,9 +203,10 @@ impl Pending {
         if self.needs_resync || is_ahead {
             return;
         }
-        if self.queued_changes.is_none() && self.queue.len() >= PENDING_EXACT {
+        if self.queued_changes.is_none() && self.queue.len() >= self.exact_max {
             self.start_merging();
         }
+        self.last = number;
         self.enqueue(QueuedItem::Event(event, number));
         if self.queue.len() > PENDING_MAX || self.bytes > PENDING_BYTES_MAX {
             self.queue.clear();
@@ -255,6 +264,7 @@ impl Pending {
                     queued_changes.remove(&name);
                 }
             }
+            let position = self.position_after(&item);
             if self.queue.is_empty() {
                 self.queued_changes = None;
             }
@@ -264,26 +274,36 @@ impl Pending {
                 Some(WatchEvent::Change(change)) if change.previous.is_none() && change.value.is_none()
             );
             if !is_empty_change {
-                return Some(self.with_position(item));
+                return Some(self.with_position(item, position));
             }
         }
     }
 
+    /// Returns the position of the watcher after an item that has just left the queue.
+    fn position_after(&self, item: &QueuedItem) -> Position {
+        let run = self.run;
+        let at = |number| Position { run, number };
+        match (item, self.queued_changes.is_some()) {
+            (QueuedItem::Synced(position), false) => *position,
+            (QueuedItem::Event(_, number), false) => at(*number),
+            (_, true) if self.queue.is_empty() => at(self.last),
+            (QueuedItem::Snapshot(_), false) | (_, true) => Position::NOWHERE,
+        }
+    }
+
     /// Adds the position to an item that leaves the queue.
-    fn with_position(&mut self, item: QueuedItem) -> WatchItem {
+    fn with_position(&mut self, item: QueuedItem, position: Position) -> WatchItem {
         match item {
             QueuedItem::Snapshot(event) => {
                 self.is_synced = false;
                 WatchItem::Snapshot(event)
             }
-            QueuedItem::Synced(position) => {
+            QueuedItem::Synced(_) => {
                 self.is_synced = true;
                 WatchItem::Synced(position)
             }
-            QueuedItem::Event(event, number) => {
-                let run = self.run;
-                let position = self.is_synced.then_some(Position { run, number });
-                WatchItem::Event(event, position)
+            QueuedItem::Event(event, _) => {
+                WatchItem::Event(event, self.is_synced.then_some(position))
             }
         }
     }
@@ -465,6 +485,10 @@ impl Watch {
         commands: &mpsc::Sender<Command>,
     ) -> (Self, Watcher) {
         let shared = Arc::new(Shared::default());
+        shared.pending.lock().exact_max = match is_resumable {
+            true => HISTORY_EVENTS,
+            false => PENDING_EXACT,
+        };
         let watcher = Watcher {
             filter,
             is_resumable,
@@ -533,8 +557,8 @@ impl NetworkDb {
 
     /// Watches like [`NetworkDb::watch`], and can resume at a position of an earlier watch with the same filter.
     ///
-    /// The watch starts with the events after the position. If these are no longer recorded, it starts with
-    /// [`WatchEvent::Resync`] and a snapshot. Some changes may be reported again if the earlier watch merged events.
+    /// The watch starts with the events after the position. If these are no longer recorded, or if the earlier watch
+    /// ended among merged events, it starts with [`WatchEvent::Resync`] and a snapshot.
     pub async fn watch_from(
         &self,
         filter: WatchFilter,
@@ -545,6 +569,9 @@ impl NetworkDb {
         Ok(watch)
     }
 }
+
+#[cfg(test)]
+mod resuming;
 
 #[cfg(all(test, shuttle))]
 mod orders {
@@ -624,6 +651,7 @@ mod tests {
         Pending {
             walk: Walk::Done,
             is_synced: true,
+            exact_max: PENDING_EXACT,
             ..Pending::default()
         }
     }
@@ -723,7 +751,10 @@ mod tests {
 
     #[test]
     fn change_covered_by_the_snapshot_is_not_queued() {
-        let mut pending = Pending::default();
+        let mut pending = Pending {
+            exact_max: PENDING_EXACT,
+            ..Pending::default()
+        };
         push(&mut pending, change(1, None, Some("v")));
         assert_eq!(pop(&mut pending), None);
         let here = change(1, None, Some("v"));
