@@ -62,6 +62,8 @@ struct SwitchState {
     duplication: f64,
     /// Blocked directions, each as (sender, receiver).
     cuts: BTreeSet<(IpAddr, IpAddr)>,
+    /// Further delay of all data from and to a host.
+    distances: BTreeMap<IpAddr, Duration>,
     /// Addresses of paused nodes.
     paused: BTreeSet<SocketAddr>,
     /// Seconds by which the wall clocks of hosts are fast.
@@ -107,6 +109,8 @@ impl SwitchState {
     fn delay(&mut self, from: IpAddr, to: IpAddr) -> Option<Duration> {
         let is_lost = self.rng.random_bool(self.loss);
         let delay = self.rng.random_range(self.latency.clone());
+        let distances = [from, to].map(|host| self.distances.get(&host));
+        let delay = delay + distances.into_iter().flatten().sum();
         (!is_lost && !self.cuts.contains(&(from, to))).then_some(delay)
     }
 }
@@ -122,6 +126,7 @@ impl Switch {
                 loss: 0.0,
                 duplication: 0.0,
                 cuts: BTreeSet::new(),
+                distances: BTreeMap::new(),
                 paused: BTreeSet::new(),
                 clock_errors: BTreeMap::new(),
                 ports: BTreeMap::new(),
@@ -135,6 +140,10 @@ impl Switch {
 
     pub(crate) fn set_latency(&self, latency: RangeInclusive<Duration>) {
         self.state.lock().latency = latency;
+    }
+
+    pub(crate) fn set_distance(&self, host: IpAddr, delay: Duration) {
+        self.state.lock().distances.insert(host, delay);
     }
 
     pub(crate) fn set_loss(&self, loss: f64) {

@@ -344,6 +344,12 @@ impl Cluster {
         self.switch.set_latency(latency);
     }
 
+    /// Delays all data from and to a node, in addition to the latency.
+    #[doc(hidden)]
+    pub fn set_distance(&self, name: &str, delay: Duration) {
+        self.switch.set_distance(self.addr(name).ip(), delay);
+    }
+
     /// Sets the share of datagrams that are lost, from 0 to 1. Streams send lost data again after 200 ms. Default 0.
     pub fn set_loss(&self, loss: f64) {
         assert!((0.0..=1.0).contains(&loss), "{loss} is no share");
