@@ -16,7 +16,7 @@ use networkdb::{NetworkError, NodeName};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::{History, Holder, Violation};
 use node::{Client, network_id};
@@ -25,6 +25,8 @@ use node::{Client, network_id};
 const NETWORKS: [&str; 2] = ["main", "side"];
 /// Time for which deletes are kept in the seeds that outlast it.
 const SHORT_RETENTION: Duration = Duration::from_secs(30);
+/// Shortest time until a process runs again.
+const RESTART: Duration = Duration::from_millis(100);
 /// Errors of wall clocks in seconds: slightly wrong, in another time zone, at 1970, and a century ahead.
 const CLOCK_ERRORS: [i64; 6] = [-2, 1, 3, 8 * 3_600, -1_800_000_000, 3_200_000_000];
 
@@ -173,13 +175,21 @@ impl World {
     async fn restart(&mut self, host: usize) {
         self.set_clock(host);
         self.log(format!("h{host} restarts"));
-        let host = &mut self.hosts[host];
-        let db = self.cluster.restart(&host.name).await.into_node();
-        for (network, holder) in &host.holders {
-            let client = Client::new(&db, network, *holder, &mut self.history).await;
-            host.clients.insert(network, client);
+        let db = self.cluster.restart(&self.hosts[host].name).await;
+        self.hosts[host].db = Some(db.into_node());
+        for (network, holder) in self.hosts[host].holders.clone() {
+            self.add_client(host, network, holder).await;
         }
-        host.db = Some(db);
+    }
+
+    async fn add_client(&mut self, host: usize, network: &'static str, holder: Holder) {
+        let host = &mut self.hosts[host];
+        let db = host.db.as_ref().expect("the node runs");
+        let mut client = Client::new(db, network, holder, &mut self.history).await;
+        if self.rng.random() {
+            client.keep_asking(Duration::from_millis(self.rng.random_range(300..3_000)));
+        }
+        host.clients.insert(network, client);
     }
 
     async fn crash(&mut self, host: usize) {
@@ -188,21 +198,20 @@ impl World {
         self.cluster.crash(&host.name).await;
         host.clients.clear();
         (host.db, host.is_paused) = (None, false);
+        sleep(RESTART).await;
     }
 
     async fn attach(&mut self, host: usize, network: &'static str) {
         self.log(format!("h{host} attaches to {network}"));
-        let host = &mut self.hosts[host];
-        let db = host.db.as_ref().expect("the node runs");
+        let db = self.hosts[host].db.as_ref().expect("the node runs");
         let joined = db.join_network(&network_id(network)).await;
         assert!(
             matches!(joined, Ok(()) | Err(NetworkError::Incomplete { .. })),
             "{joined:?}"
         );
         let holder = self.history.attach();
-        host.holders.insert(network, holder);
-        let client = Client::new(db, network, holder, &mut self.history).await;
-        host.clients.insert(network, client);
+        self.hosts[host].holders.insert(network, holder);
+        self.add_client(host, network, holder).await;
     }
 
     async fn detach(&mut self, host: usize, network: &'static str) {

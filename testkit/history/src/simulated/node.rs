@@ -7,7 +7,8 @@ use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::{ConsentRule, Decision};
 use networkdb::internal::node::{Position, Watch, WatchEvent, WatchFilter, WatchItem};
 use networkdb::{NetworkId, Table, TableName, TableOptions};
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use crate::{Action, History, Holder, Place, Reader, WriteId};
 
@@ -25,6 +26,8 @@ pub(super) struct Client {
     watch: Option<Watch>,
     position: Option<Position>,
     watched: BTreeMap<Place, WriteId>,
+    /// Tasks that end with the client.
+    tasks: JoinSet<()>,
 }
 
 pub(super) fn network_id(network: &str) -> NetworkId {
@@ -72,7 +75,20 @@ impl Client {
             watch: None,
             position: None,
             watched: BTreeMap::new(),
+            tasks: JoinSet::new(),
         }
+    }
+
+    /// Waits for the entries of the others again and again, like a program that calls `Db::network` for each request.
+    pub(super) fn keep_asking(&mut self, pause: Duration) {
+        let (db, network) = (self.db.clone(), network_id(self.network));
+        self.tasks.spawn(async move {
+            loop {
+                // The answer depends on the faults, and promises nothing that the other calls do not show.
+                drop(db.synced(&network).await);
+                sleep(pause).await;
+            }
+        });
     }
 
     fn table(&self, is_lasting: bool) -> Table<WriteId> {
