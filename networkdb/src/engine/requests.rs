@@ -181,8 +181,8 @@ impl Requests {
         self.silent.extend(nodes.iter().filter_map(with_epoch));
     }
 
-    /// Returns the nodes that let a consent request time out within the last ten minutes, and have neither replied nor
-    /// restarted since.
+    /// Returns the nodes that let a consent request time out within the last ten minutes, and have neither replied to
+    /// another one nor restarted since.
     pub(super) fn silent(
         &self,
         cluster: &ClusterState,
@@ -376,12 +376,15 @@ impl Engine {
             number,
             decision,
         } = response;
-        self.requests.silent.remove(&by);
         let Some(request) = self.requests.open.get_mut(&number) else {
             return;
         };
         if !self.cluster.is_attached(&request.name.0, &by) {
             return;
+        }
+        // A node that is not ready still replies to other requests.
+        if matches!(request.purpose, Purpose::Consent(..)) {
+            self.requests.silent.remove(&by);
         }
         match (decision, &request.purpose) {
             (Decision::Accept(answer), purpose) => {

@@ -112,6 +112,12 @@ impl Engine {
         live.cloned().collect()
     }
 
+    /// Lists the networks in which this node cannot consent to new entries, although it has tried to become ready.
+    #[must_use]
+    pub fn unready_networks(&self) -> Vec<NetworkId> {
+        self.sessions.stuck_networks()
+    }
+
     /// Returns the health score: 0 is healthy. A higher score means that this node runs late and uses longer probe
     /// timeouts.
     #[must_use]

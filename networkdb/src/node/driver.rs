@@ -40,8 +40,6 @@ pub(crate) const COMMAND_CAPACITY: usize = 1_024;
 const INPUTS_PER_TURN: usize = 64;
 /// Time between sending the last messages and closing the socket.
 const LINGER: Duration = Duration::from_millis(20);
-/// Interval at which the engine's wall clock is corrected.
-const WALL_CLOCK_PERIOD: Duration = Duration::from_secs(5);
 
 /// Event from a socket task.
 #[derive(Debug)]
@@ -163,8 +161,6 @@ pub(crate) struct Driver {
 pub(crate) struct State {
     timers: BTreeMap<(Instant, u64), Timer>,
     next_timer: u64,
-    /// Time at which the wall clock is read again.
-    wall_clock_due: Option<Instant>,
     streams: BTreeMap<StreamId, tcp::StreamHandle>,
     joins: Callers<Result<(), String>>,
     inspections: Callers<Result<Inspected, String>>,
@@ -302,11 +298,8 @@ impl Driver {
 
     fn fire_timers(&mut self) {
         let now = now();
-        if self.state.wall_clock_due.is_none_or(|due| due <= now) {
-            self.state.wall_clock_due = Some(now + WALL_CLOCK_PERIOD);
-            let unix = self.context.host.unix_time();
-            self.engine.lock().set_wall_clock(unix, now);
-        }
+        let unix = self.context.host.unix_time();
+        self.engine.lock().set_wall_clock(unix, now);
         while let Some(entry) = self.state.timers.first_entry() {
             if entry.key().0 > now {
                 return;
@@ -421,6 +414,7 @@ impl Driver {
             uptime: engine.uptime(now),
             refused: self.refusals.nodes(now),
             silent: engine.silent_nodes(now),
+            unready: engine.unready_networks(),
             store_error: self.disk.error(),
             refusal: engine.refusal(),
         }
@@ -528,7 +522,7 @@ impl Driver {
                 Output::Seen { token, result } => self.state.seen.reply(token, result),
                 Output::Consent { token, result } => self.state.consents.reply(token, result),
                 Output::NetworkReady { network, is_synced } => {
-                    if !is_synced {
+                    if !is_synced && !self.engine.lock().unready_networks().contains(&network) {
                         tracing::warn!(%network, "some peers have not answered in time, entries may be missing until they do");
                     }
                     let incomplete = || NetworkError::Incomplete {

@@ -36,6 +36,8 @@ pub struct NodeStatus {
     pub refused: Vec<RefusedNode>,
     /// Live nodes that did not reply when this node asked for their consent to a new entry.
     pub silent: Vec<NodeId>,
+    /// Networks in which this node keeps the others from creating such entries, because it cannot compare its entries with theirs.
+    pub unready: Vec<NetworkId>,
     /// The error of the last attempt to store the node's state. `None` if the state is stored.
     pub store_error: Option<String>,
     /// The limit on the number of nodes that made a member refuse this node's join. `None` if no join was refused.

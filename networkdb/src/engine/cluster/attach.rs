@@ -224,7 +224,12 @@ impl ClusterState {
         self.insert_attachment(record, now, io)
     }
 
-    fn insert_attachment(&mut self, record: &AttachmentRecord, now: Instant, io: &mut Io) -> bool {
+    pub(super) fn insert_attachment(
+        &mut self,
+        record: &AttachmentRecord,
+        now: Instant,
+        io: &mut Io,
+    ) -> bool {
         let networks_max = self.config.networks_max;
         let keep = self.config.reap_interval;
         let is_full = self.attachments.is_full_for(&record.network, networks_max)

@@ -77,6 +77,12 @@ impl ClusterState {
             // The record is a join of a network that this node is not attached to. Write a leave, or the join would
             // stay for ever.
             self.write_attachment(&record.network, record.stamp, true, now, io);
+        } else if !self
+            .retention
+            .is_last_part(record.residual, self.config.reap_interval)
+        {
+            // An earlier run has left the network. Keep its record like the other nodes, or the digests would differ.
+            self.insert_attachment(record, now, io);
         }
     }
 

@@ -9,8 +9,8 @@
 //! digests. Equal digests show that nothing is missing. A difference opens an exchange of the cluster state or a sync,
 //! and then the question is sent again. Networks that are joined within a moment share their questions.
 //!
-//! A question is repeated until the member answers or goes down. The whole search ends after
-//! `join_network_timeout`, or later if a member has a long round trip.
+//! A question is repeated until the member answers or goes down. The whole search ends when no missing records have
+//! arrived for `join_network_timeout`, or later if a member has a long round trip.
 //!
 //! A member that answers no question is asked over streams, because the member may receive no datagrams.
 //!
@@ -72,6 +72,13 @@ impl FirstRead {
         self.informed.clear();
         self.equal.clear();
         self.ready.clear();
+    }
+
+    /// Gives the search more time, because records are arriving from a peer that it waits for.
+    pub(super) fn extend(&mut self, peer: NodeTag, until: Instant) {
+        if !self.equal.contains(&peer) {
+            self.until = self.until.max(until);
+        }
     }
 
     /// Returns true if the search has to be given up.
@@ -142,7 +149,11 @@ impl Sessions {
         let is_waiting = self.first_read(network).is_some_and(|read| read.needs_all);
         let sync = self.networks.get(network);
         if sync.is_some_and(|sync| sync.is_read_complete) {
-            self.end_first_read(network, true, view.now, io);
+            // A search that runs now makes the node ready again (`ready.rs`), and has to continue.
+            io.push(Output::NetworkReady {
+                network: network.clone(),
+                is_synced: true,
+            });
         } else if !is_waiting {
             self.start_first_read(network, view, io);
         }
@@ -264,6 +275,8 @@ impl Sessions {
         for (network, is_complete) in ended {
             if is_complete {
                 self.note_complete(&network, view);
+            } else {
+                self.note_late(&network);
             }
             self.end_first_read(&network, is_complete, view.now, io);
         }

@@ -1,8 +1,8 @@
 //! Progress of the first sync of a network, for the log and for callers that wait for a large network.
 //!
 //! A first sync begins when this node joins a network that other nodes are attached to, or when the first other node
-//! attaches. The first sync is done when one sync has succeeded. The progress is only reported; the protocol does not
-//! use it. A sync that takes longer than [`SLOW`] is reported twice: after that time, and when it is done.
+//! attaches. The first sync is done when one sync has succeeded. A first read does not time out while
+//! records arrive. A sync that takes longer than [`SLOW`] is reported twice: after that time, and when it is done.
 //!
 //! Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use super::Sessions;
 use crate::engine::context::Io;
-use crate::engine::io::{JoinProgress, Output};
-use crate::id::NetworkId;
+use crate::engine::io::{JoinProgress, Output, StreamId};
+use crate::id::{NetworkId, NodeTag};
 
 /// Time after which a first sync is reported as slow.
 const SLOW: Duration = Duration::from_secs(1);
@@ -80,6 +80,25 @@ impl Sessions {
             sync.progress.records += records as u64;
         }
         self.report_progress(network, now, io);
+    }
+
+    /// Lets the callers that wait for a network wait longer, because a stream still brings its records.
+    pub(super) fn extend_first_read(
+        &mut self,
+        network: &NetworkId,
+        id: StreamId,
+        now: Instant,
+        io: &Io,
+    ) {
+        let peer = self.opened_to(id).map(|addr| io.roster.tag_at(addr));
+        let Some(sync) = self.networks.get_mut(network) else {
+            return;
+        };
+        // The peer of an incoming stream is not known, so only the first sync of that kind counts.
+        let peer = peer.or(sync.first_synced.is_none().then_some(NodeTag(0)));
+        if let Some((read, peer)) = sync.first_read.as_mut().zip(peer) {
+            read.extend(peer, now + self.config.join_network_timeout);
+        }
     }
 
     /// Reports that a first sync is slow, or that a slow first sync has ended.

@@ -6,6 +6,10 @@
 //! node must have reached all nodes that it knows of, or have tried for ten seconds. Otherwise two restarted nodes
 //! could agree on an entry while a third node, which considers them failed, holds a conflicting entry.
 //!
+//! A node that is not ready keeps all others from creating entries. So a read that times out is enough if it has brought
+//! the entries of a ready peer. The members that it has not reached still answer each request themselves. Otherwise the
+//! node is *stuck*: it reports that, and keeps reading.
+//!
 //! A node that was paused also has to become ready again, because the other nodes may have declared it down and created
 //! entries without its consent.
 //!
@@ -67,6 +71,30 @@ impl Sessions {
             && let Some(read) = sync.first_read.as_ref().filter(|read| read.needs_all)
         {
             sync.is_ready |= read.has_ready_peer() || view.cluster.has_searched(view.now);
+            sync.is_stuck &= !sync.is_ready;
+        }
+    }
+
+    /// Records that a search has timed out.
+    pub(super) fn note_late(&mut self, network: &NetworkId) {
+        if let Some(sync) = self.networks.get_mut(network)
+            && let Some(read) = sync.first_read.as_ref().filter(|read| read.needs_all)
+        {
+            sync.is_ready |= read.has_ready_peer();
+            sync.is_stuck = !sync.is_ready && sync.next_ready_read.is_some();
+        }
+    }
+
+    /// Lists the networks in which this node has tried in vain to become ready.
+    pub(crate) fn stuck_networks(&self) -> Vec<NetworkId> {
+        let stuck = self.networks.iter().filter(|(_, sync)| sync.is_stuck);
+        stuck.map(|(network, _)| network.clone()).collect()
+    }
+
+    /// Starts another read of each network in which this node is stuck.
+    pub(crate) fn retry_stuck(&mut self, view: View<'_>, io: &mut Io) {
+        for network in self.stuck_networks() {
+            self.check_ready(&network, view, io);
         }
     }
 }

@@ -66,6 +66,8 @@ pub(super) struct NetworkSync {
     pub is_read_complete: bool,
     /// True if this node may decide about new entries (`ready.rs`).
     pub is_ready: bool,
+    /// True if a search whose purpose was to become ready has timed out, and the node is still not ready.
+    pub is_stuck: bool,
     /// Earliest time for the next search whose purpose is to become ready.
     pub next_ready_read: Option<Instant>,
     /// End of the first sync.

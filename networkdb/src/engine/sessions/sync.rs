@@ -350,6 +350,7 @@ impl Sessions {
                 let received = records.len();
                 records.retain(|record| record.network == network);
                 self.count_received(&network, received, view.now, io);
+                self.extend_first_read(&network, id, view.now, io);
                 Some(Received::Synced(records))
             }
             Purpose::Unknown
