@@ -100,7 +100,7 @@ pub struct Config {
     pub node_reap_interval: Duration,
     /// Retention of tombstones in stored tables. Only the time for which the node runs counts. Must exceed the longest
     /// absence of a node after which a delete still has to win. Larger values cost memory and disk; with smaller
-    /// values, a node that was absent for longer can bring deleted entries back. At least `reap_interval`. Default 30
+    /// values, a node that was absent for longer has entries to set aside. At least `reap_interval`. Default 30
     /// days.
     pub stored_reap_interval: Duration,
     /// Number of tombstones in a network at which early removal starts: tombstones are then removed as soon as every
@@ -136,6 +136,8 @@ pub enum Rule {
     TotalOrder,
     /// The wall clock sets an upper limit for the Lamport times of records.
     ClockCap,
+    /// The wall clock sets a lower limit for the Lamport time of a write.
+    ClockFloor,
     /// A node that restarts with state starts its Lamport clocks at the upper bounds (ceilings) that it has stored.
     StoredCeilings,
     /// A leave wins over the join of the same attachment, regardless of the order in which the two records arrive.
@@ -173,6 +175,8 @@ pub enum Rule {
     StoredTables,
     /// Tombstones of stored tables are kept for `stored_reap_interval`, and are never removed early.
     StoredTombstones,
+    /// An entry of a lasting table is set aside if it returns after its tombstone has expired.
+    SetAside,
     /// Retention times in stored tables pass only while the node runs.
     RunningTime,
     /// A suspicion that lasts too long is gossiped again.

@@ -180,6 +180,12 @@ pub struct NodeStatement {
     pub protocol: u8,
 }
 
+impl NodeStatement {
+    /// The protocol version of this node. Version 3 has the messages and frames of version 2. It adds the floor of the
+    /// table clock, and does not count emptied tables.
+    pub const PROTOCOL: u8 = 3;
+}
+
 /// A [`NodeStatement`] with its encoding and signature. Cheap to clone.
 #[derive(Clone, Eq, PartialEq)]
 pub struct SignedNode(Arc<Signed>);

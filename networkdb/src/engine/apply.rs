@@ -7,10 +7,10 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use super::Engine;
 use super::context::{Class, ClusterRecord};
 use super::tables::table::{Applied, Expected};
 use super::tables::{Accepted, Prepared, Target, Unsaved, Write, WriteError, WriteRef, unexpected};
+use super::{Engine, Output};
 use crate::id::{NetworkId, NodeId, Stamp, Version};
 use crate::identity::SignedNode;
 use crate::record::{AttachmentRecord, NodeRecord, Standing, TableRecord, WriteKind};
@@ -35,6 +35,7 @@ pub(super) enum Source {
 impl Engine {
     /// Applies a write of this node and queues it for broadcast. If the write is refused, nothing changes.
     pub fn perform(&mut self, write: Write, now: Instant) -> Result<Accepted, WriteError> {
+        self.io.prepare_clock(self.retention.millis(now), now);
         let stamp = self.tables.latest_stamp(&write.network, &self.io);
         let stamp = stamp.or_else(|| self.cluster.own_stamp(&write.network, &self.io));
         let prepared = self.tables.prepare(write, stamp, &self.io);
@@ -42,7 +43,9 @@ impl Engine {
             prepared.inspect_err(|error| error.count(&mut self.io.stats))?;
         match self.apply(&record, expected, Source::Local, now) {
             Applied::Newer(_) => {
-                self.io.clocks.table.note(record.version.time);
+                if self.io.clocks.note_write(record.version.time) {
+                    self.io.push(Output::Persist);
+                }
                 self.finish(now);
                 let kind = record.kind;
                 let version = record.version;

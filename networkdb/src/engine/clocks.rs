@@ -1,16 +1,27 @@
 //! Lamport clocks: network time for attachments and nodes, table time for writes.
 //!
 //! A clock ticks on every local write and follows every time that it receives, so a write is later than everything its
-//! writer has seen. The wall clock sets an upper limit for both clocks, the *cap*: 2^40 for each day since 2020. A
-//! clock follows received times only up to the cap. A record is accepted only if the cap will reach the record's time
-//! within one minute. So a forged time cannot exhaust the range of a clock. A forged time moves the clock to the cap at
-//! most, and the cap rises faster than any cluster writes.
+//! writer has seen.
+//!
+//! **The floor.** A write also takes at least the microseconds since 2020 by the wall clock. So it is later than the
+//! earlier writes that its writer has *not* seen. A node writes about once per microsecond at most, so a burst does not
+//! carry its clock far ahead. The table clock also advances by one tick per millisecond, which orders the writes of nodes
+//! that have met even if a wrong wall clock has made the floor useless.
+//!
+//! A node of protocol version 2 writes to its disk whenever its clock has advanced by [`RESERVE`]. While one is a
+//! member, the floor is therefore *coarse*: it rises by one tick per millisecond, and catches up once a minute.
+//!
+//! **The cap.** The wall clock also sets an upper limit for both clocks: 2^40 for each day since 2020. A clock follows
+//! received times only up to the cap. A record is accepted only if the cap will reach the record's time within one
+//! minute. So a forged time cannot exhaust the range of a clock. A forged time moves the clock to the cap at most, and
+//! the cap rises faster than any cluster writes. The lowest cap is above the highest floor, so no wall clock makes a node
+//! refuse the writes of another.
 //!
 //! A local write never waits for the wall clock. If the stored record under the same key is ahead of the clock, the
 //! write gets a time after that record (see [`LamportClock::next_after`]).
 //!
-//! The state directory holds a *ceiling* (an upper bound) for each clock, so a restarted node does not write with times
-//! that it has used before. The ceiling moves in steps of [`RESERVE`].
+//! **The ceiling.** The state directory holds an upper bound for each clock, so a restarted node does not write with
+//! times that it has used before. The table clock needs a reserve only while it is ahead of the floor.
 //!
 //! Invariant: a clock never moves back. Implements `docs/internals/protocol.md`, section "Clocks".
 
@@ -29,6 +40,13 @@ const FIRST_DAY: u64 = 1_577_836_800;
 const DAYS_MAX: u64 = (1 << (63 - DAY_BITS)) - 1;
 const DAY_SECONDS: u64 = 24 * 3_600;
 
+/// Highest floor, which is reached in 2091. Times stay exact in JavaScript, whose integers end at 2^53.
+const FLOOR_MAX: u64 = 1 << 51;
+/// Lowest cap.
+const CAP_MIN: u64 = FLOOR_MAX + (1 << DAY_BITS);
+/// Interval at which a coarse floor catches up, in microseconds.
+const COARSE_STEP: u64 = 60_000_000;
+
 /// Distance of a new ceiling from the clock.
 const RESERVE: u64 = 1 << 16;
 
@@ -44,7 +62,13 @@ fn cap_at(unix: Duration) -> u64 {
     let days = seconds / DAY_SECONDS;
     let rest = seconds % DAY_SECONDS;
     let of_day = (rest << DAY_BITS) / DAY_SECONDS;
-    ((days.min(DAYS_MAX) << DAY_BITS) + of_day).max(1 << DAY_BITS)
+    ((days.min(DAYS_MAX) << DAY_BITS) + of_day).max(CAP_MIN)
+}
+
+/// Returns the floor: the earliest time of a write.
+fn floor_at(unix: Duration) -> u64 {
+    let since = unix.saturating_sub(Duration::from_secs(FIRST_DAY));
+    u64::try_from(since.as_micros()).map_or(FLOOR_MAX, |floor| floor.min(FLOOR_MAX))
 }
 
 /// A Lamport clock.
@@ -124,10 +148,10 @@ impl LamportClock {
         Some(LamportTime(self.ceiling))
     }
 
-    /// Returns the last ceiling that was handed out for storing.
+    /// Returns the time at which the next run begins.
     #[must_use]
     pub(crate) fn ceiling(&self) -> LamportTime {
-        LamportTime(self.ceiling)
+        LamportTime(self.ceiling.max(self.now))
     }
 }
 
@@ -159,6 +183,12 @@ pub(crate) struct Clocks {
     pub table: LamportClock,
     /// True if the cap applies. Only simulations disable the cap.
     pub is_capped: bool,
+    /// True if the floor applies. Only simulations disable the floor.
+    pub has_floor: bool,
+    /// The floor at the last write.
+    floor: u64,
+    /// Running time up to which the table clock has advanced, in milliseconds.
+    advanced: u64,
 }
 
 impl Clocks {
@@ -173,7 +203,39 @@ impl Clocks {
             network: LamportClock::starting_at(network, unix),
             table: LamportClock::starting_at(table, unix),
             is_capped: true,
+            has_floor: true,
+            floor: 0,
+            advanced: 0,
         }
+    }
+
+    /// Advances the table clock by the milliseconds since the last call. `running` is the time since the start.
+    pub(crate) fn advance(&mut self, running: u64) {
+        let passed = running.saturating_sub(self.advanced);
+        self.advanced += passed;
+        if self.has_floor {
+            self.table.follow(LamportTime(self.table.now + passed));
+        }
+    }
+
+    /// Raises the table clock to the floor, before a write.
+    pub(crate) fn raise_to_floor(&mut self, unix: Duration, is_coarse: bool) {
+        self.floor = if self.has_floor { floor_at(unix) } else { 0 };
+        let of_minute = if is_coarse {
+            self.floor % COARSE_STEP
+        } else {
+            0
+        };
+        self.table
+            .follow(LamportTime(self.floor - of_minute + of_minute / 1_000));
+    }
+
+    /// Moves the table clock to the time of a local write. Returns true if a new ceiling must be stored, because the floor
+    /// of the next run might be lower than this time.
+    pub(crate) fn note_write(&mut self, time: LamportTime) -> bool {
+        self.table.note(time);
+        let is_ahead = self.floor == 0 || self.table.now > self.floor + RESERVE;
+        is_ahead && self.table.ceiling_to_store().is_some()
     }
 
     /// Sets the cap of both clocks.
@@ -192,13 +254,6 @@ impl Clocks {
         self.network.follow(network);
         self.table.follow(table);
     }
-
-    /// Returns true if a new ceiling must be stored.
-    pub(crate) fn has_new_ceiling(&mut self) -> bool {
-        let network = self.network.ceiling_to_store();
-        let table = self.table.ceiling_to_store();
-        network.is_some() || table.is_some()
-    }
 }
 
 #[cfg(test)]
@@ -206,6 +261,8 @@ mod tests {
     use super::*;
 
     const DAY: u64 = 1 << 40;
+    /// A day in 2028, counted from the start of 2020.
+    const TODAY: u64 = 3_000;
 
     /// Returns the wall-clock time at a number of seconds after the start of 2020.
     fn after(seconds: u64) -> Duration {
@@ -218,18 +275,21 @@ mod tests {
 
     #[test]
     fn cap_rises_by_2_to_the_40_a_day_and_has_both_ends() {
-        assert_eq!(cap_at(Duration::ZERO), DAY);
-        assert_eq!(cap_at(after(DAY_SECONDS / 2)), DAY);
-        assert_eq!(cap_at(after(3 * DAY_SECONDS)), 3 * DAY);
-        assert_eq!(cap_at(after(7 * DAY_SECONDS / 2)), 3 * DAY + DAY / 2);
-        let second = cap_at(after(3 * DAY_SECONDS + 1)) - 3 * DAY;
+        assert_eq!(cap_at(Duration::ZERO), CAP_MIN);
+        assert_eq!(cap_at(after(DAY_SECONDS / 2)), CAP_MIN);
+        assert_eq!(cap_at(after(TODAY * DAY_SECONDS)), TODAY * DAY);
+        assert_eq!(
+            cap_at(after(TODAY * DAY_SECONDS + DAY_SECONDS / 2)),
+            TODAY * DAY + DAY / 2
+        );
+        let second = cap_at(after(TODAY * DAY_SECONDS + 1)) - TODAY * DAY;
         assert!((12_000_000..13_000_000).contains(&second), "{second}");
         assert!(cap_at(Duration::MAX) < 1 << 63);
     }
 
     #[test]
     fn tick_is_later_than_every_witnessed_time() {
-        let mut clock = clock(0, 3);
+        let mut clock = clock(0, TODAY);
         clock.witness(LamportTime(41)).unwrap();
         clock.witness(LamportTime(7)).unwrap();
         assert_eq!(clock.tick(), LamportTime(42));
@@ -237,8 +297,8 @@ mod tests {
 
     #[test]
     fn records_are_accepted_for_a_minute_above_the_cap_and_the_clock_follows_to_the_cap() {
-        let mut clock = clock(5, 3);
-        let cap = 3 * DAY;
+        let mut clock = clock(5, TODAY);
+        let cap = TODAY * DAY;
         for time in [cap + MINUTE + 1, u64::MAX] {
             let time = LamportTime(time);
             assert_eq!(clock.witness(time), Err(TooFarAhead(time)));
@@ -252,39 +312,113 @@ mod tests {
 
     #[test]
     fn write_is_later_than_the_record_it_replaces_even_above_the_cap() {
-        let mut clock = clock(5, 3);
-        let late = LamportTime(3 * DAY + 9);
+        let mut clock = clock(5, TODAY);
+        let late = LamportTime(TODAY * DAY + 9);
         assert_eq!(clock.next_after(|| unreachable!()), LamportTime(6));
         clock.witness(late).unwrap();
         assert_eq!(clock.next_after(|| Some(late)), late.next());
-        assert_eq!(clock.next_after(|| None), LamportTime(3 * DAY + 1));
+        assert_eq!(clock.next_after(|| None), LamportTime(TODAY * DAY + 1));
     }
 
     #[test]
     fn stored_time_above_the_cap_starts_at_the_cap() {
-        for stored in [3 * DAY + 1, u64::MAX] {
-            let mut clock = clock(stored, 3);
-            assert_eq!(clock.now(), LamportTime(3 * DAY));
-            assert_eq!(clock.tick(), LamportTime(3 * DAY + 1));
+        for stored in [TODAY * DAY + 1, u64::MAX] {
+            let mut clock = clock(stored, TODAY);
+            assert_eq!(clock.now(), LamportTime(TODAY * DAY));
+            assert_eq!(clock.tick(), LamportTime(TODAY * DAY + 1));
         }
     }
 
     #[test]
     fn clock_does_not_move_back_with_the_wall_clock() {
-        let mut clocks = Clocks::starting_at(LamportTime(3 * DAY), LamportTime(0), after(0));
-        clocks.set_cap(after(3 * DAY_SECONDS));
-        clocks.table.witness(LamportTime(3 * DAY)).unwrap();
+        let mut clocks = Clocks::starting_at(LamportTime(TODAY * DAY), LamportTime(0), after(0));
+        clocks.set_cap(after(TODAY * DAY_SECONDS));
+        clocks.table.witness(LamportTime(TODAY * DAY)).unwrap();
         clocks.set_cap(Duration::ZERO);
-        clocks.table.follow(LamportTime(2 * DAY));
-        assert_eq!(clocks.table.tick(), LamportTime(3 * DAY + 1));
+        clocks.table.follow(LamportTime((TODAY - 1) * DAY));
+        assert_eq!(clocks.table.tick(), LamportTime(TODAY * DAY + 1));
     }
 
     #[test]
     fn ceiling_is_stored_before_the_clock_reaches_it() {
-        let mut clock = clock(0, 3);
+        let mut clock = clock(0, TODAY);
         assert_eq!(clock.ceiling_to_store(), Some(LamportTime(RESERVE)));
         assert_eq!(clock.ceiling_to_store(), None);
         clock.witness(LamportTime(RESERVE)).unwrap();
         assert_eq!(clock.ceiling_to_store(), Some(LamportTime(2 * RESERVE)));
+    }
+
+    fn started(stored: LamportTime, unix: Duration) -> Clocks {
+        Clocks::starting_at(LamportTime(0), stored, unix)
+    }
+
+    /// Makes a write. Returns its time, and whether it needs a write to the disk.
+    fn write(clocks: &mut Clocks, unix: Duration, is_coarse: bool) -> (LamportTime, bool) {
+        clocks.raise_to_floor(unix, is_coarse);
+        let time = clocks.table.next_after(|| None);
+        (time, clocks.note_write(time))
+    }
+
+    #[test]
+    fn every_wall_clock_accepts_the_writes_of_every_other_and_times_fit_javascript() {
+        let times = [
+            Duration::ZERO,
+            after(0),
+            after(TODAY * DAY_SECONDS),
+            after(100_000 * DAY_SECONDS),
+            Duration::MAX,
+        ];
+        for (writer, receiver) in times
+            .iter()
+            .flat_map(|one| times.map(|other| (*one, other)))
+        {
+            let (time, _) = write(&mut started(LamportTime(0), writer), writer, false);
+            assert!(time.0 < 1 << 53, "{writer:?}");
+            let mut other = started(LamportTime(0), receiver);
+            assert_eq!(other.table.witness(time), Ok(()), "{writer:?} {receiver:?}");
+            assert!(write(&mut other, receiver, false).0 > time);
+        }
+    }
+
+    #[test]
+    fn writes_and_restarts_neither_store_a_ceiling_nor_carry_the_clock_ahead() {
+        let (mut unix, mut stored) = (after(TODAY * DAY_SECONDS), LamportTime(0));
+        for _ in 0..100 {
+            let mut clocks = started(stored, unix);
+            for pause in [0, 1, 1, 0, 90_000, 2, 5_000_000] {
+                unix += Duration::from_micros(pause);
+                let (time, is_stored) = write(&mut clocks, unix, false);
+                assert!(!is_stored && (1..5).contains(&(time.0 - floor_at(unix))));
+            }
+            stored = clocks.table.ceiling();
+        }
+    }
+
+    #[test]
+    fn clock_that_is_ahead_of_the_floor_stores_a_ceiling_above_its_writes() {
+        let mut clocks = started(LamportTime(5 * DAY), after(DAY_SECONDS));
+        assert!(write(&mut clocks, after(DAY_SECONDS), false).1);
+        let stored = clocks.table.ceiling();
+        let (last, is_stored) = write(&mut clocks, after(DAY_SECONDS), false);
+        assert!(!is_stored);
+        assert!(write(&mut started(stored, Duration::ZERO), Duration::ZERO, false).0 > last);
+    }
+
+    #[test]
+    fn coarse_floor_orders_writes_and_lets_a_receiver_store_its_ceiling_once_a_minute() {
+        let begin = after(TODAY * DAY_SECONDS);
+        let mut writers = [(); 2].map(|()| started(LamportTime(0), begin));
+        let mut receiver = clock(0, TODAY);
+        let (mut last, mut stores) = (LamportTime(0), 0);
+        // The writers do not see each other's writes.
+        for (turn, millis) in (0..600_000).step_by(100).enumerate() {
+            let writer = &mut writers[turn % 2];
+            writer.advance(millis);
+            let (time, _) = write(writer, begin + Duration::from_millis(millis), true);
+            assert!(time > std::mem::replace(&mut last, time), "{millis}");
+            receiver.witness(time).unwrap();
+            stores += usize::from(receiver.ceiling_to_store().is_some());
+        }
+        assert_eq!(stores, 10);
     }
 }

@@ -4,7 +4,7 @@
 //! the roster, the random generator, the counters, the deadlines, the outputs for the driver and the events for other
 //! parts. It contains no protocol logic.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -105,6 +105,8 @@ pub(crate) struct Io {
     pub clocks: Clocks,
     pub wall_clock: WallClock,
     pub roster: Arc<Roster>,
+    /// The live and failed members whose protocol version is lower than this node's.
+    pub outdated: BTreeSet<NodeTag>,
     pub rng: StdRng,
     pub stats: Stats,
     pub(super) deadlines: Deadlines,
@@ -129,6 +131,7 @@ impl Io {
             clocks,
             wall_clock,
             roster: Arc::default(),
+            outdated: BTreeSet::new(),
             rng,
             stats: Stats::default(),
             deadlines: Deadlines::default(),
@@ -138,6 +141,13 @@ impl Io {
             message_bytes_max: config.datagram_bytes_max - DATAGRAM_OVERHEAD - 1,
             reply_bytes_max: config.datagram_bytes_max - DATAGRAM_OVERHEAD - 1,
         }
+    }
+
+    /// Brings the table clock up to date before a write. `running` is the time since the start, in milliseconds.
+    pub(crate) fn prepare_clock(&mut self, running: u64, now: Instant) {
+        self.clocks.advance(running);
+        self.clocks
+            .raise_to_floor(self.wall_clock.unix(now), !self.outdated.is_empty());
     }
 
     /// Returns values for tests of one part: clocks at zero and a fixed seed.

@@ -131,6 +131,7 @@ impl Engine {
         let table = last.table_time_ceiling;
         let mut clocks = Clocks::starting_at(network, table, identity.unix);
         clocks.is_capped = config.is_enabled(Rule::ClockCap);
+        clocks.has_floor = config.is_enabled(Rule::ClockFloor);
         let wall_clock = WallClock::new(identity.unix, now);
         let rng = StdRng::seed_from_u64(seed);
         let me = identity.key.id(identity.name.clone());
@@ -173,6 +174,7 @@ impl Engine {
         self.note_input(now);
         // Refresh the clocks' upper limit on every input. A timer fires every few seconds, so the limit stays current.
         self.io.clocks.set_cap(self.io.wall_clock.unix(now));
+        self.io.clocks.advance(self.retention.millis(now));
         match input {
             Input::Datagram { .. } if self.cluster.has_left() => {}
             Input::StreamAccepted { stream, .. } if self.cluster.has_left() => {
@@ -204,7 +206,7 @@ impl Engine {
         }
     }
 
-    /// Corrects the wall clock. The driver reads it about once a minute, because it can be set while the node runs.
+    /// Corrects the wall clock. The driver reads it whenever timers fire, because it can be set while the node runs.
     pub fn set_wall_clock(&mut self, unix: Duration, now: Instant) {
         self.io.wall_clock = WallClock::new(unix, now);
     }
@@ -223,6 +225,7 @@ impl Engine {
             TimerKind::DigestRound => {
                 let (sessions, view, io) = self.sessions(now);
                 sessions.digest_round(view, io);
+                sessions.retry_stuck(view, io);
                 self.confirm_tombstones(now);
             }
             TimerKind::Expire => {
@@ -256,7 +259,7 @@ impl Engine {
         if self.broadcast.is_due() {
             self.flush_broadcast(now);
         }
-        if self.io.clocks.has_new_ceiling() {
+        if self.io.clocks.network.ceiling_to_store().is_some() {
             self.io.push(Output::Persist);
         }
     }

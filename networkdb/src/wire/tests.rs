@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::frame::PROTOCOL_VERSION;
 use super::*;
 use crate::config::Config;
 use crate::id::{NodeName, Version};
@@ -23,7 +22,7 @@ impl NodeStatement {
             epoch: Epoch(epoch),
             addr,
             left: false,
-            protocol: PROTOCOL_VERSION,
+            protocol: Self::PROTOCOL,
         }
     }
 

@@ -258,6 +258,7 @@ impl ClusterState {
     /// Forgets all other nodes. The clocks continue.
     pub(crate) fn start_over(&mut self, now: Instant, io: &mut Io) {
         io.roster.clear();
+        io.outdated.clear();
         io.roster.set_member(&io.me, Some(self.own.addr));
         *self.nodes = Nodes::default();
         *self.attachments = Attachments::default();

@@ -35,7 +35,6 @@ use crate::id::{Epoch, NodeId, NodeTag};
 use crate::identity::{NodeKey, NodeStatement, SignedNode};
 use crate::record::NodeRecord;
 use crate::wire;
-use crate::wire::frame::PROTOCOL_VERSION;
 
 mod attach;
 mod attachments;
@@ -144,7 +143,7 @@ impl ClusterState {
             epoch: Epoch::after(Epoch(last), unix),
             addr: identity.advertise,
             left: false,
-            protocol: PROTOCOL_VERSION,
+            protocol: NodeStatement::PROTOCOL,
         };
         let own = wire::sign_node(statement, &identity.key, &config.cluster);
         let me = Node::up(own.clone()).member();
@@ -527,6 +526,10 @@ impl ClusterState {
         } else if before.and_then(Node::last_addr) != node.last_addr() {
             io.emit(Event::Output(Output::SaveRecords));
         }
+        match node.signed.protocol < NodeStatement::PROTOCOL && node.last_addr().is_some() {
+            true => io.outdated.insert(id.tag()),
+            false => io.outdated.remove(&id.tag()),
+        };
         self.nodes.set(node);
         self.update_sum(&id);
         self.update_owner(&id, io);
@@ -535,6 +538,7 @@ impl ClusterState {
     /// Forgets a node and its attachments.
     fn remove_node(&mut self, id: &NodeId, io: &mut Io) {
         self.nodes.remove(id.tag());
+        io.outdated.remove(&id.tag());
         self.round_trips.remove(id.tag());
         for network in self.attachments.networks_of(id) {
             self.attachments.remove(&network, id);
