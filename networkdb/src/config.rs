@@ -118,7 +118,8 @@ pub struct Config {
     /// exceed it are refused; records of other nodes may use an eighth more. Should be equal on all nodes. Default no
     /// limit; the agent sets a share of the machine's memory.
     pub memory_max: usize,
-    /// Maximum number of tables in one network. Bounds memory. Default 1,024.
+    /// Maximum number of tables with entries in one network. Emptied tables may be 15 times as many. Bounds memory.
+    /// Default 1,024.
     pub tables_max: usize,
     /// Maximum number of networks known in the cluster. Bounds memory. Default 16 Ki (16,384).
     pub networks_max: usize,
@@ -222,6 +223,11 @@ impl std::ops::Deref for CheckedConfig {
 }
 
 impl CheckedConfig {
+    /// Returns the maximum number of tables in one network, including those that hold only dead records.
+    pub(crate) fn all_tables_max(&self) -> usize {
+        self.tables_max.saturating_mul(16)
+    }
+
     /// Returns true if a rule is enabled. Only simulations disable rules.
     #[cfg(feature = "simulation")]
     #[must_use]

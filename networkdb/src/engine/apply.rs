@@ -21,7 +21,7 @@ use crate::wire::Route;
 pub(super) enum Source {
     /// A write of this node.
     Local,
-    /// The disk of this node.
+    /// The disk of this node, or a record that only this node keeps.
     Disk,
     /// A broadcast.
     Push,
@@ -161,11 +161,16 @@ impl Engine {
                     self.io.clocks.table.note(refutation.version.time);
                     return self.apply(&refutation, expected, Source::Local, now);
                 }
+                if let Some(veto) = self.tables.veto_of(record) {
+                    self.apply_record(&veto, Source::Local, now);
+                    return Applied::Older;
+                }
             }
         }
         let Some(target) = self.target_of(record, now) else {
             return Applied::Older;
         };
+        let traces = self.tables.traces_of(record);
         let applied = self
             .tables
             .apply(&target, record, expected, now, &mut self.io);
@@ -174,6 +179,7 @@ impl Engine {
                 self.count_change(record.kind, source);
                 self.broadcast_applied(record, target, source, now);
                 self.sessions.touch(&record.network, now, &mut self.io);
+                self.keep_locally(&traces, now);
             }
             Applied::Older if source != Source::Local => {
                 if let Some(renewed) = self.tables.renew(record, now, &mut self.io) {
@@ -183,6 +189,22 @@ impl Engine {
             Applied::Older | Applied::Equal | Applied::Unexpected => {}
         }
         applied
+    }
+
+    /// Writes records to local tables.
+    pub(super) fn keep_locally(&mut self, records: &[TableRecord], now: Instant) {
+        for record in records {
+            let is_new = self.apply_record(record, Source::Disk, now);
+            if is_new && record.table.is_set_aside() && !record.version.tombstone {
+                let TableRecord {
+                    network,
+                    table,
+                    key,
+                    ..
+                } = record;
+                tracing::warn!(%network, table = table.as_str(), key = key.as_str(), "entry set aside, because other nodes deleted it while this node was away");
+            }
+        }
     }
 
     /// Returns a refutation: a new record that overrides `record`. A refutation is needed if `record` names this node

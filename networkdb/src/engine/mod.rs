@@ -231,6 +231,8 @@ impl Engine {
             TimerKind::Expire => {
                 io.stats.reaped += self.tables.expire(now);
                 cluster.expire(now, io);
+                let forgotten = self.tables.take_forgotten();
+                self.keep_locally(&forgotten, now);
                 self.schedule_expiry();
             }
         }

@@ -13,6 +13,13 @@ const WHAT: &str = "table name";
 const FIRST_OF_USERS: u8 = b' ';
 const STORED: u8 = 1;
 const CLUSTER_OWNED: u8 = 2;
+const ALL_OPTIONS: u8 = STORED | CLUSTER_OWNED;
+/// Marks a table that is never sent.
+const LOCAL: u8 = 4;
+/// Options of the entries that were set aside from a lasting table.
+const SET_ASIDE: u8 = ALL_OPTIONS | LOCAL;
+/// Options of the local tables with the times of writers.
+const TIMES: u8 = SET_ASIDE | 8;
 
 /// Names a table of a network. Tables with the same name and different options are different tables.
 #[derive(Clone, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize, Deserialize)]
@@ -100,6 +107,34 @@ impl TableName {
             is_stored: options & STORED != 0,
             is_cluster_owned: options & CLUSTER_OWNED != 0,
         }
+    }
+
+    /// Returns true if only a delete ends the entries of the table, because it is stored and cluster-owned.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_lasting(&self) -> bool {
+        options_of(&self.0) == Some(ALL_OPTIONS)
+    }
+}
+
+/// Local tables: a node stores them, and neither sends nor lists them. See `engine/tables/aside.rs`.
+impl TableName {
+    /// Returns the table with the entries that were set aside from this lasting table.
+    pub(crate) fn set_aside(&self) -> Self {
+        Self(format!("{}{}", char::from(SET_ASIDE), self.as_str()).into())
+    }
+
+    /// Returns a table with a time for each writer.
+    pub(crate) fn of_times(name: &str) -> Self {
+        Self(format!("{}{name}", char::from(TIMES)).into())
+    }
+
+    pub(crate) fn is_set_aside(&self) -> bool {
+        options_of(&self.0) == Some(SET_ASIDE)
+    }
+
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(options_of(&self.0), Some(SET_ASIDE | TIMES))
     }
 }
 

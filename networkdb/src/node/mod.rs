@@ -23,6 +23,7 @@ use crate::stats::Stats;
 
 mod address;
 mod admission;
+mod aside;
 mod callers;
 mod channel;
 mod check;
@@ -64,6 +65,7 @@ pub use crate::engine::{
     WriteAction,
 };
 pub use address::{AdvertiseError, GOSSIP_PORT, resolve};
+pub use aside::SetAside;
 pub use channel::{Channel, ChannelError, ChannelRequest};
 pub use check::{CheckError, CheckOutcome, PeerCheck};
 pub(crate) use consent::SeenRequests;

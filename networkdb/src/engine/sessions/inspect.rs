@@ -353,7 +353,7 @@ impl Sessions {
         view: View<'_>,
         io: &mut Io,
     ) -> Option<Message> {
-        let tables_max = self.config.tables_max;
+        let tables_max = self.config.all_tables_max();
         let Some(stream) = self.streams.get_mut(id) else {
             return Some(message);
         };

@@ -5,6 +5,7 @@
 //! twice more. So it costs little to find one record among many, and only that record and one or two others are sent.
 //! Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::engine::tables::table::Table;
@@ -45,9 +46,10 @@ pub(super) fn differing(tables: &[Arc<Table>], offered: &[TableDigest]) -> Vec<T
         bits: 0,
         ranges: Vec::new(),
     };
+    let by_name: BTreeMap<_, _> = tables.iter().map(|it| (it.name(), it)).collect();
     let mut differing = Vec::new();
     for theirs in offered {
-        let Some(ours) = tables.iter().find(|ours| *ours.name() == theirs.table) else {
+        let Some(ours) = by_name.get(&theirs.table) else {
             differing.push(whole(&theirs.table));
             continue;
         };
@@ -68,8 +70,8 @@ pub(super) fn differing(tables: &[Arc<Table>], offered: &[TableDigest]) -> Vec<T
             });
         }
     }
-    let is_offered = |name: &TableName| offered.iter().any(|theirs| theirs.table == *name);
-    let only_ours = tables.iter().filter(|ours| !is_offered(ours.name()));
+    let offered: BTreeSet<_> = offered.iter().map(|it| &it.table).collect();
+    let only_ours = tables.iter().filter(|ours| !offered.contains(ours.name()));
     differing.extend(only_ours.map(|ours| whole(ours.name())));
     differing
 }

@@ -144,8 +144,8 @@ impl Sync {
         let mut narrow = Vec::new();
         let mut rest = Vec::new();
         for differing in differing(&tables, &std::mem::take(&mut self.offered)) {
-            let table = tables.iter().find(|ours| *ours.name() == differing.table);
-            match table.and_then(|table| narrowed(table, &differing, NARROWINGS)) {
+            let table = view.tables.table(&self.network, &differing.table);
+            match table.and_then(|table| narrowed(&table, &differing, NARROWINGS)) {
                 Some(narrowed) => narrow.push(narrowed),
                 None => rest.push(differing),
             }
@@ -212,7 +212,7 @@ impl Sessions {
         };
         let is_expected =
             is_incoming && sync.phase == Phase::Offer && sync.network == offer.network;
-        let fits = sync.offered.len() + offer.tables.len() <= self.config.tables_max;
+        let fits = sync.offered.len() + offer.tables.len() <= self.config.all_tables_max();
         if !is_expected || !is_entitled || !fits {
             self.abandon(id, "the offer cannot be accepted", view.now, io);
             return;

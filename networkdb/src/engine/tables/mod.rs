@@ -25,8 +25,10 @@ use crate::config::{CheckedConfig, Rule};
 use crate::id::{Key, LamportTime, NetworkId, NodeId, Stamp, TableName};
 use crate::record::{Body, Digest, Standing, StateHash, TableRecord, WriteKind};
 
+mod aside;
 mod expiry;
 mod lifetimes;
+mod limits;
 mod memory;
 mod notify;
 mod refute;
@@ -185,7 +187,7 @@ impl Tables {
             return;
         };
         let tables = closed.tables.tables();
-        for table in &tables {
+        for table in closed.tables.with_local() {
             table.retire();
         }
         self.note_all_unsaved(io);
@@ -262,11 +264,10 @@ impl Tables {
 
     /// Returns true if a record of another node may be applied. Refused records are counted.
     pub(crate) fn accepts(&self, record: &TableRecord, io: &mut Io) -> bool {
-        let clocks = &mut io.clocks;
         let version = &record.version;
         let time = version.time;
         let joined = version.stamp.0;
-        if !clocks.table.accepts(time) || !clocks.network.accepts(joined) {
+        if !io.clocks.table.accepts(time) || !io.clocks.network.accepts(joined) {
             io.stats.refused_clock += 1;
             return false;
         }
@@ -276,18 +277,19 @@ impl Tables {
         };
         let is_large =
             matches!(&record.body, Body::Value(value) if value.len() > self.config.value_bytes_max);
-        if is_large {
+        if is_large || record.table.is_local() {
             io.stats.refused_limit += 1;
             return false;
         }
-        if let Err(full) = self.check_room(network, &record.table)
+        let is_value = matches!(record.body, Body::Value(_));
+        if let Err(full) = self.check_room(network, &record.table, is_value, io)
             && !self.is_held(record)
         {
             full.count(&mut io.stats);
             return false;
         }
         // Move the clocks last, because refused records must not move them.
-        clocks.table.witness(time).is_ok() && clocks.network.witness(joined).is_ok()
+        io.clocks.table.witness(time).is_ok() && io.clocks.network.witness(joined).is_ok()
     }
 
     /// Returns the table and owner that were cached by the last write, if `record` has the same table and owner. That
@@ -404,6 +406,7 @@ impl Tables {
         } else {
             standing == Standing::Live || !self.has_faded(&record.network, &target.owner)
         };
+        let is_local = record.table.is_local();
         let applied = target.table.apply(&RecordWrite {
             key: &record.key,
             version,
@@ -411,7 +414,7 @@ impl Tables {
             body: if is_stub { &Body::Stub } else { &record.body },
             extra: &record.extra,
             expires,
-            is_exchanged,
+            is_exchanged: is_exchanged && !is_local,
             expected,
             is_watched: self.is_watched,
         });
@@ -426,7 +429,9 @@ impl Tables {
                 self.update_lifetime(record, expires, change, now, io);
             }
             self.note_unsaved(record, change.tag_before, io);
-            self.notify_change(record, change, standing, io);
+            if !is_local {
+                self.notify_change(record, change, standing, io);
+            }
         }
         applied
     }

@@ -198,7 +198,7 @@ impl Store {
     ) -> Result<(), E> {
         for network in self.networks() {
             let tables = self.network(&network);
-            for table in tables.map_or(Vec::new(), |tables| tables.tables()) {
+            for table in tables.map_or(Vec::new(), |tables| tables.with_local()) {
                 let mut position = Some(0);
                 while let Some(from) = position {
                     let mut found = Vec::new();

@@ -79,9 +79,16 @@ impl NetworkTables {
         self.tables.read().get(table).cloned()
     }
 
-    /// Lists the tables.
+    /// Lists the tables, sorted by name.
     #[must_use]
     pub fn tables(&self) -> Vec<Arc<Table>> {
+        let mut tables = self.with_local();
+        tables.retain(|table| !table.name().is_local());
+        tables
+    }
+
+    /// Lists the tables together with those that this node does not share.
+    pub(crate) fn with_local(&self) -> Vec<Arc<Table>> {
         self.tables.read().values().cloned().collect()
     }
 

@@ -52,6 +52,8 @@ pub(super) struct Tombstones {
     /// Threshold for fading. A tombstone that expires at or before this time has faded: it is no longer in digests and
     /// is not sent.
     faded: u64,
+    /// Latest table time of the tombstones that have faded since it was last taken.
+    latest_faded: Option<LamportTime>,
     confirmed: Option<Confirmed>,
     /// Released tombstones with their expiries. There is one list for each digest round, the current one last.
     released: VecDeque<Vec<(u64, TableName, Key)>>,
@@ -130,9 +132,16 @@ impl Tombstones {
         for (expires, table, key) in due {
             if let Some(table) = tables.table(table) {
                 table.fade(key.as_str(), *expires);
+                let time = table.inspect(key.as_str(), |held| held.time());
+                self.latest_faded = self.latest_faded.max(time);
             }
         }
         self.faded = until;
+    }
+
+    /// Returns the latest table time of the tombstones that have faded since the last call.
+    pub(super) fn take_latest_faded(&mut self) -> Option<LamportTime> {
+        self.latest_faded.take()
     }
 
     /// Removes tombstones that have expired from their tables. Returns how many it removed.

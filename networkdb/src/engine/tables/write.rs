@@ -10,17 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::limits::ENTRIES;
 use super::table::Expected;
 use super::{Network, Tables};
 use crate::engine::context::Io;
 use crate::id::{Key, LamportTime, NameError, NetworkId, Stamp, TableName, Version, VersionTag};
 use crate::record::{Body, Standing, TableRecord, WriteKind, value_hash};
 use crate::stats::Stats;
-
-/// Name of the limit on entries in [`WriteError::Full`].
-const ENTRIES: &str = "entries";
-/// Name of the limit on tables in [`WriteError::Full`].
-const TABLES: &str = "tables";
 
 /// A write of this node.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -165,7 +161,7 @@ impl WriteError {
     pub(crate) fn count(&self, stats: &mut Stats) {
         if let Self::Full { what, .. } = self {
             stats.refused_entries += u64::from(*what == ENTRIES);
-            stats.refused_tables += u64::from(*what == TABLES);
+            stats.refused_tables += u64::from(*what != ENTRIES);
         }
         let is_memory = matches!(self, Self::OutOfMemory { .. });
         stats.refused_memory += u64::from(is_memory);
@@ -235,7 +231,7 @@ impl Tables {
             WriteKind::Create => Expected::NotVisible,
             WriteKind::Update | WriteKind::Delete => Expected::Visible,
         };
-        self.check_place(network, place, expected)?;
+        self.check_place(network, place, expected, io)?;
         self.check_memory(place, &body)?;
         let version = Version {
             time: io.clocks.table.next_after(|| self.time_of(place)),
@@ -316,24 +312,6 @@ impl Tables {
         }
     }
 
-    /// Refuses a new entry that would exceed the limit for entries or tables.
-    pub(super) fn check_room(
-        &self,
-        network: &Network,
-        table: &TableName,
-    ) -> Result<(), WriteError> {
-        let full = |what, limit| Err(WriteError::Full { what, limit });
-        if network.entries >= self.config.entries_max {
-            return full(ENTRIES, self.config.entries_max);
-        }
-        if network.tables.table_count() >= self.config.tables_max
-            && network.tables.table(table).is_none()
-        {
-            return full(TABLES, self.config.tables_max);
-        }
-        Ok(())
-    }
-
     /// Refuses a write if it would exceed a limit, or if its key is not in the expected state. Applying the write would
     /// check the key too, but only after creating the table. This early check avoids leaving an empty table behind.
     fn check_place(
@@ -341,6 +319,7 @@ impl Tables {
         network: &Network,
         place: (&NetworkId, &TableName, &Key),
         expected: Expected,
+        io: &Io,
     ) -> Result<(), WriteError> {
         let (_, table, key) = place;
         let latest = network.latest.as_ref();
@@ -349,7 +328,7 @@ impl Tables {
             return Ok(());
         }
         let room = match expected {
-            Expected::NotVisible => self.check_room(network, table),
+            Expected::NotVisible => self.check_room(network, table, true, io),
             Expected::Anything | Expected::Visible => Ok(()),
         };
         if has_table && room.is_ok() {

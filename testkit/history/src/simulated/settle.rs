@@ -5,7 +5,7 @@ use std::time::Duration;
 use networkdb::internal::{NetworkDb, Stats};
 use tokio::time::sleep;
 
-use super::node::{claims, network_id};
+use super::node::{claims, network_id, parse_value};
 use super::{NETWORKS, World};
 
 /// Time after the last fault from which the guarantees of a settled cluster hold.
@@ -54,6 +54,10 @@ impl World {
             client.finish(&mut self.history).await;
         }
         for db in &nodes {
+            let aside = NETWORKS.iter().flat_map(|it| db.set_aside(&network_id(it)));
+            self.history
+                .set_aside
+                .extend(aside.map(|it| parse_value(&it.value)));
             let name = (
                 network_id(NETWORKS[0]),
                 claims(),

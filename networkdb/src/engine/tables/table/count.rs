@@ -19,6 +19,11 @@ pub struct TableStats {
 }
 
 impl Table {
+    /// Returns true if any record has a value, visible or not.
+    pub(crate) fn has_values(&self) -> bool {
+        self.slots.read().values > 0
+    }
+
     /// Counts the records by walking the table.
     #[must_use]
     pub fn stats(&self) -> TableStats {

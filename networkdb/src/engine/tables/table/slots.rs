@@ -289,6 +289,8 @@ pub(super) struct Slots {
     pub(super) sorted: Option<BTreeSet<Box<str>>>,
     pub(super) recent: Option<super::recent::RecentKeys>,
     pub(super) entries: usize,
+    /// Number of the records that have a value.
+    pub(super) values: usize,
     pub(super) digest: Digest,
     /// Digests of ranges of hashes, see `ranges`. Empty in a small table.
     pub(super) sums: Vec<Digest>,
@@ -341,6 +343,7 @@ impl Slots {
             sorted: is_sorted.then(BTreeSet::new),
             recent: None,
             entries: 0,
+            values: 0,
             digest: Digest::default(),
             sums: Vec::new(),
             record_bytes: 0,
@@ -383,6 +386,7 @@ impl Slots {
     /// Adds an entry. The caller splits the bucket if [`Self::can_split`] returns true.
     pub(super) fn push(&mut self, bucket: usize, hash: u64, slot: Slot) {
         self.record_bytes += slot.bytes();
+        self.values += usize::from(slot.has_value());
         if let Some(sorted) = &mut self.sorted {
             sorted.insert(slot.key().into());
             self.record_bytes += sorted_key_bytes(slot.key_bytes.into());
@@ -402,6 +406,7 @@ impl Slots {
         self.entries -= 1;
         let removed = self.buckets[bucket].swap_remove(at);
         self.record_bytes -= removed.bytes();
+        self.values -= usize::from(removed.has_value());
         if let Some(sorted) = &mut self.sorted {
             sorted.remove(removed.key());
             self.record_bytes -= sorted_key_bytes(removed.key_bytes.into());
@@ -422,8 +427,10 @@ impl Slots {
     /// Replaces the record with the same key, and returns the old record.
     pub(super) fn replace(&mut self, bucket: usize, at: usize, slot: Slot) -> Slot {
         self.record_bytes += slot.bytes();
+        self.values += usize::from(slot.has_value());
         let replaced = std::mem::replace(&mut self.buckets[bucket].slots[at], slot);
         self.record_bytes -= replaced.bytes();
+        self.values -= usize::from(replaced.has_value());
         replaced
     }
 
@@ -434,6 +441,7 @@ impl Slots {
         for slot in slots.filter(is_due) {
             self.record_bytes -= slot.bytes();
             slot.make_stub();
+            self.values -= 1;
             self.record_bytes += slot.bytes();
         }
     }

@@ -1,0 +1,65 @@
+//! The entries that this node has set aside, because the other nodes deleted them longer ago than deletes are kept.
+
+use bytes::Bytes;
+
+use super::{NetworkDb, Write, WriteAction};
+use crate::engine::WriteError;
+use crate::id::{Key, NetworkId, TableName, TableOptions};
+
+/// An entry of a lasting table that this node had kept while it was away. Only this node has it.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct SetAside {
+    /// The lasting table.
+    pub table: TableName,
+    /// The key.
+    pub key: Key,
+    /// The value. Writing any value under the key ends the copy.
+    pub value: Bytes,
+}
+
+impl NetworkDb {
+    /// Lists the entries of a network that this node has set aside, sorted by table and key.
+    #[must_use]
+    pub fn set_aside(&self, network: &NetworkId) -> Vec<SetAside> {
+        let tables = self.store.network(network);
+        let tables = tables.map_or(Vec::new(), |it| it.with_local());
+        let mut entries = Vec::new();
+        for copies in tables.into_iter().filter(|it| it.name().is_set_aside()) {
+            let options = TableOptions::default().stored().cluster_owned();
+            let table = TableName::with_options(copies.name().as_str(), options);
+            let table = table.expect("the name had options before");
+            let values = copies.copies("", |it| it.value().map(<[u8]>::to_vec));
+            entries.extend(values.map(|(key, value, _)| SetAside {
+                table: table.clone(),
+                key,
+                value: value.into(),
+            }));
+        }
+        entries
+    }
+
+    /// Drops the copy of an entry that was set aside. Fails with [`WriteError::Missing`] if there is none.
+    pub async fn discard_set_aside(
+        &self,
+        network: &NetworkId,
+        table: &TableName,
+        key: &Key,
+    ) -> Result<(), WriteError> {
+        let (network, key) = (network.clone(), key.clone());
+        if !table.is_lasting() {
+            let table = table.clone();
+            return Err(WriteError::Missing {
+                network,
+                table,
+                key,
+            });
+        }
+        let write = Write {
+            network,
+            table: table.set_aside(),
+            key,
+            action: WriteAction::Delete,
+        };
+        self.perform(write).await.map(drop)
+    }
+}
