@@ -69,7 +69,7 @@ install_deb() {
     present=$(dpkg-query --show --showformat '${db:Status-Status} ${Version}' networkdb 2>/dev/null | sed -n 's/^installed //p')
     if [ -n "$present" ] && dpkg --compare-versions "$present" gt "$(dpkg-deb --field "$1" Version)"; then
         trap - EXIT
-        fail "this host has the newer version $present. To downgrade, read the manual's page on upgrading, then run: sudo apt-get install -y --allow-downgrades $1"
+        fail "this host has the newer version $present, and a downgrade is not supported"
     fi
     # A new host has no lists of packages yet.
     apt-get install --simulate "$1" >/dev/null 2>&1 || update_lists

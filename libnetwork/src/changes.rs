@@ -4,8 +4,8 @@
 //! lost. Each command therefore also stores a [`Change`] in a table entry of its own, and the record lists the changes
 //! that it includes. A host applies each change that the record does not list.
 //!
-//! A host never applies a listed change again. So if an older agent, which stores no changes, edits the record, its
-//! edit is not undone.
+//! A host never applies a listed change again. So an edit that stores no change, such as one by the labels of a
+//! container, is not undone.
 //!
 //! A change supersedes the changes that its host had seen. Among concurrent changes, a removal wins over a value;
 //! otherwise the later change wins.

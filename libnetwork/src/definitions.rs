@@ -5,7 +5,7 @@
 //! network, they write the same record.
 //!
 //! Hosts create a network only if no live host knows a [`Conflict`]. During a partition two networks can get the same
-//! name or VNI. Afterwards the network with the lower id wins on all hosts, and [`Networks::conflicts`] lists the
+//! name or VNI. Afterwards the network with the lower id wins on all hosts, and [`NetworkSpecs::conflicts`] lists the
 //! other.
 //!
 //! | file | content |
@@ -15,7 +15,7 @@
 //! | `settings` | one row for each setting, for merging and comparing |
 //! | `draft` | a request for a new network |
 //! | `specs` | the set of all networks, and their conflicts |
-//! | `compat` | the methods of the released types |
+//! | `compat` | the methods of `NetworkDefinition` and `Networks`, which delegate to `NetworkSpec` and `NetworkSpecs` |
 
 mod compat;
 mod draft;
@@ -41,7 +41,7 @@ pub use self::swarm::{SwarmNameError, SwarmNetwork};
 #[doc(hidden)]
 pub use self::{
     draft::NetworkDraft,
-    settings::{FEATURE_OPTIONS, Setting},
+    settings::{FEATURE_OPTIONS, Gains, Setting},
     spec::NetworkSpec,
     specs::NetworkSpecs,
 };

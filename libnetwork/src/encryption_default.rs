@@ -39,7 +39,7 @@ pub(crate) struct View {
     pub(crate) own: Bootstrap,
     /// The host is new, and has a seed other than itself.
     pub(crate) has_seeds: bool,
-    /// The progress of the other hosts that are up. A host of an earlier release counts as [`Bootstrap::Done`].
+    /// The progress of the other hosts that are up.
     pub(crate) live: Vec<Bootstrap>,
     /// The host knows other hosts that are not up.
     pub(crate) has_absent_hosts: bool,

@@ -1,11 +1,11 @@
-//! The hosts of a cluster with their versions, and the gate for new features.
+//! The hosts of a cluster with their versions.
 //!
-//! Each host publishes a record with its name, version, capabilities and [underlay](crate::underlay). A live host
-//! without a valid record runs release 86a5d80, which has no capabilities. If an old host would break a feature, the
-//! code that enables the feature calls [`Hosts::require`] first.
+//! Each host publishes a record with its name, version, capabilities and [underlay](crate::underlay). A host whose
+//! record lacks a capability is *outdated*. A host without a current record is *unknown*: it may have just joined, or
+//! have a full disk. Only encryption, isolation and key rotation wait for such hosts, through [`Hosts::require_fit`].
 //!
-//! A record contains the epoch of its host, a number that rises with each start. After a downgrade, the old program
-//! does not delete the record, but other hosts ignore the record because its epoch is outdated.
+//! A record contains the epoch of its host, a number that rises with each start. A record of an earlier epoch is not
+//! current, because the host may have restarted with another program or other settings.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,14 +19,24 @@ use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::input::abridged;
 use serde::{Deserialize, Serialize};
 
-pub use crate::capability::Capability;
 use crate::encryption_default::Bootstrap;
 
-/// Version of a host without a record.
-pub const FIRST_VERSION: &str = "86a5d80";
+/// Version of a host without a current record.
+pub(crate) const UNKNOWN_VERSION: &str = "unknown";
 
-/// The releases whose programs report the version 0.1.0: the commit of each, and its real release number.
-const RELEASES: [(&str, &str); 2] = [(FIRST_VERSION, "0.1.1"), ("9e4c7d8", "0.1.2")];
+/// The capabilities that every host needs, and that this host publishes. Other hosts refuse features while a record
+/// lacks one of these names.
+const CAPABILITIES: [&str; 9] = [
+    "addresses",
+    "encryption",
+    "invitations",
+    "isolation",
+    "near",
+    "network-features",
+    "service-options",
+    "services",
+    "swarm",
+];
 
 /// Limit on the hosts that an error names.
 const NAMED_MAX: usize = 10;
@@ -47,14 +57,14 @@ pub(crate) struct HostRecord {
     pub(crate) epoch: Epoch,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) underlay: Option<Underlay>,
-    /// The host's progress in joining its cluster. `None` before release 0.1.3.
+    /// The host's progress in joining its cluster. `None` in a record that release 0.1.2 has stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) bootstrap: Option<Bootstrap>,
     /// True if the host's operator has turned encryption on, and the host has not yet written that to the cluster's
     /// tables.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) wants_encryption: bool,
-    /// True if the host's tables say that new networks are encrypted. Always false before release 0.1.4.
+    /// True if the host's tables say that new networks are encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) encrypts: bool,
     /// Downtime in seconds after which the other hosts remove this host.
@@ -93,7 +103,7 @@ pub struct Host {
     pub is_up: bool,
     /// The host name. `None` if the host has no record.
     pub name: Option<String>,
-    /// Version of its program.
+    /// Version of its program, or `unknown`.
     pub version: String,
     /// Names of its capabilities.
     pub capabilities: BTreeSet<String>,
@@ -106,25 +116,32 @@ pub struct Host {
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Hosts(Vec<Host>);
 
-/// Hosts lack a capability. Nothing changed.
+/// Hosts are not known to be able to protect a network. Nothing changed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
-pub struct UpgradeNeeded {
-    /// The capability.
-    pub capability: Capability,
-    /// The hosts to upgrade.
-    pub hosts: Vec<Host>,
+pub struct UnfitHosts {
+    /// The hosts whose records lack a capability.
+    pub outdated: Vec<Host>,
+    /// The hosts without a current record.
+    pub unknown: Vec<Host>,
+}
+
+impl Capabilities {
+    /// Returns the capabilities of this version.
+    pub(crate) fn own() -> Self {
+        static OWN: LazyLock<Capabilities> =
+            LazyLock::new(|| Capabilities(Arc::new(CAPABILITIES.map(str::to_owned).into())));
+        OWN.clone()
+    }
 }
 
 impl From<BTreeSet<String>> for Capabilities {
     fn from(names: BTreeSet<String>) -> Self {
-        static OWN: LazyLock<Arc<BTreeSet<String>>> =
-            LazyLock::new(|| Capability::own_names().into());
-        Self(if names == **OWN {
-            Arc::clone(&OWN)
-        } else {
-            names.into()
-        })
+        let own = Self::own();
+        match names == *own.0 {
+            true => own,
+            false => Self(names.into()),
+        }
     }
 }
 
@@ -140,7 +157,7 @@ impl HostRecord {
         Self {
             name,
             version,
-            capabilities: Capability::own_names().into(),
+            capabilities: Capabilities::own(),
             epoch,
             underlay: None,
             bootstrap: None,
@@ -171,7 +188,7 @@ impl Host {
                 record.version,
                 record.capabilities.into(),
             ),
-            None => (None, FIRST_VERSION.to_owned(), BTreeSet::new()),
+            None => (None, UNKNOWN_VERSION.to_owned(), BTreeSet::new()),
         };
         Self {
             id,
@@ -183,6 +200,20 @@ impl Host {
             underlay,
         }
     }
+
+    /// Returns true if the host is known to have all capabilities.
+    #[must_use]
+    pub fn is_fit(&self) -> bool {
+        CAPABILITIES
+            .iter()
+            .all(|it| self.capabilities.contains(*it))
+    }
+
+    /// Returns true if the host has a record that lacks a capability. Only an upgrade makes such a host fit.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.name.is_some() && !self.is_fit()
+    }
 }
 
 /// Returns true if a node is up. A suspected node counts as up, because it stays a member and usually refutes the
@@ -193,15 +224,10 @@ pub fn is_up(member: &MemberStatus) -> bool {
     matches!(member.state, MemberState::Alive | MemberState::Suspect)
 }
 
-/// Returns the version of a host with the number of its release, as in `0.1.2 (9e4c7d8)`.
-#[doc(hidden)]
+/// Returns hosts as a list for the operator, such as `n2 at 192.0.2.2, n3 (down)`.
 #[must_use]
-pub fn numbered(version: &str) -> String {
-    let commit = version.strip_prefix("0.1.0 (").unwrap_or(version);
-    match RELEASES.iter().find(|(of, _)| commit.starts_with(of)) {
-        Some((commit, number)) => format!("{number} ({commit})"),
-        None => version.to_owned(),
-    }
+pub fn host_list(hosts: &[Host]) -> String {
+    abridged(hosts, NAMED_MAX)
 }
 
 impl Hosts {
@@ -210,22 +236,21 @@ impl Hosts {
         self.0.iter()
     }
 
-    /// Refuses a feature unless all hosts have a capability.
-    pub fn require(&self, capability: Capability) -> Result<(), UpgradeNeeded> {
-        let lacks = |host: &&Host| !host.capabilities.contains(capability.name());
-        let hosts: Vec<Host> = self.iter().filter(lacks).cloned().collect();
-        match hosts.is_empty() {
+    /// Fails unless all hosts are known to have all capabilities.
+    pub fn require_fit(&self) -> Result<(), UnfitHosts> {
+        let unfit = self.iter().filter(|host| !host.is_fit()).cloned();
+        let (outdated, unknown): (Vec<_>, Vec<_>) = unfit.partition(Host::is_outdated);
+        match outdated.is_empty() && unknown.is_empty() {
             true => Ok(()),
-            false => Err(UpgradeNeeded { capability, hosts }),
+            false => Err(UnfitHosts { outdated, unknown }),
         }
     }
 }
 
-impl UpgradeNeeded {
-    /// Returns the hosts as a list for the operator, such as `n2 at 192.0.2.2, n3 (down)`.
-    #[must_use]
-    pub fn host_list(&self) -> String {
-        abridged(&self.hosts, NAMED_MAX)
+impl UnfitHosts {
+    /// Returns true if waiting can help, because each of the hosts is up and may still publish its record.
+    pub(crate) fn may_pass(&self) -> bool {
+        self.outdated.is_empty() && self.unknown.iter().all(|host| host.is_up)
     }
 }
 
@@ -250,12 +275,29 @@ impl fmt::Display for Host {
     }
 }
 
-impl fmt::Display for UpgradeNeeded {
+impl fmt::Display for UnfitHosts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let hosts = self.host_list();
-        let harm = self.capability.harm();
-        write!(f, "upgrade networkdb on {hosts} first: {harm}")?;
-        match self.hosts.iter().all(|host| host.is_up) {
+        f.write_str("every host must be able to encrypt and isolate networks")?;
+        if !self.outdated.is_empty() {
+            write!(
+                f,
+                "; upgrade networkdb on {} first",
+                host_list(&self.outdated)
+            )?;
+        }
+        if !self.unknown.is_empty() {
+            write!(
+                f,
+                "; the version of {} is not known yet. If this lasts, run `networkdb status` there",
+                host_list(&self.unknown)
+            )?;
+        }
+        match self
+            .outdated
+            .iter()
+            .chain(&self.unknown)
+            .all(|host| host.is_up)
+        {
             true => Ok(()),
             false => f.write_str("; `networkdb node rm HOST` removes a host that will not return"),
         }
@@ -264,6 +306,8 @@ impl fmt::Display for UpgradeNeeded {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::leases::tests::host;
 
@@ -283,52 +327,75 @@ mod tests {
         Host::new(host(number.into()), member.as_ref(), record)
     }
 
+    fn with_record(record: serde_json::Value) -> Host {
+        Host::new(host(1), None, Some(serde_json::from_value(record).unwrap()))
+    }
+
     #[test]
-    fn hosts_without_a_current_record_are_named() {
-        let upgraded = [
+    fn host_without_a_current_record_is_unknown_and_needs_no_upgrade() {
+        let fit = [
             described(1, Some(5), Some(5)),
             // The record has arrived before the statement.
             described(2, Some(5), Some(6)),
             described(3, None, Some(5)),
         ];
-        let hosts: Hosts = upgraded.clone().into_iter().collect();
-        assert_eq!(hosts.require(Capability::Addresses), Ok(()));
-        let old = [
+        let hosts: Hosts = fit.clone().into_iter().collect();
+        assert_eq!(hosts.require_fit(), Ok(()));
+        let unknown = [
             described(6, None, None),
             described(5, Some(6), Some(5)),
             described(4, Some(5), None),
         ];
-        assert!(old.iter().all(|host| host.version == FIRST_VERSION));
-        let hosts: Hosts = upgraded.into_iter().chain(old).collect();
-        let refused = hosts.require(Capability::Addresses).unwrap_err();
-        let start = "upgrade networkdb on n4 at 192.0.2.4, n5 at 192.0.2.5, n6 (down) first: ";
-        assert!(refused.to_string().starts_with(start), "{refused}");
+        assert!(
+            unknown
+                .iter()
+                .all(|it| it.version == "unknown" && !it.is_outdated())
+        );
+        let hosts: Hosts = fit.into_iter().chain(unknown).collect();
+        let refused = hosts.require_fit().unwrap_err().to_string();
+        let named = "the version of n4 at 192.0.2.4, n5 at 192.0.2.5, n6 (down) is not known yet";
+        assert!(
+            refused.contains(named) && refused.contains("node rm"),
+            "{refused}"
+        );
+        assert!(!refused.contains("upgrade"), "{refused}");
     }
 
     #[test]
-    fn earlier_releases_have_numbers() {
-        assert_eq!(numbered(FIRST_VERSION), "0.1.1 (86a5d80)");
-        assert_eq!(numbered("0.1.0 (9e4c7d8a1b2c)"), "0.1.2 (9e4c7d8)");
-        assert_eq!(numbered("0.1.3 (9e4c7d8a1b2c)"), "0.1.3 (9e4c7d8a1b2c)");
+    fn host_whose_record_lacks_any_capability_needs_an_upgrade() {
+        for missing in CAPABILITIES {
+            let names = Vec::from_iter(CAPABILITIES.into_iter().filter(|it| *it != missing));
+            let record = json!({"name": "h", "version": "1", "capabilities": names, "epoch": 7});
+            let hosts = Hosts(vec![with_record(record)]);
+            let refused = hosts.require_fit().unwrap_err().to_string();
+            assert!(refused.contains("upgrade networkdb on n1"), "{refused}");
+        }
+    }
+
+    /// A host of the last release looks for each of these names, and refuses a feature if one is missing.
+    #[test]
+    fn own_record_has_the_names_that_other_hosts_require() {
+        let record = json!(HostRecord::new("h".into(), "2".into(), Epoch(1)));
+        let names = "addresses encryption invitations isolation near network-features service-options services swarm";
+        assert_eq!(
+            record["capabilities"],
+            json!(Vec::from_iter(names.split(' ')))
+        );
     }
 
     #[test]
     fn long_list_of_hosts_is_cut() {
-        let hosts: Hosts = (10..23)
-            .map(|number| described(number, None, None))
-            .collect();
-        let list = hosts
-            .require(Capability::Addresses)
-            .unwrap_err()
-            .host_list();
+        let list = host_list(&Vec::from_iter(
+            (10..23).map(|it| described(it, None, None)),
+        ));
         assert!(list.ends_with("n19 (down) and 3 more"), "{list}");
     }
 
     #[test]
     fn record_of_a_later_version_is_read() {
-        let text = r#"{"name":"h","version":"9","capabilities":["addresses","x"],"epoch":7,"y":1}"#;
-        let record = serde_json::from_str(text).unwrap();
-        let hosts = Hosts(vec![Host::new(host(1), None, Some(record))]);
-        assert_eq!(hosts.require(Capability::Addresses), Ok(()));
+        let names = [&CAPABILITIES[..], &["x"]].concat();
+        let record =
+            json!({"name": "h", "version": "9", "capabilities": names, "epoch": 7, "y": 1});
+        assert!(with_record(record).is_fit());
     }
 }

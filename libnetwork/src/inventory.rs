@@ -44,8 +44,7 @@ pub struct Item {
 }
 
 impl Inventory {
-    /// Returns the last list of a host, even if that host is down. A host that never had containers, or runs release
-    /// 0.1.4, has no list.
+    /// Returns the last list of a host, even if that host is down. A host that never had containers has no list.
     #[must_use]
     pub fn of(db: &NetworkDb, host: &NodeId) -> Option<Self> {
         let key = host.tag().to_string();

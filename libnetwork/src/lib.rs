@@ -10,7 +10,7 @@
 //! * [`sandbox`]: a network namespace for a program, with its own host name and files in `/etc`.
 //! * [`cluster`]: the definitions and addresses of a running cluster, with I/O.
 //! * [`definitions`]: networks that outlive the host that created them; their names, VNIs and subnets.
-//! * [`hosts`]: the versions of all hosts, and the gate for features that old hosts would break.
+//! * [`hosts`]: the records of all hosts, and the check that each of them can protect a network.
 //! * [`underlay`]: the routes and MTUs of the hosts, which default subnets and MTUs have to fit.
 //! * [`dns`]: the names of containers.
 //! * [`services`]: names with a virtual IP (VIP) in a network.
@@ -25,10 +25,8 @@
 
 pub mod addresses;
 mod attach_error;
-mod capability;
 mod changes;
 pub mod cluster;
-mod compat;
 #[doc(hidden)]
 pub mod connections;
 pub mod controller;

@@ -23,10 +23,7 @@ use networkdb::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::plan::{Planner, Step};
-use crate::hosts::{Capabilities, Capability, FIRST_VERSION, Host, HostRecord, Hosts, is_up};
-
-/// Version of a host that is down and has no record.
-const UNKNOWN_VERSION: &str = "unknown";
+use crate::hosts::{Capabilities, Host, HostRecord, Hosts, UNKNOWN_VERSION, is_up};
 
 /// The state of a host.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -332,16 +329,14 @@ impl Lives {
             let mut host = Host::new(id.clone(), member, facts.record.as_deref().cloned());
             host.address = facts.address().map(|it| it.ip());
             match (life, facts.profile()) {
-                (Life::Down, Some(profile)) => {
+                // The version in a profile without a name is no fact: earlier releases have stored a guess there.
+                (Life::Down, Some(profile)) if profile.name.is_some() => {
                     host.name.clone_from(&profile.name);
                     host.version.clone_from(&profile.version);
                     host.capabilities = profile.capabilities.clone().into();
                 }
-                (Life::Down, None) if host.name.is_none() => {
-                    UNKNOWN_VERSION.clone_into(&mut host.version)
-                }
                 // This host may not have published its record yet.
-                (_, _) if *id == self.me => host.capabilities = Capability::own_names(),
+                (_, _) if *id == self.me => host.capabilities = Capabilities::own().into(),
                 (_, _) => {}
             }
             host
@@ -422,7 +417,7 @@ impl Lives {
         if !facts.is_up() && (stored.is_some() || record.is_none()) {
             return None;
         }
-        // A host that failed under an older release has no profile, so its gossip address is unknown. Assume the tunnel
+        // A host that failed before its profile was stored has no known gossip address. Assume the tunnel
         // address from its record, with the gossip port of this host.
         let address = facts.address().or_else(|| {
             let tunnel = record?.underlay.as_ref()?.address?;
@@ -437,12 +432,16 @@ impl Lives {
         if is_stored {
             return None;
         }
+        // Keep the version of a stored profile without a name. Otherwise this host and a host that stores another text
+        // there would overwrite each other's entry forever.
+        let unnamed = stored.filter(|it| it.name.is_none());
+        let unknown = unnamed.map_or(UNKNOWN_VERSION, |it| &it.version);
         let wanted = Profile {
             node: id.name().clone(),
             name: record.map(|it| it.name.clone()),
             address,
             origin: stored.and_then(|it| it.origin).or(address),
-            version: record.map_or(FIRST_VERSION, |it| &it.version).to_owned(),
+            version: record.map_or(unknown, |it| &it.version).to_owned(),
             capabilities: record.map(|it| it.capabilities.clone()).unwrap_or_default(),
             expires_after: record.and_then(|it| it.expires_after),
         };

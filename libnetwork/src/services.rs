@@ -1,7 +1,7 @@
 //! Definitions of services: names with a virtual IP (VIP) in a network.
 //!
 //! The modules mirror those for [networks](crate::definitions). `spec` has the typed form of a service, and `record`
-//! has the stored form. `settings` merges and compares services. `compat` has the types of earlier releases.
+//! has the stored form. `settings` merges and compares services. `compat` adapts `ServiceDefinition` to the typed form.
 
 #[doc(hidden)]
 pub mod access;
@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 pub use self::check::{Check, CheckError};
-pub use self::compat::{ServiceOptions, move_vips};
+pub use self::compat::ServiceOptions;
 #[doc(hidden)]
 pub use self::member::{LABEL_PREFIX, is_for_containers, is_own_label};
 pub(crate) use self::member::{Labels, Member, read_labels};
@@ -37,7 +37,6 @@ pub(crate) use self::settings::{ENDPOINT_MODE, VIP};
 pub(crate) use self::spec::Handover;
 #[doc(hidden)]
 pub use self::spec::ServiceSpec;
-use crate::addresses::Subnets;
 use crate::definitions::Name;
 
 /// Limit on the characters of a user's text in an error.
@@ -78,18 +77,6 @@ pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(EXCERPT_MAX).collect()
 }
 
-/// Returns a VIP in the last sixteenth of the subnet, `None` if none is left. This function ignores the options of the
-/// network and the addresses of containers.
-#[must_use]
-pub fn default_vip(name: &Name, subnets: Subnets, used: &BTreeSet<IpAddr>) -> Option<IpAddr> {
-    let vips = subnets.vips();
-    let mut candidates = name
-        .candidates(vips.end - vips.start)
-        .filter_map(|number| subnets.addresses(vips.start + number).next());
-    let free = candidates.find(|vip| !used.contains(&vip.addr()));
-    free.map(|vip| vip.addr())
-}
-
 /// Returns the services of a network that share their VIP with a service whose name sorts earlier.
 pub(crate) fn with_shared_vip(services: &[ServiceSpec]) -> Vec<&ServiceSpec> {
     let mut sorted: Vec<&ServiceSpec> = services.iter().collect();
@@ -106,7 +93,6 @@ mod tests {
     use networkdb::{Key, NetworkId};
 
     use super::*;
-    use crate::addresses::tests::subnets;
     use crate::definitions::tests::name;
 
     fn service(text: &str, vip: Option<&str>) -> ServiceDefinition {
@@ -158,29 +144,12 @@ mod tests {
     }
 
     #[test]
-    fn every_vip_is_given_out_once() {
-        let subnets = subnets(&["10.0.0.0/24", "fd00::/64"]);
-        let mut used = BTreeSet::new();
-        while let Some(vip) = default_vip(&name("web"), subnets, &used) {
-            assert!(subnets.vips().contains(&subnets.offset_of(vip).unwrap()));
-            assert!(vip.is_ipv4());
-            assert!(used.insert(vip));
-        }
-        assert_eq!(used.len(), 15);
-    }
-
-    #[test]
-    fn service_with_the_higher_name_gets_another_vip_after_a_partition() {
-        let subnets = subnets(&["10.0.0.0/20"]);
-        let vip = default_vip(&name("web"), subnets, &BTreeSet::new()).unwrap();
-        let services = ["web", "db", "cache"].map(|name| service(name, Some(&vip.to_string())));
-        let moved = move_vips(&services, subnets);
-        let names: Vec<&str> = moved.iter().map(|service| service.name.as_str()).collect();
-        assert_eq!(names, ["db", "web"]);
-        let mut vips: BTreeSet<_> = moved.iter().filter_map(|service| service.vip).collect();
-        assert!(vips.insert(vip));
-        assert_eq!(vips.len(), 3);
-        let all: Vec<_> = moved.into_iter().chain([service("cache", None)]).collect();
-        assert_eq!(move_vips(&all, subnets), []);
+    fn services_with_the_higher_names_lose_a_shared_vip() {
+        let services = ["web", "db", "cache"].map(|name| service(name, Some("10.0.15.7")).spec());
+        let losers = with_shared_vip(&services).into_iter();
+        assert_eq!(
+            Vec::from_iter(losers.map(|it| it.name.as_str())),
+            ["db", "web"]
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Decides the site number of this host, and the addresses at which this host looks for other hosts. Does no I/O.
 //!
-//! A [`Site`] describes how to reach a host. Each host adds its site to the signed statement about its keys. Earlier
-//! releases ignore the site. The site's *number* identifies the host to relays. The number also determines the host's
+//! A [`Site`] describes how to reach a host. Each host adds its site to the signed statement about its keys.
+//! The site's *number* identifies the host to relays. The number also determines the host's
 //! *inner address*, which exists only inside the tunnels. A host chooses its number without asking others. If two hosts
 //! have the same number, a fixed rule tells both which of them must choose again.
 
@@ -48,8 +48,7 @@ pub struct Site {
     /// True if other hosts cannot connect to the host, which therefore gossips through the tunnels. Such a host has an
     /// inner address, unless `is_hidden` is true.
     pub is_inner: bool,
-    /// True if the host has kept its real address although `is_inner` is true. Release 0.1.3 ignores this field, which
-    /// is safe.
+    /// True if the host has kept its real address although `is_inner` is true.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_hidden: bool,
     /// The host's value of `--relay`.
@@ -85,7 +84,7 @@ pub struct Neighbour {
     pub tunnel: SocketAddr,
     /// The host's agent is a live member.
     pub is_up: bool,
-    /// The host's site. `None` if the host publishes no site, for example because it runs an earlier release.
+    /// The host's site. `None` if the host publishes no site, for example because it runs with `--data-path-addr`.
     pub site: Option<Arc<Site>>,
 }
 
@@ -496,7 +495,7 @@ mod tests {
 
         let mut all = [1, 2, 3, 4].map(|it| host(it, &[&format!("203.0.113.{it}")]));
         all[3].site = None;
-        assert!(!view(0, &all).has_choices(), "a host of an earlier release");
+        assert!(!view(0, &all).has_choices(), "a host without a site");
     }
 
     proptest! {

@@ -37,18 +37,6 @@ pub use self::remedy::RemedyStep;
 /// Largest number of operations in a response.
 const LISTED_MAX: usize = 1_000;
 
-/// Health of a node and its host, as in `GET /v1/status` and `networkdb status`.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
-pub struct Status {
-    /// The id of this node.
-    #[schema(value_type = String)]
-    pub node: NodeName,
-    /// Number of members that are up, this node included.
-    pub members: usize,
-    /// The problems that were found, the most important first. Empty if the node is healthy.
-    pub findings: Vec<Finding>,
-}
-
 /// A problem of a node or its host.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
 pub struct Finding {
@@ -64,8 +52,7 @@ pub struct Finding {
     pub remedy: String,
 }
 
-/// Health of a node and its host, as in `GET /v1/status` and `networkdb status`. Unlike a [`Status`], it has a code for
-/// each finding.
+/// Health of a node and its host, as in `GET /v1/status` and `networkdb status`.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
 #[non_exhaustive]
 pub struct CodedStatus {
@@ -89,10 +76,9 @@ pub struct Note {
     pub code: String,
     /// The description of the note, followed by its remedy.
     pub text: String,
-    /// The description of the note without the remedy. Agents before 0.1.5 omit it.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    /// The description of the note without the remedy.
     pub summary: String,
-    /// The steps of the remedy, the most likely fix first. Agents before 0.1.5 omit them.
+    /// The steps of the remedy, the most likely fix first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<RemedyStep>,
     /// In `/v1/cluster`, the ids of the nodes that report the note; absent if the note comes from comparing the hosts.
@@ -107,12 +93,9 @@ pub struct CodedFinding {
     /// The finding.
     #[serde(flatten)]
     pub finding: Finding,
-    /// The code of the cause, such as `agent-stopped`. Unlike the text, the code is the same in every release. Agents
-    /// before 0.1.3 omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(required = false, nullable = false)]
-    pub code: Option<String>,
-    /// The steps of the remedy, the most likely fix first. Agents before 0.1.5 omit them.
+    /// The code of the cause, such as `agent-stopped`. Unlike the text, the code is the same in every release.
+    pub code: String,
+    /// The steps of the remedy, the most likely fix first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<RemedyStep>,
 }
@@ -155,7 +138,7 @@ pub enum Kind {
     Differs,
     /// A network has no data path, because its layout is refused.
     Layout,
-    /// Two networks of the cluster have the same name or VNI, or old hosts ignore the options of a network.
+    /// Two networks of the cluster have the same name or VNI, or a host needs an upgrade.
     Definition,
     /// The kernel differs from the tables and cannot be repaired.
     Kernel,
@@ -227,38 +210,11 @@ pub struct Services {
     pub networks: Vec<ServicesReport>,
 }
 
-impl Status {
-    /// Requests the findings. The agent also runs its slow checks.
-    #[must_use]
-    pub fn get() -> Call<Self> {
-        Call::get(&["status"]).with_query("full", true)
-    }
-
-    /// Returns true if there is no finding.
-    #[must_use]
-    pub fn is_well(&self) -> bool {
-        self.findings.is_empty()
-    }
-}
-
 impl CodedStatus {
-    /// Creates the status of a node from its findings and their codes.
-    pub fn new(
-        node: NodeName,
-        members: usize,
-        findings: impl IntoIterator<Item = (Finding, Option<String>)>,
-    ) -> Self {
-        let findings = findings.into_iter().map(|(finding, code)| CodedFinding {
-            finding,
-            code,
-            steps: Vec::new(),
-        });
-        Self {
-            node,
-            members,
-            findings: findings.collect(),
-            notes: Vec::new(),
-        }
+    /// Returns the findings without their codes and steps.
+    #[must_use]
+    pub fn into_findings(self) -> Vec<Finding> {
+        self.findings.into_iter().map(|it| it.finding).collect()
     }
 
     /// Requests the findings. The agent also runs its slow checks.

@@ -15,14 +15,13 @@
 //! | `parts` | the handle of a running agent |
 //! | `shim`, `engines`, `keys` | the second process; Docker, Podman and CNI; the gossip keys |
 //! | `process`, `settings`, `address` | output, log, signals and systemd; flags and config file; the address of the host |
-//! | `directory`, `names`, `private_file`, `compat` | names for ids; quoting; files with secrets; released metric names |
+//! | `directory`, `names`, `private_file` | names for ids; quoting; files with secrets |
 //! | `api`, `swarm_overlays` | the types of the HTTP API; the inspection of swarm's own overlay networks |
 
 #[doc(hidden)]
 pub mod address;
 pub mod api;
 mod check;
-mod compat;
 #[doc(hidden)]
 pub mod datapath;
 #[doc(hidden)]
@@ -168,7 +167,7 @@ mod tests {
         let slow = Some("no reply from host2");
         for (replies, restarts, passes) in [
             ([slow, slow], false, true),
-            ([slow, Some("host2 runs an earlier version")], false, false),
+            ([slow, Some("host2 has refused it")], false, false),
             ([None, None], true, true),
             ([slow, None], false, false),
         ] {

@@ -67,7 +67,7 @@ fn problem(error: RotationError) -> Problem {
     };
     match error {
         RotationError::Unfit(hosts) => Problem::upgrade_needed(format!(
-            "nothing has changed, because these hosts cannot get a new key: {}. Start or upgrade them first, or remove dead ones \
+            "nothing has changed, because these hosts cannot get a new key: {}. Remove the cause on each of them, or remove dead ones \
              with `networkdb node rm HOST`. With --force they are cut off until they join again with a new invitation",
             list(&hosts)
         )),

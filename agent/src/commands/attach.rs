@@ -6,12 +6,12 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus};
 
-use agent::api::endpoints::{
-    AttachedEndpoint, EndpointAccess, NewAttachedEndpoint, detach as detach_call,
-};
-use agent::api::services::{ServiceDetails, join};
 use anyhow::{Context as _, Result, ensure};
 use clap::CommandFactory as _;
+use daemon::api::endpoints::{
+    AttachedEndpoint, EndpointAccess, NewAttachedEndpoint, detach as detach_call,
+};
+use daemon::api::services::{ServiceDetails, join};
 use daemon::process::{log, print_error, print_line};
 use diagnostic::{Client, ClientError};
 use ipnet::IpNet;
@@ -60,7 +60,7 @@ async fn connect(
 ) -> Result<AttachedEndpoint, ClientError> {
     if let Some(service) = &args.service {
         // Check that the service exists first, so that nothing is attached if it is missing.
-        agent::call(client, &ServiceDetails::get(network, service.as_str())).await?;
+        daemon::call(client, &ServiceDetails::get(network, service.as_str())).await?;
     }
     let new = NewAttachedEndpoint {
         netns,
@@ -68,15 +68,15 @@ async fn connect(
         aliases: args.aliases.clone(),
         ports: args.publish.iter().flat_map(PortRange::ports).collect(),
     };
-    let endpoint = agent::call(client, &new.attach(network, name)).await?;
+    let endpoint = daemon::call(client, &new.attach(network, name)).await?;
     if args.identity.is_some() || !args.allow.is_empty() {
         let mut access = EndpointAccess::default();
         access.identity.clone_from(&args.identity);
         access.allow = Some(args.allow.join(",")).filter(|it| !it.is_empty());
-        agent::call(client, &access.put(network, name)).await?;
+        daemon::call(client, &access.put(network, name)).await?;
     }
     if let Some(service) = args.service.clone() {
-        agent::call(client, &join(network, name, service)).await?;
+        daemon::call(client, &join(network, name, service)).await?;
     }
     Ok(print_ports(endpoint, &args.publish))
 }
@@ -85,7 +85,7 @@ async fn connect(
 pub(crate) async fn detach(args: &DetachArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
     for name in &args.names {
-        if let Err(error) = agent::call(&client, &detach_call(&args.network, name)).await {
+        if let Err(error) = daemon::call(&client, &detach_call(&args.network, name)).await {
             return Ok(report(&client, error));
         }
     }
@@ -130,7 +130,7 @@ pub(crate) async fn run(args: &RunArgs) -> Result<ExitCode> {
         }
     };
     let code = execute(&sandbox, command, &endpoint).await;
-    match agent::call(&client, &detach_call(&args.network, &args.name)).await {
+    match daemon::call(&client, &detach_call(&args.network, &args.name)).await {
         // A refusal is harmless: the agent removes the endpoint anyway when the last process of the sandbox exits.
         Ok(()) | Err(ClientError::Refused(_)) => {}
         Err(error) => drop(report(&client, error)),

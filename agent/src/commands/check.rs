@@ -2,15 +2,14 @@
 
 use std::process::ExitCode;
 
-use agent::api::check::{CheckRequest, CheckStep, Outcome, PortCheckRequest};
 use anyhow::Result;
+use daemon::api::check::{CheckRequest, CheckStep, Outcome, PortCheckRequest};
 use daemon::names::line;
 use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
 use diagnostic::ClientError;
 
 use super::args::{CheckArgs, OutputFormat};
-use super::cluster::too_old;
 use super::remedy;
 use super::report::print_json;
 
@@ -34,14 +33,14 @@ pub(crate) async fn run(args: &CheckArgs) -> Result<ExitCode> {
             request.run()
         }
     };
-    let report = match agent::call(&client, &call).await {
+    let report = match daemon::call(&client, &call).await {
         Ok(report) => report,
         Err(ClientError::Refused(problem)) if problem.status() == 400 => {
             print_error(&problem.to_string());
             return Ok(ExitCode::from(EXIT_USAGE));
         }
         Err(error) => {
-            print_error(&agent::describe(&client, &too_old(error)));
+            print_error(&daemon::describe(&client, &error.into()));
             return Ok(ExitCode::from(EXIT_NOT_CHECKED));
         }
     };

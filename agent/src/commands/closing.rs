@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent::api::services::ClosedPorts;
+use daemon::api::services::ClosedPorts;
 use daemon::names::{foreign, line};
 use diagnostic::Client;
 use ipnet::IpNet;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
-use agent::api::cluster::{Cluster, ClusterContainer, ClusterHost};
-use anyhow::{Result, anyhow};
+use anyhow::Result;
+use daemon::api::cluster::{Cluster, ClusterContainer, ClusterHost};
 use daemon::directory;
 use daemon::names::{down_for, foreign, line, phrase, shown, span};
 use daemon::process::{print_error, print_line};
-use diagnostic::{Client, ClientError};
+use diagnostic::Client;
 use serde::Serialize;
 
 use super::args::{ListArgs, OutputFormat, PsArgs};
@@ -42,7 +42,7 @@ pub(crate) async fn nodes(args: &ListArgs) -> Result<ExitCode> {
                     Some(seconds) => format!("{} for {}", host.state, span(seconds)),
                     None => host.state.to_string(),
                 },
-                libnetwork::hosts::numbered(&host.version),
+                host.version.clone(),
                 or_dash(host.round_trip_ms.map(|it| format!("{it:.1} ms"))),
                 match &host.relay {
                     Some(relay) => format!("via {relay}"),
@@ -188,17 +188,7 @@ fn print_containers(running: &[Listed<'_>], last: &[Listed<'_>]) {
 
 /// Requests the cluster from the agent.
 pub(super) async fn read(client: &Client, is_full: bool) -> Result<Cluster> {
-    agent::call(client, &Cluster::get(is_full))
-        .await
-        .map_err(too_old)
-}
-
-/// Explains the error of an agent that does not know a request.
-pub(super) fn too_old(error: ClientError) -> anyhow::Error {
-    match matches!(&error, ClientError::Refused(problem) if problem.status() == 404) {
-        true => anyhow!("it is older than this program; run: networkdb down && networkdb up"),
-        false => error.into(),
-    }
+    Ok(daemon::call(client, &Cluster::get(is_full)).await?)
 }
 
 /// Returns the id of the host that an argument names. Fails unless exactly one host matches.

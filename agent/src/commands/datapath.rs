@@ -3,8 +3,8 @@
 use std::io::ErrorKind;
 use std::process::ExitCode;
 
-use agent::api::{self, Report, Status};
 use anyhow::{Context, Result, bail};
+use daemon::api::{self, CodedStatus, Finding, Report};
 use daemon::directory;
 use daemon::process::print_line;
 use diagnostic::{Client, ClientError};
@@ -51,7 +51,7 @@ async fn request(args: &RequestArgs, request: Request) -> Result<ExitCode> {
         all.request(&client, request, only.transpose()?.as_ref())
             .await?;
         if request == Request::Verify {
-            all.add_findings(&client.call(&Status::get()).await?);
+            all.add_findings(&client.call(&CodedStatus::get()).await?.into_findings());
         }
         anyhow::Ok(())
     };
@@ -153,8 +153,7 @@ impl Summary {
     }
 
     /// Adds the findings of the agent, which decide the exit code of a comparison.
-    fn add_findings(&mut self, status: &Status) {
-        let findings = &status.findings;
+    fn add_findings(&mut self, findings: &[Finding]) {
         self.findings = findings.len();
         let lines = findings.iter().map(|finding| format!("bad: {finding}"));
         self.lines.extend(lines);

@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
-use agent::api::engines::{Engine, EngineState, Engines};
-use agent::api::grants::Grants;
-use agent::api::networks::NetworkDetails;
-use agent::api::plugins::PluginEngine;
 use anyhow::{Result, bail, ensure};
+use daemon::api::engines::{Engine, EngineState, Engines};
+use daemon::api::grants::Grants;
+use daemon::api::networks::NetworkDetails;
+use daemon::api::plugins::PluginEngine;
 use daemon::engines::docker::leftovers;
 use daemon::engines::plugged::SOCKET;
 use daemon::engines::podman::service::{NOT_RUNNING, is_own_host, program};
@@ -49,7 +49,7 @@ pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
         Err(Err(error)) => Err(error),
         Err(Ok(ClientError::Refused(problem))) => bail!("{problem}"),
         Err(Ok(error)) => {
-            print_error(&agent::describe(&client, &error.into()));
+            print_error(&daemon::describe(&client, &error.into()));
             Ok(ExitCode::from(EXIT_NO_ANSWER))
         }
     }
@@ -63,7 +63,7 @@ async fn clear() -> Result<ExitCode> {
 }
 
 async fn status(client: &Client, is_local: bool) -> Result<()> {
-    let found = agent::call(client, &Engines::get()).await?;
+    let found = daemon::call(client, &Engines::get()).await?;
     if found.engines.is_empty() {
         print_line(
             "No container engine is connected on this host. The agent looks for Docker at /run/docker.sock, and for podman; rootless \
@@ -71,13 +71,13 @@ async fn status(client: &Client, is_local: bool) -> Result<()> {
         );
     }
     let mut grants = Vec::new();
-    // An earlier agent has no grants, and no route for them.
+    // Ask only if a user has an engine, because an agent without a data path refuses the request.
     if found
         .engines
         .iter()
         .any(|it| Rights::user_of(&it.name).is_some())
     {
-        grants = agent::call(client, &Grants::get()).await?.grants;
+        grants = daemon::call(client, &Grants::get()).await?.grants;
     }
     for engine @ Engine {
         name,
@@ -114,19 +114,13 @@ async fn move_to(client: &Client, network: &Name, is_dry_run: bool) -> Result<()
     let network = network.as_str();
     // Check first, so that a refused move prints no warnings. Warn before the move, because the agent completes it even
     // if this command is interrupted.
-    let mut moved = agent::call(client, &Engines::move_to(network, true)).await?;
-    let warnings = match agent::call(client, &Engines::move_warnings(network)).await {
-        Err(ClientError::Refused(problem)) if problem.status() == 404 => vec![format!(
-            "the agent is older than this command, and cannot list what changes. The containers get new addresses, \
-             and a Compose file needs `name: {network}` and `external: true` for the network."
-        )],
-        answer => answer?,
-    };
+    let mut moved = daemon::call(client, &Engines::move_to(network, true)).await?;
+    let warnings = daemon::call(client, &Engines::move_warnings(network)).await?;
     for warning in warnings {
         print_error(&format!("warning: {warning}"));
     }
     if !is_dry_run {
-        moved = agent::call(client, &Engines::move_to(network, false)).await?;
+        moved = daemon::call(client, &Engines::move_to(network, false)).await?;
     }
     let verb = if is_dry_run { "would move" } else { "moved" };
     let names = moved.into_iter().reduce(|all, it| format!("{all}, {it}"));
@@ -148,7 +142,7 @@ pub(super) fn cni_advice(found: &Engines) -> Option<&'static str> {
 
 async fn remove(client: &Client, args: &RemoveEngineArgs) -> Result<()> {
     let engine = args.engine.as_deref().map(str::to_ascii_lowercase);
-    agent::call(
+    daemon::call(
         client,
         &engine
             .as_deref()
@@ -194,7 +188,7 @@ async fn configure_cni(client: &Client, args: &CniArgs) -> Result<()> {
     if args.remove {
         // Refuse while a container uses the network, because a runtime cannot remove a container without the
         // configuration of its network.
-        let endpoints = agent::call(client, &PluginEngine::Cni.endpoints())
+        let endpoints = daemon::call(client, &PluginEngine::Cni.endpoints())
             .await?
             .endpoints;
         if let Some(user) = endpoints.iter().find(|it| it.engine_network == network) {
@@ -207,7 +201,7 @@ async fn configure_cni(client: &Client, args: &CniArgs) -> Result<()> {
         print_line(&format!("The CNI configuration of {network} is removed."));
         return Ok(());
     }
-    let found = agent::call(client, &NetworkDetails::get(network)).await?;
+    let found = daemon::call(client, &NetworkDetails::get(network)).await?;
     let (file, is_first) = cni::write(found.definition.name.as_str(), args.default)?;
     let effect = match is_first {
         true => "It is the default network of containerd and of a kubelet.",

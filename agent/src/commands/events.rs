@@ -6,9 +6,9 @@ use std::mem::take;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use agent::api::cluster::HostState;
-use agent::api::events::{Event, EventKind, EventSource, Events};
 use anyhow::Result;
+use daemon::api::cluster::HostState;
+use daemon::api::events::{Event, EventKind, EventSource, Events};
 use daemon::names::{foreign, line, shown};
 use daemon::process::print_error;
 use diagnostic::{Client, ClientError};
@@ -16,7 +16,6 @@ use time::{OffsetDateTime, UtcOffset};
 use tokio::time::sleep;
 
 use super::args::{EventsArgs, OutputFormat};
-use super::cluster::too_old;
 use super::report::{Refused, exit_code, reader_gone};
 
 /// Pause between two requests with `--follow`.
@@ -85,7 +84,7 @@ fn print(lines: &[String]) -> Result<bool> {
 
 async fn read(client: &Client, since_ms: u64) -> Result<Events> {
     let call = Events::get(since_ms);
-    agent::call(client, &call).await.map_err(too_old)
+    Ok(daemon::call(client, &call).await?)
 }
 
 /// Returns the answer that follows the `last` one. It has all events since `start_ms` that the last one can lack.
@@ -122,7 +121,7 @@ async fn read_patiently(client: &Client, since_ms: u64) -> Result<Events> {
             return Err(error);
         }
         if !has_warned {
-            let reason = agent::describe(client, &error);
+            let reason = daemon::describe(client, &error);
             print_error(&format!(
                 "warning: the list will resume when the agent answers: {reason}"
             ));
@@ -218,9 +217,6 @@ fn warning(host: &EventSource) -> String {
     let state = host.state;
     match state {
         HostState::Up => format!("warning: events of host {name} may be missing: {reason}"),
-        HostState::Old => {
-            format!("warning: host {name} keeps no events, because its release is older")
-        }
         HostState::Silent | HostState::Down | _ => format!(
             "warning: host {name} is {state}, so events that only it has seen are missing: {reason}"
         ),

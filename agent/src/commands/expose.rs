@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::api::exposed::ExposedNetwork;
 use anyhow::Result;
+use daemon::api::exposed::ExposedNetwork;
 use daemon::process::print_line;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
@@ -22,7 +22,7 @@ pub(crate) async fn expose(args: &ExposeArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
     super::host::allow_resolved()?;
     let exposed = async {
-        let exposed = agent::call(&client, &ExposedNetwork::put(&args.network)).await?;
+        let exposed = daemon::call(&client, &ExposedNetwork::put(&args.network)).await?;
         match args.output {
             OutputFormat::Json => print_json(&exposed)?,
             OutputFormat::Text => print(&exposed, finds_names(&exposed).await),
@@ -35,7 +35,7 @@ pub(crate) async fn expose(args: &ExposeArgs) -> Result<ExitCode> {
 /// Runs `unexpose`.
 pub(crate) async fn unexpose(args: &UnexposeArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
-    let removed = agent::call(&client, &ExposedNetwork::remove(&args.network)).await;
+    let removed = daemon::call(&client, &ExposedNetwork::remove(&args.network)).await;
     Ok(exit_code(&client, removed.map_err(Into::into)))
 }
 

@@ -8,8 +8,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use agent::api::grants::{Grant, Grants};
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::grants::{Grant, Grants};
 use daemon::engines::links::create_dir;
 use daemon::engines::users::units::{DIR, SERVICE, SOCKET, condition};
 use daemon::names::line;
@@ -33,8 +33,8 @@ pub(super) async fn grant(client: &Client, user: &Name, networks: &[Name]) -> Re
     );
     let networks = Vec::from_iter(networks.iter().map(Name::to_string));
     let request = |is_dry_run| Grant::add(user.as_str(), networks.clone(), is_dry_run);
-    let wanted = agent::call(client, &request(true)).await?;
-    let mut grants = agent::call(client, &Grants::get()).await?.grants;
+    let wanted = daemon::call(client, &request(true)).await?;
+    let mut grants = daemon::call(client, &Grants::get()).await?.grants;
     grants.retain(|it| it.uid != wanted.uid);
     grants.push(wanted.clone());
     write_units(&grants)?;
@@ -46,7 +46,7 @@ pub(super) async fn grant(client: &Client, user: &Name, networks: &[Name]) -> Re
             for_user(&wanted, &["start", SOCKET])?;
         }
     }
-    print_line(&describe(&agent::call(client, &request(false)).await?));
+    print_line(&describe(&daemon::call(client, &request(false)).await?));
     if !Path::new("/var/lib/systemd/linger")
         .join(user.as_str())
         .exists()
@@ -61,7 +61,7 @@ pub(super) async fn grant(client: &Client, user: &Name, networks: &[Name]) -> Re
 pub(super) async fn revoke(client: &Client, user: &Name, networks: &[Name]) -> Result<()> {
     root::require()?;
     let networks = networks.iter().map(Name::to_string).collect();
-    let rest = agent::call(client, &Grant::revoke(user.as_str(), networks)).await?;
+    let rest = daemon::call(client, &Grant::revoke(user.as_str(), networks)).await?;
     for network in &rest.not_granted {
         print_line(&format!("User {user} did not have the network {network}."));
     }
@@ -77,7 +77,7 @@ pub(super) async fn revoke(client: &Client, user: &Name, networks: &[Name]) -> R
         // The socket gives the user nothing, and ends with the user's systemd at the latest.
         drop(for_user(&rest, &["stop", "--no-block", SOCKET]));
     }
-    write_units(&agent::call(client, &Grants::get()).await?.grants)
+    write_units(&daemon::call(client, &Grants::get()).await?.grants)
 }
 
 /// Installs the units for the users with a grant. Without a grant, removes them.

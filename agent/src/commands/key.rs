@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use agent::api::encryption::{Rotation, RotationRequest};
 use anyhow::Result;
+use daemon::api::encryption::{Rotation, RotationRequest};
 use daemon::process::print_line;
 use daemon::process::sudo::for_reader;
 
@@ -17,7 +17,7 @@ pub(crate) async fn run(KeyAction::Rotate(args): &KeyAction) -> Result<ExitCode>
     request.remove = args.remove.clone();
     request.force = args.force;
     let rotated = async {
-        let rotation = agent::call(&client, &request.send()).await?;
+        let rotation = daemon::call(&client, &request.send()).await?;
         match args.output {
             OutputFormat::Json => print_json(&rotation)?,
             OutputFormat::Text => print(&rotation),
@@ -45,7 +45,7 @@ fn print(rotation: &Rotation) {
     ));
     if !rotation.left_out.is_empty() {
         print_line(
-            "On each host that was left out, upgrade networkdb if it is old, and run the command that `networkdb invite` prints here.",
+            "On each host that was left out, run the command that `networkdb invite` prints here.",
         );
     }
 }

@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
-use agent::api;
-use agent::api::hosts::Hosts;
 use anyhow::{Result, bail};
+use daemon::api;
+use daemon::api::hosts::Hosts;
 use daemon::directory;
 use daemon::names::line;
 use daemon::process::{print_error, print_line};

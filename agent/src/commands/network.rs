@@ -2,15 +2,14 @@
 
 use std::process::ExitCode;
 
-use agent::api::definitions::{NetworkDefinition, NetworkSettings, NewNetwork, overlay};
-use agent::api::networks::NetworkChange;
-use agent::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use anyhow::Result;
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
+use daemon::api::definitions::{NetworkDefinition, NetworkSettings, overlay};
+use daemon::api::networks::{NetworkChange, NetworkDetails, NetworkList, NetworkRequest};
 use daemon::names::line;
 use daemon::process::{print_error, print_line};
-use diagnostic::{Client, ClientError};
+use diagnostic::Client;
 use libnetwork::Subnets;
 use overlay_sync::Isolation;
 use serde::Serialize;
@@ -59,17 +58,12 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     let subnets = subnets
         .transpose()
         .unwrap_or_else(|error| exit_with_usage(format!("--subnet: {error}")));
-    let new = NewNetwork {
-        name: args.name.clone(),
-        driver: args.driver.clone(),
-        vni: args.vni,
-        subnets,
-        mtu: args.mtu,
-        internal: args.internal,
-        icc: args.icc,
-        labels: args.labels.iter().cloned().collect(),
-    };
-    let mut new = NetworkRequest::from(new);
+    let mut new = NetworkRequest::new(args.name.clone(), args.vni, subnets);
+    new.driver.clone_from(&args.driver);
+    new.mtu = args.mtu;
+    new.internal = args.internal;
+    new.icc = args.icc;
+    new.labels = args.labels.iter().cloned().collect();
     new.ip_ranges = args.ip_ranges.clone();
     new.gateways = args.gateways.clone();
     new.swarm = args.swarm;
@@ -95,13 +89,13 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     if new.swarm {
         // Check the settings of an existing network before the request. With `--swarm`, the request would make that
         // network available to swarm, even if this command then failed because the network has other settings.
-        let all = agent::call(client, &NetworkList::get()).await?.networks;
+        let all = daemon::call(client, &NetworkList::get()).await?.networks;
         let existing = all.iter().find(|it| it.definition.name == new.name);
         if let Some(reason) = existing.and_then(|it| it.lacks(&wanted)) {
             return Err(Refused(reason).into());
         }
     }
-    let network = agent::call(client, &new.create()).await?;
+    let network = daemon::call(client, &new.create()).await?;
     if let Some(reason) = network.lacks(&wanted) {
         return Err(Refused(reason).into());
     }
@@ -121,7 +115,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
 }
 
 async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
-    let network = agent::call(client, &NetworkDetails::get(&args.network)).await?;
+    let network = daemon::call(client, &NetworkDetails::get(&args.network)).await?;
     let NetworkDefinition {
         id, name, driver, ..
     } = &network.definition;
@@ -147,9 +141,12 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
         .clone_from(&args.features.prefixes);
     change.isolated = args.features.isolated;
     if change.encrypted && !network.encrypted {
-        announce_encryption(&network, &patch(client, id.as_str(), &change, true).await?);
+        announce_encryption(
+            &network,
+            &daemon::call(client, &change.dry_run(id.as_str())).await?,
+        );
     }
-    let changed = patch(client, id.as_str(), &change, false).await?;
+    let changed = daemon::call(client, &NetworkDetails::patch(id.as_str(), &change)).await?;
     if change.encrypted {
         print_error(&format!(
             "every host in network {name} has confirmed that it encrypts"
@@ -161,35 +158,6 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
         ));
     }
     print_written(&changed, args.output)
-}
-
-/// Changes a network, and returns the changed network. With `is_dry_run`, only returns the network as the change would
-/// leave it.
-///
-/// An agent before release 0.1.6 cannot encrypt through `PATCH`, and has no dry run for `PATCH`. Such an agent gets a
-/// separate request to encrypt, which does support a dry run.
-pub(super) async fn patch(
-    client: &Client,
-    network: &str,
-    change: &NetworkChange,
-    is_dry_run: bool,
-) -> Result<NetworkDetails, ClientError> {
-    let mut rest = change.clone();
-    if is_dry_run || change.encrypted {
-        match agent::call(client, &change.dry_run(network)).await {
-            Err(ClientError::Refused(it)) if change.encrypted && it.status().as_u16() == 400 => {
-                let encrypted =
-                    agent::call(client, &NetworkDetails::encrypt(network, is_dry_run)).await?;
-                if is_dry_run {
-                    return Ok(encrypted);
-                }
-                rest.encrypted = false;
-            }
-            Ok(_) if !is_dry_run => {}
-            answer => return answer,
-        }
-    }
-    agent::call(client, &NetworkDetails::patch(network, &rest)).await
 }
 
 /// Tells the user how encrypting a network will affect its containers.
@@ -224,7 +192,7 @@ fn exit_with_usage(text: String) -> ! {
 }
 
 async fn list(client: &Client, output: OutputFormat) -> Result<()> {
-    let networks = agent::call(client, &NetworkList::get()).await?.networks;
+    let networks = daemon::call(client, &NetworkList::get()).await?.networks;
     if output == OutputFormat::Json {
         return print_json(&networks);
     }
@@ -265,7 +233,7 @@ async fn list(client: &Client, output: OutputFormat) -> Result<()> {
 async fn inspect(client: &Client, networks: &[String], output: OutputFormat) -> Result<()> {
     let mut found = Vec::new();
     for network in networks {
-        found.push(agent::call(client, &NetworkDetails::get(network)).await?);
+        found.push(daemon::call(client, &NetworkDetails::get(network)).await?);
     }
     let cluster = cluster::read(client, false).await?;
     cluster::warn_of_silent(cluster.hosts.iter());
@@ -360,7 +328,7 @@ impl Inspected<'_> {
 
 async fn remove(client: &Client, networks: &[String], output: OutputFormat) -> Result<()> {
     for network in networks {
-        agent::call(client, &NetworkDefinition::remove(network)).await?;
+        daemon::call(client, &NetworkDetails::remove(network)).await?;
         if output == OutputFormat::Text {
             print_line(network);
         }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use agent::api::networks::NetworkDetails;
 use anyhow::{Context as _, Result};
+use daemon::api::networks::NetworkDetails;
 use daemon::names::{line, span};
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
@@ -16,7 +16,7 @@ use super::report::{Refused, print_json, print_table};
 use crate::commands::args::{ExposeArgs, OutputFormat};
 
 pub(super) async fn run(client: &Client, args: &ExposeArgs) -> Result<()> {
-    let details = agent::call(client, &NetworkDetails::get(&args.network)).await?;
+    let details = daemon::call(client, &NetworkDetails::get(&args.network)).await?;
     let id = details.definition.id.as_str();
     let name = &details.definition.name;
     if details.isolated.is_off() {

@@ -2,7 +2,7 @@
 
 use std::io::{IsTerminal as _, stdout};
 
-use agent::api::RemedyStep;
+use daemon::api::RemedyStep;
 use daemon::names::line;
 use daemon::process::sudo::needs_sudo;
 use libnetwork::fault::mask_quoted;

@@ -39,7 +39,7 @@ pub(super) fn exit_code(client: &Client, done: Result<()>) -> ExitCode {
 
 /// Prints why the agent has not answered, and returns the exit code for that.
 pub(crate) fn no_answer(client: &Client, error: &anyhow::Error) -> ExitCode {
-    print_error(&agent::describe(client, error));
+    print_error(&daemon::describe(client, error));
     ExitCode::from(EXIT_NO_ANSWER)
 }
 

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
-use agent::api::cluster::{Cluster, Health};
-use agent::api::definitions::{EndpointMode, NetworkDefinition, ServiceDefinition};
-use agent::api::networks::NetworkList;
-use agent::api::services::{
+use anyhow::Result;
+use daemon::api::cluster::{Cluster, Health};
+use daemon::api::definitions::{EndpointMode, ServiceDefinition};
+use daemon::api::networks::{NetworkDetails, NetworkList};
+use daemon::api::services::{
     PreviousSettings, ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
 };
-use anyhow::Result;
 use daemon::directory;
 use daemon::names::{argument, line, shown};
 use daemon::process::{print_error, print_line};
@@ -49,7 +49,7 @@ pub(crate) async fn run(action: &ServiceAction) -> Result<ExitCode> {
 
 impl Found {
     async fn read(client: &Client, scope: &Scope) -> Result<Self> {
-        let mut services = agent::call(client, &ServiceList::get()).await?.services;
+        let mut services = daemon::call(client, &ServiceList::get()).await?.services;
         if let Some(network) = &scope.network {
             // Match the id against the services first, because a service can outlive its network.
             let is_id = services
@@ -57,14 +57,15 @@ impl Found {
                 .any(|it| it.definition.network.as_str() == network);
             let id = match is_id {
                 true => network.clone(),
-                false => agent::call(client, &NetworkDefinition::get(network))
+                false => daemon::call(client, &NetworkDetails::get(network))
                     .await?
+                    .definition
                     .id
                     .to_string(),
             };
             services.retain(|it| it.definition.network.as_str() == id);
         }
-        let networks = agent::call(client, &NetworkList::get())
+        let networks = daemon::call(client, &NetworkList::get())
             .await?
             .networks
             .into_iter();
@@ -156,14 +157,14 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
     if args.endpoint_mode == Mode::Dnsrr {
         new.endpoint_mode = EndpointMode::Dnsrr;
     }
-    let mut service = agent::call(client, &new.create()).await?;
+    let mut service = daemon::call(client, &new.create()).await?;
     let wanted = new
         .spec(service.definition.network.clone())
         .map_err(Refused)?;
     if service.from_labels {
         let change = ServiceChange::to(wanted.clone());
         let before = service.all_ports();
-        service = agent::call(client, &change.put(&args.network, args.name.as_str())).await?;
+        service = daemon::call(client, &change.put(&args.network, args.name.as_str())).await?;
         let open = closing::warnings(client, &before, &service.all_ports()).await;
         service.warnings.extend(open);
         service.warnings.push(end_of_labels(client, &service).await);
@@ -236,7 +237,7 @@ async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
     previous.ports = held.ports.clone();
     previous.port_rules.clone_from(&service.port_rules);
     let changed = change.put(held.network.as_str(), held.name.as_str());
-    let mut changed = agent::call(client, &changed).await?;
+    let mut changed = daemon::call(client, &changed).await?;
     let open = closing::warnings(client, &service.all_ports(), &changed.all_ports()).await;
     changed.warnings.extend(open);
     if service.from_labels {
@@ -357,7 +358,7 @@ async fn remove(client: &Client, names: &[String], scope: &Scope) -> Result<()> 
         // The service is unknown here, but send the request anyway. An earlier command may have removed the service on
         // this host, and another host may not have seen the removal yet. The agent confirms such a removal, and refuses
         // any other unknown name.
-        agent::call(client, &ServiceDefinition::remove(network, name)).await?;
+        daemon::call(client, &ServiceDetails::remove(network, name)).await?;
         match scope.output {
             OutputFormat::Text => print_line(name),
             OutputFormat::Json => print_json(&names)?,
@@ -369,9 +370,9 @@ async fn remove(client: &Client, names: &[String], scope: &Scope) -> Result<()> 
         .map(|name| found.named(name));
     for service in services.collect::<Result<Vec<_>, _>>()? {
         let ServiceDefinition { network, name, .. } = &service.definition;
-        agent::call(
+        daemon::call(
             client,
-            &ServiceDefinition::remove(network.as_str(), name.as_str()),
+            &ServiceDetails::remove(network.as_str(), name.as_str()),
         )
         .await?;
         for warning in closing::warnings(client, &service.all_ports(), &Ports::default()).await {

@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::api::cluster::{Cluster, HostState};
-use agent::api::{CodedStatus, Finding, Note, RemedyStep};
 use anyhow::{Result, anyhow};
+use daemon::api::cluster::{Cluster, HostState};
+use daemon::api::{CodedStatus, Finding, Note, RemedyStep};
 use daemon::directory;
 use daemon::names::{foreign, line, phrase};
 use daemon::process::print_line;
@@ -38,12 +38,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
         let (is_well, mut lines, mut json) = match args.all {
             true => {
                 let cluster = read_cluster(&client).await?;
-                // An agent before 0.1.5 omits its own notes from its report on the cluster, so keep the notes from its
-                // status.
-                status
-                    .notes
-                    .retain(|own| cluster.notes.iter().all(|it| it.code != own.code));
-                status.notes.extend(cluster.notes.iter().cloned());
+                status.notes.clone_from(&cluster.notes);
                 of_cluster(&cluster)
             }
             false => (status.findings.is_empty(), lines(&status), json!(status)),
@@ -82,8 +77,8 @@ async fn read_cluster(client: &Client) -> Result<Cluster> {
     let end = now() + RESTART;
     loop {
         let cluster = cluster::read(client, true).await?;
-        let mut codes = cluster.findings.iter().map(|it| it.code.as_deref());
-        let lacks_reports = codes.all(|it| it.is_some_and(|it| it.starts_with("report-")));
+        let mut codes = cluster.findings.iter().map(|it| &it.code);
+        let lacks_reports = codes.all(|it| it.starts_with("report-"));
         if cluster.findings.is_empty() || !lacks_reports || now() >= end {
             return Ok(cluster);
         }
@@ -111,8 +106,8 @@ fn lines(status: &CodedStatus) -> Vec<String> {
         .collect()
 }
 
-/// Formats a finding. `sudo` is added to the commands in the remedy, but not in the finding's text. An agent before
-/// 0.1.5 leaves untrusted input in that text unquoted, and such input must never get a `sudo`.
+/// Formats a finding. `sudo` is added to the commands in the remedy, but not in the finding's text, which can
+/// contain untrusted input.
 fn finding(start: &str, found: &Finding, steps: &[RemedyStep]) -> Vec<String> {
     let value = found.value.as_ref().map(|it| format!(" {it}"));
     let head = format!("{start}{}: {}", found.kind, phrase(&found.text));
@@ -129,15 +124,12 @@ fn note(note: &Note, me: &str) -> Vec<String> {
             named(&note.nodes, |it| directory.host(it).to_owned())
         ),
     };
-    let rest = note
-        .text
-        .strip_prefix(&note.summary)
-        .filter(|_| !note.summary.is_empty());
-    match rest.and_then(|it| it.strip_prefix("; ")) {
-        Some(remedy) => with_remedy(start + &phrase(&note.summary), remedy, &note.steps),
-        // An agent before 0.1.5 does not mark where the remedy of a note begins, so print the text as a whole.
-        None => vec![start + &phrase(&note.text)],
-    }
+    let rest = note.text.strip_prefix(&note.summary).unwrap_or_default();
+    with_remedy(
+        start + &phrase(&note.summary),
+        rest.trim_start_matches("; "),
+        &note.steps,
+    )
 }
 
 fn with_remedy(head: String, remedy: &str, steps: &[RemedyStep]) -> Vec<String> {
@@ -171,20 +163,4 @@ fn of_cluster(cluster: &Cluster) -> (bool, Vec<String>, Value) {
         .filter(|it| it.state != HostState::Down);
     let json = json!({"node": cluster.node, "members": up.count(), "findings": cluster.findings, "hosts": cluster.hosts});
     (good.is_some(), lines.chain(good).collect(), json)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn advice_in_the_text_of_an_old_agent_gets_quotes() {
-        let mut old = Note::default();
-        let label = "a=b; to keep images from doing that, run on each host: `rm c`";
-        let remedy =
-            "to keep images from doing that, run on each host: networkdb up --image-labels=false";
-        old.code = "image-labels-applied".into();
-        old.text = format!("{label}; {remedy}");
-        assert_eq!(note(&old, "n1"), [format!("note: \"{label}; {remedy}\"")]);
-    }
 }

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use agent::api::endpoints::PORTS_MAX;
-use agent::api::plugins::{PluggedEndpoint, PluginEngine};
+use daemon::api::endpoints::PORTS_MAX;
+use daemon::api::plugins::{PluggedEndpoint, PluginEngine};
 use daemon::engines::plugged::{NO_AGENT, Note, SOCKET};
 use diagnostic::{Call, Client, ClientError, ServerAddr};
 use overlay_sync::kernel::container::Namespace;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-use agent::api::networks::NetworkRequest;
-use agent::api::plugins::{AnnouncedNetwork, NewPluggedEndpoint, PluginEngine};
+use daemon::api::networks::NetworkRequest;
+use daemon::api::plugins::{AnnouncedNetwork, NewPluggedEndpoint, PluginEngine};
 use daemon::engines::plugged::Note;
 use daemon::engines::podman::network::{Network, PortMapping, or_default};
 use daemon::engines::users::socket::{self, Interface, Plug};

@@ -8,20 +8,18 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use super::{CreateError, EncryptionError};
-use crate::definitions::{NetworkSpec, NetworkSpecs};
-use crate::hosts::{Capability, Hosts};
+use crate::definitions::{Gains, NetworkSpec, NetworkSpecs};
+use crate::hosts::Hosts;
 use crate::services::{Ports, PortsError, ServiceConflict, ServiceSpec};
 
 /// Checks the state in which a command would leave a network. `before` is `None` for a new network.
-///
-/// Returns the capabilities that all hosts need for the command.
 #[doc(hidden)]
 pub fn check_network(
     before: Option<&NetworkSpec>,
     after: &NetworkSpec,
     known: &NetworkSpecs,
     hosts: &Hosts,
-) -> Result<Vec<Capability>, CreateError> {
+) -> Result<Gains, CreateError> {
     let name = &after.name;
     match before.map(|before| fixed_difference(before, after)) {
         Some(Some(what)) => return Err(CreateError::Fixed(what)),
@@ -31,16 +29,15 @@ pub fn check_network(
     after.options.check(after.subnets)?;
     after.config()?;
     let bare = NetworkSpec::new(name.clone(), after.vni, after.subnets);
-    let gained = before.unwrap_or(&bare).unmet(after);
-    let needs = Vec::from_iter(gained.iter().filter_map(|it| it.capability));
+    let gains = before.unwrap_or(&bare).gains(after);
     // A partition can leave two networks in conflict, and their other settings must remain changeable. So conflicts are
     // checked only if the command claims a new name.
-    let takes_names = before.is_none() || needs.contains(&Capability::Swarm);
+    let takes_names = before.is_none() || gains.swarm;
     if takes_names && let Some(conflict) = known.conflict(after) {
         return Err(conflict.into());
     }
     // Containers may run in an existing network. A host whose MTU is too small for encryption would cut them off.
-    let becomes_encrypted = before.is_some() && needs.contains(&Capability::Encryption);
+    let becomes_encrypted = before.is_some() && gains.encryption;
     let min = after.subnets.mtu_min();
     match hosts.tightest(after) {
         Some((host, mtu)) if becomes_encrypted && mtu < min => {
@@ -54,7 +51,7 @@ pub fn check_network(
             }
             .into())
         }
-        Some(_) | None => Ok(needs),
+        Some(_) | None => Ok(gains),
     }
 }
 
@@ -77,15 +74,13 @@ fn fixed_difference(before: &NetworkSpec, after: &NetworkSpec) -> Option<&'stati
 
 /// Checks the state in which a command would leave a service. `held` has the ports that the service had before.
 /// `others` has all services of the cluster. `network` is `None` if the network of the service was removed.
-///
-/// Returns the capabilities that all hosts need for the command.
 #[doc(hidden)]
 pub fn check_service(
     held: &Ports,
     after: &ServiceSpec,
     network: Option<&NetworkSpec>,
     others: impl IntoIterator<Item = ServiceSpec>,
-) -> Result<Vec<Capability>, ServiceConflict> {
+) -> Result<(), ServiceConflict> {
     Ports::of_rules(after.ports.to_rules())?;
     // Only added ports are checked. The service keeps its existing ports, even if another service got one of them
     // during a partition.
@@ -101,14 +96,5 @@ pub fn check_service(
             return Err(PortsError::other_version(addresses, &network.name).into());
         }
     }
-    match after.port_conflict(added, others) {
-        Some(conflict) => Err(conflict),
-        None => Ok(port_needs(held, &after.ports)),
-    }
-}
-
-/// Returns the capabilities that all hosts need before the ports of a service change.
-pub(super) fn port_needs(before: &Ports, after: &Ports) -> Vec<Capability> {
-    let has_new_rule = after.rules.iter().any(|it| !before.rules.contains(it));
-    Vec::from_iter(has_new_rule.then_some(Capability::ServiceOptions))
+    after.port_conflict(added, others).map_or(Ok(()), Err)
 }

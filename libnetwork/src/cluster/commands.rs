@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::changes::{ChangeLog, Stored};
 use super::{ChangeError, CreateError, Created, EncryptionError, Undefined};
 use crate::changes::Change;
-use crate::hosts::Capability;
+use crate::definitions::Gains;
 use crate::overlaps::REQUEST_TIME_MAX;
 use crate::tables::{cluster, table};
 
@@ -38,14 +38,14 @@ pub enum Run {
 pub(super) enum Proposal<T> {
     /// An equal definition exists.
     Exists(T),
-    /// A new definition, with the capabilities that all hosts need for it.
-    New(T, Vec<Capability>),
+    /// A new definition, with the settings that it turns on.
+    New(T, Gains),
 }
 
 /// An update that has passed its check.
 pub(super) struct Checked<T> {
-    /// The capabilities that all hosts need for the update.
-    pub(super) needs: Vec<Capability>,
+    /// The settings that the update turns on.
+    pub(super) gains: Gains,
     /// The definition after the first part of the update, if that part must merge on its own. The update then leaves two
     /// changes, but still writes its record once.
     pub(super) halfway: Option<T>,
@@ -67,8 +67,8 @@ impl ChangeLog {
         let mut attempt = 1;
         loop {
             let definition = match propose(attempt)? {
-                Proposal::New(definition, needs) => {
-                    self.require(&needs).await?;
+                Proposal::New(definition, gains) => {
+                    self.require(gains).await?;
                     definition
                 }
                 Proposal::Exists(definition) => {
@@ -124,8 +124,8 @@ impl ChangeLog {
             let held = self.held::<T>(key);
             let before = held.merged().ok_or(missing.clone())?;
             let mut after = before.clone();
-            let Checked { needs, halfway } = edit(&before, &mut after)?;
-            self.require(&needs).await?;
+            let Checked { gains, halfway } = edit(&before, &mut after)?;
+            self.require(gains).await?;
             let mut changes: Vec<Change<T>> = Vec::new();
             let mut from = before;
             for to in halfway.into_iter().chain([after.clone()]) {
@@ -141,23 +141,23 @@ impl ChangeLog {
         }
     }
 
-    /// Refuses a command unless all hosts have some capabilities.
-    pub(super) async fn require(&self, needs: &[Capability]) -> Result<(), CreateError> {
-        for capability in needs {
-            match *capability == Capability::Encryption {
-                true => self.require_encryption().await?,
-                false => self.membership.require(*capability).await??,
-            }
+    /// Refuses to turn encryption or isolation on unless every host will enforce it.
+    pub(super) async fn require(&self, gains: Gains) -> Result<(), CreateError> {
+        if gains.encryption {
+            self.require_gossip_key()?;
+        }
+        if gains.encryption || gains.isolation {
+            self.membership.require_fit().await??;
         }
         Ok(())
     }
 
-    /// Refuses unless the cluster can have encrypted networks.
-    pub(super) async fn require_encryption(&self) -> Result<(), EncryptionError> {
-        if self.node.keyring().borrow().is_none() {
-            return Err(EncryptionError::NoGossipKey);
+    /// Refuses encryption if the hosts cannot authenticate each other.
+    pub(super) fn require_gossip_key(&self) -> Result<(), EncryptionError> {
+        match self.node.keyring().borrow().is_some() {
+            true => Ok(()),
+            false => Err(EncryptionError::NoGossipKey),
         }
-        Ok(self.membership.require(Capability::Encryption).await??)
     }
 
     /// Returns a retry pause that differs between hosts, so that one of two competing hosts retries first.

@@ -1,5 +1,4 @@
-//! The public API for networks and services that earlier releases had. Each method converts its arguments to the
-//! current types, and calls a store.
+//! Commands that return a [`NetworkDefinition`] or a [`ServiceDefinition`]. Each converts its arguments, and calls a store.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +8,11 @@ use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;
 
 use super::{
-    ChangeError, CreateError, Created, Definitions, EncryptionError, Run, VipRequest,
-    network_specs, service_specs,
+    ChangeError, CreateError, Created, Definitions, Run, VipRequest, network_specs, service_specs,
 };
 use crate::addresses::Subnets;
 use crate::definitions::{
-    Name, NetworkDefinition, NetworkDraft, NetworkOptions, NetworkSpec, Networks, SwarmNetwork,
+    Name, NetworkDefinition, NetworkDraft, NetworkOptions, NetworkSpec, Networks,
 };
 use crate::hosts::Hosts;
 use crate::services::{ServiceDefinition, ServiceOptions, ServiceSpec};
@@ -90,7 +88,7 @@ impl ServiceSettings {
 }
 
 impl<T> Created<T> {
-    fn released<R: From<T>>(self) -> Created<R> {
+    fn converted<R: From<T>>(self) -> Created<R> {
         Created {
             definition: self.definition.into(),
             is_new: self.is_new,
@@ -131,8 +129,7 @@ impl Definitions {
 
     /// Creates a network with options, like [`Definitions::create_network`].
     ///
-    /// An existing network is returned with its own options, which can differ from `options`. Hosts of release 86a5d80
-    /// ignore the options, and do not make this call fail: [`Definitions::require`] finds them.
+    /// An existing network is returned with its own options, which can differ from `options`.
     pub async fn create_network_with(
         &self,
         new: &NewNetwork,
@@ -142,23 +139,7 @@ impl Definitions {
         self.network_store
             .create(&draft, Run::Real)
             .await
-            .map(Created::released)
-    }
-
-    /// Creates a network that the services of Docker swarm can use, like [`Definitions::create_network_with`].
-    ///
-    /// If the network already exists, it keeps its name in the container engines, and swarm knows it as `NAME-swarm`.
-    pub async fn create_swarm_network(
-        &self,
-        new: &NewNetwork,
-        options: &NetworkOptions,
-    ) -> Result<Created<NetworkDefinition>, CreateError> {
-        let mut draft = new.draft(options);
-        draft.spec.swarm = Some(SwarmNetwork::new(new.name.to_string())?);
-        self.network_store
-            .create(&draft, Run::Real)
-            .await
-            .map(Created::released)
+            .map(Created::converted)
     }
 
     /// Replaces the settings of a network, given by id or name.
@@ -194,42 +175,9 @@ impl Definitions {
             .map(Into::into)
     }
 
-    /// Returns a network, given by id or name, as [`Definitions::encrypt_network`] would leave it. Its MTU may be smaller.
-    pub async fn as_encrypted(
-        &self,
-        id_or_name: &str,
-    ) -> Result<NetworkDefinition, EncryptionError> {
-        self.encrypt(id_or_name, Run::Dry).await
-    }
-
-    /// Makes a network encrypted. Each host switches when it learns of the change. Two hosts cannot reach each other
-    /// while only one of them has switched.
-    pub async fn encrypt_network(
-        &self,
-        id_or_name: &str,
-    ) -> Result<NetworkDefinition, EncryptionError> {
-        self.encrypt(id_or_name, Run::Real).await
-    }
-
-    async fn encrypt(
-        &self,
-        id_or_name: &str,
-        run: Run,
-    ) -> Result<NetworkDefinition, EncryptionError> {
-        let mut network = self.network_store.get(id_or_name).await?;
-        if !network.options.encrypted {
-            let edit = |network: &mut NetworkSpec, hosts: &Hosts| {
-                network.encrypt(hosts);
-                Ok(())
-            };
-            network = self.network_store.update(id_or_name, edit, run).await?;
-        }
-        Ok(network.into())
-    }
-
     /// Returns all services, by network and name.
     pub async fn services(&self) -> Result<Vec<ServiceDefinition>, NetworkError> {
-        self.service_store.all().await.map(released)
+        self.service_store.all().await.map(definitions)
     }
 
     /// Returns a service of a network, which is given by id or name.
@@ -266,33 +214,7 @@ impl Definitions {
         self.service_store
             .create(&wanted, new.vip)
             .await
-            .map(Created::released)
-    }
-
-    /// Replaces the settings of a service.
-    pub async fn change_service(
-        &self,
-        network: &str,
-        name: &str,
-        settings: &ServiceSettings,
-    ) -> Result<ServiceDefinition, ChangeError> {
-        self.change_service_with(network, name, settings, |_| ())
-            .await
-    }
-
-    /// Replaces the settings of a service, and changes its options. Afterwards, container labels no longer define it.
-    pub async fn change_service_with(
-        &self,
-        network: &str,
-        name: &str,
-        settings: &ServiceSettings,
-        change: impl Fn(&mut ServiceOptions),
-    ) -> Result<ServiceDefinition, ChangeError> {
-        let edit = |held: &mut ServiceSettings, options: &mut ServiceOptions| {
-            held.clone_from(settings);
-            change(options);
-        };
-        self.edit_service(network, name, edit).await
+            .map(Created::converted)
     }
 
     /// Changes some settings and options of a service. Concurrent changes of other settings are kept. Afterwards,
@@ -330,9 +252,9 @@ pub fn networks(node: &NetworkDb) -> Networks {
 /// network was removed.
 #[must_use]
 pub fn services(node: &NetworkDb) -> Vec<ServiceDefinition> {
-    released(service_specs(node))
+    definitions(service_specs(node))
 }
 
-fn released(services: Vec<ServiceSpec>) -> Vec<ServiceDefinition> {
+fn definitions(services: Vec<ServiceSpec>) -> Vec<ServiceDefinition> {
     services.into_iter().map(Into::into).collect()
 }

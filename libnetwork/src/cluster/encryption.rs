@@ -16,7 +16,7 @@ use crate::membership::bootstrap::{DEFAULT, encrypts_new_networks, setting};
 
 /// Value of the entry that turns encryption on for new networks.
 ///
-/// Release 0.1.2 writes an empty value, and does not maintain the lists of [`Exemptions`]. The lists are therefore
+/// Release 0.1.2 has stored an empty value, without the lists of [`Exemptions`]. The lists are therefore
 /// valid only if the entry has this value.
 const HAS_LISTS: &[u8] = b"listed";
 
@@ -35,13 +35,19 @@ impl NetworkStore {
         Ok((is_known || is_on).then_some(is_on))
     }
 
+    /// Refuses unless the cluster can have encrypted networks.
+    pub(super) async fn require_encryption(&self) -> Result<(), EncryptionError> {
+        self.log.require_gossip_key()?;
+        Ok(self.membership.require_fit().await??)
+    }
+
     /// Implements [`Definitions::encrypt_new_networks`](super::Definitions::encrypt_new_networks).
     pub(super) async fn set_encryption_default(&self, is_on: bool) -> Result<(), EncryptionError> {
         self.membership.attach().await?;
         self.membership.await_tables().await?;
         let is_set = setting(self.node.store()).is_some();
         if is_on && !is_set {
-            self.log.require_encryption().await?;
+            self.require_encryption().await?;
         } else if !is_on && is_set {
             table(&self.node, SECURITY).delete(DEFAULT).await?;
             self.delete_lists().await?;
@@ -59,7 +65,7 @@ impl NetworkStore {
             return Ok(());
         }
         if setting(self.node.store()).is_none() {
-            self.log.require_encryption().await?;
+            self.require_encryption().await?;
         }
         // Check again: during the wait above, another host's entry may have arrived with an earlier list.
         if setting(self.node.store()).is_none() {
@@ -151,7 +157,7 @@ impl NetworkStore {
 }
 
 /// Returns the reason to reject a new plain network if the cluster encrypts new networks. Such a network can be
-/// proposed by a host of an old release, or by a host that has just returned and does not know the setting yet.
+/// proposed by a host that has just returned and does not know the setting yet.
 pub(super) fn objection(store: &Store, new: &NetworkSpec) -> Option<String> {
     let text = "all new networks of this cluster are encrypted, and this one is not";
     (!new.options.encrypted && setting(store).is_some()).then(|| text.to_owned())

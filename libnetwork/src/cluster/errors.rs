@@ -5,7 +5,7 @@ use networkdb::{Closed, NetworkError, WriteError};
 use overlay_sync::network::NetworkConfigError;
 
 use crate::definitions::{Conflict, InUse, Name, OptionsError};
-use crate::hosts::UpgradeNeeded;
+use crate::hosts::UnfitHosts;
 use crate::pool::FixedAddressError;
 use crate::services::ServiceConflict;
 
@@ -51,9 +51,9 @@ pub enum CreateError {
     /// An endpoint has the requested VIP.
     #[error(transparent)]
     VipInUse(FixedAddressError),
-    /// Old hosts would give the requested VIP to a container, or break the network in swarm.
+    /// Hosts may not be able to encrypt or isolate the network.
     #[error(transparent)]
-    Upgrade(#[from] UpgradeNeeded),
+    Hosts(#[from] UnfitHosts),
     /// The cluster cannot encrypt the network.
     #[error(transparent)]
     Encryption(#[from] EncryptionError),
@@ -93,9 +93,6 @@ pub enum ChangeError {
     /// Another service already publishes one of the ports.
     #[error(transparent)]
     Service(#[from] ServiceConflict),
-    /// Old hosts would not open a port.
-    #[error(transparent)]
-    Upgrade(UpgradeNeeded),
     /// The data path cannot use the changed network.
     #[error(transparent)]
     Config(#[from] NetworkConfigError),
@@ -124,9 +121,9 @@ pub enum ChangeError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EncryptionError {
-    /// Old hosts cannot encrypt.
+    /// Hosts may not be able to encrypt.
     #[error(transparent)]
-    Upgrade(#[from] UpgradeNeeded),
+    Hosts(#[from] UnfitHosts),
     /// The cluster has no gossip key, so the hosts cannot authenticate each other's keys.
     #[error(
         "encryption needs a gossip key, or anyone could pose as a host: start the agents with --key-file"
@@ -164,7 +161,6 @@ impl From<CreateError> for ChangeError {
         match error {
             CreateError::Config(error) => Self::Config(error),
             CreateError::Service(error) => Self::Service(error),
-            CreateError::Upgrade(error) => Self::Upgrade(error),
             CreateError::Closed(error) => Self::Closed(error),
             other => Self::Refused(Box::new(other)),
         }
@@ -179,7 +175,6 @@ impl From<ChangeError> for CreateError {
     fn from(error: ChangeError) -> Self {
         match error {
             ChangeError::Undefined(error) => Self::Undefined(error),
-            ChangeError::Upgrade(error) => Self::Upgrade(error),
             ChangeError::Attach(error) => Self::Attach(error),
             ChangeError::Refused(error) => *error,
             other => Self::Change(Box::new(other)),

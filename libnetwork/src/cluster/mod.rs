@@ -14,7 +14,7 @@
 //! | `Backends` | `backends`, `service_records` | knows the containers of services, and their health |
 //! | `Feed` | `feed`, `balancer`, `near` | passes networks and services to the data path |
 //!
-//! `upkeep` is the background task, and `compat` has the public API of earlier releases.
+//! `upkeep` is the background task, and `compat` has the methods that adapt the stores to definitions.
 
 mod backends;
 mod balancer;
@@ -73,7 +73,7 @@ pub use crate::addresses::defaults::RemovedNetwork;
 use crate::changes::Set;
 use crate::definitions::{Name, NetworkDefinition, NetworkSpec, NetworkSpecs, check_removal};
 use crate::fault::{Fault, Registry};
-use crate::hosts::{Capability, Hosts, UpgradeNeeded};
+use crate::hosts::Hosts;
 use crate::membership::Membership;
 #[doc(inline)]
 pub use crate::membership::{bootstrap::encrypts_new_networks, records::hosts};
@@ -186,15 +186,6 @@ impl Definitions {
         self.membership.hosts().await
     }
 
-    /// Refuses a feature unless all hosts have a capability. Waits up to 1.5 s for the records of hosts that are up,
-    /// and longer if a host has a long round-trip time.
-    pub async fn require(
-        &self,
-        capability: Capability,
-    ) -> Result<Result<(), UpgradeNeeded>, Closed> {
-        self.membership.require(capability).await
-    }
-
     /// Publishes the record of this host, and keeps the definitions in use from being removed. Returns when the node
     /// stops.
     pub async fn maintain(self) {
@@ -299,7 +290,7 @@ impl Definitions {
 
     /// Refuses unless the cluster can have encrypted networks.
     pub async fn require_encryption(&self) -> Result<(), EncryptionError> {
-        self.network_store.log.require_encryption().await
+        self.network_store.require_encryption().await
     }
 
     /// Returns true if this host knows that every new network of the cluster is encrypted. See also

@@ -19,7 +19,7 @@ use super::{ChangeError, CreateError, Created, EncryptionError, Undefined, check
 use crate::addresses::defaults::RemovedNetwork;
 use crate::changes::{Change, Mergeable as _};
 use crate::definitions::{NetworkDraft, NetworkSpec, NetworkSpecs, OptionsError, SwarmNetwork};
-use crate::hosts::{Capability, Hosts};
+use crate::hosts::Hosts;
 use crate::membership::Membership;
 use crate::membership::bootstrap::encrypts_new_networks;
 use crate::tables::{Decoded, cluster, table};
@@ -74,9 +74,6 @@ impl NetworkStore {
         if draft.is_strict {
             options.check(draft.spec.subnets)?;
             draft.spec.config()?;
-            if options.restricts_addresses(draft.spec.subnets) {
-                self.log.require(&[Capability::Addresses]).await?;
-            }
         }
         let mut created = self.define(&wanted, run).await?;
         if !created.is_new {
@@ -90,8 +87,8 @@ impl NetworkStore {
     pub(crate) async fn check_alone(&self, mut network: NetworkSpec) -> Result<(), CreateError> {
         let encrypts = self.encrypts(network.options.encrypted).await;
         network.options.encrypted = matches!(encrypts, Ok(true));
-        let needs = check_network(None, &network, &NetworkSpecs::default(), &Hosts::default())?;
-        self.log.require(&needs).await?;
+        let gains = check_network(None, &network, &NetworkSpecs::default(), &Hosts::default())?;
+        self.log.require(gains).await?;
         Ok(encrypts.map(drop)?)
     }
 
@@ -123,7 +120,7 @@ impl NetworkStore {
             network.options.encrypted |= encrypts_new_networks(&self.node);
             network.was_isolated = network.is_isolated();
             network.choose_default_mtu(&hosts);
-            let needs = check_network(None, &network, &known, &hosts)?;
+            let gains = check_network(None, &network, &known, &hosts)?;
             let held = self.log.held::<NetworkSpec>(network.id().as_str());
             let named = network.settings().into_keys().collect();
             let mut change = self.log.new_change(&held, named, Some(network.clone()));
@@ -131,7 +128,7 @@ impl NetworkStore {
             self.log.check_size(&change).map_err(ConsentError::Write)?;
             let network = network.including(&held.with(slice::from_ref(&change)));
             *creation.lock() = Some((held, change));
-            Ok(Proposal::New(network, needs))
+            Ok(Proposal::New(network, gains))
         };
         let created = self.log.create(propose, |_, _| None, run).await;
         match creation.into_inner().filter(|_| run == Run::Real) {
@@ -149,7 +146,7 @@ impl NetworkStore {
     ) -> Result<NetworkSpec, CreateError> {
         let wanted = &draft.spec;
         let mut unmet = existing.unmet(wanted);
-        unmet.retain(|it| !it.is_basic && it.capability != Some(Capability::Swarm));
+        unmet.retain(|it| !it.is_basic && !it.is_swarm());
         if draft.is_strict
             && let Some(reason) = existing.describe_unmet(wanted, &unmet)
         {
@@ -183,16 +180,16 @@ impl NetworkStore {
             after.options.multicast = before.has_multicast();
             edit(after, &hosts)?;
             after.was_isolated |= after.is_isolated();
-            let needs = check_network(Some(before), after, &self.known(), &hosts)?;
+            let gains = check_network(Some(before), after, &self.known(), &hosts)?;
             // A command that both turns encryption on and sets an MTU is stored as two changes: first the encryption,
             // then the MTU. The reason is that a merge treats the MTU in the encrypting change as the largest MTU that
             // encryption allows. If that change held the operator's MTU, it would wrongly cap the MTU that a concurrent
             // command sets.
             let mut encrypted = before.clone();
             encrypted.encrypt(&hosts);
-            let is_split = needs.contains(&Capability::Encryption) && encrypted.mtu != after.mtu;
+            let is_split = gains.encryption && encrypted.mtu != after.mtu;
             let halfway = is_split.then_some(encrypted);
-            Ok(Checked { needs, halfway })
+            Ok(Checked { gains, halfway })
         };
         let missing = undefined(id_or_name);
         self.log.update(id.as_str(), checked, missing, run).await

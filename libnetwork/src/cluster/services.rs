@@ -8,16 +8,14 @@ use networkdb::{Closed, Mirror, NetworkError, NetworkId, Raw, Table, WriteError}
 use parking_lot::Mutex;
 
 use super::changes::ChangeLog;
-use super::check::{check_service, port_needs};
+use super::check::check_service;
 use super::commands::{Checked, Proposal, Run};
 use super::leases::{Known, reach, unasked_owner};
 use super::{
     ChangeError, CreateError, Created, NetworkStore, Undefined, network_in, service_in, services_in,
 };
-use crate::addresses::Subnets;
 use crate::changes::{Mergeable as _, Set};
-use crate::definitions::Name;
-use crate::hosts::Capability;
+use crate::definitions::{Gains, Name};
 use crate::ipam::allocation::{Allocation, Reach};
 use crate::pool::FixedAddressError;
 use crate::services::{ENDPOINT_MODE, Handover, Ports, ServiceSpec, VIP};
@@ -44,18 +42,6 @@ pub enum VipRequest {
 }
 
 impl VipRequest {
-    /// Returns the capability, if any, that all hosts need before a service gets this VIP in a network with `subnets`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn needs(self, subnets: Subnets) -> Option<Capability> {
-        let Self::Fixed(vip) = self else {
-            return None;
-        };
-        // Hosts of release 86a5d80 give all addresses outside of the range for VIPs to containers.
-        let is_unusual = !subnets.vips().contains(&subnets.offset_of(vip)?);
-        is_unusual.then_some(Capability::Addresses)
-    }
-
     fn is_met_by(self, vip: Option<IpAddr>) -> bool {
         match self {
             Self::Any => vip.is_some(),
@@ -154,8 +140,7 @@ impl ServiceStore {
             if let Some(conflict) = service.conflict(&siblings) {
                 return Err(conflict.into());
             }
-            let mut needs = self.check(&Ports::default(), &service)?;
-            needs.extend(vip.needs(network.subnets));
+            self.check(&Ports::default(), &service)?;
             let mut change = change.lock();
             change.named = service.settings().into_keys().collect();
             change
@@ -165,7 +150,7 @@ impl ServiceStore {
             change.is_creation = true;
             change.after = Some(service.clone());
             self.log.check_size(&change).map_err(ConsentError::Write)?;
-            Ok(Proposal::New(service, needs))
+            Ok(Proposal::New(service, Gains::default()))
         };
         let object = |service: &_, answers: &_| {
             unasked_owner(&self.node, service, answers).map(CreateError::VipInUse)
@@ -191,9 +176,11 @@ impl ServiceStore {
         let checked = |before: &ServiceSpec, after: &mut ServiceSpec| {
             after.is_from_labels = false;
             edit(after);
-            let needs = self.check(&before.ports, after)?;
-            let halfway = None;
-            Ok(Checked { needs, halfway })
+            self.check(&before.ports, after)?;
+            Ok(Checked {
+                gains: Gains::default(),
+                halfway: None,
+            })
         };
         let key = self.key(network, name);
         self.log.update(&key, checked, undefined(name), run).await
@@ -227,7 +214,7 @@ impl ServiceStore {
     ) -> Result<(), ChangeError> {
         let mut new = old.clone();
         edit(&mut new);
-        self.log.require(&self.check(&old.ports, &new)?).await?;
+        self.check(&old.ports, &new)?;
         Ok(self.replace(old, Some(new)).await?)
     }
 
@@ -238,7 +225,6 @@ impl ServiceStore {
         old: &ServiceSpec,
         ports: Ports,
     ) -> Result<(), ChangeError> {
-        self.log.require(&port_needs(&old.ports, &ports)).await?;
         let mut new = old.clone();
         new.ports = ports;
         new.handover = Handover::Incoming;
@@ -263,7 +249,7 @@ impl ServiceStore {
     }
 
     /// Calls [`check_service`] with what this host knows.
-    fn check(&self, held: &Ports, after: &ServiceSpec) -> Result<Vec<Capability>, CreateError> {
+    fn check(&self, held: &Ports, after: &ServiceSpec) -> Result<(), CreateError> {
         let networks = self.networks.known();
         let others = self.records.iter().filter_map(|it| service_in(&it));
         Ok(check_service(

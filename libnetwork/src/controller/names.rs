@@ -222,12 +222,10 @@ impl Names {
         let key = dns::container_key(number);
         let _lock = self.locks.lock(&key).await;
         // The shim holds two sockets for a container without an engine's name server. For other containers it holds
-        // three sockets, and an engine entry with the sockets that relay queries. Three sockets without an engine entry
-        // come from an earlier release, which did not open the relay sockets. In that case, open them now.
+        // three sockets, and an engine entry with the sockets that relay queries.
         let count = shim.read(&key, |it| it.descriptors.len());
-        let has_engine = shim.text(&dns::engine_key(number)).is_some();
         let opened = match count {
-            Some(3) if has_engine => Ok(()),
+            Some(3) => Ok(()),
             Some(2) if !renew => Ok(()),
             Some(_) | None => {
                 let shim = shim.clone();

@@ -1,16 +1,14 @@
-//! The public methods of [`NetworkDefinition`] and [`Networks`] from earlier releases. Each delegates to the current
-//! type.
+//! The methods of [`NetworkDefinition`] and [`Networks`]. Each delegates to [`NetworkSpec`] or [`NetworkSpecs`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ipnet::{IpNet, Ipv4Net};
 use networkdb::{Key, NetworkId};
 use overlay_sync::network::NetworkConfigError;
-use overlay_sync::{Isolation, NetworkConfig, Vni};
+use overlay_sync::{Isolation, NetworkConfig};
 
 use super::{
-    Conflict, DefinitionError, Name, NetworkDefinition, NetworkOptions, NetworkSpec, NetworkSpecs,
+    Conflict, DefinitionError, NetworkDefinition, NetworkOptions, NetworkSpec, NetworkSpecs,
     OptionsError, SwarmNetwork,
 };
 
@@ -172,29 +170,6 @@ impl Networks {
         Some(&self.definitions[id])
     }
 
-    /// Returns the conflict that prevents the creation of `new`. Returns `None` if there is no conflict, or if the
-    /// network exists already. Before a host creates a network, it asks all live hosts to make this check.
-    #[must_use]
-    pub fn conflict(&self, new: &NetworkDefinition) -> Option<Conflict> {
-        self.specs.conflict(&new.spec())
-    }
-
-    /// Returns the VNI of a new network for which the creator gave none.
-    #[must_use]
-    pub fn default_vni(&self, name: &Name) -> Option<Vni> {
-        self.specs.default_vni(name)
-    }
-
-    /// Returns the subnet of a new network for which the creator gave none, `None` if no subnet is left.
-    ///
-    /// `occupied` has the addresses of all members and the routes of all hosts. The returned subnet contains none of
-    /// them. It is in 10.0.0.0/8, or in 100.64.0.0/11 if routes cover the first range. It lies inside a larger route
-    /// only as a last resort.
-    #[must_use]
-    pub fn default_subnet(&self, name: &Name, occupied: &[IpNet]) -> Option<Ipv4Net> {
-        self.specs.default_subnet(name, occupied)
-    }
-
     /// Returns why a container cannot be attached to a network. `attached` has the networks that the container is
     /// already in.
     #[must_use]
@@ -204,13 +179,5 @@ impl Networks {
         attached: &[NetworkId],
     ) -> Option<Conflict> {
         self.specs.attach_conflict(&network.spec(), attached)
-    }
-
-    /// Returns the conflicts to show to the operator: each network whose name, VNI or subnets conflict with those of a
-    /// network that has a lower id. Such a network keeps serving its containers. If it shares its name, it can be found
-    /// only by id. If it shares its VNI, it gets no new containers.
-    #[must_use]
-    pub fn conflicts(&self) -> Vec<(NetworkId, Conflict)> {
-        self.specs.conflicts()
     }
 }

@@ -219,12 +219,6 @@ impl NetworkOptions {
         })
     }
 
-    /// Returns true if the options change which addresses are given out. Hosts of release 86a5d80 ignore such options.
-    #[must_use]
-    pub fn restricts_addresses(&self, subnets: Subnets) -> bool {
-        !self.has_addresses_of(&Self::default(), subnets)
-    }
-
     /// Returns true if other options give out the same addresses, and have the same gateways and auxiliary addresses.
     #[must_use]
     pub fn has_addresses_of(&self, other: &Self, subnets: Subnets) -> bool {
@@ -298,7 +292,9 @@ pub(crate) mod tests {
 
     #[test]
     fn options_that_repeat_the_defaults_restrict_nothing() {
-        let restricts = |flags| options(flags).restricts_addresses(subnets(&["10.0.0.0/24"]));
+        let restricts = |flags| {
+            !options(flags).has_addresses_of(&NetworkOptions::default(), subnets(&["10.0.0.0/24"]))
+        };
         assert!(!restricts("range=10.0.0.0/24 gateway=10.0.0.1"));
         for flags in ["range=10.0.0.0/25", "gateway=10.0.0.2", "a=10.0.0.2"] {
             assert!(restricts(flags), "{flags}");

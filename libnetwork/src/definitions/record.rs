@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn release_86a5d80_cannot_read_an_encrypted_network() {
+    fn encrypted_network_is_stored_in_a_wrapper() {
         let text = br#"{"name":"app","vni":5000,"subnets":["10.0.0.0/24"]}"#;
         let plain: NetworkDefinition = serde_json::from_slice(text).unwrap();
         assert!(!plain.config().unwrap().encrypted);
@@ -213,7 +213,6 @@ mod tests {
         };
         let encrypted = plain.clone().with_options(&options).unwrap();
         let encrypted = encrypted.with_options(&NetworkOptions::default()).unwrap();
-        // That release reads records with this type, which has the same fields there.
         assert!(serde_json::from_slice::<NetworkDefinition>(&encrypted.encode()).is_err());
         let key = Key::new(plain.id().as_str()).unwrap();
         let decoded = NetworkDefinition::decode(&key, &encrypted.encode()).unwrap();

@@ -1,5 +1,5 @@
-//! A table of the settings of a network, with one row per setting. The rows drive merging, comparing, the advice to the
-//! operator, and the check for old hosts.
+//! A table of the settings of a network, with one row per setting. The rows drive merging, comparing, and the advice to
+//! the operator.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,6 @@ use serde_json::json;
 use super::options::PREFIXES;
 use super::record::{DEFAULT_MTU, DISCOVERY, ENCRYPTED, ISOLATED, MULTICAST, OPTIONS, SWARM};
 use super::{NetworkOptions, NetworkSpec};
-use crate::capability::Capability;
 use crate::changes::{Difference, Mergeable, Set};
 use crate::unknown::copy_entry;
 
@@ -35,11 +34,8 @@ pub struct Setting {
     /// The words that follow "network NAME exists" in the error for an existing network that lacks this setting. If the
     /// setting has a flag, the error continues with ", run: COMMAND".
     lack: &'static str,
-    /// The capability that all hosts need before a network gets the setting.
-    pub(crate) capability: Option<Capability>,
-    /// True if release 86a5d80 already had the setting. That release accepted a request to create a network that
-    /// existed with another value of the setting. To stay compatible, the API accepts such a request too, with a
-    /// warning.
+    /// True for the MTU, `internal` and the labels. If a network exists with another value of such a setting, the API
+    /// accepts a request to create it, with a warning.
     pub is_basic: bool,
     /// Returns the value, `None` for the default.
     value: fn(&NetworkSpec) -> Option<String>,
@@ -52,6 +48,15 @@ pub struct Setting {
     copy: fn(&mut NetworkSpec, &NetworkSpec),
 }
 
+/// The settings that a command turns on, and that need checks of their own.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Gains {
+    pub(crate) swarm: bool,
+    pub(crate) encryption: bool,
+    pub(crate) isolation: bool,
+}
+
 /// The default values of a row's fields.
 const USUAL: Setting = Setting {
     name: "",
@@ -59,7 +64,6 @@ const USUAL: Setting = Setting {
     field: "",
     flag: None,
     lack: "with other settings; to change them",
-    capability: None,
     is_basic: false,
     value: |_| None,
     default: "false",
@@ -84,7 +88,6 @@ const SETTINGS: &[Setting] = &[
     Setting {
         name: "name in swarm",
         key: SWARM,
-        capability: Some(Capability::Swarm),
         value: |it| it.swarm.as_ref().map(|it| it.name.to_string()),
         satisfies: |own, _| own.swarm.is_some(),
         copy: NetworkSpec::inherit,
@@ -95,7 +98,6 @@ const SETTINGS: &[Setting] = &[
         key: ENCRYPTED,
         flag: Some(|_| "--encrypted".to_owned()),
         lack: "and is not encrypted; to change that",
-        capability: Some(Capability::Encryption),
         value: |it| switch(it.options.encrypted),
         copy: NetworkSpec::inherit,
         ..USUAL
@@ -143,7 +145,6 @@ const SETTINGS: &[Setting] = &[
         key: ISOLATED,
         field: ISOLATED,
         flag: Some(|it| format!("--isolated={}", it.options.isolated)),
-        capability: Some(Capability::Isolation),
         value: |it| it.chosen_isolation().map(|it| it.to_string()),
         satisfies: |own, wanted| own.options.isolated >= wanted.options.isolated,
         copy: |to, from| {
@@ -157,7 +158,6 @@ const SETTINGS: &[Setting] = &[
         key: MULTICAST,
         field: MULTICAST,
         flag: Some(|_| "--multicast".to_owned()),
-        capability: Some(Capability::NetworkFeatures),
         value: |it| switch(it.has_multicast()),
         copy: |to, from| to.options.multicast = from.options.multicast,
         ..USUAL
@@ -170,7 +170,6 @@ const SETTINGS: &[Setting] = &[
             true => "--discovery".to_owned(),
             false => "--discovery-prefix PREFIX".to_owned(),
         }),
-        capability: Some(Capability::NetworkFeatures),
         value: |it| {
             let prefixes = it.options.discovery.clone();
             let prefixes = prefixes.map(|it| Vec::from_iter(it).join(", "));
@@ -181,6 +180,13 @@ const SETTINGS: &[Setting] = &[
         ..USUAL
     },
 ];
+
+impl Setting {
+    /// Returns true for the setting that makes a network available to swarm.
+    pub(crate) fn is_swarm(&self) -> bool {
+        self.key == SWARM
+    }
+}
 
 impl NetworkOptions {
     /// Follows a driver option of an engine, such as `multicast=true`. Returns false if it is none of [`FEATURE_OPTIONS`].
@@ -226,6 +232,17 @@ impl NetworkSpec {
         let mut unmet = wanted.given();
         unmet.retain(|it| (it.value)(self) != (it.value)(wanted) && !(it.satisfies)(self, wanted));
         unmet
+    }
+
+    /// Returns what this network gains if it becomes `after`.
+    pub(crate) fn gains(&self, after: &Self) -> Gains {
+        let unmet = self.unmet(after);
+        let has = |key| unmet.iter().any(|it| it.key == key);
+        Gains {
+            swarm: has(SWARM),
+            encryption: has(ENCRYPTED),
+            isolation: has(ISOLATED),
+        }
     }
 
     /// Tells the operator that this network lacks the `unmet` settings of a request, and what to do. Returns `None` if there are none.

@@ -1,6 +1,6 @@
 //! The records by which all hosts list the containers of a network with their labels.
 //!
-//! Labels can hold secrets, and every account of a host can read the tables, even on a host of an earlier release. A
+//! Labels can hold secrets, and every account of a host can read the tables. A
 //! record is therefore encrypted with a key derived from the gossip key. After a key rotation, each host writes its
 //! records again.
 //!
@@ -54,7 +54,7 @@ pub struct Listing {
     pub labels: BTreeMap<String, String>,
     /// `starting`, `healthy` or `unhealthy`; `None` without a check.
     pub health: Option<String>,
-    /// Id of its image. The records of release 0.1.3 lack this field and all later fields.
+    /// Id of its image. The records that release 0.1.3 has stored lack this field and all later fields.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub image_id: String,
     /// Time of its last start, in RFC 3339 format.
@@ -88,11 +88,6 @@ impl Listing {
             .chain(&self.sharers)
             .flat_map(routes::ports)
             .collect()
-    }
-
-    /// Returns true if the container's own host checks its health. A host of release 0.1.3 does not.
-    pub(crate) fn is_checked(&self) -> bool {
-        !self.started.is_empty()
     }
 }
 

@@ -8,7 +8,6 @@ use overlay_sync::record::{EndpointRecord, FURTHER, Rootless};
 use crate::cluster::Definitions;
 use crate::dns;
 use crate::endpoint::Endpoint;
-use crate::hosts::Capability;
 use crate::services::{Labels, ServiceSpec};
 use crate::tables::delete;
 
@@ -30,17 +29,6 @@ pub async fn publish_names(
             )
         })
         .collect();
-    // Publish only the first service while old hosts exist, because an old host cannot keep a container in several
-    // services.
-    if services.len() > 1
-        && definitions
-            .require(Capability::ServiceOptions)
-            .await
-            .map_err(|_| WriteError::Closed)?
-            .is_err()
-    {
-        services.truncate(1);
-    }
     services.resize(services.len().max(1), (None, None));
     let networks = definitions.network_store.known();
     let isolated = networks

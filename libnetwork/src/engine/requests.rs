@@ -96,7 +96,7 @@ impl Reconciler {
             Ok(()) => {}
             // These errors do not count if the cluster has a network with these subnets, because the request can be for
             // the engine's copy of that network.
-            Err(CreateError::Encryption(EncryptionError::Unknown) | CreateError::Upgrade(_))
+            Err(CreateError::Encryption(EncryptionError::Unknown) | CreateError::Hosts(_))
                 if is_defined => {}
             Err(CreateError::Options(error)) => return Err(error.into()),
             Err(CreateError::Config(error)) => return Err(error.into()),

@@ -8,9 +8,6 @@ pub const RETRIED: Advice = tell("remove the cause; the agent tries again");
 /// Step that restarts the agent. Use it only if the agent is known to still have its state.
 pub const RESTART_AGENT: Advice = run("networkdb down && networkdb up");
 
-/// Remedy for a fault whose text names the hosts that run an old release.
-pub const UPGRADE: Advice = tell("upgrade networkdb on those hosts");
-
 const RETRIED_OR_RESTART: Advice =
     tell("the agent tries again; if this lasts, restart the container");
 const EVERYWHERE: Advice =
@@ -89,7 +86,7 @@ crate::codes! {
     // Hosts with inner addresses, and relays.
     inner_address_refused(hosts: Phrase, source: Ip) in "address" after 4:
         "the others do not reach this host at its address, and those at {hosts} cannot reach it through WireGuard either",
-        tell("upgrade networkdb, and run it with a data path and without --data-path-addr").on("those hosts"),
+        tell("run networkdb with a data path and without --data-path-addr").on("those hosts"),
         tell("let your router forward the ports of this host").when("otherwise").run("networkdb up --advertise-addr {source}");
     inner_address_needs_encryption(member: Ip, network: Word) in "address" after 1:
         "the host at {member} can reach this host only through WireGuard, but this host uses the unencrypted network {network}",
@@ -99,7 +96,7 @@ crate::codes! {
         tell("remove any --bind-addr").run("networkdb up --advertise-addr {interface}");
     inner_address_unreachable(hosts: Phrase) in "address" after 10:
         "the hosts at {hosts} cannot reach the hosts that are behind a NAT or have another IP version",
-        tell("upgrade networkdb, and run it with a data path and without --data-path-addr").on("those hosts");
+        tell("run networkdb with a data path and without --data-path-addr").on("those hosts");
     ipv6_port_unavailable(port: Number, error: Text) in "port" after 1:
         "hosts with only IPv6 cannot join through this one, because it cannot listen on TCP port {port} of IPv6: {error}", RETRIED;
     udp_blocked(endpoints: Phrase) in "port" after 5 unless starved:
@@ -204,11 +201,6 @@ crate::codes! {
     label_on_swarm_service(label: Word, service: Word) in "service" after 1:
         "label {label} of the swarm service {service} has no effect, because its containers do not have it",
         tell("use --container-label, or in a stack file the labels of the service itself, not those under deploy");
-    service_options_on_old_hosts(services: Phrase, hosts: Phrase) in "service" after 5 unless starved:
-        "service {services} needs a newer version on some hosts for its addresses, ranges, scheduler or shared containers: {hosts}",
-        UPGRADE;
-    features_on_old_hosts(networks: Phrase, hosts: Phrase) in "definition" after 5 unless starved:
-        "network {networks} needs a newer version on some hosts for multicast or discovery: {hosts}", UPGRADE;
     container_without_multicast(container: Text, error: Text) in "endpoint" after 1:
         "container {container} cannot send multicast to its network: {error}", RETRIED_OR_RESTART;
     group_on_gateway(container: Text, group: Ip, network: Text, address: Ip) in "endpoint" after 1:
@@ -231,8 +223,6 @@ crate::codes! {
         "programs of this host do not find the names of network {network}: {error}", RETRIED;
     ports_not_followed(network: Text, error: Text) in "service" after 1:
         "this host cannot update the published ports of network {network}: {error}", RETRIED;
-    ports_on_old_hosts(services: Phrase, hosts: Phrase) in "service" after 5 unless starved:
-        "the ports of service {services} are closed on hosts with an older version: {hosts}", UPGRADE;
 
     // The networks of an engine.
     engine_silent(engine: Word, error: Text) in "endpoint" after 1:

@@ -64,8 +64,6 @@ pub(crate) struct Reach {
     pub(crate) live: BTreeSet<NodeId>,
     /// No host is down, so there is no partition.
     pub(crate) are_all_up: bool,
-    /// True if all hosts run a release with the allocation rule of this module.
-    pub(crate) is_upgraded: bool,
 }
 
 /// The state from which this host chooses addresses in a network.
@@ -121,9 +119,8 @@ impl Allocation<'_> {
         let free = self.free_automatic();
         let can_request = self.requestable(reach);
         let is_open = |offset: &u32| {
-            let is_allowed = reach.is_upgraded || !self.layout.needs_upgrade(*offset);
             let is_new = !tried.contains(&Block::single(*offset));
-            is_allowed && is_new && (free.contains(offset) || can_request(*offset))
+            is_new && (free.contains(offset) || can_request(*offset))
         };
         let returning = self.returning();
         let returning = returning.filter(|(_, is_restart)| *is_restart || reach.are_all_up);
@@ -188,10 +185,10 @@ impl Allocation<'_> {
     /// is left. Addresses in the last sixteenth of the subnet are chosen last.
     pub(crate) fn next_single(&self, reach: &Reach, tried: &BTreeSet<Block>) -> Option<Block> {
         let can_request = self.requestable(reach);
-        let free = self.layout.automatic().filter(|offset| {
-            let is_allowed = reach.is_upgraded || !self.layout.needs_upgrade(*offset);
-            is_allowed && can_request(*offset) && !tried.contains(&Block::single(*offset))
-        });
+        let free = self
+            .layout
+            .automatic()
+            .filter(|offset| can_request(*offset) && !tried.contains(&Block::single(*offset)));
         let containers = self.layout.subnets.containers();
         let rank = |offset: &u32| {
             (
@@ -220,19 +217,15 @@ impl Allocation<'_> {
     ///
     /// A sequential network has its VIPs among the lowest free addresses. Other networks have their VIPs in the last
     /// sixteenth of the subnet, where no host leases blocks.
-    ///
-    /// Hosts of release 86a5d80 give any address outside the last sixteenth to containers. While such hosts exist,
-    /// every VIP therefore comes from the last sixteenth, even if that lies outside the network's address range.
     pub(crate) fn next_vip(&self, name: &Name, attempt: u32, reach: &Reach) -> Option<u32> {
         let layout = self.layout;
         let is_untaken = self.untaken();
         let vips = layout.subnets.vips();
-        let last = || {
+        let in_last = || {
             let numbers = name.candidates(vips.end - vips.start);
-            let offsets = numbers.map(|number| vips.start + number);
-            offsets.filter(|offset| layout.is_usable(*offset) && is_untaken(*offset))
+            let mut offsets = numbers.map(|number| vips.start + number);
+            offsets.find(|offset| layout.is_automatic(*offset) && is_untaken(*offset))
         };
-        let in_last = || last().find(|offset| layout.is_automatic(*offset));
         let failed = || self.pool.indices(|lease| !reach.live.contains(&lease.host));
         let mut former = self
             .freed
@@ -241,7 +234,6 @@ impl Allocation<'_> {
             .filter(|(_, of)| of.eq_ignore_ascii_case(name.as_str()));
         if let Some((offset, _)) = former.next()
             && attempt <= FORMER_ATTEMPTS
-            && (reach.is_upgraded || vips.contains(offset))
             && layout.is_usable(*offset)
             && (Self {
                 freed: &[],
@@ -251,9 +243,6 @@ impl Allocation<'_> {
             && !failed().contains(&self.pool.index(*offset))
         {
             return Some(*offset);
-        }
-        if !reach.is_upgraded {
-            return in_last().or_else(|| last().next());
         }
         let among_lowest = |count: usize, closed: BTreeSet<u32>| {
             let is_open = |it: &u32| is_untaken(*it) && !closed.contains(&self.pool.index(*it));

@@ -16,7 +16,6 @@ pub(crate) struct Layout {
     pub(crate) subnets: Subnets,
     /// Offsets of the address ranges, or of the whole subnet.
     range: Range<u32>,
-    has_range: bool,
     /// The gateways and the auxiliary addresses, by offset. An auxiliary address comes with its name.
     reserved: BTreeMap<u32, Vec<(IpAddr, Option<String>)>>,
     /// If true, automatic addresses are given out in order from the start of the range, because the operator may have
@@ -52,7 +51,6 @@ impl Layout {
         Self {
             subnets,
             range: options.range(subnets),
-            has_range: !options.ranges.is_empty(),
             reserved,
             is_sequential,
         }
@@ -107,17 +105,6 @@ impl Layout {
             let offsets = block.offsets();
             self.range.start <= offsets.start && offsets.end <= self.range.end
         })
-    }
-
-    /// Returns true if a container may get `offset` only after all hosts have been upgraded from release 86a5d80. That
-    /// release has its gateway at offset 1, and chooses VIPs in the last sixteenth of the subnet, so these offsets need
-    /// the upgrade.
-    ///
-    /// An offset in the last sixteenth is allowed anyway if the operator's address range includes it, because release
-    /// 86a5d80 also starts containers in such a network.
-    pub(crate) fn needs_upgrade(&self, offset: u32) -> bool {
-        let is_in_range = self.has_range && self.range.contains(&offset);
-        offset == 1 || (self.subnets.vips().contains(&offset) && !is_in_range)
     }
 }
 

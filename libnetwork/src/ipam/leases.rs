@@ -164,7 +164,6 @@ pub(crate) fn silent_holder(
     me: &NodeId,
     answers: &BTreeMap<NodeId, Vec<u8>>,
 ) -> Option<NodeId> {
-    // Members of releases up to 9e4c7d8 give an empty answer.
     let decode = |answer: &Vec<u8>| serde_json::from_slice::<Vec<(String, u64)>>(answer).ok();
     let named = answers.values().filter_map(decode).flatten();
     let named = named.filter_map(|(name, tag)| Some(NodeId::new(name.parse().ok()?, NodeTag(tag))));

@@ -143,7 +143,7 @@ mod tests {
         let mut pool = pool(5);
         pool.leases.push(lease(6, 2, 8, 8));
         assert_eq!(pool.get().resolve_overlaps(), Changes::default());
-        assert_eq!(pool.get().assign(&BTreeMap::new()), None);
+        assert_eq!(pool.allocate(|it| it.next_own()), None);
     }
 
     #[test]

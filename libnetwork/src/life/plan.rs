@@ -14,7 +14,7 @@ use super::{End, Facts, Life, Lives, Profile};
 /// Time in which a change about a host reaches all other hosts.
 const SPREAD: Duration = Duration::from_secs(2);
 
-/// Time after which a host is certainly up. A host without a record after this time runs an old release.
+/// Time after which a host is certainly up. A host without a record gets its profile only after this time.
 const CERTAIN: Duration = Duration::from_secs(10);
 
 /// Time for which a host must be down before its outage is stored. A restart of an agent takes less time.
@@ -28,7 +28,7 @@ const TURN: Duration = Duration::from_secs(2);
 /// Number of hosts, counted from the lowest id, that each get a [`TURN`] of their own.
 const OWN_TURNS: usize = 8;
 /// Number of hosts that share one turn after the first [`OWN_TURNS`] hosts. Sharing keeps the wait short if the first
-/// hosts run a release that performs no steps.
+/// hosts cannot write, for example because their disks are full.
 const HOSTS_PER_TURN: usize = 4;
 
 /// Largest part of the time between two plans that counts as waiting time. It is limited because a host that was paused

@@ -1,7 +1,6 @@
 use std::time::Duration;
 
 use super::*;
-use crate::hosts::Capability;
 use crate::leases::tests::host;
 
 fn at(number: u8) -> Option<SocketAddr> {
@@ -63,7 +62,7 @@ fn first_steps(lives: &Lives, forwarding: &[NodeId]) -> Option<(u64, Vec<Step>)>
 fn host_is_down_with_its_version_until_it_is_removed() {
     let lives = lives(1, facts(2, None, 2));
     assert_eq!(Vec::from_iter(lives.down()), [(&host(2), at(2))]);
-    assert_eq!(lives.hosts().require(Capability::Encryption), Ok(()));
+    assert_eq!(lives.hosts().require_fit(), Ok(()));
     assert_eq!(lives.members(Vec::new())[0].state, MemberState::Down);
     assert_eq!(first_steps(&lives, &[]), None);
 }
@@ -110,7 +109,24 @@ fn outage_is_stored_by_a_witness_and_counts_only_for_its_epoch() {
 fn version_of_a_host_without_records_is_unknown() {
     let hosts = lives(1, Facts::default()).hosts();
     assert_eq!(hosts.iter().last().unwrap().version, "unknown");
-    assert!(hosts.require(Capability::Addresses).is_err());
+    assert!(hosts.require_fit().is_err_and(|it| it.outdated.is_empty()));
+}
+
+#[test]
+fn version_that_a_stored_profile_has_guessed_is_neither_shown_nor_overwritten() {
+    for state in [None, Some(MemberState::Alive)] {
+        let mut other = facts(2, state, 2);
+        other.record = None;
+        let profile = Arc::make_mut(&mut other.profile.as_mut().unwrap().0);
+        profile.name = None;
+        profile.version = "86a5d80".to_owned();
+        profile.capabilities = Capabilities::default();
+        let lives = lives(1, other);
+        let hosts = lives.hosts();
+        let host = hosts.iter().last().unwrap();
+        assert!(host.version == "unknown" && !host.is_outdated(), "{host:?}");
+        assert_eq!(first_steps(&lives, &[]), None);
+    }
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Tracks whether this host has received the tables of its cluster. The rules are in
 //! [`encryption_default`](crate::encryption_default).
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +21,6 @@ use crate::tables::{NETWORKS, SECURITY, cluster, each_record, table_name};
 
 /// Key of the entry that exists while new networks are encrypted.
 pub(crate) const DEFAULT: &str = "encrypted";
-
-/// A live host without a record after this time is assumed to run release 0.1.1, unless its gossip shows a later one.
-const RECORD_TIME: Duration = Duration::from_secs(2);
 
 /// Polling interval while the tables arrive.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -50,8 +46,6 @@ pub(super) struct Knowledge {
     pub(super) has_tables: bool,
     /// This host is new, and reaches only hosts that lack the tables too.
     is_among_new: bool,
-    /// Live hosts without a record, and the uptime at which each was first seen.
-    unpublished: BTreeMap<NodeId, Duration>,
 }
 
 impl Knowledge {
@@ -76,7 +70,6 @@ impl Knowledge {
             bootstrap: own.and_then(|it| it.bootstrap).unwrap_or(first),
             has_tables: false,
             is_among_new: false,
-            unpublished: BTreeMap::new(),
         }
     }
 
@@ -206,27 +199,14 @@ impl Membership {
         let is_up = |addr: &SocketAddr| members.iter().any(|it| it.addr == *addr);
         let has_found_seeds = seeds.iter().all(|addrs| addrs.iter().any(is_up));
         let hosts = self.hosts().await?;
-        let uptime = node.status().await?.uptime;
         let records = self.0.decoded.lock().records(node);
         let sync = node.join_progress(&cluster()).await;
-        let may_be_old = self.may_have_old_members().await?;
         // This host lacks the tables if a member's host record says that the cluster encrypts, but the entry for that
         // setting is missing here. This can be so even after a finished sync: the record can arrive before the entry,
         // and the first sync may have been with another new host.
         let encrypts = |id| id != node.id() && records.get(id).is_some_and(|it| it.encrypts);
         let lacks_setting =
             setting(node.store()).is_none() && members.iter().any(|it| encrypts(&it.id));
-        // A missing host record usually means an old release. But a host of a recent release lacks its record too while
-        // it starts slowly or its disk is full. If this process is an agent with tunnels, it keeps waiting for the
-        // record of such a host. Other programs do not wait, because their peers may embed the library and never write
-        // a record.
-        let is_late = |id: &NodeId| self.0.tunnels.get().is_some() && node.is_recent_release(id);
-        let answering = node
-            .members()
-            .await?
-            .into_iter()
-            .filter(|it| it.round_trip.is_some() && !is_late(&it.id));
-        let answering: Vec<NodeId> = answering.map(|it| it.id).collect();
         let mut known = self.0.first_sync.known.lock();
         known.bootstrap = match known.bootstrap {
             Bootstrap::Found | Bootstrap::Searching if has_found_seeds => Bootstrap::Found,
@@ -236,17 +216,10 @@ impl Membership {
         let attached = node.peers(&cluster());
         let others = members.iter().filter(|peer| peer.id != *node.id());
         let live = others.map(|peer| {
-            // Count the time only for a member that answers. A member that cannot reach this host sends no record,
-            // whatever its version is.
-            let since = answering
-                .contains(&peer.id)
-                .then(|| *known.unpublished.entry(peer.id.clone()).or_insert(uptime));
-            let is_old = may_be_old && since.is_some_and(|it| uptime >= it + RECORD_TIME);
             let is_attached = attached.iter().any(|it| it.id == peer.id);
             match (is_attached, records.get(&peer.id)) {
                 (true, Some(record)) => record.bootstrap.unwrap_or(Bootstrap::Done),
-                (true, None) if is_old => Bootstrap::Done,
-                // The peer's agent may still be starting, so the peer does not count as having the tables.
+                // The peer's agent may still be starting or have a full disk, so it does not count as having the tables.
                 (_, _) => Bootstrap::Searching,
             }
         });
@@ -262,14 +235,6 @@ impl Membership {
             known.learn();
         }
         Ok(known.has_tables)
-    }
-
-    /// Returns true if a host without a record may be assumed to run an old release. That is so only if no peer is
-    /// known to have different tables, and this host's gossip needs no tunnels.
-    async fn may_have_old_members(&self) -> Result<bool, Closed> {
-        let mut differing = self.0.node.timings().await?.differing.into_iter();
-        Ok(!self.is_inner()
-            && differing.all(|(network, time)| network != cluster() || time.is_zero()))
     }
 
     /// Same as [`encrypts_new_networks`], without decoding the records again.

@@ -36,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Limit on the checks for a new peer.
 const LOOKS: u32 = 150;
 
-/// A request whose sender need not be a member. Agents of earlier releases must be able to read it.
+/// A request whose sender need not be a member. Agents of the last release must be able to read it.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
@@ -53,11 +53,9 @@ pub struct JoinRequest {
     attestation: Vec<u8>,
     /// The sender's gossip address.
     address: SocketAddr,
-    /// The address to which the sender has sent the request. Release 0.1.3 does not send this field.
-    #[serde(default)]
+    /// The address to which the sender has sent the request.
     called: Option<IpAddr>,
     /// The sender's gossip address belongs to a NAT router, whose address may have changed.
-    #[serde(default)]
     is_translated: bool,
 }
 
@@ -74,18 +72,13 @@ pub(super) struct JoinResponse {
     /// members.
     pub(super) unable: Option<String>,
     attestations: Vec<Vec<u8>>,
-    /// The member has reached the host at the source address. Release 0.1.3 does not send this field.
-    #[serde(default)]
+    /// The member has reached the host at the source address.
     pub(super) is_reached_at_source: bool,
-    /// The cluster has an encrypted network, or encrypts new networks. Release 0.1.3 does not send this field.
-    #[serde(default)]
+    /// The cluster has an encrypted network, or encrypts new networks.
     pub(super) encrypts: bool,
-    /// The member's device has not added the host as a peer. Release 0.1.3 does not send this field.
-    #[serde(default)]
+    /// The member's device has not added the host as a peer.
     pub(super) lacks_peer: bool,
-    /// For each attestation, by tag, the time of the member's copy of its record. Release 0.1.3 does not send this
-    /// field.
-    #[serde(default)]
+    /// For each attestation, by tag, the time of the member's copy of its record.
     times: BTreeMap<u64, LamportTime>,
 }
 

@@ -36,7 +36,7 @@ pub struct Revocations(BTreeMap<String, Revoked>);
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 struct Revoked {
     address: Option<IpAddr>,
-    /// The source addresses of the host's packets, if the host was behind a NAT. Release 0.1.3 ignores this field.
+    /// The source addresses of the host's packets, if the host was behind a NAT.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     routers: BTreeSet<IpAddr>,
 }

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::decoded::DecodedHosts;
 use super::{Membership, bootstrap, life};
 use crate::encryption_default::Bootstrap;
-use crate::hosts::{Capability, Host, HostRecord, Hosts, UpgradeNeeded};
+use crate::hosts::{Host, HostRecord, Hosts, UnfitHosts};
 use crate::tables::cluster;
 
 /// Version in the record of a program that sets none.
@@ -34,17 +34,23 @@ impl Membership {
         read(&self.0.node, &version, &self.0.decoded).await
     }
 
-    /// Refuses a feature unless all hosts have a capability. Waits up to 1.5 s for the records of hosts that are up,
-    /// and longer if a host has a long round-trip time.
-    pub async fn require(
-        &self,
-        capability: Capability,
-    ) -> Result<Result<(), UpgradeNeeded>, Closed> {
-        require(&self.0.node, capability).await
+    /// Fails unless all hosts are known to have all capabilities. Waits up to 1.5 s for the records of hosts that are
+    /// up, and longer if a host has a long round-trip time.
+    pub async fn require_fit(&self) -> Result<Result<(), UnfitHosts>, Closed> {
+        let mut pauses = 0;
+        loop {
+            let result = self.hosts().await?.require_fit();
+            let may_pass = result.as_ref().is_err_and(UnfitHosts::may_pass);
+            if !may_pass || has_waited(&self.0.node, pauses).await? {
+                return Ok(result);
+            }
+            pauses += 1;
+            sleep(PAUSE).await;
+        }
     }
 
-    /// Returns the hosts, for a decision that depends on their underlays. Waits like [`Self::require`] for the records
-    /// of hosts that have just joined. It waits only once per host, because an old release never publishes a record.
+    /// Returns the hosts, for a decision that depends on their underlays. Waits like [`Self::require_fit`] for the records
+    /// of hosts that have just joined. It waits only once per host, because a node that is no agent never publishes a record.
     pub(crate) async fn settled_hosts(&self) -> Result<Hosts, Closed> {
         let me = self.0.node.id();
         let mut pauses = 0;
@@ -124,23 +130,6 @@ impl Membership {
 /// Returns the hosts that a node knows.
 pub async fn hosts(db: &NetworkDb) -> Result<Hosts, Closed> {
     read(db, LIBRARY_VERSION, &Mutex::default()).await
-}
-
-/// Same as [`Membership::require`].
-pub(crate) async fn require(
-    db: &NetworkDb,
-    capability: Capability,
-) -> Result<Result<(), UpgradeNeeded>, Closed> {
-    let mut pauses = 0;
-    loop {
-        let result = hosts(db).await?.require(capability);
-        let may_publish = |needed: &UpgradeNeeded| needed.hosts.iter().all(|host| host.is_up);
-        if !result.as_ref().is_err_and(may_publish) || has_waited(db, pauses).await? {
-            return Ok(result);
-        }
-        pauses += 1;
-        sleep(PAUSE).await;
-    }
 }
 
 /// Returns true if `pauses` is long enough for the most distant host to have published its record.

@@ -1,19 +1,12 @@
-//! The public types and methods for services from earlier releases. Each method delegates to the current type.
-
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+//! The options and methods of [`ServiceDefinition`]. Each method delegates to [`ServiceSpec`].
 
 use networkdb::Key;
 use overlay_sync::service::Scheduler;
 
-use super::{
-    Check, PortRule, Selection, ServiceConflict, ServiceDefinition, ServiceSpec, default_vip,
-    with_shared_vip,
-};
-use crate::addresses::Subnets;
+use super::{Check, PortRule, Selection, ServiceConflict, ServiceDefinition, ServiceSpec};
 use crate::definitions::DefinitionError;
 
-/// The settings of a service that were added after release 86a5d80. That release keeps them, but ignores them.
+/// The settings of a service that are no fields of [`ServiceDefinition`].
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct ServiceOptions {
@@ -21,12 +14,11 @@ pub struct ServiceOptions {
     pub check: Option<Check>,
     /// True if the labels of a container have defined the service. Such a service is removed with its last container.
     pub is_from_labels: bool,
-    /// Further published ports. All hosts need release 0.1.3 for them.
+    /// Further published ports.
     pub port_rules: Vec<PortRule>,
     /// Selects the container for each connection. The default is round robin.
     pub scheduler: Option<Scheduler>,
     /// If true, only the nearest containers get connections, in turn. A `scheduler` takes precedence over this flag.
-    /// Hosts before release 0.1.4 ignore the flag, and use all containers.
     pub is_near: bool,
 }
 
@@ -94,24 +86,4 @@ impl ServiceDefinition {
         let services = Vec::from_iter(services.into_iter().map(Self::spec));
         self.spec().conflict(&services)
     }
-}
-
-/// Returns the services of a network that need a new VIP, each with that VIP. A service needs one if it shares its VIP
-/// with a service whose name sorts earlier, which can happen during a partition. The new VIPs come from
-/// [`default_vip`].
-#[must_use]
-pub fn move_vips(services: &[ServiceDefinition], subnets: Subnets) -> Vec<ServiceDefinition> {
-    let mut used: BTreeSet<IpAddr> = services.iter().filter_map(|service| service.vip).collect();
-    let mut moved = Vec::new();
-    let specs = Vec::from_iter(services.iter().map(ServiceDefinition::spec));
-    for service in with_shared_vip(&specs) {
-        if let Some(vip) = default_vip(&service.name, subnets, &used) {
-            used.insert(vip);
-            moved.push(ServiceDefinition {
-                vip: Some(vip),
-                ..service.clone().into()
-            });
-        }
-    }
-    moved
 }

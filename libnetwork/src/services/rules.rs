@@ -1,8 +1,7 @@
 //! Published ports that a [`PortConfig`] cannot describe: ports that are open only on certain host addresses, and long
 //! ranges.
 //!
-//! A service definition stores these ports in a separate field, so an agent before 0.1.3 keeps the field and never
-//! opens the ports.
+//! A service definition stores these ports in a separate field.
 
 use std::collections::BTreeSet;
 use std::fmt;

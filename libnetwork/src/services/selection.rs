@@ -30,7 +30,7 @@ impl Selection {
         self.split().0.map_or("near", Scheduler::name)
     }
 
-    /// Returns the two stored fields: the scheduler, and the flag `near`. Release 0.1.3 knows only the scheduler.
+    /// Returns the two stored fields: the scheduler, and the flag `near`.
     #[must_use]
     pub fn split(self) -> (Option<Scheduler>, bool) {
         match self {

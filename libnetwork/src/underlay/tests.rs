@@ -23,7 +23,7 @@ fn route(net: IpNet, interface: &str, is_local: bool) -> Route {
     }
 }
 
-/// Returns hosts with a port, an MTU and routes each, and one of release 86a5d80.
+/// Returns hosts with a port, an MTU and routes each, and one without a record.
 fn hosts(all: &[(u16, u32, &str)]) -> Hosts {
     let described = (1..).zip(all).map(|(number, (port, mtu, routes))| {
         let mut record = HostRecord::new("h".into(), "2".into(), Epoch(1));

@@ -8,10 +8,10 @@ use anyhow::{Context as _, Result, ensure};
 use libnetwork::NetworkDefinition;
 use libnetwork::cluster::leases::{Addresses, end_leases};
 use libnetwork::cluster::{
-    CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
+    CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, Run, ServiceSettings, VipRequest,
 };
-use libnetwork::definitions::NetworkOptions;
-use libnetwork::hosts::Capability;
+use libnetwork::definitions::{NetworkOptions, NetworkSpec};
+use libnetwork::hosts::Hosts;
 use libnetwork::pool::UNUSED_TIME;
 use networkdb::internal::{NetworkDb, NodeConfig, tasks};
 use networkdb::test::{Cluster, eventually};
@@ -38,8 +38,8 @@ struct Host {
 }
 
 impl Host {
-    /// Starts an agent that publishes no record, like one of release 86a5d80.
-    async fn old(db: impl Into<networkdb::Db>) -> Result<Self> {
+    /// Starts an agent that publishes no record, like one with a full disk.
+    async fn unknown(db: impl Into<networkdb::Db>) -> Result<Self> {
         let db = db.into().into_node();
         let definitions = Definitions::open(&db).await?.with_version("test");
         let addresses = Addresses::start_in(&db, definitions.faults.clone()).await?;
@@ -51,7 +51,7 @@ impl Host {
     }
 
     async fn new(db: impl Into<networkdb::Db>) -> Result<Self> {
-        let host = Self::old(db).await?;
+        let host = Self::unknown(db).await?;
         tokio::spawn(host.definitions.clone().maintain());
         sleep(WRITTEN).await;
         Ok(host)
@@ -109,10 +109,10 @@ impl Host {
         }
     }
 
-    /// Returns the hosts that lack the capability.
-    async fn old_hosts(&self) -> Result<Vec<String>> {
-        let refused = self.definitions.require(Capability::Addresses).await?.err();
-        let hosts = refused.into_iter().flat_map(|refused| refused.hosts);
+    /// Returns the hosts without a current record.
+    async fn unknown_hosts(&self) -> Result<Vec<String>> {
+        let refused = self.definitions.membership.require_fit().await?.err();
+        let hosts = refused.into_iter().flat_map(|refused| refused.unknown);
         Ok(hosts.map(|host| host.id.to_string()).collect())
     }
 }
@@ -295,35 +295,60 @@ async fn service_that_got_the_address_of_a_container_during_a_partition_moves() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_an_old_host_would_violate_is_refused_until_it_is_upgraded() -> Result<()> {
+async fn host_without_a_record_keeps_no_address_from_being_used() -> Result<()> {
     let (cluster, a, _b) = plain(11, "172.28.0.0/27").await?;
-    let old = Host::old(cluster.start("old").await).await?;
-    let upgrade = "upgrade networkdb on old at ";
-    refused(a.run("x", Some("172.28.0.30")).await, upgrade);
-    refused(a.service("web", Some("172.28.0.7")).await, upgrade);
-    for number in 2..30 {
-        a.run(&format!("e{number}"), None).await?;
-    }
-    refused(a.run("x", None).await, upgrade);
-    tokio::spawn(old.definitions.clone().maintain());
-    assert_eq!(a.run("x", None).await?, "172.28.0.30");
+    let _new = Host::unknown(cluster.start("new").await).await?;
+    assert_eq!(a.unknown_hosts().await?, ["new"]);
+    assert_eq!(a.run("x", Some("172.28.0.30")).await?, "172.28.0.30");
+    assert_eq!(a.service("web", Some("172.28.0.7")).await?, "172.28.0.7");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_isolation_waits_for_a_host_without_a_record() -> Result<()> {
+    let (cluster, a, _b) = plain(11, "172.28.0.0/24").await?;
+    let new = Host::unknown(cluster.start("new").await).await?;
+    let update = async |option| {
+        let edit = |network: &mut NetworkSpec, _: &Hosts| {
+            assert_eq!(network.options.read_feature(option, "true"), Ok(true));
+            Ok(())
+        };
+        a.definitions
+            .network_store
+            .update("app", edit, Run::Dry)
+            .await
+    };
+    assert_eq!(a.unknown_hosts().await?, ["new"]);
+    update("multicast").await?;
+    update("discovery").await?;
+    let refusal = update("isolated")
+        .await
+        .err()
+        .context("a refusal")?
+        .to_string();
+    ensure!(
+        refusal.contains("the version of new at ") && !refusal.contains("upgrade"),
+        "{refusal}"
+    );
+    tokio::spawn(new.definitions.clone().maintain());
+    update("isolated").await?;
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_host_counts_with_its_version_until_it_is_removed() -> Result<()> {
     let (cluster, a, b) = plain(12, "172.28.0.0/24").await?;
-    let old = Host::old(cluster.start("old").await).await?;
-    old.run("x", None).await?;
+    let new = Host::unknown(cluster.start("new").await).await?;
+    new.run("x", None).await?;
     // A program that uses only the database is no host.
     let _database = cluster.start("database").await;
-    // Only then is a host without a record known to be old.
+    // Only then does a host without a record have a profile.
     sleep(WRITTEN + Duration::from_secs(20)).await;
-    for name in ["b", "old"] {
+    for name in ["b", "new"] {
         cluster.crash(name).await;
     }
     sleep(DETECTION).await;
-    assert_eq!(a.old_hosts().await?, ["old"]);
+    assert_eq!(a.unknown_hosts().await?, ["new"]);
     let a = Host::new(cluster.restart("a").await).await?;
     let hosts = a.definitions.hosts().await?;
     let versions = hosts
@@ -332,10 +357,10 @@ async fn failed_host_counts_with_its_version_until_it_is_removed() -> Result<()>
     let expected = [
         ("a", "test", true),
         ("b", "test", false),
-        ("old", "86a5d80", false),
+        ("new", "unknown", false),
     ];
     assert_eq!(versions.collect::<Vec<_>>(), expected);
-    for host in [&old, &b] {
+    for host in [&new, &b] {
         a.db.remove_failed(host.db.id().name(), false).await?;
         end_leases(&a.db, host.db.id().name()).await?;
     }
@@ -344,23 +369,23 @@ async fn failed_host_counts_with_its_version_until_it_is_removed() -> Result<()>
 }
 
 #[tokio::test(start_paused = true)]
-async fn record_outlives_a_restart_and_a_partition_but_no_downgrade() -> Result<()> {
+async fn record_counts_after_a_restart_or_a_partition_only_if_it_is_renewed() -> Result<()> {
     let (cluster, a, _b) = plain(13, "172.28.0.0/24").await?;
     let b = Host::new(cluster.restart("b").await).await?;
     cluster.cut("a", "b");
     sleep(DETECTION).await;
     cluster.heal("a", "b");
     eventually(|| a.db.cluster_peers().len() == 2).await;
-    ensure!(a.old_hosts().await?.is_empty());
+    ensure!(a.unknown_hosts().await?.is_empty());
     b.run("x", None).await?;
 
-    let _b = Host::old(cluster.restart("b").await).await?;
-    assert_eq!(a.old_hosts().await?, ["b"]);
+    let _b = Host::unknown(cluster.restart("b").await).await?;
+    assert_eq!(a.unknown_hosts().await?, ["b"]);
     // After its own restart, a host does not know the epoch of a stopped one.
     sleep(Duration::from_secs(30)).await;
     cluster.crash("b").await;
     let a = Host::new(cluster.restart("a").await).await?;
-    assert_eq!(a.old_hosts().await?, ["b"]);
+    assert_eq!(a.unknown_hosts().await?, ["b"]);
     Ok(())
 }
 
@@ -586,7 +611,7 @@ async fn balancer_that_gets_no_address_is_reported_until_it_has_one() -> Result<
 #[tokio::test(start_paused = true)]
 async fn host_that_cannot_publish_its_record_reports_that_until_it_can() -> Result<()> {
     let (_cluster, db) = small_node().await?;
-    let a = Host::old(db).await?;
+    let a = Host::unknown(db).await?;
     a.fill().await?;
     tokio::spawn(a.definitions.clone().maintain());
     eventually(|| a.cannot("publish its own record")).await;

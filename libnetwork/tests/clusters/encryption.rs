@@ -54,7 +54,7 @@ impl World {
         self.run(host, &node, self.hosts.contains_key(&host)).await;
     }
 
-    /// Founds a second cluster with a host that publishes nothing, like one of release 0.1.1.
+    /// Founds a second cluster with a host that publishes no record.
     async fn found_without_record(&mut self, host: usize) -> NetworkDb {
         let node = self.start(host, None).await;
         self.hosts
@@ -158,12 +158,12 @@ async fn new_hosts_that_reach_only_each_other_create_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn host_that_joins_only_hosts_of_the_first_release_creates_networks() {
+async fn host_that_joins_only_a_host_without_a_record_creates_no_plain_network() {
     let mut world = World::new(1).await;
     world.found_without_record(2).await;
     world.install(3, Some(2)).await;
     sleep(SETTLED).await;
-    assert_eq!(world.create(3, "app").await, Made::Plain);
+    assert_eq!(world.create(3, "app").await, Made::Refused);
 }
 
 #[tokio::test(start_paused = true)]

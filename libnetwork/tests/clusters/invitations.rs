@@ -88,7 +88,7 @@ struct World {
     /// The new hosts call from its machine. It has the secret as its gossip key.
     stranger: NetworkDb,
     guest: Guest,
-    fingerprint: Option<Fingerprint>,
+    fingerprint: Fingerprint,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -141,12 +141,11 @@ impl World {
         }
     }
 
-    /// Every second host uses the exchange of release 0.1.4.
     fn claim(&self, host: u8) -> Claim {
         Claim {
             key: NodeKey::from_secret([host + 1; 32]),
             number: self.guest.number,
-            issuer: self.fingerprint.filter(|_| host.is_multiple_of(2)),
+            issuer: self.fingerprint,
             name: "new".to_owned(),
             node: None,
         }
@@ -534,12 +533,6 @@ async fn answer_for_another_claim_is_refused_and_does_not_hide_the_issuer() {
                 .is_ok()
         );
     }
-    // The last one is in the form of release 0.1.4, for the very key of the claim.
-    let plain = Claim {
-        issuer: None,
-        ..world.claim(0)
-    };
-    assert!(redeem_claim(&addresses[1..], &plain, &record).await.is_ok());
     for answer in seen.into_inner() {
         let request = async |at: &str, body: &[u8]| match at {
             "other" => Ok(answer.clone()),

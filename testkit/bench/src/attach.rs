@@ -9,9 +9,10 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use agent::api::definitions::{NetworkDefinition, NewNetwork};
-use agent::api::endpoints::{NewAttachedEndpoint, detach};
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::definitions::NetworkDefinition;
+use daemon::api::endpoints::{NewAttachedEndpoint, detach};
+use daemon::api::networks::{NetworkDetails, NetworkRequest};
 use lab::e2e::http::Connection;
 use lab::e2e::process::now;
 use lab::overlay::Overlay;
@@ -36,8 +37,8 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     let name = format!("benchat{}", std::process::id() % 10_000);
     let bed = Overlay::up(&name, 1, 132, "{}", &[])?;
     let create = |settings| -> Result<NetworkDefinition> {
-        let new: NewNetwork = serde_json::from_value(settings)?;
-        bed.call(1, &new.create())
+        let new: NetworkRequest = serde_json::from_value(settings)?;
+        Ok(bed.call(1, &new.create())?.definition)
     };
     let app = create(json!({"name": "app", "subnets": ["10.0.0.0/16"]}))?;
     let local = create(json!({"name": "local", "driver": "bridge"}))?;
@@ -51,7 +52,7 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         namespace: bed.namespace(1, app.id.as_str())?,
         name: bridge_name(app.vni.context("a VNI")?),
     };
-    let gateway = on_host(&bed.call(1, &NetworkDefinition::get(GATEWAY))?);
+    let gateway = on_host(&bed.call(1, &NetworkDetails::get(GATEWAY))?.definition);
     let rounds = mode.pick(2, 100, 300);
     compare(&bed, "app", &[overlay, gateway], rounds, report)?;
     compare(&bed, "local", &[on_host(&local)], rounds, report)

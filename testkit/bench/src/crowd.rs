@@ -3,9 +3,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use agent::api::Report as DataPathReport;
-use agent::api::definitions::NewNetwork;
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::Report as DataPathReport;
+use daemon::api::networks::NetworkRequest;
 use lab::e2e::process::{now, until};
 use lab::hosts::run_in;
 use lab::overlay::{Container, Overlay};
@@ -107,7 +107,7 @@ fn start(name: &str, subnet: u8) -> Result<Overlay> {
 /// Creates a network with a container on each host.
 fn add_network(bed: &Overlay, number: usize) -> Result<Vec<Container>> {
     let name = format!("n{number}");
-    let new: NewNetwork = serde_json::from_value(json!({ "name": name }))?;
+    let new: NetworkRequest = serde_json::from_value(json!({ "name": name }))?;
     bed.call(1, &new.create())?;
     let attach = |host| bed.attached_container(host, &name, &format!("on{host}"));
     [1, 2].into_iter().map(attach).collect()

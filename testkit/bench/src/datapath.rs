@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::thread;
 use std::time::Duration;
 
-use agent::api::Endpoint;
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::Endpoint;
 use networkdb::NetworkId;
 use overlay_sync::kernel::Kernel as _;
 use overlay_sync::kernel::netlink::NetlinkKernel;

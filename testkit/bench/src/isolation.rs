@@ -4,9 +4,9 @@
 //! address is that of a third host. The ways take turns, and each ratio is
 //! the median of those of the rounds. [`cost`](super::cost) has the method.
 
-use agent::api::endpoints::EndpointAccess;
-use agent::api::networks::NetworkRequest;
 use anyhow::{Result, ensure};
+use daemon::api::endpoints::EndpointAccess;
+use daemon::api::networks::NetworkRequest;
 use lab::e2e::process::{SOON, until};
 use lab::hosts::run_in;
 use lab::overlay::{Container, Overlay};

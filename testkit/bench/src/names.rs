@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use agent::api::definitions::{NetworkDefinition, NewNetwork};
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::networks::{NetworkDetails, NetworkRequest};
 use lab::e2e::process::{SOON, now, until};
 use lab::overlay::{Container, Overlay, Resolver};
 use serde_json::json;
@@ -23,10 +23,10 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     let name = format!("benchna{}", std::process::id() % 10_000);
     let bed = Overlay::up(&name, 2, 133, "{}", &[])?;
     // Unknown names of other networks would be passed on.
-    let new: NewNetwork = serde_json::from_value(json!({"name": "app", "internal": true}))?;
+    let new: NetworkRequest = serde_json::from_value(json!({"name": "app", "internal": true}))?;
     bed.call(1, &new.create())?;
     until("the other host to know the network", SOON, || {
-        Ok(bed.call(2, &NetworkDefinition::get("app")).is_ok())
+        Ok(bed.call(2, &NetworkDetails::get("app")).is_ok())
     })?;
     let _first = bed.attached_container(1, "app", "web")?;
     let asking = bed.attached_container(2, "app", "asking")?;

@@ -1,7 +1,7 @@
 //! Time of `networkdb ps` in a small and in a large cluster.
 
-use agent::api::definitions::NewNetwork;
 use anyhow::{Result, ensure};
+use daemon::api::networks::NetworkRequest;
 use lab::e2e::process::{binary, now};
 use lab::overlay::Overlay;
 use serde_json::json;
@@ -26,7 +26,7 @@ fn measure(hosts: usize, each: usize, mode: Mode, report: Report) -> Result<f64>
     // As in real clusters, a network has a few hosts.
     for host in 1..=hosts {
         let network = format!("n{}", (host - 1) / 5);
-        let new: NewNetwork = serde_json::from_value(json!({ "name": network }))?;
+        let new: NetworkRequest = serde_json::from_value(json!({ "name": network }))?;
         bed.call(host, &new.create())?;
         for number in 0..each {
             containers.push(bed.attached_container(

@@ -62,7 +62,7 @@ pub struct ClusterHost {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub down_seconds: Option<u64>,
-    /// Seconds since the host's agent started; absent if the host did not answer, or runs a release before 0.1.5.
+    /// Seconds since the host's agent started; absent if the host did not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub uptime_seconds: Option<u64>,
@@ -120,8 +120,6 @@ pub enum HostState {
     Up,
     /// The host is a live member, but has not answered.
     Silent,
-    /// The host is a live member, but its version is too old to answer.
-    Old,
     /// The host has failed, or its agent is stopped.
     Down,
 }
@@ -268,12 +266,9 @@ pub struct ClusterFinding {
     /// The finding, as worded by the first host that reports it.
     #[serde(flatten)]
     pub finding: Finding,
-    /// The code of the cause, such as `agent-stopped`. Agents before 0.1.3 omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(required = false, nullable = false)]
-    pub code: Option<String>,
+    /// The code of the cause, such as `agent-stopped`.
+    pub code: String,
     /// The steps of the remedy, the most likely fix first. A step that must run on a particular host names that host.
-    /// Agents before 0.1.5 omit the steps.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<RemedyStep>,
     /// The ids of the nodes that report the finding.
@@ -311,19 +306,6 @@ impl ClusterContainer {
     /// Returns the container's identity and allow label in an isolated network; `None` if the identity is unknown.
     pub(crate) fn access(&self) -> Option<Access> {
         Some(Access::new(self.identity.as_ref()?, self.allow.as_deref()))
-    }
-}
-
-impl ClusterFinding {
-    /// Creates a finding that the given nodes report.
-    #[must_use]
-    pub fn new(finding: Finding, nodes: Vec<String>) -> Self {
-        Self {
-            finding,
-            code: None,
-            steps: Vec::new(),
-            nodes,
-        }
     }
 }
 

@@ -1,23 +1,16 @@
-//! Resources of `/v1/definitions`, and the requests for them. [`networks`](super::networks) adds the options of networks.
+//! The parts of which [`networks`](super::networks) and [`services`](super::services) build the resources of `/v1/definitions`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use diagnostic::{Call, Method};
 use libnetwork::drivers::Network;
-use libnetwork::{Name, Subnets, definitions, services};
+use libnetwork::{Name, Subnets, definitions};
 use networkdb::NetworkId;
 use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-/// The networks of the cluster, and those of this host.
-#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
-pub struct NetworkDefinitions {
-    /// The networks of the cluster, sorted by id, followed by the networks of this host.
-    pub networks: Vec<NetworkDefinition>,
-}
 
 /// A network. A network of the cluster exists until it is removed, whatever happens to the host that created it.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
@@ -49,40 +42,6 @@ pub struct NetworkDefinition {
     pub labels: BTreeMap<String, String>,
 }
 
-/// A network to create. A network of this host has no VNI, MTU and labels.
-#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct NewNetwork {
-    /// The name of the network.
-    #[schema(value_type = String, pattern = r"^[A-Za-z0-9][A-Za-z0-9_.\-]{0,127}$(?!\n)")]
-    pub name: Name,
-    /// The driver: `overlay` for all hosts, `bridge` for this host only, or the name of a network plugin for Docker.
-    #[serde(default = "overlay")]
-    #[schema(min_length = 1, max_length = 64)]
-    pub driver: String,
-    /// VXLAN network identifier. The agent chooses it if it is absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u32>, minimum = 4096, maximum = 16777215)]
-    pub vni: Option<Vni>,
-    /// The subnets: one of IPv4, one of IPv6, or both. If absent, the agent chooses an IPv4 subnet.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Vec<String>>, min_items = 1, max_items = 2)]
-    pub subnets: Option<Subnets>,
-    /// MTU of the containers, in bytes. If absent, it is derived from the MTUs of the hosts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 68, maximum = 65535)]
-    pub mtu: Option<u32>,
-    /// If true, containers reach only each other, and nothing outside of the network.
-    #[serde(default)]
-    pub internal: bool,
-    /// If true, containers can reach each other (inter-container communication). Only the driver `bridge` allows false.
-    #[serde(default = "yes")]
-    pub icc: bool,
-    /// Labels to set on the network.
-    #[serde(default)]
-    pub labels: BTreeMap<String, String>,
-}
-
 /// Returns the driver for networks of the cluster.
 #[must_use]
 pub fn overlay() -> String {
@@ -107,13 +66,6 @@ pub struct NetworkSettings {
     pub labels: BTreeMap<String, String>,
 }
 
-/// The services of the cluster.
-#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
-pub struct ServiceDefinitions {
-    /// The services, sorted by network and name.
-    pub services: Vec<ServiceDefinition>,
-}
-
 /// A service of the cluster: a name in a network.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
 pub struct ServiceDefinition {
@@ -134,31 +86,6 @@ pub struct ServiceDefinition {
     pub ports: Vec<PortConfig>,
 }
 
-/// A service to create.
-#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct NewService {
-    /// Id or name of the network.
-    pub network: String,
-    /// The name of the service.
-    #[schema(value_type = String, pattern = r"^[A-Za-z0-9][A-Za-z0-9_.\-]{0,127}$(?!\n)")]
-    pub name: Name,
-    /// Selects what the names of the service resolve to: a virtual IP, or the addresses of the containers.
-    #[serde(default)]
-    pub endpoint_mode: EndpointMode,
-    /// Virtual IP. The agent chooses it if it is absent. Not allowed with the endpoint mode `dnsrr`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
-    pub vip: Option<IpAddr>,
-    /// Additional names of the service.
-    #[serde(default)]
-    #[schema(value_type = Vec<String>)]
-    pub aliases: Vec<Name>,
-    /// Published ports of the service.
-    #[serde(default)]
-    pub ports: Vec<PortConfig>,
-}
-
 /// Selects what the names of a service resolve to, as in Docker.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
@@ -168,17 +95,6 @@ pub enum EndpointMode {
     Vip,
     /// The names resolve to the addresses of the containers (DNS round robin).
     Dnsrr,
-}
-
-/// The changeable settings of a service. A setting that is absent gets its default.
-#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct ServiceSettings {
-    /// Additional names of the service.
-    #[schema(value_type = Vec<String>)]
-    pub aliases: Vec<Name>,
-    /// Published ports of the service.
-    pub ports: Vec<PortConfig>,
 }
 
 /// The result of a dry run.
@@ -203,89 +119,12 @@ impl Preview {
     }
 }
 
-impl NetworkDefinitions {
-    /// Requests all networks.
-    #[must_use]
-    pub fn get() -> Call<Self> {
-        Call::get(&["definitions", "networks"])
-    }
-}
-
-impl NetworkDefinition {
-    /// Requests a network by id or name.
-    #[must_use]
-    pub fn get(network: &str) -> Call<Self> {
-        Call::get(&["definitions", "networks", network])
-    }
-
-    /// Requests to remove a network, given by id or name.
-    #[must_use]
-    pub fn remove(network: &str) -> Call<()> {
-        Call::new(Method::DELETE, &["definitions", "networks", network])
-    }
-}
-
-impl NewNetwork {
-    /// Requests to create this network.
-    #[must_use]
-    pub fn create(&self) -> Call<NetworkDefinition> {
-        Call::new(Method::POST, &["definitions", "networks"]).with_body(self)
-    }
-}
-
 impl NetworkSettings {
     /// Gives a network these settings.
     pub(crate) fn apply(&self, network: &mut definitions::NetworkSpec) {
         network.mtu = self.mtu;
         network.internal = self.internal;
         network.labels.clone_from(&self.labels);
-    }
-
-    /// Requests to replace the settings of a network, given by id or name.
-    #[must_use]
-    pub fn put(&self, network: &str) -> Call<NetworkDefinition> {
-        Call::new(Method::PUT, &["definitions", "networks", network]).with_body(self)
-    }
-}
-
-impl ServiceDefinitions {
-    /// Requests all services.
-    #[must_use]
-    pub fn get() -> Call<Self> {
-        Call::get(&["definitions", "services"])
-    }
-}
-
-impl ServiceDefinition {
-    /// Requests to remove a service from a network, given by id or name.
-    #[must_use]
-    pub fn remove(network: &str, service: &str) -> Call<()> {
-        let path = ["definitions", "services", network, service];
-        Call::new(Method::DELETE, &path)
-    }
-}
-
-impl NewService {
-    /// Requests to create this service.
-    #[must_use]
-    pub fn create(&self) -> Call<ServiceDefinition> {
-        Call::new(Method::POST, &["definitions", "services"]).with_body(self)
-    }
-}
-
-impl From<definitions::NetworkDefinition> for NetworkDefinition {
-    fn from(definition: definitions::NetworkDefinition) -> Self {
-        Self {
-            id: definition.id(),
-            name: definition.name,
-            driver: overlay(),
-            vni: Some(definition.vni),
-            subnets: definition.subnets,
-            mtu: definition.mtu,
-            internal: definition.internal,
-            icc: true,
-            labels: definition.labels,
-        }
     }
 }
 
@@ -304,17 +143,5 @@ impl NetworkDefinition {
             icc: network.icc,
             labels: BTreeMap::new(),
         })
-    }
-}
-
-impl From<services::ServiceDefinition> for ServiceDefinition {
-    fn from(service: services::ServiceDefinition) -> Self {
-        Self {
-            network: service.network,
-            name: service.name,
-            vip: service.vip,
-            aliases: service.aliases,
-            ports: service.ports,
-        }
     }
 }

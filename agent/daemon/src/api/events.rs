@@ -28,7 +28,7 @@ pub struct EventSource {
     pub node: String,
     /// Its name, with the id if several hosts have it.
     pub name: String,
-    /// `up` if it has answered, and `old` if its release keeps no events.
+    /// `up` if it has answered.
     pub state: super::cluster::HostState,
     /// The reason why events of this host are missing, or can get lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]

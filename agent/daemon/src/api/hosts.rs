@@ -35,11 +35,10 @@ pub struct Host {
     pub address: Option<IpAddr>,
     /// True if the agent of the host answers.
     pub up: bool,
-    /// Version of the host's agent. The value is `86a5d80` if the host publishes no record about itself, because that
-    /// release publishes none. The value is `unknown` if the host is down and its record is not stored.
+    /// Version of the host's agent. The value is `unknown` while the host has published no record about itself.
     pub version: String,
-    /// The capabilities of the host's agent. A feature that needs a capability is refused until all hosts have that
-    /// capability.
+    /// The capabilities of the host's agent. Encryption, isolation and key rotation are refused until every host has
+    /// all capabilities. The list is empty while the version is unknown.
     #[schema(value_type = Vec<String>)]
     pub capabilities: BTreeSet<String>,
     /// Largest container MTU that the interfaces of the host allow; absent if the host has not published it.

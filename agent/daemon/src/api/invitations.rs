@@ -57,10 +57,8 @@ pub struct IssuedInvitation {
     pub invitation: Invitation,
     /// Tag of the issuer's node, in hexadecimal.
     pub issuer_tag: String,
-    /// The first 16 bytes of the SHA-256 hash of the issuer's public key, in hexadecimal. Absent if the issuer runs
-    /// release 0.1.4.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub issuer_fingerprint: Option<String>,
+    /// The first 16 bytes of the SHA-256 hash of the issuer's public key, in hexadecimal.
+    pub issuer_fingerprint: String,
     /// Id of the secret, in hexadecimal.
     pub key_id: String,
     /// The addresses and names of the issuer, with ports.

@@ -1,6 +1,4 @@
 //! Networks of `/v1/definitions` with their options, and the requests for them.
-//!
-//! The types of [`definitions`] read and write the same resources without the options.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,7 +15,7 @@ use overlay_sync::{Isolation, Vni};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::definitions::{self, NetworkDefinition, NetworkSettings, NewNetwork};
+use super::definitions::{self, NetworkDefinition, NetworkSettings};
 
 /// The networks of the cluster, and those of this host.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
@@ -271,6 +269,12 @@ impl NetworkDetails {
         Call::get(&["definitions", "networks", network])
     }
 
+    /// Requests to remove a network, given by id or name.
+    #[must_use]
+    pub fn remove(network: &str) -> Call<()> {
+        Call::new(Method::DELETE, &["definitions", "networks", network])
+    }
+
     fn new(definition: NetworkDefinition, options: NetworkOptions) -> Self {
         Self {
             definition,
@@ -349,6 +353,12 @@ impl NetworkDetails {
 }
 
 impl NetworkRequest {
+    /// Returns a request for a network of the cluster with default settings.
+    #[must_use]
+    pub fn new(name: Name, vni: Option<Vni>, subnets: Option<Subnets>) -> Self {
+        NetworkDraft::new(name, vni, subnets).into()
+    }
+
     /// Requests to create this network.
     #[must_use]
     pub fn create(&self) -> Call<NetworkDetails> {
@@ -365,7 +375,12 @@ impl NetworkRequest {
     /// Returns the requested network, without validating it.
     #[doc(hidden)]
     pub fn draft(&self) -> Result<NetworkDraft, CreateError> {
-        let (new, mut options) = self.clone().into_parts();
+        let new = self.clone();
+        let mut options = NetworkOptions::default();
+        options.ranges = new.ip_ranges.iter().map(IpNet::trunc).collect();
+        options.gateways = new.gateways;
+        options.reserved = new.aux_addresses;
+        options.encrypted = new.encrypted;
         options.multicast = self.multicast;
         options.isolated = self.isolated;
         let has_discovery = self.discovery || !self.discovery_prefixes.is_empty();
@@ -380,27 +395,6 @@ impl NetworkRequest {
         draft.spec.swarm = swarm.transpose()?;
         draft.spec.is_from_engine = self.from_engine;
         Ok(draft)
-    }
-
-    /// Splits the request into the basic settings and the options. The options omit multicast, discovery and isolation.
-    #[must_use]
-    pub fn into_parts(self) -> (NewNetwork, NetworkOptions) {
-        let mut options = NetworkOptions::default();
-        options.ranges = self.ip_ranges.iter().map(IpNet::trunc).collect();
-        options.gateways = self.gateways;
-        options.reserved = self.aux_addresses;
-        options.encrypted = self.encrypted;
-        let new = NewNetwork {
-            name: self.name,
-            driver: self.driver,
-            vni: self.vni,
-            subnets: self.subnets,
-            mtu: self.mtu,
-            internal: self.internal,
-            icc: self.icc,
-            labels: self.labels,
-        };
-        (new, options)
     }
 }
 
@@ -417,15 +411,19 @@ impl From<NetworkDefinition> for NetworkDetails {
     }
 }
 
-impl From<libnetwork::NetworkDefinition> for NetworkDetails {
-    fn from(definition: libnetwork::NetworkDefinition) -> Self {
-        NetworkSpec::from(definition).into()
-    }
-}
-
 impl From<NetworkSpec> for NetworkDetails {
     fn from(network: NetworkSpec) -> Self {
-        let definition = libnetwork::NetworkDefinition::from(network.clone()).into();
+        let definition = NetworkDefinition {
+            id: network.id(),
+            name: network.name.clone(),
+            driver: definitions::overlay(),
+            vni: Some(network.vni),
+            subnets: network.subnets,
+            mtu: network.mtu,
+            internal: network.internal,
+            icc: true,
+            labels: network.labels.clone(),
+        };
         Self {
             multicast: network.has_multicast(),
             default_mtu: network.default_mtu(),
@@ -459,19 +457,6 @@ impl From<NetworkDraft> for NetworkRequest {
             discovery: options.discovery.is_some(),
             discovery_prefixes: options.discovery.into_iter().flatten().collect(),
             isolated: options.isolated,
-        }
-    }
-}
-
-impl From<NewNetwork> for NetworkRequest {
-    fn from(new: NewNetwork) -> Self {
-        Self {
-            driver: new.driver,
-            mtu: new.mtu,
-            internal: new.internal,
-            icc: new.icc,
-            labels: new.labels,
-            ..NetworkDraft::new(new.name, new.vni, new.subnets).into()
         }
     }
 }

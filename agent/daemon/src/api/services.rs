@@ -1,6 +1,4 @@
 //! Services of `/v1/definitions` with their checks and containers, and the requests for them.
-//!
-//! The types of [`definitions`](super::definitions) read and write the same resources without checks and containers.
 
 use std::net::IpAddr;
 
@@ -271,11 +269,14 @@ impl ServiceDetails {
     pub fn get(network: &str, service: &str) -> Call<Self> {
         Call::get(&["definitions", "services", network, service])
     }
-}
 
-impl From<libnetwork::ServiceDefinition> for ServiceDetails {
-    fn from(service: libnetwork::ServiceDefinition) -> Self {
-        ServiceSpec::from(service).into()
+    /// Requests to remove a service from a network, given by id or name.
+    #[must_use]
+    pub fn remove(network: &str, service: &str) -> Call<()> {
+        Call::new(
+            Method::DELETE,
+            &["definitions", "services", network, service],
+        )
     }
 }
 
@@ -407,8 +408,7 @@ pub fn join(network: &str, endpoint: &Name, service: Name) -> Call<()> {
     Call::new(Method::PUT, &path).with_body(&Membership { service })
 }
 
-/// Returns the scheduler in the form in which it is stored. Round robin is stored as `None`, because hosts of older
-/// releases use round robin by default.
+/// Returns the scheduler in the form in which it is stored. Round robin is the default, and is stored as `None`.
 fn stored(scheduler: Option<Selection>) -> Option<Selection> {
     scheduler.filter(|it| *it != Selection::RoundRobin)
 }

@@ -207,7 +207,7 @@ pub(super) fn state(container: &Listing) -> &'static str {
     }
 }
 
-/// Returns a field of a record, or `None` if it is empty. Records of release 0.1.3 lack some fields.
+/// Returns a field of a record, or `None` if it is empty.
 fn known(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }

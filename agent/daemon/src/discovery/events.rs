@@ -103,11 +103,8 @@ fn events(before: &Containers, after: &Containers, time: Duration) -> Vec<Event>
         old_name: None,
         time,
     };
-    // Records of release 0.1.3 have no start time, so compare the start times only if both records have one.
-    let is_same_run = |old: &Listing, new: &Listing| {
-        old.addresses == new.addresses
-            && (old.started == new.started || old.started.is_empty() || new.started.is_empty())
-    };
+    let is_same_run =
+        |old: &Listing, new: &Listing| old.addresses == new.addresses && old.started == new.started;
     let ended = before
         .values()
         .filter(|old| after.get(&old.id).is_none_or(|new| !is_same_run(old, new)));

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use libnetwork::cluster::{self, CLUSTER, Definitions};
-use libnetwork::hosts::numbered;
 use libnetwork::inventory::Inventory;
 use libnetwork::life::Life;
 use libnetwork::membership::HostMap;
@@ -141,7 +140,7 @@ fn read_hosts(db: &NetworkDb, map: &HostMap, directory: &Directory, view: &mut V
             is_forwarding: map.get(&host.id).is_some_and(|it| it.is_forwarding),
             containers: container_names(&Inventory::of(db, &host.id).unwrap_or_default()),
         });
-        let release = host.name.as_ref().map(|_| numbered(&host.version));
+        let release = host.name.as_ref().map(|_| host.version.clone());
         let seen = HostView {
             host: Host {
                 node: host.id.to_string(),
@@ -180,8 +179,9 @@ pub(super) fn findings(all: Vec<Located>) -> BTreeMap<String, FindingView> {
     let views = wanted.map(|it| {
         let key = fingerprint(&format!("{} {}", it.finding.kind, it.subject));
         let view = FindingView {
-            subject: (it.place.host).map(|_| format!("{:?} {:?}", it.code, it.place)),
-            code: it.code,
+            // Events store the subject, and hosts compare it, so its text must not change.
+            subject: (it.place.host).map(|_| format!("Some({:?}) {:?}", it.code, it.place)),
+            code: Some(it.code),
             text: it.finding.text,
         };
         (format!("finding/{key}"), view)

@@ -2,7 +2,7 @@
 //!
 //! `docs/reference/findings.md` is generated from both lists.
 
-use libnetwork::fault::codes::{RESTART_AGENT, RETRIED, UPGRADE};
+use libnetwork::fault::codes::{RESTART_AGENT, RETRIED};
 use libnetwork::fault::remedy::{ANY, Advice, HERE, THEN, run, tell};
 
 /// A remedy step whose action and command the judge passes as arguments.
@@ -117,9 +117,6 @@ libnetwork::codes! {
         RESTART_AGENT.on("{host}");
     report_unanswered(host: Id, reason: Phrase) in "silent":
         "{host} does not answer, so its containers and findings are not known: {reason}", run("networkdb status").on("{host}");
-    report_of_old_host(host: Id, reason: Phrase) in "silent":
-        "{host} runs an old version or has just joined, so its containers and findings are not known: {reason}",
-        tell("if this lasts, upgrade networkdb on {host}");
     report_of_down_host(host: Id, reason: Phrase, since: Words) in "down":
         "{host} is down, so its containers and findings are not known: {reason}{since}",
         START,
@@ -208,7 +205,7 @@ libnetwork::codes! {
         "the others see this host at {seen}, and do not reach it at its advertised address {address}",
         run("networkdb up --advertise-addr {seen}");
     behind_nat(seen: Ip, address: Ip, ports: Phrase) in "alone" after 4:
-        "this host is behind a NAT: the others see it at {seen}, and do not reach it at {address}. Without forwarded ports, it can join only if it has no fixed address and all hosts run this release",
+        "this host is behind a NAT: the others see it at {seen}, and do not reach it at {address}. Without forwarded ports, it can join only if it has no fixed address",
         tell("forward {ports} of {seen} to this host, unless the NAT is 1:1").run("networkdb up --advertise-addr {seen}");
     nat_closed(address: Ip, ports: Phrase) in "alone" after 4:
         "this host is behind a NAT that forwards no ports: the others do not reach it at {address}",
@@ -283,14 +280,9 @@ libnetwork::codes! {
     service_names_equal(one: Text, other: Word, network: Word) in "definition" after 5:
         "the services {one} and {other} of network {network} have the same name in DNS, which ignores case",
         tell("move the containers of one to the other").on(ANY).run("networkdb service rm --network {network} {other}");
-    options_on_old_hosts(network: Text, hosts: Phrase) in "definition" after 5 unless starved:
-        "network {network} has an address range, a gateway or auxiliary addresses, which the old agents on {hosts} ignore", UPGRADE;
-    swarm_on_old_hosts(network: Text, hosts: Phrase) in "definition" after 5 unless starved:
-        "tasks of swarm cannot use network {network} on hosts with an older version: {hosts}", UPGRADE;
-    encryption_on_old_hosts(hosts: Phrase) in "definition" after 5 unless starved:
-        "hosts with an older version do not see the encrypted networks, and no encrypted network can be created: {hosts}", UPGRADE;
-    isolation_on_old_hosts(hosts: Phrase) in "definition" after 5 unless starved:
-        "hosts with an older version do not see the isolated networks, and start no containers in them: {hosts}", UPGRADE;
+    hosts_outdated(hosts: Phrase) in "definition" after 5:
+        "these hosts run a version that is too old for this cluster, so they can ignore settings of networks and services: {hosts}",
+        tell("upgrade networkdb on those hosts");
     isolation_ignored(network: Word) in "definition" after 1:
         "network {network} is not isolated, because an older version has ignored that option",
         run("networkdb network update {network} --isolated=watch").when("to start isolating it").on(ANY);
@@ -303,8 +295,6 @@ libnetwork::codes! {
         run("networkdb network rm {network}").when(THEN).on(ANY);
     rotation_unfinished() in "definition" after 15:
         "a rotation of the gossip key is not finished, so earlier tokens are still valid", run("networkdb key rotate").on(ANY);
-    addresses_on_old_hosts(network: Text, hosts: Phrase, count: Number) in "address" after 5 unless starved:
-        "network {network}: the old agents on {hosts} can assign {count} of its addresses a second time among themselves", UPGRADE;
     addresses_held(network: Text, count: Number, hosts: Number) in "address" after 10:
         "network {network}: {hosts} hosts that are down hold {count} addresses, which is half of them or more",
         tell("start them"),
@@ -315,7 +305,7 @@ libnetwork::codes! {
         run("{request}").when("if a program has reserved the address through the API");
     address_reserved(endpoint: Id, network: Text, claim: Phrase) in "address" after 10:
         "endpoint {endpoint} in network {network} has {claim}",
-        tell("upgrade networkdb on its host if that is old, and create its container again");
+        tell("create its container again");
     address_shared(network: Id, winner: Phrase, losers: Phrase, request: Command) in "address" after 5:
         "network {network}: several endpoints have the same address: {winner} gets its packets, {losers} does not",
         tell("remove one of the containers, or create it again with another address"),

@@ -7,7 +7,6 @@ use libnetwork::fault::{Code, Coded};
 use serde::{Deserialize, Serialize};
 
 use super::codes::{ALL, Name};
-use super::compat;
 use crate::api::{Finding, Kind, Note, RemedyStep};
 use crate::process::sudo::command_with_sudo;
 
@@ -30,11 +29,9 @@ pub struct Place {
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Located {
     pub finding: Finding,
-    /// The code of the cause. Agents before 0.1.3 send none.
-    #[serde(default)]
-    pub(crate) code: Option<String>,
-    /// The steps of the remedy. Agents before 0.1.5 send none.
-    #[serde(default)]
+    /// The code of the cause.
+    pub(crate) code: String,
+    /// The steps of the remedy.
     pub(crate) steps: Vec<RemedyStep>,
     pub(crate) place: Place,
     /// The code with its arguments. Only the findings of this host have it.
@@ -89,7 +86,7 @@ impl Located {
         };
         Self {
             finding,
-            code: Some(cause.code.name()),
+            code: cause.code.name(),
             steps: steps(cause, named),
             place: Place::default(),
             cause: Some(cause.clone()),
@@ -99,17 +96,6 @@ impl Located {
 
     /// Returns true if the finding has the code `name`.
     pub(crate) fn is(&self, name: Name) -> bool {
-        match &self.code {
-            Some(code) => *code == ALL[name as usize].name(),
-            None => compat::name_of(&self.finding).is_some_and(|it| it as usize == name as usize),
-        }
-    }
-
-    /// Returns the VXLAN port of the cluster, if the finding is about a host that has another one.
-    pub(crate) fn usual_port(&self) -> Option<u16> {
-        match self.code {
-            Some(_) => self.place.usual_port,
-            None => compat::usual_port(&self.finding),
-        }
+        self.code == ALL[name as usize].name()
     }
 }

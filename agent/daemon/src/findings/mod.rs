@@ -5,7 +5,6 @@
 //! commands only show the findings of that task.
 
 pub mod codes;
-mod compat;
 mod facts;
 mod judge;
 mod located;
@@ -103,16 +102,18 @@ impl Watcher {
             .into_iter()
             .for_each(log);
         let up = facts.members.iter().filter(|member| !is_silent(member));
-        let mut status = CodedStatus::new(facts.me.name().clone(), up.count(), []);
         let findings = self.tracker.findings().into_iter().map(|it| CodedFinding {
             finding: it.finding,
             code: it.code,
             steps: it.steps,
         });
-        status.findings.extend(findings);
         let notes = notes.iter().map(|it| located::named_note(it, &named));
-        status.notes.extend(notes);
-        Ok(status)
+        Ok(CodedStatus {
+            node: facts.me.name().clone(),
+            members: up.count(),
+            findings: findings.collect(),
+            notes: notes.collect(),
+        })
     }
 
     async fn run(
@@ -218,7 +219,7 @@ impl Monitor {
             kinds.iter().map(|(kind, count)| (kind.as_str(), *count)),
         );
         let mut codes: BTreeMap<&str, f64> = BTreeMap::new();
-        for code in findings.iter().filter_map(|it| it.code.as_deref()) {
+        for code in findings.iter().map(|it| it.code.as_str()) {
             *codes.entry(code).or_default() += 1.0;
         }
         let help = "Findings of `networkdb status`, by code. Codes without findings are absent.";

@@ -6,10 +6,9 @@ mod wording;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use libnetwork::cluster::leases::{Addresses, Disconnected};
+use libnetwork::cluster::leases::Disconnected;
 use libnetwork::cluster::rotation::Keys;
-use libnetwork::cluster::{Definitions, NetworkSettings, NewNetwork};
-use libnetwork::definitions::NetworkOptions;
+use libnetwork::cluster::{CLUSTER, Definitions};
 use libnetwork::definitions::NetworkSpec;
 use libnetwork::definitions::NetworkSpecs;
 use libnetwork::membership::address::AddressState;
@@ -18,7 +17,7 @@ use networkdb::internal::NetworkDb;
 use networkdb::internal::node::{MemberState, MemberStatus, NodeStatus, RefusedNode};
 use networkdb::internal::{Epoch, NodeTag};
 use networkdb::test::Cluster;
-use networkdb::{Key, NetworkId, NodeId};
+use networkdb::{Key, NetworkId, NodeId, Raw, Table, TableName, TableOptions};
 use overlay_sync::reconcile::report::NetworkReport;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -504,28 +503,17 @@ fn member_without_answers_is_found() {
 }
 
 #[test]
-fn starved_host_calls_no_other_one_old_or_blocked() {
+fn starved_host_calls_no_other_one_blocked() {
     let found = |starved| {
         let mut facts = facts();
         facts.starved = starved;
         facts
             .tcp
             .insert(facts.members[1].addr.unwrap(), TcpAnswer::Silent);
-        facts.tables.causes.push(tracker::Cause::new(
-            "",
-            codes::encryption_on_old_hosts("n3"),
-        ));
         facts.node.store_error = Some("full".to_owned());
         Vec::from_iter(judge(&facts).causes.iter().map(|it| it.coded.code.function))
     };
-    assert_eq!(
-        found(None),
-        [
-            "encryption_on_old_hosts",
-            "member_unreachable",
-            "state_not_stored"
-        ]
-    );
+    assert_eq!(found(None), ["member_unreachable", "state_not_stored"]);
     assert_eq!(found(Some(3)), ["state_not_stored", "node_late"]);
 }
 
@@ -675,47 +663,40 @@ async fn host_that_is_down_is_found_until_it_returns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_an_old_host_ignores_is_found_until_it_is_upgraded() {
+async fn only_a_host_whose_record_lacks_a_capability_is_told_to_upgrade() {
     let mut rig = Rig::new(2);
     let db = rig.cluster.start("new").await.into_node();
     rig.watch("new", db.clone()).await;
-    let definitions = Definitions::open(&db).await.unwrap();
-    tokio::spawn(definitions.clone().maintain());
-    let addresses = Addresses::start(&db).await.unwrap();
-    let network = |name: &str, subnet: &str| NewNetwork {
-        name: name.to_owned().try_into().unwrap(),
-        vni: None,
-        subnets: Some(vec![subnet.to_owned()].try_into().unwrap()),
-        settings: NetworkSettings::default(),
-    };
-    let mail = network("mail", "10.1.0.0/24");
-    let mail = definitions.create_network(&mail).await.unwrap().definition;
-    let (id, key, ip) = (
-        mail.id(),
-        Key::new("dns").unwrap(),
-        "10.1.0.254".parse().ok(),
-    );
-    addresses.assign(&id, mail.subnets, &key, ip).await.unwrap();
-    assert_eq!(rig.findings(8).await, []);
+    tokio::spawn(Definitions::open(&db).await.unwrap().maintain());
 
     // Without `maintain` it publishes no record.
-    let db = rig.cluster.start("old").await.into_node();
-    let old = Definitions::open(&db).await.unwrap();
-    old.networks().await.unwrap();
-    let (ranged, mut options) = (network("ranged", "10.2.0.0/24"), NetworkOptions::default());
-    options.ranges.push("10.2.0.0/25".parse().unwrap());
-    let created = definitions.create_network_with(&ranged, &options).await;
-    created.unwrap();
-    // A slow host of this release looks the same.
-    assert_eq!(rig.findings(12).await, []);
-    rig.findings(11).await;
+    let db = rig.cluster.start("other").await.into_node();
+    let other = Definitions::open(&db).await.unwrap();
+    other.network_store.all().await.unwrap();
+    assert_eq!(rig.findings(90).await, []);
+
+    let epoch = db.status().await.unwrap().epoch;
+    let record =
+        json!({"name": "other", "version": "1", "capabilities": ["addresses"], "epoch": epoch});
+    let name = TableName::with_options("hosts", TableOptions::default().stored()).unwrap();
+    let records: Table<Raw> = db.typed_table(&CLUSTER.parse().unwrap(), &name);
+    let key = db.id().tag().to_string();
+    records
+        .put(&key, &record.to_string().into_bytes())
+        .await
+        .unwrap();
+    rig.findings(20).await;
     let found = Vec::from_iter(rig.findings(1).await.iter().map(|it| it.1.to_string()));
-    let expected = [
-        "definition: network ranged has an address range, a gateway or auxiliary addresses, which the old agents on old at ",
-        "address: network mail: the old agents on old at ",
-    ];
-    check(&found, &expected);
-    tokio::spawn(old.maintain());
-    rig.findings(8).await;
+    check(
+        &found,
+        &["definition: these hosts run a version that is too old"],
+    );
+    assert!(
+        found[0].contains(": other at ") && found[0].contains("upgrade networkdb"),
+        "{found:?}"
+    );
+
+    tokio::spawn(other.maintain());
+    rig.findings(20).await;
     assert_eq!(rig.findings(1).await, []);
 }

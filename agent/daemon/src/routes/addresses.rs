@@ -54,7 +54,7 @@ async fn list(State(parts): State<Parts>) -> Result<Json<Addresses>, Problem> {
     params(EndpointPath), request_body = AddressRequest, responses(
     (status = 200, description = "The addresses of the endpoint.", body = Assigned),
     (status = 404, description = "The network is not defined, or this node is not attached to it.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Another endpoint has the address, no address is free, hosts need an upgrade for it, another network has the VNI, or this node has no state directory.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another endpoint has the address, no address is free, another network has the VNI, or this node has no state directory.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "No endpoint of the network can have the address.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -131,7 +131,6 @@ pub(crate) fn assign_problem(error: AssignError) -> Problem {
         | AssignError::Taken(_)
         | AssignError::Held { .. }
         | AssignError::Exhausted => Problem::address_taken(error),
-        AssignError::Upgrade(error) => Problem::upgrade_needed(error),
         AssignError::Write(error) => error.into(),
         AssignError::Request(ConsentError::NotReady) => Problem::starting(error),
         AssignError::Request(_) | _ => Problem::no_consent(error),

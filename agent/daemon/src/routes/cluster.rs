@@ -71,7 +71,7 @@ async fn cluster(
 
 /// Asks all hosts for the events that they have seen.
 ///
-/// A host that does not answer within 3 s, or whose release keeps no events, has a state other than `up`.
+/// A host that does not answer within 3 s has a state other than `up`.
 #[utoipa::path(get, path = "/v1/events", tag = "node", operation_id = "getEvents", params(EventsQuery), responses(
     (status = 200, description = "The events.", body = Events),
     (status = 400, description = "The query is invalid.", body = Problem, content_type = "application/problem+json"),

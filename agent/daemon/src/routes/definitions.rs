@@ -8,6 +8,7 @@ use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
 use libnetwork::cluster::{ChangeError, CreateError, Created, Definitions, EncryptionError, Run};
 use libnetwork::definitions::{NetworkDraft, NetworkSpec};
+use libnetwork::hosts::UnfitHosts;
 use libnetwork::services::ServiceConflict;
 use libnetwork::underlay::HIDES_ROUTES;
 use networkdb::WriteError;
@@ -85,7 +86,7 @@ async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, 
     request_body = NetworkRequest, responses(
     (status = 200, description = "The network exists.", body = NetworkDetails),
     (status = 201, description = "The network was created.", body = NetworkDetails),
-    (status = 409, description = "Another network has the name, the VNI or some of the addresses; older hosts would ignore the address options, `swarm`, `encrypted`, `multicast`, `discovery` or `isolated`; or this host does not know whether the cluster encrypts.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another network has the name, the VNI or some of the addresses; a host needs an upgrade before a network can be `encrypted` or `isolated`; or this host does not know whether the cluster encrypts.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -199,14 +200,13 @@ fn check_for_cluster(
 /// Creates a network of this host.
 async fn create_on_host(
     parts: &Parts,
-    request: NetworkRequest,
+    new: NetworkRequest,
 ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
-    let given = request.draft().map_err(create_problem)?.spec.given();
+    let given = new.draft().map_err(create_problem)?.spec.given();
     if let Some(setting) = given.iter().find(|it| !it.is_basic) {
         let key = setting.key;
         return Err(Problem::shape(format!("{key}: needs the driver overlay")));
     }
-    let (new, _) = request.into_parts();
     // The operator may create the gateway network to choose its subnet, but containers need it for external access.
     if new.name.as_str() == "networkdb-gateway" && (new.internal || new.driver != "bridge") {
         return Err(Problem::shape(
@@ -335,7 +335,7 @@ pub(super) fn create_problem(error: CreateError) -> Problem {
         CreateError::Change(error) => change_problem(*error),
         CreateError::Encryption(error) => encryption_problem(error),
         CreateError::VipInUse(error) => Problem::address_taken(error),
-        CreateError::Upgrade(error) => Problem::upgrade_needed(error),
+        CreateError::Hosts(error) => hosts_problem(error),
         CreateError::Closed(error) => error.into(),
         CreateError::Network(_)
         | CreateError::Service(_)
@@ -348,9 +348,17 @@ pub(super) fn create_problem(error: CreateError) -> Problem {
     }
 }
 
+/// Asks for an upgrade only if a host is known to need one.
+fn hosts_problem(error: UnfitHosts) -> Problem {
+    match error.outdated.is_empty() {
+        true => Problem::no_consent(error),
+        false => Problem::upgrade_needed(error),
+    }
+}
+
 pub(super) fn encryption_problem(error: EncryptionError) -> Problem {
     match error {
-        EncryptionError::Upgrade(error) => Problem::upgrade_needed(error),
+        EncryptionError::Hosts(error) => hosts_problem(error),
         EncryptionError::Change(error) => change_problem(*error),
         EncryptionError::Unknown => Problem::no_consent(error),
         EncryptionError::NoGossipKey | EncryptionError::Mtu { .. } | _ => {
@@ -367,7 +375,6 @@ pub(super) fn change_problem(error: ChangeError) -> Problem {
         ChangeError::Service(error @ ServiceConflict::Ports(_)) => Problem::shape(error),
         ChangeError::Service(error) => Problem::defined(error),
         ChangeError::Plain(_) => Problem::shape(error),
-        ChangeError::Upgrade(error) => Problem::upgrade_needed(error),
         ChangeError::Refused(error) => create_problem(*error),
         ChangeError::Write(error) => error.into(),
         ChangeError::Attach(error) => error.into(),

@@ -17,8 +17,9 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::datapath;
-use crate::api::definitions::{NetworkDefinition, NewNetwork};
+use crate::api::definitions::NetworkDefinition;
 use crate::api::endpoints::{AttachedEndpoint, AttachedEndpoints, NewAttachedEndpoint};
+use crate::api::networks::NetworkRequest;
 use crate::api::services::Membership;
 use crate::names::shown;
 use crate::parts::Parts;
@@ -42,7 +43,7 @@ impl Parts {
     /// Creates a network of this host.
     pub(crate) async fn create_network(
         &self,
-        new: NewNetwork,
+        new: NetworkRequest,
     ) -> Result<(StatusCode, Json<NetworkDefinition>), Problem> {
         if new.vni.is_some() || new.mtu.is_some() || !new.labels.is_empty() {
             return Err(Problem::shape(

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use axum::extract::State;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::cluster::invitations::{End, Issued, Record, show};
-use libnetwork::hosts::Capability;
 use libnetwork::membership::HostEntry;
 use networkdb::NodeId;
 use networkdb::internal::tasks;
@@ -95,7 +94,7 @@ async fn create(
                 return Ok(Json(IssuedInvitation {
                     invitation: describe(node, &issued.record),
                     issuer_tag: node.tag().to_string(),
-                    issuer_fingerprint: issued.fingerprint.map(|it| hex::encode(it.0)),
+                    issuer_fingerprint: hex::encode(issued.fingerprint.0),
                     key_id: format!("{:08x}", issued.record.key),
                     addresses: issued.addresses,
                     behind_nat: behind_nat && node == own,
@@ -172,20 +171,12 @@ async fn change<T: DeserializeOwned + Send + 'static>(
         .map_err(Problem::closed)
 }
 
-/// Returns the hosts that support invitations or whose version is unknown. Hosts with this host's version come first.
-/// Also updates the directory of host names.
+/// Returns all hosts, each of which can issue invitations. Also updates the directory of host names.
 async fn issuers(rpc: &Rpc) -> Result<Vec<NodeId>, Problem> {
     let definitions = &rpc.parts.definitions;
     let hosts = definitions.hosts().await?;
-    let able = hosts.iter().filter(|it| {
-        it.capabilities.is_empty() || it.capabilities.contains(Capability::Invitations.name())
-    });
-    let own = hosts.iter().find(|it| it.id == *rpc.parts.db.id());
-    let mut able = Vec::from_iter(able);
-    able.sort_by_key(|it| own.is_some_and(|own| own.version != it.version));
-    let able = able.into_iter().map(|it| it.id.clone()).collect();
     directory::update(&hosts, &definitions.network_store.known());
-    Ok(able)
+    Ok(hosts.iter().map(|it| it.id.clone()).collect())
 }
 
 fn describe(issuer: &NodeId, record: &Record) -> Invitation {

@@ -8,8 +8,6 @@ use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
 use overlay_sync::reconcile::services::ServicesReport;
 use overlay_sync::{DataPath, Isolation};
 
-use crate::compat;
-
 /// Collects the metric families; empty if the data path has stopped.
 pub(super) async fn families(path: DataPath) -> Families {
     let mut families = Families::default();
@@ -20,7 +18,6 @@ pub(super) async fn families(path: DataPath) -> Families {
     rows(&mut families, &reports);
     drift(&mut families, &reports);
     syncs(&mut families, &reports);
-    compat::freezes(&mut families, &reports);
     tunnels(&mut families, &reports);
     balancing(&mut families, path.balancing());
     if let Ok(reports) = path.services().await {
@@ -243,7 +240,7 @@ fn states(families: &mut Families, reports: &[NetworkReport]) {
         "datapath_networks",
         "Networks that this node is attached to, by the state of their data path.",
         "state",
-        counts.into_iter().chain([compat::FROZEN]),
+        counts,
     );
 }
 

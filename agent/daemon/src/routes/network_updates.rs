@@ -60,7 +60,7 @@ async fn change_network(
     params(NetworkPath, DryRunQuery), request_body = NetworkChange, responses(
     (status = 200, description = "The changed network.", body = NetworkDetails),
     (status = 400, description = "The query is invalid, or the body is not valid JSON.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Older hosts would ignore a setting, gossip has no key, or a host cannot encrypt or isolate its containers.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "A host needs an upgrade, gossip has no key, or a host cannot encrypt or isolate its containers.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),

@@ -60,7 +60,7 @@ async fn preview_network(
     Ok(Json(Preview { warnings }))
 }
 
-/// Returns the warnings that a service with these ports and this scheduler would get. Changes nothing.
+/// Returns the warnings that a service with these ports would get. Changes nothing.
 #[utoipa::path(post, path = "/v1/definitions/preview-service", tag = "definitions", operation_id = "previewServiceDefinition",
     request_body = ServiceRequest, responses(
     (status = 200, description = "The warnings.", body = Preview),

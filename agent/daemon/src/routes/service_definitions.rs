@@ -11,8 +11,6 @@ use diagnostic::Families;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
 use futures_util::future::join_all;
 use libnetwork::cluster::{Definitions, ServiceRecord, VipRequest};
-use libnetwork::hosts::{Capability, Host};
-use libnetwork::services::Selection;
 use libnetwork::services::ServiceSpec;
 use overlay_sync::record::Protocol;
 use serde::Deserialize;
@@ -79,7 +77,7 @@ async fn list_services(State(rpc): State<Rpc>) -> Result<Json<ServiceList>, Prob
     (status = 200, description = "The service exists.", body = ServiceDetails),
     (status = 201, description = "The service was created.", body = ServiceDetails),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Another service has the name, the VIP or a port, an endpoint has the VIP, or hosts need an upgrade for a setting.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another service has the name, the VIP or a port, or an endpoint has the VIP.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid, or the address cannot be a VIP of the network.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -142,7 +140,7 @@ async fn get_service(
     (status = 200, description = "The changed service.", body = ServiceDetails),
     (status = 400, description = "The query is invalid, or the body is not valid JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Another service has one of the ports, or hosts need an upgrade for a setting.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another service has one of the ports.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -261,38 +259,13 @@ async fn with_warnings(rpc: &Rpc, service: ServiceSpec) -> Result<Json<ServiceDe
     }))
 }
 
-/// Returns warnings about hosts on which a service does not fully work. A host with an old version ignores the
-/// service's ports or scheduler, and another program on a host may be using one of the ports.
+/// Returns warnings about hosts on which another program may be using one of the ports of a service.
 pub(super) async fn warnings_of(rpc: &Rpc, service: &ServiceSpec) -> Result<Vec<String>, Problem> {
     let ports = &service.ports;
-    let selection = service.scheduler;
-    let mut warnings = Vec::new();
     let hosts = rpc.parts.definitions.hosts().await?;
-    if let (false, Err(old)) = (ports.is_empty(), hosts.require(Capability::Services)) {
-        warnings.push(format!(
-            "its ports are closed on hosts with an older version: {}",
-            old.host_list()
-        ));
-    }
-    let needed = match selection == Some(Selection::Near) {
-        true => Capability::Near,
-        false => Capability::ServiceOptions,
-    };
-    if let (Some(_), Err(old)) = (selection, hosts.require(needed)) {
-        warnings.push(format!(
-            "its scheduler has no effect on hosts with an older version: {}",
-            old.host_list()
-        ));
-    }
-    let is_able = |host: &&Host| {
-        host.is_up
-            && host
-                .capabilities
-                .contains(Capability::ServiceOptions.name())
-    };
     let asked = hosts
         .iter()
-        .filter(|it| !ports.is_empty() && is_able(it))
+        .filter(|it| !ports.is_empty() && it.is_up)
         .map(async |host| {
             let request = Request::PortUsers(ports.plain.clone(), ports.rules.clone());
             let asked = rpc.ask_briefly::<Vec<(Protocol, SocketAddr)>>(host, request);
@@ -309,8 +282,7 @@ pub(super) async fn warnings_of(rpc: &Rpc, service: &ServiceSpec) -> Result<Vec<
                 )),
             }
         });
-    warnings.extend(join_all(asked).await.into_iter().flatten());
-    Ok(warnings)
+    Ok(join_all(asked).await.into_iter().flatten().collect())
 }
 
 /// Returns the metrics that count the containers of each service, for the networks that this host is in.

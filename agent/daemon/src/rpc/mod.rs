@@ -1,4 +1,4 @@
-//! Requests between agents: JSON over channels of the database. Released agents must understand every request and answer.
+//! Requests between agents: JSON over channels of the database. Agents of the last release must understand every request and answer.
 //!
 //! `report` describes this host. `probe` makes the observations of a check, using real `packets`. `published` makes the
 //! observations for a published port of this host.
@@ -58,7 +58,7 @@ const FAR: Duration = Duration::from_millis(100);
 const SERVED_MAX: usize = 64;
 
 /// The answer of every release to a request of a later one.
-pub(crate) const UNKNOWN_REQUEST: &str = "its version does not know the request";
+const UNKNOWN_REQUEST: &str = "its version does not know the request";
 
 /// A request from one agent to another. The request and its result are both JSON.
 #[derive(Debug, Deserialize, Serialize)]

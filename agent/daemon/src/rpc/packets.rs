@@ -48,9 +48,7 @@ pub(crate) struct Received {
     pub(crate) largest: u32,
     /// Why this end could not send.
     pub(crate) send_error: Option<String>,
-    /// True if the host of this end has also lost its own probes to the other host. Agents before 0.1.6 do not report
-    /// it.
-    #[serde(default)]
+    /// True if the host of this end has also lost its own probes to the other host.
     pub(crate) loses_probes: bool,
 }
 

@@ -117,7 +117,6 @@ pub(crate) struct Side {
     pub(crate) wireguard_port: Option<u16>,
     /// The relay for each host that this host reaches only through a WireGuard relay. Keys and values are tunnel
     /// addresses.
-    #[serde(default)]
     pub(crate) relays: BTreeMap<IpAddr, IpAddr>,
     pub(crate) listeners: Vec<(Protocol, SocketAddr)>,
     /// Port of the sockets for the exchange; `None` if the container lacks its address.

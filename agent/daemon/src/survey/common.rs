@@ -143,9 +143,12 @@ fn merged(mut group: Vec<Reported<'_>>, cluster: &Cluster) -> ClusterFinding {
         value: value.as_deref().map(line),
         remedy: line(remedy),
     };
-    let mut merged = ClusterFinding::new(finding, nodes);
-    merged.code.clone_from(&group[0].found.code);
-    merged.steps.clone_from(&group[0].found.steps);
+    let mut merged = ClusterFinding {
+        finding,
+        code: group[0].found.code.clone(),
+        steps: group[0].found.steps.clone(),
+        nodes,
+    };
     // Decide which reporting hosts the steps name. A finding that is about no particular host describes a fault on each
     // host that reports it, so name them all. A finding about one particular host describes a single fault, so one
     // reporting host suffices.
@@ -211,7 +214,7 @@ pub(super) mod tests {
         Located {
             finding,
             place,
-            code: None,
+            code: String::new(),
             steps: Vec::from_iter((network == "ruled").then_some(step)),
             cause: None,
             subject: String::new(),

@@ -19,7 +19,7 @@ use crate::api::events::{Event, EventSource, Events};
 use crate::directory;
 use crate::events::{Excerpt, SPREAD_MAX_MS, merge, millis};
 use crate::names::line;
-use crate::rpc::{FULL_MAX, Request, UNKNOWN_REQUEST, no_answer, peer, request};
+use crate::rpc::{FULL_MAX, Request, no_answer, peer, request};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -117,9 +117,6 @@ impl Survey {
 fn source(host: &Host, name: &str, answer: &Result<Excerpt, String>) -> EventSource {
     let (state, reason) = match answer {
         Ok(excerpt) => (HostState::Up, excerpt.problem.as_deref()),
-        Err(it) if it.contains(UNKNOWN_REQUEST) => {
-            (HostState::Old, Some("its release keeps no events"))
-        }
         Err(it) if host.is_up => (HostState::Silent, Some(it.as_str())),
         Err(it) => (HostState::Down, Some(it.as_str())),
     };

@@ -61,10 +61,9 @@ impl From<&Host> for Asked {
                 host.underlay.as_ref().and_then(|it| it.address),
             ],
             version: host.version.clone(),
-            state: match (host.is_up, &host.name) {
-                (false, _) => HostState::Down,
-                (true, None) => HostState::Old,
-                (true, Some(_)) => HostState::Silent,
+            state: match host.is_up {
+                true => HostState::Silent,
+                false => HostState::Down,
             },
         }
     }
@@ -190,10 +189,7 @@ fn host(
                 host.last_containers = Some(last_containers(last, &asked.node));
                 host.last_containers_omitted = Some(last.omitted).filter(|it| *it > 0);
             }
-            host.reason = Some(match asked.state {
-                HostState::Old => "it has not reported its version".to_owned(),
-                HostState::Up | HostState::Silent | HostState::Down => line(reason),
-            });
+            host.reason = Some(line(reason));
         }
     }
     host
@@ -310,7 +306,6 @@ fn unanswered(
         let name = &host.name;
         let reason = host.reason.as_ref()?;
         let cause = match host.state {
-            HostState::Old => codes::report_of_old_host(name, reason),
             HostState::Down => {
                 codes::report_of_down_host(name, reason, down_for(host.down_seconds))
             }
@@ -372,7 +367,7 @@ mod tests {
             ..Report::default()
         };
         let answers = vec![
-            answer(10, HostState::Old, None),
+            answer(10, HostState::Silent, None),
             answer(3, HostState::Down, None),
             answer(2, HostState::Silent, None),
             answer(1, HostState::Silent, Some(report)),
@@ -394,7 +389,7 @@ mod tests {
                 "host1 up Some(1)",
                 "host2 silent None",
                 "host3 down None",
-                "host10 old None"
+                "host10 silent None"
             ]
         );
         assert!(cluster.containers.iter().all(|it| it.node == "host1"));
@@ -407,9 +402,7 @@ mod tests {
         assert_eq!(
             texts,
             [
-                &format!(
-                    r#""host10" runs an old version or has just joined, {unknown}: it has not reported its version"#
-                ),
+                &format!(r#""host10" does not answer, {unknown}: timeout\u{{a}}"#),
                 &format!(r#""host2" does not answer, {unknown}: timeout\u{{a}}"#),
                 "host3 is down",
             ]

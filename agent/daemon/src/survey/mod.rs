@@ -32,7 +32,7 @@ use crate::rpc::{FULL_MAX, Report, Rpc, no_answer, peer};
 /// Timeout for the answer of a host.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// Timeout for a host that seems to be down or old. Such a host still answers if only UDP is blocked, or if it has just
+/// Timeout for a host that seems to be down. Such a host still answers if only UDP is blocked, or if it has just
 /// started.
 const UNLIKELY_MAX: Duration = Duration::from_millis(500);
 
@@ -102,7 +102,6 @@ impl Survey {
                 last: answered
                     .as_ref()
                     .err()
-                    .filter(|_| lists_containers(&host.version))
                     .and_then(|_| Inventory::of(db, &host.id)),
                 report: answered.map(|it| it.0),
             }
@@ -128,7 +127,7 @@ impl Survey {
         Depth { is_full, wait }: Depth,
     ) -> Result<(Arc<Report>, Option<Duration>), String> {
         let db = &self.rpc.parts.db;
-        let limit = match (host.is_up && host.name.is_some(), is_full) {
+        let limit = match (host.is_up, is_full) {
             (true, true) => FULL_MAX,
             (true, false) => ANSWER_MAX,
             (false, _) => UNLIKELY_MAX,
@@ -154,25 +153,9 @@ fn with_round_trips(limit: Duration, round_trip: Option<Duration>) -> Duration {
     (limit + Duration::from_secs(more.as_secs())).min(FULL_MAX)
 }
 
-/// Returns false for a release that publishes no container list. The version must be checked because, after a
-/// downgrade, the tables still hold the stale list of the newer release.
-fn lists_containers(version: &str) -> bool {
-    let number = version
-        .split(' ')
-        .next()
-        .and_then(|it| it.strip_prefix("0.1."));
-    !matches!(number, Some("0" | "1" | "2" | "3" | "4"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn list_of_a_downgraded_host_is_ignored() {
-        let versions = ["0.1.4 (bb8fc22c)", "0.1.5 (0a1b2c3d)", "0.1.40"];
-        assert_eq!(versions.map(lists_containers), [false, true, true]);
-    }
 
     #[test]
     fn only_a_far_host_gets_more_time() {

@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use agent::swarm_overlays::nodes::{self, Comparison};
-use agent::swarm_overlays::{self, Overlay, Report};
 use anyhow::{Context as _, Result, bail};
 use bollard::Docker;
+use daemon::swarm_overlays::nodes::{self, Comparison};
+use daemon::swarm_overlays::{self, Overlay, Report};
 use networkdb::internal::input::one_line;
 use serde_json::json;
 

@@ -18,11 +18,11 @@ use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::api::definitions::NetworkDefinition;
-use agent::api::{Services, Status, balanced, repair_services};
-use agent::{SHARED_SOCKET, swarm_overlays};
 use anyhow::{Context as _, Result, anyhow, bail};
+use daemon::api::networks::NetworkDetails;
+use daemon::api::{CodedStatus, Services, balanced, repair_services};
 use daemon::process::print_line;
+use daemon::{SHARED_SOCKET, swarm_overlays};
 use diagnostic::api::{Consistency, Node};
 use diagnostic::{Client, ClientError, ServerAddr};
 use serde_json::json;
@@ -104,7 +104,7 @@ async fn dispatch(mut args: Args) -> Result<Verdict> {
     }
     match run(&agent, &mut args).await {
         Ok(verdict) => Ok(verdict),
-        Err(error) => Err(anyhow!("{}{of_docker}", agent::describe(&agent, &error))),
+        Err(error) => Err(anyhow!("{}{of_docker}", daemon::describe(&agent, &error))),
     }
 }
 
@@ -114,7 +114,7 @@ async fn has_network(agent: &Client, network: Option<&str>) -> bool {
         return agent.call(&Node::get()).await.is_ok();
     };
     let has_ingress = |it: Services| it.networks.iter().any(|it| it.ingress);
-    agent.call(&NetworkDefinition::get(network)).await.is_ok()
+    agent.call(&NetworkDetails::get(network)).await.is_ok()
         || agent
             .call(&diagnostic::api::Network::get(network))
             .await
@@ -125,8 +125,8 @@ async fn has_network(agent: &Client, network: Option<&str>) -> bool {
 async fn run(agent: &Client, args: &mut Args) -> Result<Verdict> {
     if let Some(network) = &mut args.network {
         // A network without a definition has no name, so it can only be found by its id.
-        match agent.call(&NetworkDefinition::get(network)).await {
-            Ok(defined) => *network = defined.id.to_string(),
+        match agent.call(&NetworkDetails::get(network)).await {
+            Ok(defined) => *network = defined.definition.id.to_string(),
             Err(ClientError::Refused(_)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -175,13 +175,13 @@ async fn check_services(agent: &Client, args: &Args) -> Result<Verdict> {
         }
     }
     // The verdict comes from the agent's findings, so that all commands agree.
-    let mut findings = agent.call(&Status::get()).await?.findings;
+    let mut findings = agent.call(&CodedStatus::get()).await?.into_findings();
     for _ in 0..ENDING_ATTEMPTS {
         if findings.is_empty() || !args.repair {
             break;
         }
         sleep(RETRY_DELAY).await;
-        findings = agent.call(&Status::get()).await?.findings;
+        findings = agent.call(&CodedStatus::get()).await?.into_findings();
     }
     for finding in &findings {
         print_text(&format!("bad: {finding}"));

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use agent::api::Services;
 use clap::{CommandFactory as _, Parser as _};
+use daemon::api::Services;
 use diagnostic::api::Consistency;
 use overlay_sync::reconcile::services::Balanced;
 use serde_json::{Value, json};

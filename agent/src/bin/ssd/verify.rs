@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent::api::Services;
+use daemon::api::Services;
 use overlay_sync::reconcile::services::{
     Balanced, FrontendReport, RefusedReport, ServiceReport, ServicesReport,
 };

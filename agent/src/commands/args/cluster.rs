@@ -17,8 +17,8 @@ pub(crate) struct NodeArgs {
 pub(crate) enum NodeAction {
     /// List the hosts with address, state, version, round-trip time and the number of containers
     ///
-    /// States: up; down, if the host has failed or its agent is stopped; silent, if its agent runs but does not answer; old, if
-    /// its version cannot answer. An asterisk marks this host.
+    /// States: up; down, if the host has failed or its agent is stopped; silent, if its agent runs but does not answer.
+    /// An asterisk marks this host.
     #[command(alias = "list")]
     Ls(ListArgs),
     /// Remove hosts that are down and will not return, and free their addresses

@@ -6,9 +6,9 @@ use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::path::Path;
 
-use agent::api::definitions::{EndpointMode, NewNetwork, overlay};
-use agent::api::networks::{NetworkDetails, NetworkRequest};
-use agent::api::services::ServiceDetails;
+use daemon::api::definitions::EndpointMode;
+use daemon::api::networks::{NetworkDetails, NetworkRequest};
+use daemon::api::services::ServiceDetails;
 use ipnet::IpNet;
 use libnetwork::services::{self, Check, Port, PortRule, Selection, parse_ports, ports_text};
 use libnetwork::{Name, Subnets};
@@ -253,16 +253,10 @@ fn read_input() -> io::Result<String> {
 impl Network {
     /// Returns the request that creates this network.
     pub(super) fn request(&self) -> NetworkRequest {
-        let mut request = NetworkRequest::from(NewNetwork {
-            name: self.name.clone(),
-            driver: overlay(),
-            vni: self.vni,
-            subnets: self.subnets,
-            mtu: self.mtu,
-            internal: self.internal,
-            icc: true,
-            labels: self.labels.clone(),
-        });
+        let mut request = NetworkRequest::new(self.name.clone(), self.vni, self.subnets);
+        request.mtu = self.mtu;
+        request.internal = self.internal;
+        request.labels.clone_from(&self.labels);
         request.ip_ranges = self.ip_ranges.clone();
         request.gateways = self.gateways.clone();
         request.aux_addresses.clone_from(&self.aux_addresses);

@@ -9,12 +9,12 @@ mod spellings;
 
 use std::process::ExitCode;
 
-use agent::api::definitions::{Preview, overlay};
-use agent::api::encryption::Encryption;
-use agent::api::hosts::Hosts;
-use agent::api::networks::NetworkList;
-use agent::api::services::{ServiceDetails, ServiceList, ServiceRequest};
 use anyhow::Result;
+use daemon::api::definitions::{Preview, overlay};
+use daemon::api::encryption::Encryption;
+use daemon::api::hosts::Hosts;
+use daemon::api::networks::{NetworkDetails, NetworkList};
+use daemon::api::services::{ServiceDetails, ServiceList, ServiceRequest};
 use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
@@ -24,7 +24,6 @@ use libnetwork::services::Ports;
 use self::file::{File, Network, Service};
 use self::plan::{Present, Step};
 use super::args::{ApplyArgs, ExportArgs, ExportFormat};
-use super::network::patch;
 use super::report::{Refused, exit_code, print_json};
 use super::{closing, cluster};
 
@@ -53,8 +52,8 @@ pub(crate) async fn apply(args: &ApplyArgs) -> Result<ExitCode> {
 
 async fn read(client: &Client) -> Result<Present> {
     Ok(Present {
-        networks: agent::call(client, &NetworkList::get()).await?.networks,
-        services: agent::call(client, &ServiceList::get()).await?.services,
+        networks: daemon::call(client, &NetworkList::get()).await?.networks,
+        services: daemon::call(client, &ServiceList::get()).await?.services,
         ..Present::default()
     })
 }
@@ -114,13 +113,13 @@ async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
                 .extend(addresses.map(|it| (it, container.name.clone())));
         }
     }
-    present.hosts = agent::call(client, &Hosts::get()).await?.hosts;
+    present.hosts = daemon::call(client, &Hosts::get()).await?.hosts;
     let plain = file
         .networks
         .iter()
         .filter(|it| it.encrypted == Some(false));
     present.encrypts = plain.clone().next().is_some()
-        && agent::call(client, &Encryption::get()).await?.new_networks;
+        && daemon::call(client, &Encryption::get()).await?.new_networks;
     let refuse = |errors: Vec<String>| {
         for error in errors.iter().take(ERRORS_MAX) {
             print_error(&format!("{path}: {}", line(error)));
@@ -207,9 +206,11 @@ async fn first_refusal(
 ) -> Result<Option<String>> {
     for step in steps {
         let checked = match step {
-            Step::CreateNetwork(new) => agent::call(client, &new.check()).await,
+            Step::CreateNetwork(new) => daemon::call(client, &new.check()).await,
             Step::UpdateNetwork(name, change, _) => {
-                patch(client, name.as_str(), change, true).await.map(drop)
+                daemon::call(client, &change.dry_run(name.as_str()))
+                    .await
+                    .map(drop)
             }
             Step::AddToSwarm(_)
             | Step::ReleasePorts(..)
@@ -221,7 +222,7 @@ async fn first_refusal(
             Err(error) if lacks_dry_run(&error) => {
                 if is_dry_run {
                     print_error(
-                        "warning: some checks of networks are left out, because they need sudo and an agent of this version",
+                        "warning: some checks of networks are left out, because they need sudo",
                     );
                 }
                 break;
@@ -235,10 +236,9 @@ async fn first_refusal(
     Ok(None)
 }
 
-/// Returns true if the agent cannot perform the dry run at all: the user lacks the permission, or an older agent does
-/// not know the query or the route.
+/// Returns true if the user lacks the permission for the dry run.
 fn lacks_dry_run(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused(it) if [400, 403, 404].contains(&it.status().as_u16()))
+    matches!(error, ClientError::Refused(it) if it.status() == 403)
 }
 
 /// Returns the words that describe a step in the output: the network or service that it changes, and the verb.
@@ -267,7 +267,7 @@ async fn preview(client: &Client, step: &Step) -> Result<Vec<String>> {
     let call = match step {
         Step::CreateNetwork(new) | Step::AddToSwarm(new) => Preview::network(new),
         Step::UpdateNetwork(name, change, _) => {
-            let planned = patch(client, name.as_str(), change, true).await;
+            let planned = daemon::call(client, &change.dry_run(name.as_str())).await;
             return known_warnings(planned.map(|it| it.warnings));
         }
         Step::CreateService(new) => Preview::service(new),
@@ -279,7 +279,7 @@ async fn preview(client: &Client, step: &Step) -> Result<Vec<String>> {
             new.scheduler = change.scheduler;
             new.near = change.near;
             let before = ServiceDetails::get(network.as_str(), name.as_str());
-            let before = agent::call(client, &before).await?.all_ports();
+            let before = daemon::call(client, &before).await?.all_ports();
             let after = Ports {
                 plain: new.ports.clone(),
                 rules: new.port_rules.clone(),
@@ -288,7 +288,7 @@ async fn preview(client: &Client, step: &Step) -> Result<Vec<String>> {
             Preview::service(&new)
         }
     };
-    let preview = agent::call(client, &call).await;
+    let preview = daemon::call(client, &call).await;
     known_warnings(preview.map(|it| [it.warnings, open].concat()))
 }
 
@@ -296,8 +296,7 @@ async fn preview(client: &Client, step: &Step) -> Result<Vec<String>> {
 fn known_warnings(answer: Result<Vec<String>, ClientError>) -> Result<Vec<String>> {
     match answer {
         Err(error) if lacks_dry_run(&error) => Ok(vec![
-            "its warnings are not known, because they need sudo and an agent of this version"
-                .to_owned(),
+            "its warnings are not known, because they need sudo".to_owned(),
         ]),
         answer => Ok(answer?),
     }
@@ -307,18 +306,20 @@ fn known_warnings(answer: Result<Vec<String>, ClientError>) -> Result<Vec<String
 async fn perform(client: &Client, step: &Step) -> Result<Vec<String>> {
     Ok(match step {
         Step::CreateNetwork(new) | Step::AddToSwarm(new) => {
-            agent::call(client, &new.create()).await?.warnings
+            daemon::call(client, &new.create()).await?.warnings
         }
         Step::UpdateNetwork(name, change, _) => {
-            patch(client, name.as_str(), change, false).await?.warnings
+            daemon::call(client, &NetworkDetails::patch(name.as_str(), change))
+                .await?
+                .warnings
         }
-        Step::CreateService(new) => agent::call(client, &new.create()).await?.warnings,
+        Step::CreateService(new) => daemon::call(client, &new.create()).await?.warnings,
         Step::ReleasePorts(network, name, change)
         | Step::UpdateService(network, name, change, _) => {
             let network = network.as_str();
             let name = name.as_str();
-            let before = agent::call(client, &ServiceDetails::get(network, name)).await?;
-            let after = agent::call(client, &change.put(network, name)).await?;
+            let before = daemon::call(client, &ServiceDetails::get(network, name)).await?;
+            let after = daemon::call(client, &change.put(network, name)).await?;
             let open = closing::warnings(client, &before.all_ports(), &after.all_ports()).await;
             [after.warnings, open].concat()
         }

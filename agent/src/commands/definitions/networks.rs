@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use agent::api::definitions::overlay;
-use agent::api::networks::NetworkChange;
+use daemon::api::definitions::overlay;
+use daemon::api::networks::NetworkChange;
 use ipnet::IpNet;
 use libnetwork::cluster::{CreateError, check_network};
 use libnetwork::definitions::{Conflict, NetworkSpec, NetworkSpecs, SwarmNetwork};
@@ -148,8 +148,7 @@ impl<'a> Networks<'a> {
 
     /// Adds a network to the predicted state of the cluster, unless the agent would refuse it.
     fn add(&mut self, before: Option<&NetworkSpec>, after: NetworkSpec) -> Result<(), String> {
-        let needs = check_network(before, &after, &self.known, &Hosts::default());
-        self.present.require(needs.map_err(describe)?)?;
+        check_network(before, &after, &self.known, &Hosts::default()).map_err(describe)?;
         check_size(&after.encode())?;
         self.known.insert(after);
         Ok(())

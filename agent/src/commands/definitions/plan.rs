@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use agent::api::hosts::Host;
-use agent::api::networks::{NetworkChange, NetworkDetails, NetworkRequest};
-use agent::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
-use daemon::names::foreign;
+use daemon::api::hosts::Host;
+use daemon::api::networks::{NetworkChange, NetworkDetails, NetworkRequest};
+use daemon::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
 use libnetwork::Name;
 use libnetwork::definitions::Difference;
-use libnetwork::hosts::Capability;
 use networkdb::internal::Config;
 
 use super::file::File;
@@ -90,23 +88,6 @@ impl Present {
     pub(super) fn network(&self, name: &Name) -> Option<&NetworkDetails> {
         self.networks.iter().find(|it| it.definition.name == *name)
     }
-
-    /// Returns an error unless all hosts have the capabilities in `needs`.
-    pub(super) fn require(
-        &self,
-        needs: impl IntoIterator<Item = Capability>,
-    ) -> Result<(), String> {
-        for capability in needs.into_iter().map(Capability::name) {
-            let mut hosts = self.hosts.iter();
-            if let Some(old) = hosts.find(|it| !it.capabilities.contains(capability)) {
-                let host = foreign(old.name.as_deref().unwrap_or(old.node.as_str()));
-                return Err(format!(
-                    "host {host} has an older version, which lacks {capability}; upgrade networkdb there"
-                ));
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Refuses a record that is too large for a table. The agent checks that too, but a dry run cannot always ask the agent.
@@ -126,25 +107,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn old_host_stops_only_the_steps_that_it_would_ignore() {
-        let host = json!({"node": "n2", "up": true, "version": "86a5d80", "capabilities": []});
-        let present = Present {
-            hosts: vec![serde_json::from_value(host).unwrap()],
-            ..Present::default()
-        };
-        let file = File::parse(
-            "networks: [{name: a}, {name: b, multicast: true}, {name: c, swarm: true}]\n\
-             services: [{name: x, network: a, ports: ['80:80']}, {name: y, network: a, ports: ['127.0.0.1:81:80']}]",
-        );
-        let errors = plan(&file.unwrap(), &present).unwrap_err();
-        let refused = errors
-            .iter()
-            .map(|it| it.split_once(": host n2").unwrap().0);
-        let expected = ["network b", "network c", "service y of network a"];
-        assert_eq!(Vec::from_iter(refused), expected);
-    }
 
     fn errors(file: &serde_json::Value) -> String {
         let file = File::parse(&file.to_string()).unwrap();

@@ -7,11 +7,11 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::slice;
 
-use agent::api::definitions::EndpointMode;
-use agent::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
+use daemon::api::definitions::EndpointMode;
+use daemon::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
 use ipnet::IpNet;
 use libnetwork::Name;
-use libnetwork::cluster::{VipRequest, check_service};
+use libnetwork::cluster::check_service;
 use libnetwork::definitions::{NetworkSpec, NetworkSpecs};
 use libnetwork::services::{Port, Ports, ServiceSpec};
 use overlay_sync::record::Protocol;
@@ -150,9 +150,8 @@ impl<'a> Services<'a> {
         let before = held.as_ref().map(|it| it.ports.clone()).unwrap_or_default();
         // The ports were already checked for validity and for conflicts. So this check can fail only for a port whose
         // address has an IP version that the network lacks.
-        let needs = check_service(&before, &wanted, Some(network), []);
-        let needs = needs.map_err(|it| format!("its network lacks that IP version: {it}"))?;
-        self.present.require(needs)?;
+        check_service(&before, &wanted, Some(network), [])
+            .map_err(|it| format!("its network lacks that IP version: {it}"))?;
         if let Some(held) = held {
             return self.update(service, &held, wanted);
         }
@@ -181,8 +180,6 @@ impl<'a> Services<'a> {
         {
             return Err("it has a VIP, so its network needs subnets".to_owned());
         }
-        self.present
-            .require(VipRequest::Fixed(vip).needs(subnets))?;
         let options = &network.options;
         let is_inside = |it: IpNet| {
             it.contains(&vip) && vip != it.network() && (vip.is_ipv6() || vip != it.broadcast())

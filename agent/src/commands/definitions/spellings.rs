@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use agent::api::definitions::EndpointMode;
+use daemon::api::definitions::EndpointMode;
 use daemon::settings::values::lenient;
 use ipnet::IpNet;
 use libnetwork::definitions::{FEATURE_OPTIONS, NetworkOptions};

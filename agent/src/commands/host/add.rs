@@ -9,9 +9,9 @@ use std::os::unix::process::parent_id;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::{env, thread};
 
-use agent::api::invitations::Invitation;
 use anyhow::{Context as _, Result, bail, ensure};
 use daemon::address::read_host;
+use daemon::api::invitations::Invitation;
 use daemon::process::{print_error, print_line};
 use libnetwork::membership::address::{Named, Stored, Wanted, is_domain};
 
@@ -142,7 +142,7 @@ async fn join_all(home: &Home, args: &AddArgs) -> Result<ExitCode> {
     });
     if let Some((_, issued)) = invited
         && let Err(error) =
-            agent::call(&home.client(), &Invitation::revoke(&issued.invitation.id)).await
+            daemon::call(&home.client(), &Invitation::revoke(&issued.invitation.id)).await
     {
         print_error(&format!(
             "invitation {} may stay valid for an hour: {error}",

@@ -47,14 +47,6 @@ impl Claims {
         key(&self.own)
     }
 
-    /// Returns the claim that release 0.1.4 has stored. That release did not record which invitation the claim is for.
-    pub(super) fn unnamed(&self) -> Option<NodeKey> {
-        self.others
-            .iter()
-            .find(|it| !it.contains(' '))
-            .map(|it| key(it))
-    }
-
     pub(super) fn store(&self, home: &Home) -> Result<()> {
         home.create()?;
         let lines = [&self.own].into_iter().chain(&self.others).take(CLAIMS_MAX);

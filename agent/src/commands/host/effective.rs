@@ -10,7 +10,7 @@ use diagnostic::api::Node;
 use serde_json::{Value, json};
 
 use super::home::{Config, Home};
-use agent::api::encryption::Encryption;
+use daemon::api::encryption::Encryption;
 
 /// Returns all settings. Each value comes from the file, else from the running agent, else from the default. A setting
 /// that has no value in any of these sources is null.

@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use agent::api::definitions::overlay;
-use agent::api::encryption::Encryption;
-use agent::api::networks::NetworkList;
 use anyhow::{Result, bail};
+use daemon::api::definitions::overlay;
+use daemon::api::encryption::Encryption;
+use daemon::api::networks::NetworkList;
 use daemon::process::print_error;
 use daemon::settings::request;
 use diagnostic::ClientError;
@@ -25,18 +25,11 @@ pub(super) async fn set_up(
 ) -> Result<bool> {
     let client = home.client();
     let before = match new_networks {
-        Some(_) => agent::call(&client, &Encryption::get()).await.ok(),
+        Some(_) => daemon::call(&client, &Encryption::get()).await.ok(),
         None => None,
     };
     let request = new_networks.map_or_else(Encryption::get, Encryption::put);
-    let state = match agent::call(&client, &request).await {
-        // A 404 means that the running agent is older than this program.
-        Err(ClientError::Refused(problem)) if problem.status() == 404 && new_networks.is_none() => {
-            Encryption::default()
-        }
-        Err(ClientError::Refused(problem)) if problem.status() == 404 => {
-            bail!("--encrypted: the agent is older than this program; run `networkdb down` first")
-        }
+    let state = match daemon::call(&client, &request).await {
         Err(ClientError::Refused(problem)) if request::encryption_mark(&home.config()).exists() => {
             bail!(
                 "--encrypted: {problem}. The agent keeps trying, and creates no plain network; to allow unencrypted networks, use `networkdb up --encrypted=false`"
@@ -48,7 +41,7 @@ pub(super) async fn set_up(
     if new_networks.is_some() {
         request::end_encryption(&home.config())?;
     }
-    let networks = agent::call(&client, &NetworkList::get()).await?.networks;
+    let networks = daemon::call(&client, &NetworkList::get()).await?.networks;
     let plain = networks
         .iter()
         .filter(|it| it.definition.driver == overlay() && !it.encrypted);

@@ -13,7 +13,7 @@ use prost::Message as _;
 use super::home::Config;
 use super::spelling;
 
-/// The format version, which is the first character of the text. Earlier releases advise an upgrade when they see it.
+/// The format version, which is the first character of the text.
 pub(super) const VERSION: char = '2';
 
 /// Limit on the issuer's addresses that a new host tries.
@@ -23,7 +23,7 @@ const ADDRESSES_MAX: usize = 16;
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Invitation {
     pub(super) guest: Guest,
-    /// Fingerprint of the issuer's key. `None` if release 0.1.4 has issued or printed the invitation.
+    /// Fingerprint of the issuer's key. `None` in an invitation that release 0.1.4 has printed, which admits no host.
     pub(super) issuer: Option<Fingerprint>,
     /// Addresses and names of the issuer, with ports. There is at least one.
     pub(super) addresses: Vec<String>,
@@ -57,7 +57,7 @@ struct Data {
     /// The shared settings, as a JSON object.
     #[prost(string, tag = "7")]
     settings: String,
-    /// Fingerprint of the issuer's key. Release 0.1.4 ignores this field.
+    /// Fingerprint of the issuer's key.
     #[prost(bytes = "vec", optional, tag = "8")]
     issuer: Option<Vec<u8>>,
 }
@@ -189,7 +189,6 @@ mod tests {
         assert_eq!(read.keys, [0x658d_d660]);
         assert_eq!(read.former, [0x78f7_3fdc]);
         assert_eq!(read.settings["image-labels"], false);
-        // Hosts that still run that release must read ours.
         assert_eq!(read.to_string(), text.trim());
     }
 

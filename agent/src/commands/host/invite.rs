@@ -4,15 +4,14 @@ use std::env;
 use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
-use agent::api::invitations::{self as api, IssuedInvitation};
 use anyhow::{Result, ensure};
+use daemon::api::invitations::{self as api, IssuedInvitation};
 use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
-use diagnostic::{Call, ClientError};
+use diagnostic::ClientError;
 use libnetwork::cluster::invitations::{Fingerprint, show};
 use networkdb::internal::NodeTag;
 use networkdb::internal::node::Guest;
-use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::home::Home;
@@ -51,7 +50,11 @@ pub(super) async fn create(
 ) -> Result<(Invitation, IssuedInvitation)> {
     let ring = home.read_keys()?;
     let settings = super::shared_settings(home)?;
-    let issued = call(home, &IssuedInvitation::create(life.as_secs(), uses)).await?;
+    let issued = daemon::call(
+        &home.client(),
+        &IssuedInvitation::create(life.as_secs(), uses),
+    )
+    .await?;
     let number = |text: &str| u64::from_str_radix(text, 16);
     let guest = Guest::of(
         number(&issued.invitation.id)?,
@@ -63,19 +66,10 @@ pub(super) async fn create(
         "the agent of {} uses other gossip keys than the key file of this host has. Finish the rotation of the key, or reload the agent",
         issued.invitation.issuer
     );
-    let issuer = issued
-        .issuer_fingerprint
-        .as_ref()
-        .map(|it| u128::from_str_radix(it, 16));
-    if issuer.is_none() {
-        print_error(&format!(
-            "this invitation does not identify its issuer {}, because that agent or the one of this host runs release 0.1.4. Anyone who reads the invitation can pose as the issuer",
-            issued.invitation.issuer
-        ));
-    }
+    let issuer = u128::from_str_radix(&issued.issuer_fingerprint, 16)?;
     let invitation = Invitation {
         guest,
-        issuer: issuer.transpose()?.map(|it| Fingerprint(it.to_be_bytes())),
+        issuer: Some(Fingerprint(issuer.to_be_bytes())),
         addresses: issued.addresses.clone(),
         expires: issued.invitation.expires,
         keys: ring.ids(),
@@ -111,7 +105,7 @@ async fn print(home: &Home, args: &InviteArgs) -> Result<()> {
 }
 
 async fn list(home: &Home, output: OutputFormat) -> Result<()> {
-    let list = call(home, &api::Invitations::get()).await?;
+    let list = daemon::call(&home.client(), &api::Invitations::get()).await?;
     for host in &list.missing {
         print_error(&format!("the list lacks the invitations of {host}"));
     }
@@ -188,7 +182,7 @@ fn number(text: &str) -> Result<u64, &'static str> {
 }
 
 async fn revoke(home: &Home, number: u64) -> Result<()> {
-    let revoked = call(home, &api::Invitation::revoke(&show(number))).await?;
+    let revoked = daemon::call(&home.client(), &api::Invitation::revoke(&show(number))).await?;
     print_line(&format!("Invitation {} can no longer be used.", revoked.id));
     if revoked.used > 0 {
         print_line(&for_reader(&format!(
@@ -198,14 +192,4 @@ async fn revoke(home: &Home, number: u64) -> Result<()> {
         )));
     }
     Ok(())
-}
-
-async fn call<T: DeserializeOwned>(home: &Home, call: &Call<T>) -> Result<T> {
-    match agent::call(&home.client(), call).await {
-        Err(ClientError::Refused(problem)) if problem.code() == "unknown-path" => Err(Refused(
-            "the agent is older than this program; run: networkdb down && networkdb up".to_owned(),
-        )
-        .into()),
-        done => Ok(done?),
-    }
 }

@@ -4,12 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::time::Duration;
 
-use agent::api::Finding;
-use agent::api::definitions::overlay;
-use agent::api::endpoints::AttachedEndpoints;
-use agent::api::networks::NetworkList;
 use anyhow::{Context as _, Result, bail};
 use daemon::address::read_stored;
+use daemon::api::Finding;
+use daemon::api::definitions::overlay;
+use daemon::api::endpoints::AttachedEndpoints;
+use daemon::api::networks::NetworkList;
 use diagnostic::api::{Members, StateName};
 use libnetwork::sites::is_public;
 use overlay_sync::relay::is_inner;
@@ -44,7 +44,7 @@ impl Wait {
             return has_joined;
         }
         let has_joined = has_joined || timeout(limit, joined).await.is_ok();
-        let is_ready = agent::call(&home.client(), &AttachedEndpoints::get())
+        let is_ready = daemon::call(&home.client(), &AttachedEndpoints::get())
             .await
             .is_ok();
         has_joined && is_ready
@@ -83,11 +83,11 @@ pub(super) async fn check_peers(home: &Home, peers: &[IpAddr]) -> Result<()> {
     };
     let client = home.client();
     let running = "--peer needs a running agent: run `networkdb up` first";
-    let endpoints = agent::call(&client, &AttachedEndpoints::get())
+    let endpoints = daemon::call(&client, &AttachedEndpoints::get())
         .await
         .context(running)?
         .endpoints;
-    let networks = agent::call(&client, &NetworkList::get())
+    let networks = daemon::call(&client, &NetworkList::get())
         .await?
         .networks
         .into_iter();

@@ -3,8 +3,8 @@
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use agent::api::hosts::Hosts;
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::hosts::Hosts;
 use daemon::engines::docker::leftovers::{self, Leftovers};
 use daemon::names::argument;
 use daemon::process::{print_error, print_line};
@@ -123,14 +123,14 @@ async fn start(home: &Home) -> Result<bool> {
 
 /// Returns true if the agent lists no other host.
 async fn is_alone(home: &Home) -> bool {
-    let listed = agent::call(&home.client(), &Hosts::get()).await;
+    let listed = daemon::call(&home.client(), &Hosts::get()).await;
     listed.is_ok_and(|it| it.hosts.len() < 2)
 }
 
 /// Asks the agent to leave. The agent can remove only Docker networks without containers, so with `clears_docker` a
 /// forced leave disconnects the containers first.
 async fn request(home: &Home, is_forced: bool, clears_docker: bool) -> Result<(), ClientError> {
-    let leave = async |is_forced| home.client().call(&agent::api::leave(is_forced)).await;
+    let leave = async |is_forced| home.client().call(&daemon::api::leave(is_forced)).await;
     // Ignore a Docker that does not answer, because the last step of the command reports it.
     if is_forced
         && clears_docker

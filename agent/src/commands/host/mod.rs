@@ -26,9 +26,9 @@ mod up;
 
 use std::process::ExitCode;
 
-use agent::api::CodedStatus;
-use agent::api::encryption::Contacts;
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::CodedStatus;
+use daemon::api::encryption::Contacts;
 use daemon::findings::codes::{ALL, Name};
 use daemon::process::print_line;
 use diagnostic::api::{Member, Members, Node, StateName};
@@ -101,43 +101,26 @@ async fn members(home: &Home) -> Result<(String, Vec<Member>), ClientError> {
     Ok((own, others))
 }
 
-/// Returns the addresses at which a new host can join. An agent of an earlier release reports none.
+/// Returns the addresses at which a new host can join.
 async fn contacts(home: &Home) -> Result<Contacts, ClientError> {
-    match home.client().call(&Contacts::get()).await {
-        Err(ClientError::Refused(problem)) if problem.status() == 404 => Ok(Contacts::default()),
-        contacts => contacts,
-    }
+    home.client().call(&Contacts::get()).await
 }
 
 /// Returns a token that lists this host and some other live members. Only hosts that a new host can reach are listed.
 async fn current_token(home: &Home) -> Result<JoinToken> {
-    let (own, others) = members(home).await.context("the agent does not answer")?;
+    let (own, _) = members(home).await.context("the agent does not answer")?;
     let is_v6 = own.starts_with('[');
     let contacts = contacts(home).await?;
-    let of_version = |is_v6| {
-        let all = contacts.addresses.iter();
-        all.filter(move |it| it.starts_with('[') == is_v6)
-            .take(MEMBERS_MAX)
-            .cloned()
-    };
-    // An agent of an earlier release does not select the members for a token, so fall back to the live ones.
-    let live = others.into_iter().filter(|it| it.state == StateName::Alive);
-    let live = [own].into_iter().chain(live.filter_map(|it| it.addr));
-    let choices = [
-        contacts.members.clone(),
-        of_version(is_v6).collect(),
-        live.take(MEMBERS_MAX).collect(),
-    ];
-    let members = choices
-        .into_iter()
-        .find(|it| !it.is_empty())
-        .unwrap_or_default();
+    let all = contacts.addresses.into_iter();
+    let others = all
+        .filter(|it| it.starts_with('[') != is_v6)
+        .take(MEMBERS_MAX);
     let ring = home.read_keys()?;
     Ok(JoinToken {
         keys: ring.lines(),
         former: ring.former,
-        members,
-        others: of_version(!is_v6).collect(),
+        members: contacts.members,
+        others: others.collect(),
         further: contacts.further,
         settings: shared_settings(home)?,
     })
@@ -164,7 +147,7 @@ async fn has_finding(home: &Home, name: Name) -> Result<bool> {
     let status = home.client().call(&status).await;
     let findings = status.context("the agent does not answer")?.findings;
     let code = ALL[name as usize].name();
-    Ok(findings.iter().any(|it| it.code.as_ref() == Some(&code)))
+    Ok(findings.iter().any(|it| it.code == code))
 }
 
 /// Fails if the cluster has replaced this host's gossip key, because a token with that key would not work.

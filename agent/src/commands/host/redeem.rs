@@ -4,13 +4,15 @@ use std::cell::OnceCell;
 use std::fs;
 use std::net::SocketAddr;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use daemon::address::read_stored;
 use daemon::names::line;
 use daemon::process::{print_error, unix_time};
 use daemon::settings::system_hostname;
 use diagnostic::api::Members;
-use libnetwork::cluster::invitations::{self, Claim, End, Grant, RedeemError, Refusal};
+use libnetwork::cluster::invitations::{
+    self, Claim, End, Fingerprint, Grant, RedeemError, Refusal,
+};
 use networkdb::internal::{NodeKey, NodeTag};
 
 use super::claims::Claims;
@@ -52,8 +54,11 @@ pub(super) async fn token(
             return Err(home.other_cluster());
         }
     }
+    let issuer = invitation.issuer.with_context(|| {
+        format!("this invitation does not identify its issuer, so anyone who has read it could pose as the issuer; {ANOTHER}")
+    })?;
     check_host(home, args, invitation).await?;
-    let grant = redeem(home, invitation).await?;
+    let grant = redeem(home, invitation, issuer).await?;
     let texts = |all: &[SocketAddr]| all.iter().map(ToString::to_string).collect();
     Ok(Some(JoinToken {
         keys: grant.keys,
@@ -134,33 +139,21 @@ async fn check_host(home: &Home, args: &UpArgs, invitation: &Invitation) -> Resu
 
 /// Requests the keys from the issuer. The claim, which identifies this host's request, is stored only right before it
 /// is sent, so an attempt that reaches no host leaves no file.
-async fn redeem(home: &Home, invitation: &Invitation) -> Result<Grant> {
+async fn redeem(home: &Home, invitation: &Invitation, issuer: Fingerprint) -> Result<Grant> {
     let claims = Claims::read(home, invitation.guest.number)?;
     let stored = OnceCell::new();
     let request = async |address: &str, body: &[u8]| {
         let store = || stored.get_or_init(|| claims.store(home)).is_ok();
         invitation.guest.request_if(address, body, store).await
     };
-    let claim = |key| Claim {
-        key,
+    let claim = Claim {
+        key: claims.key(),
         number: invitation.guest.number,
-        issuer: invitation.issuer,
+        issuer,
         name: system_hostname(),
         node: own_node(home),
     };
-    let mut redeemed =
-        invitations::redeem_claim(&invitation.addresses, &claim(claims.key()), &request).await;
-    // Release 0.1.4 stored a claim without the id of its invitation. Clones of this machine may have the same claim, so
-    // it is only a fallback. Try it if the invitation is used up: this host may have used the invitation itself, in a
-    // join that was interrupted under release 0.1.4.
-    if let Some(key) = claims.unnamed()
-        && matches!(
-            redeemed,
-            Err(RedeemError::Refused(Refusal::Ended(End::Used)))
-        )
-    {
-        redeemed = invitations::redeem_claim(&invitation.addresses, &claim(key), &request).await;
-    }
+    let redeemed = invitations::redeem_claim(&invitation.addresses, &claim, request).await;
     stored.into_inner().transpose()?;
     if let Err(RedeemError::Refused(Refusal::Ended(_) | Refusal::Unknown)) = redeemed {
         claims.discard(home)?;
@@ -204,8 +197,8 @@ fn explain(error: RedeemError, invitation: &Invitation) -> anyhow::Error {
         RedeemError::Refused(Refusal::Removed) => return anyhow!(REMOVED),
         RedeemError::Unsigned(address) => {
             format!(
-                "the host at {address} has the secret of this invitation, but cannot prove that it is the issuer. Unless the issuer was \
-                 downgraded to 0.1.4, the invitation has leaked and that host poses as its issuer. Revoke the invitation"
+                "the host at {address} has the secret of this invitation, but cannot prove that it is the issuer. \
+                 The invitation has leaked and that host poses as its issuer. Revoke the invitation"
             )
         }
         RedeemError::Foreign(address) => {

@@ -7,9 +7,9 @@ use std::os::unix::process::CommandExt as _;
 use std::pin::pin;
 use std::time::Duration;
 
-use agent::api::endpoints::AttachedEndpoints;
 use anyhow::{Context as _, Result, bail, ensure};
 use daemon::address::{read_stored, write_stored};
+use daemon::api::endpoints::AttachedEndpoints;
 use daemon::process::{print_error, print_line};
 use daemon::settings::{canonical, request};
 use diagnostic::ClientError;
@@ -242,20 +242,11 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
         ("relay", json!(args.flags.relay)),
         ("ephemeral", json!(args.flags.ephemeral)),
         ("diagnostic-changes", json!(args.flags.diagnostic_changes)),
+        ("fast-path", json!(args.flags.fast_path)),
+        ("image-labels", json!(args.flags.image_labels)),
     ];
     let given = flags.into_iter().filter(|(_, value)| !value.is_null());
     config.extend(given.map(|(key, value)| (key.to_owned(), value)));
-    for (key, flag, default) in [
-        ("fast-path", args.flags.fast_path, false),
-        ("image-labels", args.flags.image_labels, true),
-    ] {
-        match flag {
-            // Omit a default value, because earlier releases refuse these keys.
-            Some(value) if value == default => drop(config.remove(key)),
-            Some(value) => drop(config.insert(key.to_owned(), json!(value))),
-            None => {}
-        }
-    }
     // Remove a config key `encrypted` that contradicts the flag. Otherwise the next start would undo the flag.
     if let Some(is_on) = args.flags.encrypted
         && let Some(value) = config.get("encrypted")

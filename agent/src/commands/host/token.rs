@@ -48,16 +48,16 @@ struct Data {
     keys: Vec<Vec<u8>>,
     #[prost(string, repeated, tag = "2")]
     members: Vec<String>,
-    /// The shared settings as a JSON object, or empty. Release 86a5d80 ignores this field.
+    /// The shared settings as a JSON object, or empty.
     #[prost(string, tag = "3")]
     settings: String,
-    /// Ids of earlier keys. Release 86a5d80 ignores this field.
+    /// Ids of earlier keys.
     #[prost(fixed32, repeated, tag = "4")]
     former: Vec<u32>,
-    /// Addresses in the other IP version. Release 9e4c7d8 ignores this field.
+    /// Addresses in the other IP version.
     #[prost(string, repeated, tag = "5")]
     others: Vec<String>,
-    /// Names and further addresses. Release 9dcd6c27 ignores this field.
+    /// Names and further addresses.
     #[prost(string, repeated, tag = "6")]
     further: Vec<String>,
 }
@@ -255,7 +255,6 @@ mod tests {
         let token: JoinToken = text.parse().unwrap();
         assert_eq!(token.keys, ["09Pv7WaRjYdXRhSLqBAPmMDts+0sNNaTWz96VFP9WBs="]);
         assert_eq!(token.members, ["10.77.0.2:7947"]);
-        // Hosts that still run that release must read ours.
         assert_eq!(token.to_string(), text.trim());
     }
 

@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::api::encryption::Encryption;
-use agent::api::endpoints::AttachedEndpoints;
-use agent::api::engines::{EngineState, Engines};
-use agent::api::{Finding, Kind, Status};
 use anyhow::{Result, ensure};
 use daemon::address::read_stored;
+use daemon::api::encryption::Encryption;
+use daemon::api::endpoints::AttachedEndpoints;
+use daemon::api::engines::{EngineState, Engines};
+use daemon::api::{CodedStatus, Finding, Kind};
 use daemon::engines::{links, podman};
 use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
@@ -81,7 +81,7 @@ async fn up_with(home: Home, args: &UpArgs, token: Option<JoinToken>) -> Result<
         // This agent is an observer (the agent of the diagnostic image), and the token is for another cluster. The
         // observer can leave its current cluster without loss: it has no data, and its first `up` served only to start
         // the diagnostic server.
-        home.client().call(&agent::api::leave(false)).await?;
+        home.client().call(&daemon::api::leave(false)).await?;
         super::remove()?;
     }
     let was_member = has_member(&home, &[]).await;
@@ -249,7 +249,7 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
 /// unit.
 async fn keep_exposed_names(home: &Home) {
     // Ignore errors: an agent without a data path has no endpoints.
-    let attached = agent::call(&home.client(), &AttachedEndpoints::get()).await;
+    let attached = daemon::call(&home.client(), &AttachedEndpoints::get()).await;
     let mut endpoints = attached.into_iter().flat_map(|it| it.endpoints);
     if endpoints.any(|it| it.name.as_str() == EXPOSED_NAME)
         && let Err(error) = service::allow_resolved()
@@ -259,18 +259,18 @@ async fn keep_exposed_names(home: &Home) {
 }
 
 pub(super) async fn findings(home: &Home) -> Vec<Finding> {
-    let status = timeout(STATUS_MAX, home.client().call(&Status::get())).await;
+    let status = timeout(STATUS_MAX, home.client().call(&CodedStatus::get())).await;
     status
         .ok()
         .and_then(Result::ok)
-        .map(|it| it.findings)
+        .map(CodedStatus::into_findings)
         .unwrap_or_default()
 }
 
 /// Adds the lines about the fast path, if it is on.
 async fn describe_fast_path(home: &Home, lines: &mut Vec<String>) -> Result<FastPathReport> {
-    let report = match home.client().call(&agent::api::fast_path()).await {
-        // A 404 means that the running agent is older than this program.
+    let report = match home.client().call(&daemon::api::fast_path()).await {
+        // A 404 means that the agent has no data path.
         Err(ClientError::Refused(problem)) if problem.status() == 404 => FastPathReport::default(),
         report => report?,
     };

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use agent::api::definitions::{NetworkDefinitions, ServiceDefinitions};
-use agent::api::events::Events;
-use agent::api::{self, Report, Services, Status};
 use anyhow::Result;
+use daemon::api::events::Events;
+use daemon::api::networks::NetworkList;
+use daemon::api::services::ServiceList;
+use daemon::api::{self, CodedStatus, Report, Services};
 use daemon::names;
 use daemon::routes::info::{CONFIG, LOGS};
 use diagnostic::api::{
@@ -15,7 +16,7 @@ use diagnostic::{Answer, Call, Client, UNRESERVED};
 use overlay_sync::reconcile::report::State;
 use percent_encoding::utf8_percent_encode;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::archive::{Archive, Piece};
@@ -94,8 +95,8 @@ impl<'a> Collector<'a> {
             self.text(file, target).await?;
         }
         if !self.redact {
-            let networks = NetworkDefinitions::get();
-            let services = ServiceDefinitions::get();
+            let networks = NetworkList::get();
+            let services = ServiceList::get();
             self.optional("definitions/networks", &networks).await?;
             self.optional("definitions/services", &services).await?;
             self.optional("events", &Events::get(0)).await?;
@@ -256,20 +257,18 @@ impl<'a> Collector<'a> {
     /// Stores the findings of the agent. With `redact`, addresses from the values of entries are omitted.
     async fn status(&mut self) -> Result<()> {
         let start = now();
-        let call = Status::get();
-        let Some((_, mut status)) = self.get(&call).await else {
+        let call = CodedStatus::get();
+        let Some((_, status)) = self.get(&call).await else {
             return Ok(());
         };
-        self.facts.findings.clone_from(&status.findings);
+        let mut json = json!({"node": status.node, "members": status.members});
+        let mut findings = status.into_findings();
+        self.facts.findings.clone_from(&findings);
         if self.redact {
-            status.findings.iter_mut().for_each(|it| it.value = None);
+            findings.iter_mut().for_each(|it| it.value = None);
         }
-        self.add_json(
-            "status",
-            call.target(),
-            &serde_json::to_value(status)?,
-            start,
-        )
+        json["findings"] = json!(findings);
+        self.add_json("status", call.target(), &json, start)
     }
 
     /// Stores a resource that does not exist without a data path.

@@ -4,9 +4,9 @@
 
 use std::os::unix::net::UnixStream;
 
-use agent::swarm_overlays::{self, SOCKET};
 use anyhow::Result;
 use daemon::names;
+use daemon::swarm_overlays::{self, SOCKET};
 use diagnostic::{Client, ServerAddr, UNRESERVED};
 use percent_encoding::utf8_percent_encode;
 use serde_json::Value;

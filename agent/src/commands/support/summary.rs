@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use agent::api::Finding;
+use daemon::api::Finding;
 use daemon::names::{line, shown};
 use diagnostic::api::{
     CheckedPeer, Consistency, Member, Network, Node, OutcomeName, Peers, StateName, Table,
@@ -217,7 +217,7 @@ fn overview(facts: &Facts) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use agent::api::Kind;
+    use daemon::api::Kind;
     use serde_json::json;
 
     use super::*;

@@ -115,7 +115,7 @@ impl Failure {
                 problem.to_string()
             }
             Self::Agent(ClientError::Refused(problem)) => line(&problem.to_string()),
-            Self::Agent(error) => agent::describe(client, &error.into()),
+            Self::Agent(error) => daemon::describe(client, &error.into()),
             Self::Output(error) => format!("cannot write to stdout: {error}"),
         }
     }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use agent::api::definitions::overlay;
-use agent::api::networks::NetworkDetails;
+use daemon::api::definitions::overlay;
+use daemon::api::networks::NetworkDetails;
 use daemon::names::{argument, line};
 use daemon::process::print_error;
 use diagnostic::api::{self, Networks, Peers, Readiness, ReadyState};
@@ -73,7 +73,7 @@ impl<'a> Network<'a> {
     /// Returns the network for containers that has this name or id.
     async fn definition(&self, is_attached: bool) -> Result<Option<NetworkDetails>, Failure> {
         let call = NetworkDetails::get(self.id.as_str());
-        let ask = async || match agent::call(self.client, &call).await {
+        let ask = async || match daemon::call(self.client, &call).await {
             Ok(found) => Ok(Some(found)),
             // A database without the agent has no network definitions.
             Err(error) if ["undefined", "unknown-path"].contains(&code(&error)) => Ok(None),
@@ -140,7 +140,6 @@ impl<'a> Network<'a> {
         let readiness = match self.client.call(&Readiness::get(self.id.as_str())).await {
             Ok(readiness) => readiness,
             Err(error) if code(&error) == "not-attached" => return Err(self.not_attached()),
-            Err(error) if code(&error) == "unknown-path" => return self.replica_of_older().await,
             Err(error) => return Err(error.into()),
         };
         let doubt = match readiness.state {
@@ -151,18 +150,6 @@ impl<'a> Network<'a> {
         Ok(Some(Replica {
             doubt,
             with_options: readiness.tables_with_options,
-        }))
-    }
-
-    async fn replica_of_older(&self) -> Result<Option<Replica>, Failure> {
-        let syncs = self.client.call(&api::Syncs::get()).await?.networks;
-        let sync = syncs.iter().find(|sync| sync.network == self.id);
-        let is_done = sync.ok_or_else(|| self.not_attached())?.is_done;
-        Ok(is_done.then_some(Replica {
-            doubt: Some(
-                "the agent is older than 0.1.3 and does not report whether it has all entries",
-            ),
-            with_options: Vec::new(),
         }))
     }
 

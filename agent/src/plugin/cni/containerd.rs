@@ -6,8 +6,8 @@ use std::io::ErrorKind;
 use std::process::Stdio;
 use std::time::Duration;
 
-use agent::api::plugins::Image;
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::plugins::Image;
 use daemon::engines::podman::network::or_default;
 use libnetwork::services::image::ImageLabels;
 use serde::Deserialize;
@@ -79,10 +79,7 @@ async fn find(id: &str) -> Result<Described> {
             let mut image = Image::default();
             image.labels = labels_of(&id[..at], &found.image_name).await;
             image.name.clone_from(&found.image_name);
-            // Send the image only if it matters, because an agent of an earlier release refuses a request with an
-            // image.
-            found.image =
-                Some(image).filter(|it| it.labels.as_ref().is_none_or(|all| !all.is_empty()));
+            found.image = Some(image);
         }
         found.name = found.labels.remove(NAME).or(found.name);
         return Ok(found);

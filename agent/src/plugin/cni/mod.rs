@@ -8,8 +8,8 @@
 mod containerd;
 mod request;
 
-use agent::api::networks::NetworkDetails;
-use agent::api::plugins::PluginEngine;
+use daemon::api::networks::NetworkDetails;
+use daemon::api::plugins::PluginEngine;
 use daemon::engines::cni::NEWEST;
 use daemon::engines::plugged::Note;
 use overlay_sync::kernel::container::Namespace;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use agent::api::endpoints::AttachedEndpoint;
-use agent::api::plugins::NewPluggedEndpoint;
+use daemon::api::endpoints::AttachedEndpoint;
+use daemon::api::plugins::NewPluggedEndpoint;
 use daemon::engines::podman::network::{or_default, port_text};
 use ipnet::IpNet;
 use libnetwork::controller::PublishedPort;

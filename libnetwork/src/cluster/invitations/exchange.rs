@@ -1,13 +1,8 @@
 //! The request of a new host, and the answer of the issuer. Does no I/O.
 //!
-//! Anyone who reads an invitation has its secret, so only a signature identifies the issuer. The exchange has two
-//! forms:
-//!
-//! * If the invitation has a [`Fingerprint`], the issuer signs its answer together with the request. The new host
-//!   accepts the answer only if the signing key has that fingerprint.
-//! * In the weaker form of release 0.1.4, the request has only the host's name, and the answer is not signed.
-//!
-//! The invitation alone selects the form, so an attacker's message cannot force the new host to use the weaker form.
+//! Anyone who reads an invitation has its secret, so only a signature identifies the issuer. The issuer signs its
+//! answer together with the request. The new host accepts the answer only if the signing key has the [`Fingerprint`]
+//! that the invitation names.
 
 use networkdb::internal::identity::Attestation;
 use networkdb::internal::{NodeKey, NodeTag};
@@ -16,9 +11,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Grant, Refusal};
 
-/// Signature context of a request in the form of release 0.1.4. A context replaces the cluster's name in a signature.
-const PLAIN_REQUEST: &str = "invitation";
-/// Signature context of a request.
+/// Signature context of a request. A context replaces the cluster's name in a signature.
 const REQUEST: &str = "\0invitation request";
 /// Signature context of an answer.
 const ANSWER: &str = "\0invitation answer";
@@ -41,8 +34,8 @@ pub struct Claim {
     pub key: NodeKey,
     /// Number of the invitation.
     pub number: u64,
-    /// The fingerprint of the issuer's key. `None` in an invitation of release 0.1.4.
-    pub issuer: Option<Fingerprint>,
+    /// The fingerprint of the issuer's key.
+    pub issuer: Fingerprint,
     /// Name of the host.
     pub name: String,
     /// The host's current node, if it already has one.
@@ -61,8 +54,8 @@ pub(super) struct Caller {
 pub(super) struct Request {
     pub(super) claim: Attestation,
     pub(super) caller: Caller,
-    /// The bytes that the signed answer must begin with; `None` for the form of release 0.1.4.
-    context: Option<Vec<u8>>,
+    /// The bytes that the signed answer must begin with.
+    context: Vec<u8>,
 }
 
 impl Fingerprint {
@@ -77,9 +70,6 @@ impl Claim {
     pub(super) fn request(&self) -> Vec<u8> {
         let name = shorten(&self.name);
         let node = self.node.map(|it| it.0);
-        if self.issuer.is_none() {
-            return self.key.attest(PLAIN_REQUEST, None, name.as_bytes());
-        }
         let caller = serde_json::to_vec(&Caller { name, node }).expect("plain data");
         self.key.attest(REQUEST, None, &caller)
     }
@@ -90,14 +80,11 @@ impl Claim {
         request: &[u8],
         answer: &[u8],
     ) -> Option<Result<Grant, Refusal>> {
-        let Some(issuer) = self.issuer else {
-            return Some(self.open(answer));
-        };
         let signed = Attestation::decode(answer, ANSWER)?;
         let response = signed
             .statement()
             .strip_prefix(&*context(self.number, request))?;
-        (Fingerprint::of(&signed.public()) == issuer).then(|| self.open(response))
+        (Fingerprint::of(&signed.public()) == self.issuer).then(|| self.open(response))
     }
 
     fn open(&self, response: &[u8]) -> Result<Grant, Refusal> {
@@ -111,32 +98,26 @@ impl Claim {
 impl Request {
     /// Reads a request for the invitation with a number.
     pub(super) fn decode(number: u64, body: &[u8]) -> Option<Self> {
-        let (claim, mut caller, context) = if let Some(claim) = Attestation::decode(body, REQUEST) {
-            let caller = serde_json::from_slice(claim.statement()).ok()?;
-            (claim, caller, Some(context(number, body)))
-        } else {
-            let claim = Attestation::decode(body, PLAIN_REQUEST)?;
-            let name = String::from_utf8_lossy(claim.statement()).into_owned();
-            (claim, Caller { name, node: None }, None)
-        };
+        let claim = Attestation::decode(body, REQUEST)?;
+        let mut caller: Caller = serde_json::from_slice(claim.statement()).ok()?;
         caller.name = shorten(&caller.name);
         Some(Self {
             claim,
             caller,
-            context,
+            context: context(number, body),
         })
     }
 }
 
-/// Encodes a response. It is signed if the request could be read and is not in the form of release 0.1.4.
+/// Encodes a response. It is signed if the request could be read.
 pub(super) fn encode_answer(
     request: Option<&Request>,
     response: &Response,
     issuer: &NodeKey,
 ) -> Vec<u8> {
     let json = serde_json::to_vec(response).expect("plain data");
-    match request.and_then(|it| it.context.as_deref()) {
-        Some(context) => issuer.attest(ANSWER, None, &[context, &json].concat()),
+    match request {
+        Some(request) => issuer.attest(ANSWER, None, &[&request.context[..], &json].concat()),
         None => json,
     }
 }
@@ -161,7 +142,7 @@ mod tests {
         Claim {
             key: key(secret),
             number,
-            issuer: Some(Fingerprint::of(&key(1).public())),
+            issuer: Fingerprint::of(&key(1).public()),
             name: "\u{1}".repeat(500),
             node: Some(NodeTag(u64::MAX)),
         }
@@ -180,15 +161,11 @@ mod tests {
         let read = |answer: &[u8]| own.read_answer(&request, answer).map(Result::err);
         let valid = answer(&own, 1);
         assert_eq!(read(&valid), Some(Some(Refusal::Unknown)));
-        let plain = Claim {
-            issuer: None,
-            ..claim(2, 7)
-        };
         for other in [
             answer(&own, 9),
             answer(&claim(3, 7), 1),
             answer(&claim(2, 8), 1),
-            answer(&plain, 1),
+            encode_answer(None, &Err(Refusal::Unknown), &key(1)),
         ] {
             assert_eq!(read(&other), None);
         }
@@ -197,5 +174,11 @@ mod tests {
             changed[at] ^= 1;
             assert_eq!([read(&changed), read(&valid[..at])], [None, None]);
         }
+    }
+
+    #[test]
+    fn request_that_expects_no_signed_answer_is_not_read() {
+        let request = key(2).attest("invitation", None, b"host2");
+        assert!(Request::decode(7, &request).is_none());
     }
 }

@@ -36,7 +36,7 @@ pub use self::exchange::{Claim, Fingerprint};
 use self::exchange::{Request, Response, encode_answer};
 use self::ledger::Ledger;
 pub use self::ledger::{End, LIFE_MAX, Record, Refusal, USES_MAX};
-pub use self::redeem::{RedeemError, redeem, redeem_claim};
+pub use self::redeem::{RedeemError, redeem_claim};
 use super::Definitions;
 use super::rotation::{Keys, Mismatch, Ring};
 use crate::membership::{Membership, Revocations};
@@ -84,9 +84,8 @@ pub struct Issued {
     pub record: Record,
     /// The addresses and names of its issuer, with ports.
     pub addresses: Vec<String>,
-    /// The fingerprint of the issuer's key. `None` if the issuer runs release 0.1.4, which does not sign its answers.
-    #[serde(default)]
-    pub fingerprint: Option<Fingerprint>,
+    /// The fingerprint of the issuer's key.
+    pub fingerprint: Fingerprint,
 }
 
 /// Something that has happened to an invitation.
@@ -182,7 +181,7 @@ impl Invitations {
         Ok(Issued {
             record,
             addresses: self.membership.own_addresses(),
-            fingerprint: Some(Fingerprint::of(&self.db.key().public())),
+            fingerprint: Fingerprint::of(&self.db.key().public()),
         })
     }
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::select_ok;
-use networkdb::internal::NodeKey;
 use networkdb::internal::node::GuestError;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -66,20 +65,4 @@ pub async fn redeem_claim(
     let wrong = unsigned.lock().take().map(RedeemError::Unsigned);
     let wrong = wrong.or_else(|| foreign.lock().take().map(RedeemError::Foreign));
     Err(wrong.unwrap_or_else(|| RedeemError::NoAnswer(reasons.lock().clone())))
-}
-
-/// Redeems an invitation in the form of release 0.1.4, which accepts an answer from anyone who has the secret.
-pub async fn redeem(
-    addresses: &[String],
-    (key, name): (&NodeKey, &str),
-    request: impl AsyncFn(&str, &[u8]) -> Result<Bytes, GuestError>,
-) -> Result<Grant, RedeemError> {
-    let claim = Claim {
-        key: key.clone(),
-        number: 0,
-        issuer: None,
-        name: name.to_owned(),
-        node: None,
-    };
-    redeem_claim(addresses, &claim, request).await
 }

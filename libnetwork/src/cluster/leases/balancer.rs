@@ -83,9 +83,7 @@ impl Addresses {
         for ((network, subnet), current) in needs {
             let lease = match self.lease_source(network, subnet, *current).await {
                 Ok(lease) => lease,
-                Err(
-                    AssignError::Exhausted | AssignError::Held { .. } | AssignError::Upgrade(_),
-                ) => SourceLease::Exhausted,
+                Err(AssignError::Exhausted | AssignError::Held { .. }) => SourceLease::Exhausted,
                 Err(error) => {
                     done = Err(error);
                     continue;
@@ -118,7 +116,7 @@ impl Addresses {
         if let Some(offset) = host.disk.offset_of(network, &endpoint) {
             wanted = None;
             let known = host.known(Place { network, subnets });
-            // Old hosts and other programs use addresses without a lease. If one of them has this address, give it up.
+            // Other programs use addresses without a lease. If one of them has this address, give it up.
             if known.vips.contains_key(&offset) || known.others.contains_key(&offset) {
                 self.release(network, &endpoint).await?;
             }

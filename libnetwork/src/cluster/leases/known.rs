@@ -18,8 +18,7 @@ use super::{Place, table};
 use crate::addresses::{BLOCK_MAX, Block, Subnets};
 use crate::cluster::copies::COPY_TABLE;
 use crate::cluster::{NETWORKS, SERVICES, cluster, each_record, hosts, table_name};
-use crate::definitions::{NetworkDefinition, NetworkSpec};
-use crate::hosts::Capability;
+use crate::definitions::NetworkSpec;
 use crate::ipam::allocation::{Allocation, History, Reach};
 use crate::ipam::layout::Layout;
 use crate::leases::{Lease, answer_with_vips, silent_holder, vip_answer, vip_holder};
@@ -122,7 +121,7 @@ impl<'a> Known<'a> {
     }
 }
 
-/// Returns which hosts can be asked for a lease, and whether all are up and upgraded.
+/// Returns which hosts can be asked for a lease, and whether all are up.
 pub(crate) async fn reach(db: &NetworkDb) -> Result<Reach, Closed> {
     let hosts = hosts(db).await?;
     // A silent host counts as up, but requests to it time out, so it is treated like a host that is down.
@@ -130,7 +129,6 @@ pub(crate) async fn reach(db: &NetworkDb) -> Result<Reach, Closed> {
     Ok(Reach {
         live: db.peers(&cluster()).into_iter().map(|it| it.id).collect(),
         are_all_up: !is_any_silent && hosts.iter().all(|host| host.is_up),
-        is_upgraded: hosts.require(Capability::Addresses).is_ok(),
     })
 }
 
@@ -144,30 +142,6 @@ pub(crate) fn container_addresses(db: &NetworkDb, network: &NetworkId) -> BTreeS
     let containers = endpoints.filter(|(_, key)| !is_balancer(db.id().name(), key.as_str()));
     let addresses = containers.flat_map(|(offset, _)| subnets.addresses(offset));
     addresses.map(|address| address.addr()).collect()
-}
-
-/// Returns the addresses of containers and services in a network that a host of release 86a5d80 could give out again.
-#[must_use]
-pub fn unprotected(db: &NetworkDb, network: &NetworkDefinition) -> Vec<IpAddr> {
-    let id = network.id();
-    let subnets = network.subnets;
-    let leases = leases_in(db.store(), &id).into_iter();
-    let singles = leases.filter(|lease| lease.block.is_single());
-    let mut offsets: BTreeSet<u32> = singles.map(|it| it.block.offsets().start).collect();
-    offsets.retain(|offset| !subnets.containers().contains(offset));
-    // Leave out the addresses of load balancers. A balancer may have had its address since before the upgrade. No harm
-    // results if an old host gives that address to a service, because the balancer then moves to another address.
-    walk_peers(db, &id, |key, record, owner| {
-        if is_balancer(owner.name(), key)
-            && let Some(offset) = subnets.offset_of(record.endpoint.addr())
-        {
-            offsets.remove(&offset);
-        }
-    });
-    let vips = defined_vips(db.store(), &id, subnets).into_keys();
-    offsets.extend(vips.filter(|offset| !subnets.vips().contains(offset)));
-    let first = |offset| Some(subnets.addresses(offset).next()?.addr());
-    offsets.into_iter().filter_map(first).collect()
 }
 
 /// The addresses in a network that are leased by hosts that are down.

@@ -44,7 +44,7 @@ use tokio::sync::{Mutex, mpsc};
 use self::disk::Disk;
 pub use self::disk::{Assigned, Disconnected};
 use self::known::consent_rule;
-pub use self::known::{Held, held_by_down_hosts, unprotected};
+pub use self::known::{Held, held_by_down_hosts};
 pub(super) use self::known::{
     Known, accept_vip, container_addresses, leases_in, reach, unasked_owner,
 };

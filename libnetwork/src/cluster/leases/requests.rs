@@ -16,10 +16,9 @@ use super::known::{Known, held_by_down_hosts, leases_in, reach};
 use super::{Host, Place, end_leases_of};
 use crate::addresses::Block;
 use crate::cluster::vips;
-use crate::hosts::{Capability, UpgradeNeeded};
-use crate::ipam::allocation::{Allocation, Reach};
+use crate::ipam::allocation::Allocation;
 use crate::leases::{Lease, check_grant};
-use crate::membership::{life, records};
+use crate::membership::life;
 use crate::pool::{FixedAddress, FixedAddressError, Grant};
 
 /// Number of rejected lease requests in a row after which the host gives up.
@@ -61,9 +60,6 @@ pub enum AssignError {
         /// Number of their addresses.
         addresses: usize,
     },
-    /// Hosts of an old release would not respect the requested address, or any of the remaining free addresses.
-    #[error(transparent)]
-    Upgrade(#[from] UpgradeNeeded),
     /// The other hosts have not answered a request.
     #[error("no address could be requested: {0}")]
     Request(#[source] ConsentError),
@@ -272,11 +268,6 @@ impl Host {
                 FixedAddress::Request(single) => {
                     let disk = &self.disk;
                     let offset = single.offsets().start;
-                    // The balancer needs no upgrade of the other hosts, because it requests only an address that it
-                    // already uses.
-                    if known.layout.needs_upgrade(offset) && !self.is_balancer(endpoint) {
-                        records::require(&self.db, Capability::Addresses).await??;
-                    }
                     let _requests = self.requests.lock().await;
                     self.hold_lease(place, single).await?;
                     if disk.set_endpoint(place.network, offset, endpoint).await? {
@@ -352,27 +343,16 @@ impl Host {
 
     /// Requests any single address. The caller holds the lock `requests`.
     async fn request_single(&self, place: Place<'_>) -> Result<Block, AssignError> {
-        let mut reach = reach(&self.db).await?;
-        loop {
-            let next = |it: Allocation<'_>, tried: &BTreeSet<Block>| it.next_single(&reach, tried);
-            if let Some(single) = self.request_first(place, next).await? {
-                return Ok(single);
-            }
-            let known = self.known(place);
-            let next = |reach: &Reach| known.allocation().next_single(reach, &BTreeSet::new());
-            let is_gated = next(&reach).is_none() && {
-                reach.is_upgraded = true;
-                next(&reach).is_some()
-            };
-            if !is_gated {
-                let held = held_by_down_hosts(&self.db, place.network);
-                return Err(match (held.hosts.len(), held.offsets.len()) {
-                    (0, _) => AssignError::Exhausted,
-                    (hosts, addresses) => AssignError::Held { hosts, addresses },
-                });
-            }
-            records::require(&self.db, Capability::Addresses).await??;
+        let reach = reach(&self.db).await?;
+        let next = |it: Allocation<'_>, tried: &BTreeSet<Block>| it.next_single(&reach, tried);
+        if let Some(single) = self.request_first(place, next).await? {
+            return Ok(single);
         }
+        let held = held_by_down_hosts(&self.db, place.network);
+        Err(match (held.hosts.len(), held.offsets.len()) {
+            (0, _) => AssignError::Exhausted,
+            (hosts, addresses) => AssignError::Held { hosts, addresses },
+        })
     }
 
     /// Requests the next block. Returns false if there is none. The caller holds the lock `requests`.

@@ -22,7 +22,7 @@ use tracing::info;
 pub use self::keys::{KeyFile, Keys, Step};
 pub use self::mismatch::Mismatch;
 pub use self::ring::{Rank, Ring, TokenFit};
-use crate::hosts::{Capability, is_up};
+use crate::hosts::is_up;
 use crate::membership::Revocations;
 
 /// Number of times that a rotation begins again, because hosts have joined.
@@ -188,7 +188,7 @@ impl Keys {
         let db = &self.db;
         let membership = &self.membership;
         // Waits for the records of hosts that have just started.
-        drop(membership.require(Capability::Encryption).await?);
+        drop(membership.require_fit().await?);
         let hosts = membership.hosts().await?;
         let revoked = Revocations::read(db);
         let mut members = Members::new();
@@ -200,15 +200,15 @@ impl Keys {
         }
         for node in members.keys() {
             let found = hosts.iter().find(|it| it.id == *node);
-            let reason =
-                match found.map(|it| it.capabilities.contains(Capability::Encryption.name())) {
-                    None => "it is no agent",
-                    Some(false) => "its version is old",
-                    Some(true) if membership.attestation(node.tag()).is_none() => {
-                        "its key is not known yet"
-                    }
-                    Some(true) => continue,
-                };
+            let reason = match found {
+                None => "it is no agent",
+                Some(host) if host.is_outdated() => "its version is old, so upgrade it",
+                Some(host) if !host.is_fit() => "its version is not known yet",
+                Some(_) if membership.attestation(node.tag()).is_none() => {
+                    "its key is not known yet"
+                }
+                Some(_) => continue,
+            };
             unfit.insert(node.clone(), reason.to_owned());
         }
         for failed in hosts.iter() {

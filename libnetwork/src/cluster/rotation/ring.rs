@@ -4,7 +4,7 @@
 //! Keys are ordered by generation and id, and a host's primary key only moves up in that order. Even if rotations stop
 //! or overlap, every host therefore has the primary key of every other host.
 //!
-//! Generations, former keys and a failed rotation are comments in the file, which older agents skip.
+//! Generations, former keys and a failed rotation are comments in the file.
 
 use std::fmt;
 

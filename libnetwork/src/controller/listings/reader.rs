@@ -285,9 +285,7 @@ impl<'a> Reader<'a> {
     /// Returns the containers that are not checked by their own host.
     fn unattended(&self, map: &HostMap) -> Unattended {
         let is_attended = |it: &&Known| match &it.source {
-            Source::Record(host) => {
-                map.is_up(host) && (it.listing.is_checked() || it.listing.all_ports().is_empty())
-            }
+            Source::Record(host) => map.is_up(host),
             Source::Address(_) | Source::Answers => false,
         };
         let others = self.known.values().filter(|it| !is_attended(it));

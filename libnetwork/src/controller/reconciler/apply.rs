@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tracing::info;
 
 use super::Executor;
-use super::plan::{Action, NEEDED, Prepared};
+use super::plan::{Action, Prepared};
 use crate::cluster::{self, Definitions, VipRequest};
 use crate::controller::services::{
     Backend, HOLDER, Step, Verdict, network_name, observe_unattended,
@@ -20,7 +20,6 @@ use crate::controller::{
 use crate::drivers::bridge_name;
 use crate::endpoint::{Owner, Phase};
 use crate::fault::{Fault, Subject, codes};
-use crate::hosts::Hosts;
 use crate::services::{Handover, ServiceSpec};
 
 impl Controller {
@@ -84,12 +83,6 @@ impl Controller {
             }
             Action::Hold(network) => self.hold(HOLDER, &network).await?,
             Action::Unhold(network) => self.unhold(HOLDER, &network).await?,
-            Action::FindOldHosts => {
-                let hosts = definitions()?.hosts().await?;
-                let up: Hosts = hosts.iter().filter(|it| it.is_up).cloned().collect();
-                let old = NEEDED.map(|it| Some(up.require(it).err()?.host_list()));
-                executor.memory.lock().old_hosts = Some((executor.now(), old));
-            }
             Action::Publish(inventory, _) => inventory.publish(&state.db).await?,
             Action::Report(..) => {}
         }
@@ -237,7 +230,6 @@ impl Executor {
             | Action::Observe
             | Action::Hold(_)
             | Action::Unhold(_)
-            | Action::FindOldHosts
             | Action::Publish(..) => return None,
         };
         // An endpoint in the gateway network does not know its user, so look at all endpoints of the container.
@@ -317,8 +309,8 @@ impl Executor {
                 has_failed.then_some(error)?,
             )
             .of(Subject::Program("inventory".to_owned())),
-            // These steps fail only when the node has stopped, so they report no fault.
-            Action::FindOldHosts | Action::Observe => return None,
+            // This step fails only when the node has stopped, so it reports no fault.
+            Action::Observe => return None,
             Action::Report(fault, _) => fault.clone(),
         })
     }

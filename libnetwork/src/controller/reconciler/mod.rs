@@ -419,12 +419,11 @@ impl Reconciler {
                 memory.uninspected.insert(network);
             }
         }
-        // Plan again while a network has multicast or discovery, because a host with an older release, which ignores
-        // these features, may have joined.
-        let has_features = is_slow && memory.has_features;
+        // The kernel reports no event when a container joins a multicast group.
+        let has_senders = is_slow && !memory.groups.is_empty();
         is_due
             || has_services
-            || has_features
+            || has_senders
             || !ended.is_empty()
             || !self.schedule.is_empty()
             || state.executor.has_left()

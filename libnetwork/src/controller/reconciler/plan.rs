@@ -5,7 +5,6 @@ use std::mem::discriminant;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use networkdb::internal::input::abridged;
 use networkdb::{Key, NetworkId};
 use overlay_sync::kernel::netns::NamespaceId;
 
@@ -16,7 +15,6 @@ use crate::controller::services::{self, Backend, Census, Known, Verdict};
 use crate::definitions::NetworkSpecs;
 use crate::endpoint::Endpoint;
 use crate::fault::{Fault, Subject, codes};
-use crate::hosts::Capability;
 use crate::inventory::Inventory;
 use crate::schedule::Step;
 use crate::services::ServiceSpec;
@@ -34,20 +32,8 @@ const GROUPS_PERIOD: Duration = Duration::from_secs(15);
 /// Interval at which the routes of replies are set again.
 const ROUTES_PERIOD: Duration = Duration::from_secs(60);
 
-/// Shortest interval between two checks of the hosts' versions. The checks are spaced out because a restarting host
-/// briefly looks like a host of an old release.
-const HOSTS_PERIOD: Duration = Duration::from_secs(4);
-
 /// Interval between two looks at the containers of hosts whose agents do not answer.
 const OBSERVE_PERIOD: Duration = Duration::from_millis(1_500);
-
-/// Capabilities whose absence is reported while a service or a network needs them.
-pub(super) const NEEDED: [Capability; 4] = [
-    Capability::Services,
-    Capability::ServiceOptions,
-    Capability::NetworkFeatures,
-    Capability::Near,
-];
 
 /// The inputs of a plan, except for the [`Memory`].
 #[derive(Debug)]
@@ -96,12 +82,8 @@ pub(super) struct Memory {
     pub(super) announced: BTreeMap<Key, Vec<Option<ServiceSpec>>>,
     pub(super) backends: BTreeMap<Key, Prepared>,
     pub(super) mtus: BTreeMap<Interface, Fitted>,
-    /// The time of the last check of the hosts, and for each of the [`NEEDED`] capabilities the hosts that lack it.
-    pub(super) old_hosts: Option<(Duration, [Option<String>; 4])>,
     /// The time of the last look at the containers of hosts whose agents do not answer.
     pub(super) observed: Option<Duration>,
-    /// A network has multicast or discovery.
-    pub(super) has_features: bool,
     /// The multicast route that was set for each container.
     pub(super) senders: BTreeMap<NamespaceId, Sender>,
     /// For each container: the time of the last check of its multicast groups, and the group, if any, that the
@@ -156,8 +138,6 @@ pub(super) enum Action {
     Hold(NetworkId),
     /// Let this host leave a network that it held for published ports.
     Unhold(NetworkId),
-    /// Find the hosts that lack one of the [`NEEDED`] capabilities.
-    FindOldHosts,
     /// Publish the list of the containers of this host, after the given time.
     Publish(Inventory, Duration),
     /// Report a fault that only the operator can repair, once it has lasted for the given time.
@@ -181,7 +161,6 @@ impl Action {
                 | Self::Route(_)
                 | Self::FindGroup(_)
                 | Self::Confine(_)
-                | Self::FindOldHosts
                 | Self::Observe
         )
     }
@@ -255,7 +234,6 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
         }
         plan_troubles(facts, services, &members, memory, &mut steps);
         plan_ports(facts, services, &mut steps);
-        plan_old_hosts(facts, services.known, &members, memory, &mut steps);
     }
     steps
 }
@@ -448,53 +426,5 @@ fn plan_ports(facts: &Facts<'_>, services: &Services<'_>, steps: &mut Steps) {
             false => Action::Unhold(id.clone()),
         };
         steps.insert(format!("hold/{id}"), action);
-    }
-}
-
-/// Reports the hosts whose version opens no ports, or ignores an option of a service or of a network.
-fn plan_old_hosts(
-    facts: &Facts<'_>,
-    known: &Known,
-    members: &[Endpoint],
-    memory: &mut Memory,
-    steps: &mut Steps,
-) {
-    let name = |key: &String| &known.by_key[key].name;
-    let further = members
-        .iter()
-        .flat_map(|it| it.services().skip(1).map(|(name, _)| name));
-    let networks = facts
-        .networks
-        .iter()
-        .filter(|it| it.has_multicast() || it.options.discovery.is_some());
-    let concerned: [Vec<_>; 4] = [
-        known.published.iter().map(name).collect(),
-        known.with_options.iter().map(name).chain(further).collect(),
-        networks.map(|it| &it.name).collect(),
-        known.near.iter().map(name).collect(),
-    ];
-    memory.has_features = !concerned[2].is_empty();
-    let looked = memory.old_hosts.as_ref();
-    if concerned.iter().any(|it| !it.is_empty())
-        && looked.is_none_or(|(time, _)| facts.now >= *time + HOSTS_PERIOD)
-    {
-        steps.insert("hosts".to_owned(), Action::FindOldHosts);
-    }
-    let causes = [
-        codes::ports_on_old_hosts,
-        codes::service_options_on_old_hosts,
-        codes::features_on_old_hosts,
-        codes::service_options_on_old_hosts,
-    ];
-    let cases = concerned.iter().zip(causes);
-    for ((services, cause), hosts) in cases.zip(looked.iter().flat_map(|(_, it)| it)) {
-        if let Some(hosts) = hosts.as_ref().filter(|_| !services.is_empty()) {
-            let names = abridged(services, 1);
-            let fault = cause(names, hosts).of(Subject::Service(String::new()));
-            steps.insert(
-                fault.code(),
-                Action::Report(fault, HOSTS_PERIOD + super::TICK * 2),
-            );
-        }
     }
 }

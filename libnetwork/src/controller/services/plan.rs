@@ -26,10 +26,6 @@ pub(in crate::controller) struct Known {
     pub(in crate::controller) of_labels: Vec<String>,
     /// Keys of the services with published ports.
     pub(in crate::controller) published: BTreeSet<String>,
-    /// Keys of the services with options that older hosts ignore.
-    pub(in crate::controller) with_options: Vec<String>,
-    /// Keys of the services with the scheduler `near`.
-    pub(in crate::controller) near: Vec<String>,
     /// The ports on which each published service always listens.
     permanent: BTreeMap<String, Vec<Port>>,
     /// For each service that has lost a port to another service, one such port.
@@ -114,11 +110,6 @@ impl Known {
             owners: owners.iter().map(|(port, it)| (*port, it.key())).collect(),
             of_labels: keys(|it| it.is_from_labels).collect(),
             published: keys(ServiceSpec::has_ports).collect(),
-            with_options: keys(|it| {
-                it.scheduler.is_some_and(|it| it != Selection::Near) || !it.ports.rules.is_empty()
-            })
-            .collect(),
-            near: keys(|it| it.scheduler == Some(Selection::Near)).collect(),
             by_key: services.into_iter().map(|it| (it.key(), it)).collect(),
         }
     }
@@ -333,8 +324,8 @@ impl Asking<'_> {
         }
         let wanted = known.free(&key, &asked);
         let Some(service) = known.by_key.get(&key) else {
-            // Define the service without its port rules, and add those in a later step. Port rules are refused while
-            // old hosts exist, and that must not prevent the creation of the service.
+            // Define the service without its port rules, and add those in a later step. A rule is refused if the
+            // network lacks its IP version, and that must not prevent the creation of the service.
             let settings = ServiceSettings {
                 aliases: labels.aliases.clone(),
                 ports: wanted.plain,

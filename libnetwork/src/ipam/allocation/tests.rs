@@ -7,7 +7,7 @@ use crate::leases::Lease;
 use crate::leases::tests::{host, lease};
 use crate::pool::tests::TestPool;
 
-/// Knowledge of host 1 in a cluster of two upgraded hosts.
+/// Knowledge of host 1 in a cluster of two hosts.
 struct Rig {
     pool: TestPool,
     layout: Layout,
@@ -27,7 +27,6 @@ impl Rig {
             reach: Reach {
                 live: [host(1), host(2)].into(),
                 are_all_up: true,
-                is_upgraded: true,
             },
         }
     }
@@ -182,26 +181,12 @@ fn released_fixed_address_is_left_for_its_container() {
 }
 
 #[test]
-fn containers_keep_out_of_what_old_hosts_use_unless_the_range_is_there() {
-    let run_all = |flags| {
-        let mut rig = Rig::new("10.0.0.0/26", flags, true);
-        rig.reach.is_upgraded = false;
-        rig.run_all()
-    };
-    assert_eq!(run_all("gateway=10.0.0.2"), Vec::from_iter(3..60));
-    assert_eq!(run_all("range=10.0.0.60/30"), [60, 61, 62]);
-}
-
-#[test]
 fn vip_is_where_no_planned_address_is() {
     let mut rig = Rig::new("10.0.0.0/24", "range=10.0.0.64/26", true);
     assert_eq!(
         [rig.run(), rig.vip("web"), rig.run()],
         [64, 65, 66].map(Some)
     );
-    // An old host would give any other one to a container.
-    rig.reach.is_upgraded = false;
-    assert!((240..255).contains(&rig.vip("db").unwrap()));
     let mut rig = Rig::new("10.0.0.0/20", "", false);
     assert!((3_840..4_095).contains(&rig.vip("web").unwrap()));
 }

@@ -1,8 +1,8 @@
 use super::*;
 use crate::addresses::tests::subnets;
+use crate::ipam::allocation::{Allocation, History, Reach};
+use crate::ipam::layout::Layout;
 use crate::leases::tests::{host, lease};
-
-const NEVER: BTreeMap<u32, Duration> = BTreeMap::new();
 
 /// Knowledge of host 1, for a [`Pool`].
 pub(crate) struct TestPool {
@@ -40,27 +40,22 @@ impl TestPool {
         }
     }
 
+    /// Decides for a network without options and services.
+    pub(crate) fn allocate<T>(&self, decide: impl FnOnce(Allocation<'_>) -> T) -> T {
+        decide(Allocation {
+            pool: self.get(),
+            layout: &Layout::plain(self.subnets),
+            vips: &BTreeMap::new(),
+            freed: &[],
+            history: &History::default(),
+        })
+    }
+
     /// Adds a granted lease of this host.
     pub(crate) fn grant(&mut self, lease: Lease) {
         self.granted.insert(lease.block, Grant::default());
         self.leases.push(lease);
     }
-}
-
-#[test]
-fn address_that_was_released_longest_ago_is_assigned_first() {
-    let mut pool = TestPool::new("10.0.0.0/24");
-    assert_eq!(pool.get().assign(&NEVER), None);
-    pool.grant(lease(1, 1, 0, 8));
-    let second = Duration::from_secs(1);
-    let released = [(2, second * 3), (3, second), (4, second * 2)].into();
-    let mut assigned = Vec::new();
-    while let Some(offset) = pool.get().assign(&released) {
-        pool.endpoints.insert(offset, true);
-        assigned.push(offset);
-    }
-    // Offset 1 is the gateway.
-    assert_eq!(assigned, [5, 6, 7, 3, 4, 2]);
 }
 
 #[test]
@@ -71,12 +66,12 @@ fn address_of_another_host_is_not_assigned() {
     pool.others.insert(9, [host(3)].into());
     let grant = pool.granted.values_mut().next().unwrap();
     grant.excluded.insert(10);
-    assert_eq!(pool.get().assign(&NEVER), Some(11));
+    assert_eq!(pool.allocate(|it| it.next_own()), Some(11));
     pool.now = SYNC_TIME;
-    assert_eq!(pool.get().assign(&NEVER), Some(10));
+    assert_eq!(pool.allocate(|it| it.next_own()), Some(10));
     // During a dispute no host assigns from the block.
     pool.leases.push(lease(3, 2, 8, 8));
-    assert_eq!(pool.get().assign(&NEVER), None);
+    assert_eq!(pool.allocate(|it| it.next_own()), None);
 }
 
 #[test]
@@ -87,7 +82,7 @@ fn fixed_address_is_assigned_or_requested() {
     pool.endpoints.insert(9, false);
     pool.others.insert(18, [host(3)].into());
     let fixed = |ip: &str| {
-        let fixed = pool.get().assign_fixed(ip.parse().unwrap());
+        let fixed = pool.allocate(|it| it.fixed(ip.parse().unwrap()));
         fixed.map_err(|error| error.to_string())
     };
     assert_eq!(fixed("10.0.0.8"), Ok(FixedAddress::Own(8)));
@@ -100,8 +95,8 @@ fn fixed_address_is_assigned_or_requested() {
             "10.0.0.1 is reserved: it is the gateway, the network address or the broadcast address",
         ),
         (
-            "10.0.0.240",
-            "10.0.0.240 is reserved: it is the gateway, the network address or the broadcast address",
+            "10.0.0.255",
+            "10.0.0.255 is reserved: it is the gateway, the network address or the broadcast address",
         ),
     ] {
         assert_eq!(fixed(ip), Err(error.to_owned()));
@@ -125,13 +120,13 @@ fn subnets_have_room_for_so_many_hosts() {
             // The first block is smaller, because it has the gateway.
             let mut blocks = pool.subnets.blocks().skip(1);
             for _ in 0..containers {
-                let offset = pool.get().assign(&NEVER).unwrap_or_else(|| {
+                let offset = pool.allocate(|it| it.next_own()).unwrap_or_else(|| {
                     let block = blocks.next().unwrap();
                     pool.granted.insert(block, Grant::default());
                     block.offsets().start
                 });
                 pool.endpoints.insert(offset, true);
-                if pool.get().needs_block() {
+                if pool.allocate(|it| it.needs_block()) {
                     pool.granted
                         .insert(blocks.next().unwrap(), Grant::default());
                 }
@@ -152,7 +147,7 @@ fn halves_of_a_cluster_take_different_blocks() {
     for (number, me) in hosts.iter().enumerate() {
         let half = &mut taken[number % 2];
         pool.me = me.clone();
-        let block = pool.get().next_block(&hosts, half).unwrap();
+        let block = pool.allocate(|it| it.next_block(&hosts, half)).unwrap();
         assert!(half.insert(block));
     }
     assert_eq!(taken[0].intersection(&taken[1]).count(), 0);
@@ -168,7 +163,7 @@ fn every_block_and_then_every_address_is_found() {
     pool.endpoints.insert(14, true);
     pool.others.insert(15, [host(2)].into());
     let mut tried = BTreeSet::new();
-    while let Some(block) = pool.get().next_block(&hosts, &tried) {
+    while let Some(block) = pool.allocate(|it| it.next_block(&hosts, &tried)) {
         assert!(tried.insert(block));
     }
     assert_eq!(tried.len(), 28);
@@ -176,11 +171,15 @@ fn every_block_and_then_every_address_is_found() {
         pool.grant(lease(2, 1, block.offsets().start, 8));
     }
     let mut tried = BTreeSet::new();
-    while let Some(single) = pool.get().next_single(&hosts, &tried) {
+    let reach = Reach {
+        live: hosts,
+        are_all_up: false,
+    };
+    while let Some(single) = pool.allocate(|it| it.next_single(&reach, &tried)) {
         assert!(tried.insert(single));
     }
     // The owner of the other block is not live.
-    assert_eq!(tried, (8..13).map(Block::single).collect());
+    assert_eq!(tried, (8..13).chain(240..255).map(Block::single).collect());
 }
 
 #[test]
@@ -191,7 +190,10 @@ fn unused_lease_is_released_if_enough_addresses_are_left() {
     pool.endpoints.extend((8..12).map(|offset| (offset, true)));
     let released = [(20, UNUSED_TIME)].into();
     let [first, second] = [8, 16].map(|first| Block::new(first, 8));
-    let release = |pool: &TestPool, now| Pool { now, ..pool.get() }.next_release(&released);
+    let release = |pool: &TestPool, now| {
+        let pool = Pool { now, ..pool.get() };
+        pool.unneeded_lease(&pool.free(), &released)
+    };
     let (early, late) = (UNUSED_TIME * 2 - Duration::from_secs(1), UNUSED_TIME * 2);
     assert_eq!(release(&pool, early), None);
     assert_eq!(release(&pool, late), second);

@@ -93,7 +93,7 @@ impl Reach {
             verdict: None,
             is_doubted: false,
         });
-        // Keep the verdict if the member has not tested this host. Release 0.1.3 does not test a host that is hidden.
+        // Keep the verdict if the member has not tested this host.
         if answer.response.is_reached.is_none() && report.verdict == Some(Verdict::Hide) {
             return None;
         }

@@ -5,10 +5,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Command;
 
-use agent::api;
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use daemon::api;
 use overlay_sync::kernel::balancer::BalancerKind;
 use overlay_sync::reconcile::services::Balanced;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};

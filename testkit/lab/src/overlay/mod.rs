@@ -15,11 +15,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use agent::api::endpoints::{AttachedEndpoint, NewAttachedEndpoint};
-use agent::api::{self, Endpoint, Report};
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use daemon::api::endpoints::{AttachedEndpoint, NewAttachedEndpoint};
+use daemon::api::{self, Endpoint, Report};
 use diagnostic::Call;
 use diagnostic::api::{Members, StateName};
 use overlay_sync::reconcile::report::{NetworkReport, State};

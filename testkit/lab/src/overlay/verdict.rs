@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::process::Stdio;
 
-use agent::api::{Finding, Status};
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::{CodedStatus, Finding};
 use diagnostic::Call;
 
 use super::Overlay;
@@ -15,21 +15,21 @@ type Kinds = BTreeSet<String>;
 
 impl Overlay {
     /// Returns what `networkdb status` says on a host.
-    pub fn status(&self, host: usize) -> Result<Status> {
+    pub fn status(&self, host: usize) -> Result<CodedStatus> {
         let mut command = self.on(host)?;
         let output = command.arg(binary()?).args(["status", "--json"]).output()?;
         let error = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.code() != Some(3), "no answer: {error}");
-        let status: Status = serde_json::from_slice(&output.stdout)?;
-        let code = i32::from(!status.is_well());
+        let status: CodedStatus = serde_json::from_slice(&output.stdout)?;
+        let code = i32::from(!status.findings.is_empty());
         ensure!(output.status.code() == Some(code), "{:?}", output.status);
         Ok(status)
     }
 
     /// Returns the last findings about a host. Costs less than [`Self::status`].
     pub fn findings(&self, host: usize) -> Result<Vec<Finding>> {
-        let status: Status = self.call(host, &Call::get(&["status"]))?;
-        Ok(status.findings)
+        let status: CodedStatus = self.call(host, &Call::get(&["status"]))?;
+        Ok(status.into_findings())
     }
 
     /// Waits until all hosts are well.
@@ -52,7 +52,7 @@ impl Overlay {
         let mut agreed = Vec::new();
         let mut said = Vec::new();
         let waited = until("all to agree", 2 * SOON, || {
-            agreed = self.status(host)?.findings;
+            agreed = self.status(host)?.into_findings();
             said = self.kinds(host)?;
             let expected: Kinds = agreed.iter().map(|it| it.kind.to_string()).collect();
             Ok(said.iter().all(|(_, kinds)| *kinds == expected))

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use agent::api::addresses::{AddressRequest, Addresses, Assigned, release};
-use agent::api::definitions::NetworkDefinition;
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::addresses::{AddressRequest, Addresses, Assigned, release};
+use daemon::api::networks::NetworkDetails;
 use diagnostic::{Call, Method};
 use ipnet::IpNet;
 use lab::e2e::agent::Agent;
@@ -32,7 +32,7 @@ fn no_two_endpoints_have_the_same_address() -> Result<()> {
         Ok(first.members()?.len() == 2 && second.members()?.len() == 2)
     })?;
     let settings = json!({"name": "app", "subnets": ["10.0.1.0/24", "fd00:1::/64"]});
-    let app = call(&first, &network(settings)?.create())?;
+    let app = call(&first, &network(settings)?.create())?.definition;
     let (status, reason) = refused(&first, &AddressRequest::default().put("app", "e0"))?;
     ensure!(status == 404 && reason.contains("attaches it"), "{reason}");
 
@@ -71,7 +71,7 @@ fn no_two_endpoints_have_the_same_address() -> Result<()> {
 
     let stateless = Agent::start("n3", &[format!("--join={}", first.gossip)])?;
     until("the new agent to know the network", SOON, || {
-        Ok(call(&stateless, &NetworkDefinition::get("app")).is_ok())
+        Ok(call(&stateless, &NetworkDetails::get("app")).is_ok())
     })?;
     let refused_there = refused(&stateless, &AddressRequest::default().put("app", "x"))?;
     ensure!(refused_there.0 == 409 && refused_there.1.contains("--state-dir"));
@@ -80,6 +80,6 @@ fn no_two_endpoints_have_the_same_address() -> Result<()> {
     ensure!(assign(&second, "x", Some(ip))?.addresses == mine);
     let missing = refused(&first, &release("other", "e1"))?;
     ensure!(missing.0 == 404, "{missing:?}");
-    ensure!(call(&first, &NetworkDefinition::get("app"))?.id == app.id);
+    ensure!(call(&first, &NetworkDetails::get("app"))?.definition.id == app.id);
     Ok(())
 }

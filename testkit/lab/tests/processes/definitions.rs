@@ -3,12 +3,11 @@
 use std::path::Path;
 use std::process::Command;
 
-use agent::api::definitions::{
-    NetworkDefinition, NetworkDefinitions, NetworkSettings, NewNetwork, NewService,
-    ServiceDefinition,
-};
-use agent::api::hosts::Hosts;
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::definitions::{NetworkDefinition, NetworkSettings};
+use daemon::api::hosts::Hosts;
+use daemon::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
+use daemon::api::services::{ServiceDetails, ServiceRequest};
 use diagnostic::Call;
 use lab::e2e::agent::Agent;
 use lab::e2e::http::Connection;
@@ -29,21 +28,22 @@ pub(crate) fn refused<T>(agent: &Agent, call: &Call<T>) -> Result<(u16, String)>
     Ok((reply.status, detail.to_owned()))
 }
 
-pub(crate) fn network(settings: Value) -> Result<NewNetwork> {
+pub(crate) fn network(settings: Value) -> Result<NetworkRequest> {
     Ok(serde_json::from_value(settings)?)
 }
 
 /// Returns the networks that an agent knows.
 fn networks(agent: &Agent) -> Result<Vec<NetworkDefinition>> {
-    Ok(call(agent, &NetworkDefinitions::get())?.networks)
+    let all = call(agent, &NetworkList::get())?.networks;
+    Ok(all.into_iter().map(|it| it.definition).collect())
 }
 
 #[test]
 fn definitions_outlive_the_agent_that_created_them() -> Result<()> {
     let mut agents = Agent::start_chain::<&str>(3, &[])?;
-    let app = call(&agents[0], &network(json!({"name": "app"}))?.create())?;
+    let app = call(&agents[0], &network(json!({"name": "app"}))?.create())?.definition;
     for agent in &agents {
-        ensure!(call(agent, &NetworkDefinition::get("app"))? == app);
+        ensure!(call(agent, &NetworkDetails::get("app"))?.definition == app);
     }
     let same_vni = network(json!({"name": "db", "vni": app.vni}))?;
     let conflict = format!(
@@ -52,8 +52,8 @@ fn definitions_outlive_the_agent_that_created_them() -> Result<()> {
     );
     ensure!(refused(&agents[1], &same_vni.create())? == (409, conflict));
     let web = json!({"network": "app", "name": "web", "ports": [{"protocol": "tcp", "target_port": 80, "published_port": 8080}]});
-    let web: NewService = serde_json::from_value(web)?;
-    let web = call(&agents[1], &web.create())?;
+    let web: ServiceRequest = serde_json::from_value(web)?;
+    let web = call(&agents[1], &web.create())?.definition;
     ensure!(web.network == app.id && web.vip.is_some());
 
     agents.remove(0).process.signal(Signal::KILL)?;
@@ -67,7 +67,7 @@ fn definitions_outlive_the_agent_that_created_them() -> Result<()> {
         mtu: Some(1_400),
         ..NetworkSettings::default()
     };
-    let changed = call(third, &settings.put("app"))?;
+    let changed = call(third, &NetworkDetails::put("app", &settings))?.definition;
     ensure!(changed.mtu == Some(1_400) && changed.id == app.id);
     until("the change to arrive", SOON, || {
         Ok(networks(second)? == [changed.clone()])
@@ -77,13 +77,13 @@ fn definitions_outlive_the_agent_that_created_them() -> Result<()> {
     until("the network to be in use", SOON, || {
         Ok(third.peers(app.id.as_str())? == ["n2"])
     })?;
-    let (status, reason) = refused(third, &NetworkDefinition::remove("app"))?;
+    let (status, reason) = refused(third, &NetworkDetails::remove("app"))?;
     let expected = "the network is in use by host n2, service web";
     ensure!(status == 409 && reason == expected, "{reason}");
-    call(third, &ServiceDefinition::remove("app", "web"))?;
+    call(third, &ServiceDetails::remove("app", "web"))?;
     second.ok(&format!("/leavenetwork?nid={}", app.id))?;
     until("the network to be removed", SOON, || {
-        Ok(call(third, &NetworkDefinition::remove("app")).is_ok())
+        Ok(call(third, &NetworkDetails::remove("app")).is_ok())
     })?;
     until("the removal to arrive", SOON, || {
         Ok(networks(second)?.is_empty())
@@ -103,7 +103,7 @@ fn definitions_survive_a_stop_of_all_agents() -> Result<()> {
     until("the agents to know each other", SOON, || {
         Ok(first.members()?.len() == 2 && second.members()?.len() == 2)
     })?;
-    let app = call(&first, &network(json!({"name": "app"}))?.create())?;
+    let app = call(&first, &network(json!({"name": "app"}))?.create())?.definition;
     until("the other agent to store the network", SOON, || {
         Ok(networks(&second)? == [app.clone()])
     })?;

@@ -6,8 +6,8 @@
 //!
 //! `SEED` selects other updates.
 
-use agent::api::networks::NetworkRequest;
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::networks::NetworkRequest;
 use lab::e2e::http::Connection;
 use libnetwork::engine::Settings;
 use rand::rngs::StdRng;
@@ -314,7 +314,7 @@ fn network_updates_do_what_their_dry_runs_say() -> Result<()> {
 
 /// Gives the service `web` some settings in one way. They are in the form of a file.
 fn write_service(host: &Host, way: Way, after: &Value, is_dry: bool) -> Result<Outcome> {
-    let mut change = agent::api::services::ServiceChange::default();
+    let mut change = daemon::api::services::ServiceChange::default();
     change.set_ports(word(&after["ports"]).parse()?);
     change.aliases = serde_json::from_value(after["aliases"].clone())?;
     change.check = Some(serde_json::from_value(after["check"].clone())?);

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use agent::api::addresses::{AddressRequest, Addresses, Assigned, release};
-use agent::api::definitions::{NetworkDefinition, NetworkDefinitions, NewNetwork};
-use agent::api::{Endpoint, Kind, Status, delete_endpoint};
 use anyhow::{Context as _, Result, bail, ensure};
+use daemon::api::addresses::{AddressRequest, Addresses, Assigned, release};
+use daemon::api::definitions::NetworkDefinition;
+use daemon::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
+use daemon::api::{CodedStatus, Endpoint, Kind, delete_endpoint};
 use diagnostic::{Call, ClientError, Method};
 use ipnet::IpNet;
 use lab::e2e::process::{SOON, Signal, note, until};
@@ -149,11 +150,11 @@ impl Model {
         }
         self.created += 1;
         let new = json!({"name": format!("net{}", self.created)});
-        let new: NewNetwork = serde_json::from_value(new)?;
+        let new: NetworkRequest = serde_json::from_value(new)?;
         match self.call(host, &new.create())? {
             Some(network) => drop(
                 self.networks
-                    .insert(network.id.to_string(), Network::default()),
+                    .insert(network.definition.id.to_string(), Network::default()),
             ),
             // A request ends as soon as the hosts that do not answer have failed.
             None => ensure!(self.is_split, "host {host} could not create a network"),
@@ -163,8 +164,8 @@ impl Model {
 
     /// Starts a container in a random network that its host knows.
     fn run(&mut self, host: usize) -> Result<()> {
-        let known = self.bed.call(host, &NetworkDefinitions::get())?.networks;
-        let Some(network) = known.choose(&mut self.rng) else {
+        let known = self.bed.call(host, &NetworkList::get())?.networks;
+        let Some(network) = known.choose(&mut self.rng).map(|it| &it.definition) else {
             return Ok(());
         };
         let ip = match self.rng.random_bool(0.2) {
@@ -256,7 +257,7 @@ impl Model {
             }
         }
         let network = self.networks.get_mut(id).context("a network")?;
-        if accepted(self.bed.call(host, &NetworkDefinition::remove(id)))?.is_some() {
+        if accepted(self.bed.call(host, &NetworkDetails::remove(id)))?.is_some() {
             let is_in_use = !network.hosts.is_empty();
             let hosts = &network.hosts;
             ensure!(
@@ -348,9 +349,12 @@ impl Model {
         let (Some(one), Some(other)) = (one.iter().find(is_up), other.iter().find(is_up)) else {
             return Ok(());
         };
-        let there = |host: &usize| self.bed.call(*host, &NetworkDefinitions::get());
+        let there = |host: &usize| self.bed.call(*host, &NetworkList::get());
         let (here, there) = (there(one)?.networks, there(other)?.networks);
-        let both: Vec<_> = here.iter().filter(|it| there.contains(it)).collect();
+        let here = here.iter().map(|it| &it.definition);
+        let both: Vec<_> = here
+            .filter(|it| there.iter().any(|other| other.definition == **it))
+            .collect();
         if let Some(network) = both.choose(&mut self.rng) {
             let ip = Some(self.fixed_address(network)?);
             self.run_in(*one, network.id.as_str(), ip)?;
@@ -406,8 +410,11 @@ impl Model {
     /// Returns the first difference between the hosts and the model, or an empty text.
     fn difference(&self) -> Result<String> {
         for host in 1..=HOSTS {
-            let known = self.bed.call(host, &NetworkDefinitions::get())?.networks;
-            let known: BTreeSet<String> = known.iter().map(|it| it.id.to_string()).collect();
+            let known = self.bed.call(host, &NetworkList::get())?.networks;
+            let known: BTreeSet<String> = known
+                .iter()
+                .map(|it| it.definition.id.to_string())
+                .collect();
             for (id, network) in &self.networks {
                 let is_used = !network.hosts.is_empty();
                 let is_expected = match (network.is_removed, network.may_return) {
@@ -443,7 +450,7 @@ impl Model {
             }
         }
         for (host, network, endpoint) in self.lost()? {
-            let findings = self.bed.call(host, &Status::get())?.findings;
+            let findings = self.bed.call(host, &CodedStatus::get())?.into_findings();
             let mut findings = findings.iter().filter(|it| it.kind == Kind::Address);
             if !findings.any(|it| it.text.contains(&endpoint)) {
                 return Ok(format!(

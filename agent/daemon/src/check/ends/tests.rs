@@ -142,7 +142,7 @@ fn unknown_name_may_be_on_a_host_that_does_not_answer() {
     let mut cluster = cluster();
     cluster.hosts[1].reason = Some("timeout".to_owned());
     for (state, start) in [
-        (HostState::Old, "name unknown"),
+        (HostState::Silent, "name unknown"),
         (HostState::Down, "name failed"),
     ] {
         cluster.hosts[1].state = state;

@@ -266,7 +266,7 @@ impl<'a> Observed<'a> {
             sides[receiver].tunnel_port
         );
         let found = self.finding(ends[receiver], |it| it.is(Name::tunnel_port_differs));
-        let usual = found.and_then(Located::usual_port);
+        let usual = found.and_then(|it| it.place.usual_port);
         let blamed = [sender, receiver]
             .into_iter()
             .find(|at| usual != Some(sides[*at].tunnel_port));

@@ -147,8 +147,8 @@ fn each_fault_has_its_step_and_host() {
     }
 }
 
-/// Lets the tunnel lose all packets, and gives host2 a finding as an agent of this or of an earlier version sends it.
-fn broken_tunnel(observed: &mut Observed<'_>, cause: &Coded, has_code: bool) {
+/// Lets the tunnel lose all packets, and gives host2 a finding with other words.
+fn broken_tunnel(observed: &mut Observed<'_>, cause: &Coded) {
     observed.paths[0].connected = Some(Ok(Connected::Timeout));
     for at in 0..2 {
         received(observed, at).largest = 0;
@@ -157,10 +157,8 @@ fn broken_tunnel(observed: &mut Observed<'_>, cause: &Coded, has_code: bool) {
     }
     let mut found = Located::new(cause, &str::to_owned);
     found.place.usual_port = cause.argument("usual").map(|it| it.1.parse().unwrap());
-    match has_code {
-        true => (found.finding.text, found.finding.remedy) = ("reworded".into(), "reworded".into()),
-        false => (found.code, found.place.usual_port) = (None, None),
-    }
+    found.finding.text = "reworded".into();
+    found.finding.remedy = "reworded".into();
     observed.findings.push(("h2", found));
 }
 
@@ -213,13 +211,11 @@ fn verdicts_do_not_depend_on_the_wording_of_findings() {
             "tunnel failed host2: no packet passes between host1 and host2: UDP",
         ),
     ] {
-        for has_code in [true, false] {
-            let step = last_step(|observed| {
-                broken_tunnel(observed, &cause, has_code);
-                side(observed, 1).tunnel_port = port;
-            });
-            assert!(step.starts_with(expected), "{cause:?}, {has_code}: {step}");
-        }
+        let step = last_step(|observed| {
+            broken_tunnel(observed, &cause);
+            side(observed, 1).tunnel_port = port;
+        });
+        assert!(step.starts_with(expected), "{cause:?}: {step}");
     }
 }
 

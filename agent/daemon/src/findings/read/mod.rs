@@ -12,7 +12,6 @@ mod firewall;
 mod history;
 mod limits;
 mod losses;
-mod newcomers;
 mod returns;
 mod saved;
 mod silence;
@@ -45,7 +44,6 @@ pub(crate) use self::config_file::ConfigFile;
 pub(super) use self::firewall::Files;
 use self::history::History;
 pub(crate) use self::losses::Losses;
-use self::newcomers::Newcomers;
 use self::returns::Returns;
 pub(super) use self::saved::Place;
 use self::silence::Silence;
@@ -122,7 +120,6 @@ pub(super) struct Reader {
     walked: (Vec<Digest>, Vec<(NodeId, MemberState, Epoch)>),
     /// The hosts of the map at the last walk.
     walked_hosts: Hosts,
-    newcomers: Newcomers,
     walk_due: Option<Instant>,
 }
 
@@ -146,7 +143,6 @@ impl Reader {
             tables: TableFacts::default(),
             walked: Default::default(),
             walked_hosts: Hosts::default(),
-            newcomers: Newcomers::default(),
             walk_due: None,
         }
     }
@@ -362,12 +358,12 @@ impl Reader {
         let networks = self.db.networks().into_iter();
         let digests = networks.filter_map(|network| self.db.digest(&network));
         let walked = (digests.collect(), states.collect());
-        // The host map lags behind the tables. The last walk may have mistaken a host for one with an old release, only
-        // because the map lacked the host's record. So walk again if the hosts have changed.
+        // The host map lags behind the tables. The last walk may have judged a host by a record that the host has
+        // replaced since. So walk again if the hosts have changed.
         let is_confirmed = || self.tables.causes.is_empty() || map.hosts() == self.walked_hosts;
         // A full reading always walks, because the entries of a host without an agent can become visible without
         // changing a digest.
-        if !is_full && walked == self.walked && self.newcomers.is_empty() && is_confirmed() {
+        if !is_full && walked == self.walked && is_confirmed() {
             return;
         }
         let db = self.db.clone();
@@ -376,12 +372,11 @@ impl Reader {
         let reports = path.iter().flat_map(|it| &it.networks);
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
-        let new = self.newcomers.update(&hosts, &self.tcp.closed(), now());
         let encrypts = self.membership.first_sync().is_encryption_due()
             || self.membership.encrypts_new_networks();
         let walk = move || {
             (
-                tables::walk(&db, (&members, &hosts, &new), &running, encrypts),
+                tables::walk(&db, (&members, &hosts), &running, encrypts),
                 hosts,
             )
         };

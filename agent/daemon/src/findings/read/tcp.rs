@@ -119,12 +119,6 @@ impl TcpProbes {
         }
         self.answers.clone()
     }
-
-    /// Returns the addresses at which the last probe has reached no member.
-    pub(super) fn closed(&self) -> BTreeSet<IpAddr> {
-        let failed = self.answers.iter().filter(|it| *it.1 != TcpAnswer::Answers);
-        failed.map(|it| it.0.ip()).collect()
-    }
 }
 
 /// Connects to a member's address outside the tunnel, to find out whether another node now has that address.

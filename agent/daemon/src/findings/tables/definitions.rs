@@ -1,13 +1,11 @@
-//! Findings about the networks, services and addresses of the cluster. They are consequences of partitions and of old hosts.
+//! Findings about the networks, services and addresses of the cluster. They are consequences of partitions.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use libnetwork::cluster::leases::Disconnected;
 use libnetwork::definitions::Conflict;
 use libnetwork::definitions::NetworkSpec;
 use libnetwork::definitions::NetworkSpecs;
-use libnetwork::hosts::UpgradeNeeded;
 use libnetwork::services::ServiceSpec;
 use networkdb::internal::input::{has_secret, shell_word};
 
@@ -61,7 +59,7 @@ pub(in crate::findings) fn secrets(networks: &NetworkSpecs, causes: &mut Vec<Cau
     }
 }
 
-/// Finds services whose names differ only in case. Earlier releases allow that, and two sides of a partition can cause
+/// Finds services whose names differ only in case. Earlier releases have stored such names, and two sides of a partition can cause
 /// it.
 pub(in crate::findings) fn equal_names(
     networks: &NetworkSpecs,
@@ -103,40 +101,8 @@ pub(in crate::findings) fn lost_addresses(
     }
 }
 
-/// Finds the options and addresses of a network that the hosts in `old`, which run an old release, do not respect.
-pub(in crate::findings) fn ignored_by_old_hosts(
-    network: &NetworkSpec,
-    unprotected: &[IpAddr],
-    old: &UpgradeNeeded,
-    causes: &mut Vec<Cause>,
-) {
-    let name = &network.name;
-    let hosts = old.host_list();
-    let subject = format!("{}/upgrade", network.id());
-    if network.options.restricts_addresses(network.subnets) {
-        let cause = codes::options_on_old_hosts(name, hosts);
-        causes.push(Cause::new(subject, cause));
-    } else if let Some(first) = unprotected.first() {
-        let cause = codes::addresses_on_old_hosts(name, hosts, unprotected.len());
-        causes.push(Cause::new(subject, cause).with_value(first));
-    }
-}
-
-/// Finds networks for swarm while `old` hosts are members. Those hosts joined after the network was created, or were
-/// downgraded.
-pub(in crate::findings) fn swarm_on_old_hosts(
-    networks: &NetworkSpecs,
-    old: &UpgradeNeeded,
-    causes: &mut Vec<Cause>,
-) {
-    for network in networks.iter().filter(|it| it.swarm.is_some()) {
-        let cause = codes::swarm_on_old_hosts(&network.name, old.host_list());
-        causes.push(Cause::new(format!("{}/swarm", network.id()), cause));
-    }
-}
-
-/// Finds endpoints that use a reserved address. The address is either an auxiliary address that an old host has
-/// assigned, or the VIP of a service that cannot move to another address.
+/// Finds endpoints that use a reserved address. The address is either an auxiliary address that was
+/// assigned anyway, or the VIP of a service that cannot move to another address.
 pub(in crate::findings) fn misplaced(
     network: &NetworkSpec,
     services: &[ServiceSpec],

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use libnetwork::definitions::NetworkSpec;
 use libnetwork::definitions::NetworkSpecs;
-use libnetwork::hosts::{Capability, Hosts};
 use overlay_sync::record::first_key;
 use overlay_sync::rules::{Access, HOST};
 
@@ -13,14 +12,8 @@ use crate::findings::codes;
 use crate::findings::judge::RECORDS_MAX;
 use crate::findings::tracker::Cause;
 
-/// Finds the hosts that cannot use isolated networks, and the networks that an earlier release has left open.
-pub(super) fn of_definitions(networks: &NetworkSpecs, hosts: &Hosts, causes: &mut Vec<Cause>) {
-    if networks.iter().any(NetworkSpec::is_isolated)
-        && let Err(old) = hosts.require(Capability::Isolation)
-    {
-        let cause = codes::isolation_on_old_hosts(old.host_list());
-        causes.push(Cause::new("isolation", cause));
-    }
+/// Finds the networks that an earlier release has left open, and those with a misspelled option.
+pub(super) fn of_definitions(networks: &NetworkSpecs, causes: &mut Vec<Cause>) {
     for network in networks.iter().filter(|it| it.has_ignored_isolation()) {
         let cause = codes::isolation_ignored(&network.name);
         causes.push(Cause::new(format!("{}/isolation", network.id()), cause));

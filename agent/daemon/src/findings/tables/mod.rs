@@ -10,12 +10,11 @@ mod overlap;
 pub(super) mod records;
 pub(crate) mod underlay;
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use libnetwork::cluster::{self, leases};
 use libnetwork::definitions::NetworkSpecs;
-use libnetwork::hosts::{Capability, Hosts};
+use libnetwork::hosts::{Hosts, host_list};
 use libnetwork::membership::Revocations;
 use networkdb::internal::NodeTag;
 use networkdb::internal::node::{MemberState, MemberStatus, NetworkDb};
@@ -51,10 +50,10 @@ pub(in crate::findings) struct Owned {
 }
 
 /// Checks the contents of all tables. `running` are the networks with a data path; the data path itself reports the
-/// conflicts in those networks. `new` are the hosts whose release is not known yet.
+/// conflicts in those networks.
 pub(in crate::findings) fn walk(
     db: &NetworkDb,
-    (members, hosts, new): (&[MemberStatus], &Hosts, &BTreeSet<NodeId>),
+    (members, hosts): (&[MemberStatus], &Hosts),
     running: &BTreeSet<String>,
     encrypts_new_networks: bool,
 ) -> TableFacts {
@@ -62,7 +61,6 @@ pub(in crate::findings) fn walk(
     let networks = cluster::network_specs(db);
     let services = cluster::service_specs(db);
     directory::update(hosts, &networks);
-    let hosts = &without(hosts, new);
     for network in db.networks() {
         let records = read_network(db, &network, members, &mut facts.causes);
         if let Some(network) = networks.find(network.as_str()) {
@@ -84,22 +82,10 @@ pub(in crate::findings) fn walk(
         facts.has_services |= endpoints.any(|(_, endpoint)| !endpoint.service_id.is_empty());
     }
     facts.has_services |= services.iter().any(|it| !it.ports.is_empty());
-    if let Err(old) = hosts.require(Capability::Addresses) {
-        for network in networks.iter() {
-            let unprotected = leases::unprotected(db, &network.clone().into());
-            definitions::ignored_by_old_hosts(network, &unprotected, &old, &mut facts.causes);
-        }
-    }
-    if let Err(old) = hosts.require(Capability::Swarm) {
-        definitions::swarm_on_old_hosts(&networks, &old, &mut facts.causes);
-    }
+    outdated_hosts(hosts, &mut facts.causes);
     let is_used = networks.iter().any(|it| it.options.encrypted) || encrypts_new_networks;
-    if is_used && let Err(old) = hosts.require(Capability::Encryption) {
-        let cause = codes::encryption_on_old_hosts(old.host_list());
-        facts.causes.push(Cause::new("encryption", cause));
-    }
     facts.is_all_encrypted = is_used && networks.iter().all(|it| it.options.encrypted);
-    isolation::of_definitions(&networks, hosts, &mut facts.causes);
+    isolation::of_definitions(&networks, &mut facts.causes);
     facts.revoked = Revocations::read(db);
     facts.underlay = underlay::find(&networks, hosts, &mut facts.causes);
     held_addresses(db, &networks, &mut facts.causes);
@@ -149,12 +135,15 @@ fn read_network(
     records
 }
 
-fn without<'a>(hosts: &'a Hosts, some: &BTreeSet<NodeId>) -> Cow<'a, Hosts> {
-    if some.is_empty() {
-        return Cow::Borrowed(hosts);
+/// Finds the hosts whose records lack a capability. A host without a record is unknown, and is no finding.
+fn outdated_hosts(hosts: &Hosts, causes: &mut Vec<Cause>) {
+    let outdated = Vec::from_iter(hosts.iter().filter(|it| it.is_outdated()).cloned());
+    if !outdated.is_empty() {
+        causes.push(Cause::new(
+            "outdated",
+            codes::hosts_outdated(host_list(&outdated)),
+        ));
     }
-    let others = hosts.iter().filter(|it| !some.contains(&it.id));
-    Cow::Owned(others.cloned().collect())
 }
 
 /// Finds networks in which several hosts that are down together hold at least half of the addresses.

@@ -11,7 +11,8 @@ const PUBLIC: &str = "198.51.100.9";
 
 /// Returns the verdict of a host with an interface for `local`. `differences` are those from a server that does not reach it.
 fn judge(own: &str, local: &str, differences: &Value) -> String {
-    let mut all = json!({"address": SERVER, "at": SERVER, "source": local, "is_reached": false, "attestations": [], "encrypts": true});
+    let mut all = json!({"address": SERVER, "at": SERVER, "source": local, "is_reached": false, "attestations": [], "encrypts": true,
+        "is_reached_at_source": false, "lacks_peer": false, "times": {}});
     all.as_object_mut()
         .unwrap()
         .extend(differences.as_object().unwrap().clone());

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
-use agent::api::definitions::{NetworkDefinition, NewNetwork};
-use agent::api::endpoints::{AttachedEndpoints, NewAttachedEndpoint, detach};
+use daemon::api::endpoints::{AttachedEndpoints, NewAttachedEndpoint, detach};
+use daemon::api::networks::{NetworkDetails, NetworkRequest};
 use diagnostic::ClientError;
 use ipnet::IpNet;
 use libnetwork::sandbox::SandboxOptions;
@@ -26,11 +26,11 @@ pub(super) fn up_with_network(name: &str, count: usize, subnet: u8) -> Result<Op
         return Ok(None);
     };
     let new = json!({"name": "app", "subnets": ["10.0.1.0/24", "fd00:1::/64"]});
-    let new: NewNetwork = serde_json::from_value(new)?;
+    let new: NetworkRequest = serde_json::from_value(new)?;
     bed.call(1, &new.create())?;
     for host in 2..=count {
         until("all hosts to know the network", SOON, || {
-            Ok(bed.call(host, &NetworkDefinition::get("app")).is_ok())
+            Ok(bed.call(host, &NetworkDetails::get("app")).is_ok())
         })?;
     }
     Ok(Some(bed))
@@ -114,7 +114,7 @@ fn attached_containers_reach_each_other() -> Result<()> {
         })?;
     }
     until("the network to be unused", SOON, || {
-        Ok(bed.call(1, &NetworkDefinition::remove("app")).is_ok())
+        Ok(bed.call(1, &NetworkDetails::remove("app")).is_ok())
     })?;
     Ok(())
 }

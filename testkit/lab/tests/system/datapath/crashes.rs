@@ -5,8 +5,8 @@
 
 use std::fs;
 
-use agent::api::definitions::{NetworkDefinition, NetworkDefinitions, NewNetwork};
-use agent::api::endpoints::{AttachedEndpoints, detach};
+use daemon::api::endpoints::{AttachedEndpoints, detach};
+use daemon::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use lab::e2e::process::Process;
 use libnetwork::Name;
 use serde_json::json;
@@ -75,11 +75,11 @@ fn state(bed: &Overlay, container: &Container) -> Result<String> {
     let dir = bed.namespaces(1).display().to_string();
     let namespaces = mounts.lines().filter(|mount| mount.contains(&dir)).count();
     found.push(format!("{namespaces} namespaces"));
-    let networks = bed.call(1, &NetworkDefinitions::get())?.networks;
+    let networks = bed.call(1, &NetworkList::get())?.networks;
     found.extend(
         networks
             .iter()
-            .map(|network| format!("network {}", network.name)),
+            .map(|network| format!("network {}", network.definition.name)),
     );
     let endpoints = bed.call(1, &AttachedEndpoints::get())?.endpoints;
     found.extend(
@@ -171,7 +171,7 @@ fn killed_agent_leaves_the_state_before_or_after_each_change() -> Result<()> {
     };
     let every = std::env::var("TESTKIT_EVERY");
     let every = every.ok().map_or(Ok(STEP), |every| every.parse())?;
-    let new = |settings| -> Result<NewNetwork> { Ok(serde_json::from_value(settings)?) };
+    let new = |settings| -> Result<NetworkRequest> { Ok(serde_json::from_value(settings)?) };
     bed.call(1, &new(json!({"name": "app"}))?.create())?;
     let container = Container::new("app", 0, &[])?;
     let attach = |network: &'static str| Change {
@@ -187,7 +187,7 @@ fn killed_agent_leaves_the_state_before_or_after_each_change() -> Result<()> {
     let create = Change {
         name: "a bridge",
         apply: Box::new(|bed| bed.call(1, &new(bridge.clone())?.create()).map(drop)),
-        revert: Box::new(|bed| bed.call(1, &NetworkDefinition::remove("local"))),
+        revert: Box::new(|bed| bed.call(1, &NetworkDetails::remove("local"))),
     };
     let (_plugin, driver) = start_plugin(&bed)?;
     let plugged = json!({"name": "plugged", "driver": driver});

@@ -1,6 +1,6 @@
 //! Networks whose layout is defined for the cluster, not in the config files of hosts.
 
-use agent::api::definitions::NewNetwork;
+use daemon::api::networks::NetworkRequest;
 use diagnostic::{Call, Method};
 use serde_json::{Value, json};
 
@@ -12,8 +12,8 @@ fn defined_network_needs_no_config_file() -> Result<()> {
         return Ok(());
     };
     let subnet = ["10.0.1.0/24"];
-    let app: NewNetwork = serde_json::from_value(json!({"name": "app", "subnets": subnet}))?;
-    let app = bed.call(1, &app.create())?;
+    let app: NetworkRequest = serde_json::from_value(json!({"name": "app", "subnets": subnet}))?;
+    let app = bed.call(1, &app.create())?.definition;
     let id = app.id.as_str();
     let mut containers = Vec::new();
     for host in 1..=2 {

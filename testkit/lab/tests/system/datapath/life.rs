@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use agent::api::{Endpoint, delete_endpoint};
+use daemon::api::{Endpoint, delete_endpoint};
 use overlay_sync::reconcile::report::State;
 
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::process::Output;
 
-use agent::api::{Endpoint, Finding, Services};
+use daemon::api::{Endpoint, Finding, Services};
 use lab::e2e::process::ssd_binary;
 use overlay_sync::PeerRecord;
 use overlay_sync::reconcile::report::State;

@@ -1,6 +1,6 @@
 //! Probes through the tunnels between hosts.
 
-use agent::api;
+use daemon::api;
 use diagnostic::api::{Members, StateName};
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::Drift;

@@ -8,8 +8,8 @@ mod records;
 
 use std::time::Duration;
 
-use agent::api::Kind;
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::Kind;
 use lab::e2e::process::{SOON, Signal, note, now, until};
 use lab::hosts::is_skipped;
 use lab::overlay::{Container, Overlay};

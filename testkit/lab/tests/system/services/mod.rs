@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use agent::api::Services;
 use anyhow::{Context as _, Result, ensure};
+use daemon::api::Services;
 use lab::e2e::process::{SOON, Signal, note, now, until};
 use lab::hosts;
 use lab::overlay::{
@@ -164,7 +164,7 @@ fn wait_balanced(bed: &Overlay, hosts: &[usize], targets: usize) -> Result<()> {
         // Waits until the agent has added the network, which takes a moment after its start.
         bed.report(*host, "ov1")?;
         until(&format!("host {host} to balance"), SOON, || {
-            let report = bed.call(*host, &agent::api::balanced("ov1"))?;
+            let report = bed.call(*host, &daemon::api::balanced("ov1"))?;
             let vips = report.held.iter().filter(|held| {
                 let active = held.targets.values().filter(|weight| **weight > 0);
                 VIPS.contains(&held.frontend.as_str()) && active.count() == targets

@@ -1,7 +1,7 @@
 //! Repair of external changes to services, restarts of the agent, and address conflicts of the balancer.
 
-use agent::api::balanced;
 use anyhow::bail;
+use daemon::api::balanced;
 use overlay_sync::PeerRecord;
 use overlay_sync::record::PEER_TABLE;
 
