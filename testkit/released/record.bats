@@ -3,10 +3,7 @@
 #
 #   RECORD=COMMIT CHECKOUT=DIR PATH=$PWD/target/debug:$PATH bats testkit/released/record.bats
 #
-# Afterwards, add the release to tests/released/programs.rs, libnetwork/src/released.rs, the tests of the join token, of the invitations
-# and of the stored address, and LAST_RELEASE in .ci/steps, where the release before it gets a nightly step. Tag the cases that need
-# that one as `older`, and remove the single cases from differences.txt. That file and `file_step` in .ci/steps name the bats files as
-# the last release does.
+# CONTRIBUTING.md lists the further steps.
 
 load ../integration/lib/helpers
 load ../integration/lib/engine
@@ -16,8 +13,8 @@ load ../integration/lib/life
 
 setup_file() {
     export HOSTS PROGRAMS=${CHECKOUT:?}/target/debug FOLDER=$BATS_TEST_DIRNAME/tests/${RECORD:?}
-    mkdir -p "$FOLDER/examples"
-    routed_hosts 6
+    mkdir -p "$FOLDER/programs"
+    routed_hosts 7
     profile_home 2
     start_engine 1
 }
@@ -44,7 +41,7 @@ old() {
 
 # Sends a request to the agent: request METHOD PATH JSON
 request() {
-    at 1 curl -fsS --unix-socket /run/networkdb/networkdb.sock -X "$1" -H 'Content-Type: application/json' -d "$3" "http://agent/v1/$2"
+    at 1 curl --fail-with-body -sS --unix-socket /run/networkdb/networkdb.sock -X "$1" -H 'Content-Type: application/json' -d "$3" "http://agent/v1/$2"
 }
 
 # Attaches a new network namespace: attach_new NAME ARGUMENT...
@@ -105,6 +102,13 @@ has_listed() {
     attach_new eleven --network walled --identity shop/db --allow web:5432,edge/proxy
     eventually at 1 docker network inspect walled
     at 1 /usr/bin/docker run -d --name twelve --network walled --label networkdb.identity=shop/web --label networkdb.allow=all:80 box sleep 1000
+    # The cluster remembers the subnets of a network that an engine has created and removed.
+    at 1 /usr/bin/docker network create -d networkdb --ipam-driver networkdb stack
+    eventually old network inspect stack
+    at 1 /usr/bin/docker network rm stack
+    eventually prints_no stack old network ls
+    old table put shop config color blue
+    printf '\0\377\n' | old table put shop files binary
     join_as 2 home
     ip netns add "$HOSTS-ten"
     eventually other 2 attach --network secret --name ten --netns "/run/netns/$HOSTS-ten"
@@ -119,18 +123,32 @@ has_listed() {
     on 2 cat /var/lib/networkdb/address.json >"$FOLDER/inner-address.json"
     old token | sed 's/.* //' >"$FOLDER/token.txt"
     # A host writes its list of containers half a minute after a change.
-    eventually has_listed twelve || eventually has_listed twelve
+    eventually --within 60 has_listed twelve
     old down
+    at 1 cat "$STATE_DIR/events.jsonl" >"$FOLDER/events.jsonl"
     at 1 cat "$STATE_DIR/invitations.json" >"$FOLDER/invitations.json"
     at 1 tar -C "$STATE_DIR" --owner 0 --group 0 --exclude 'agent.log*' --exclude lock -cz . >"$FOLDER/state.tar.gz"
 }
 
-@test "public items and examples" {
-    cargo xtask released "$CHECKOUT" >"$FOLDER/items.rs"
-    for example in "$CHECKOUT"/*/examples/*.rs; do
-        # An earlier release may have the same one.
-        md5sum "$FOLDER"/../*/examples/*.rs | grep -q "$(md5sum <"$example" | cut -c -32)" || cp "$example" "$FOLDER/examples"
-    done
+# The agent requires a host with processes and a Podman of its own, which need not work.
+@test "grant of a user" {
+    # shellcheck disable=SC2016 # The inner shell expands it.
+    PATH=$PROGRAMS:$PATH on 7 unshare --pid --fork --mount-proc sh -ec 'mkdir /run/etc /run/work
+        mount -t overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work overlay /etc
+        mount -t tmpfs tmpfs /usr/local
+        install -D /bin/false /usr/local/bin/podman
+        networkdb init
+        networkdb network create app
+        curl --fail-with-body --unix-socket "$1" --json "{\"networks\": [\"app\"]}" agent/v1/grants/nobody
+        own=$(curl -sf localhost:2000/v1/networks | grep -o "_host-[0-9a-f]*" | head -n 1)
+        networkdb table get --raw "$own" engine-grants nobody >"$0"
+        networkdb down' "$FOLDER/grant.json" "$AGENT_SOCKET" 3>&-
+}
+
+@test "programs of the user docs" {
+    cp "$CHECKOUT"/{networkdb,libnetwork}/examples/*.rs "$FOLDER/programs"
+    (cd "$CHECKOUT" && python3 "$BATS_TEST_DIRNAME/blocks.py" networkdb/README.md networkdb/src/{lib.rs,db/*.rs,node/test.rs}) >"$FOLDER/programs/blocks.rs"
+    rustfmt --edition 2024 "$FOLDER/programs/blocks.rs"
 }
 
 @test "commands, routes, metrics, and the content of the state directory" {
