@@ -3,7 +3,7 @@
 use std::future::{Future, ready};
 use std::sync::Arc;
 
-use axum::extract::{Extension, Request};
+use axum::extract::{Request, State};
 use axum::response::{Html, IntoResponse as _, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Collected};
@@ -79,11 +79,6 @@ pub(crate) fn add_endpoints(routes: &mut Routes, db: &NetworkDb) {
     ] {
         routes.add(route);
     }
-    add_help(routes);
-}
-
-/// Adds `/help`, or updates it.
-pub(crate) fn add_help(routes: &mut Routes) {
     let mut paths = routes.paths();
     paths.push("/help");
     paths.sort_unstable();
@@ -114,10 +109,7 @@ async fn network_stats(db: NetworkDb, params: Params) -> Result<Reply, Failure> 
 }
 
 /// Handles all paths that no other router has.
-pub(crate) async fn answer(
-    Extension(routes): Extension<Arc<Routes>>,
-    request: Request,
-) -> Response {
+pub(crate) async fn answer(State(routes): State<Arc<Routes>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let path = head.uri.path();
     if web::owns(path) {

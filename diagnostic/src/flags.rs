@@ -17,9 +17,6 @@ pub use crate::secrets::refuse_secrets;
 use crate::unix::find_agent;
 use crate::{Client, ClientFileError, ClientFiles};
 
-#[expect(deprecated, reason = "a path of fdc4a37")]
-pub use crate::compat::ServerAddr;
-
 /// Port of the diagnostic server in Docker's guides and ours.
 const PORT: u16 = 2000;
 

@@ -35,7 +35,6 @@ mod access;
 mod audit;
 mod client;
 mod cluster;
-mod compat;
 mod connections;
 mod docker;
 mod entries;
@@ -67,8 +66,6 @@ pub use access::{Access, TokenError, Tokens};
 pub use client::{Answer, Call, Client, ClientError, ClientFileError, ServerAddr, UNRESERVED};
 #[doc(hidden)]
 pub use client::{Event, Events};
-#[expect(deprecated, reason = "the paths of fdc4a37")]
-pub use compat::{PathTaken, Routes};
 #[doc(hidden)]
 pub use connections::release_memory;
 pub use extras::Extras;
@@ -84,8 +81,6 @@ pub use unix::{GROUP, UnixSocketError, default_socket};
 
 /// Resources of `/v1/`, and building blocks for endpoints that other layers add with [`Extras`].
 pub mod api {
-    #[expect(deprecated, reason = "the paths of fdc4a37")]
-    pub use crate::compat::{Names, Nothing, OfNetwork, Params};
     pub use crate::v1::{
         Base64, CheckedPeer, Consistency, Digest, Entry, HeldVersion, Json, JsonBody,
         KeyDifference, Member, Members, Network, NetworkPath, Networks, NoQuery, Node, OutcomeName,

@@ -96,11 +96,6 @@ impl Route {
         }
     }
 
-    /// Returns the path.
-    pub(crate) fn path(&self) -> &str {
-        &self.path
-    }
-
     /// Returns the name of this route in the log.
     pub(crate) fn name(&self) -> &str {
         self.path.trim_start_matches('/')

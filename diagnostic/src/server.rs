@@ -27,7 +27,6 @@ use tracing::{debug, warn};
 
 use crate::access::{Access, Remote};
 use crate::client::Stream;
-use crate::compat::Registry;
 use crate::connections::{Connection, Connections, limit_free_memory};
 use crate::extras::Extras;
 use crate::service::Site;
@@ -81,7 +80,6 @@ pub struct Server<A = SocketAddr> {
     access: Access,
     tls: Option<Tls>,
     extras: Extras,
-    pub(crate) registry: Registry,
 }
 
 /// A running server. Dropping this handle leaves the server running until the process exits.
@@ -94,7 +92,6 @@ pub struct Running<A = SocketAddr> {
     /// Completes when the address is released.
     released: oneshot::Receiver<()>,
     task: JoinHandle<()>,
-    pub(crate) registry: Registry,
 }
 
 /// Time limits of a shutdown.
@@ -146,7 +143,6 @@ impl<A: Clone> Server<A> {
             access: Access::local(),
             tls: None,
             extras: Extras::default(),
-            registry: Registry::default(),
         }
     }
 
@@ -178,6 +174,7 @@ impl<A: Clone> Server<A> {
         let routes = Arc::new(routes);
         let app = Router::new()
             .fallback(docker::answer)
+            .with_state(Arc::clone(&routes))
             .merge(v1::router(
                 &db,
                 ShutdownSignal(stopped.clone()),
@@ -190,7 +187,6 @@ impl<A: Clone> Server<A> {
         let site = Site {
             app,
             routes,
-            registry: self.registry.clone(),
             access: Arc::clone(&access),
             uploads: Default::default(),
             is_closing: Arc::default(),
@@ -205,7 +201,6 @@ impl<A: Clone> Server<A> {
             shutdown,
             released,
             task,
-            registry: self.registry,
         }
     }
 }

@@ -19,7 +19,6 @@ use parking_lot::RwLock;
 use tower_service::Service as _;
 
 use crate::access::{Access, AccessDenied};
-use crate::compat::Registry;
 use crate::connections::{Connection, Phase};
 use crate::routes::Routes;
 use crate::upload::{Upload, UploadError, Uploads, is_large};
@@ -33,8 +32,6 @@ pub(crate) struct Site {
     pub(crate) app: Router,
     /// The paths of Docker's API, and those that other layers add to it.
     pub(crate) routes: Arc<Routes>,
-    /// Paths that a program adds to Docker's API while the server runs.
-    pub(crate) registry: Registry,
     pub(crate) access: Arc<RwLock<Arc<Access>>>,
     pub(crate) uploads: Uploads,
     /// True while the server shuts down. Every response then closes its connection.
@@ -57,16 +54,13 @@ impl Site {
         request: Request<Incoming>,
         connection: Arc<Connection>,
     ) -> Result<Response, Infallible> {
-        let (mut head, body) = request.into_parts();
-        // Take one snapshot of the routes, so that the access check and the endpoint find the same route.
-        let routes = self.registry.added_to(&self.routes);
+        let (head, body) = request.into_parts();
         let method = head.method.clone();
         let uri = head.uri.clone();
-        let admitted = self.admit(&head, body, &routes, &connection).await;
+        let admitted = self.admit(&head, body, &connection).await;
         connection.enter(Phase::Answering);
         let mut response = match admitted {
             Ok(upload) => {
-                head.extensions.insert(routes);
                 let request = Request::from_parts(head, Body::from(upload.bytes.clone()));
                 self.app.clone().call(request).await?
             }
@@ -86,7 +80,6 @@ impl Site {
         &self,
         head: &Parts,
         body: Incoming,
-        routes: &Routes,
         connection: &Connection,
     ) -> Result<Upload, Refused> {
         let access = Arc::clone(&self.access.read());
@@ -94,7 +87,11 @@ impl Site {
         access.check(head, &connection.remote, !web::is_page(path))?;
         let is_change = match web::owns(path) {
             true => !head.method.is_safe(),
-            false => routes.find(path).map_err(Refused::bad_request)?.is_change(),
+            false => self
+                .routes
+                .find(path)
+                .map_err(Refused::bad_request)?
+                .is_change(),
         };
         // Read the body even if the endpoint ignores it. Otherwise the next request on this connection could not be
         // read.

@@ -23,7 +23,6 @@ export class Refused extends Error {
     super(problem?.detail || problem?.title || `the agent returned status ${status}`);
     this.status = status;
     this.title = problem?.title || `Status ${status}`;
-    this.kind = problem?.type ?? "";
   }
 }
 

@@ -1,6 +1,6 @@
 // Panels for this node, its traffic, the members of the cluster and the networks.
 
-import { Gone, get, path, Refused } from "./api.js";
+import { Gone, get, path } from "./api.js";
 import { byId, bytes, clock, h, name, number, plain, announce, setText, Spark, span, Table } from "./dom.js";
 import { hostNames, networkNames } from "./names.js";
 import { toHash } from "./route.js";
@@ -285,11 +285,8 @@ async function check(network) {
     checks.set(network, verdictOf(found));
     place.replaceChildren(...report(network, found));
   } catch (error) {
-    const text = error instanceof Refused && error.status === 404 && error.kind.endsWith("unknown-path")
-      ? "The version of this agent does not support consistency checks."
-      : error.message;
     checks.set(network, { isRunning: false, text: "failed", state: "warn" });
-    place.replaceChildren(head(network), h("p", { class: "error" }, plain(text)));
+    place.replaceChildren(head(network), h("p", { class: "error" }, plain(error.message)));
   }
   place.hidden = false;
   announce(`Check of ${plain(networkNames.label(network))}: ${checks.get(network).text}`);

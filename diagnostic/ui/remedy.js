@@ -7,12 +7,12 @@ import { view } from "./patch.js";
 /** @typedef {{ situation?: string, host?: string, action?: string, command?: string, sudo_command?: string }} StepJson */
 
 /**
- * Describes a remedy. An agent before 0.1.5 sends only one line.
- * @param {{ steps?: StepJson[], remedy?: string }} json
+ * Describes a remedy.
+ * @param {{ steps?: StepJson[] }} json
  * @param {(text: string) => string} [reword] Changes the words of a step, but not its command.
  */
-export const remedy = ({ steps, remedy: line }, reword = (it) => it) =>
-  view("ol", { class: "steps" }, (steps ?? [{ action: line }]).map((step) => view("li", {},
+export const remedy = ({ steps = [] }, reword = (it) => it) =>
+  view("ol", { class: "steps" }, steps.map((step) => view("li", {},
     view("span", {}, reword(words(step))),
     step.command !== undefined && view("span", { class: "paste" },
       view("code", { class: "command" }, step.sudo_command ?? step.command),

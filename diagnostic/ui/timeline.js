@@ -162,7 +162,6 @@ function eventRow({ time_ms: time, kind, host, text, earliest_ms: earliest, repe
 
 /** @param {SourceJson} host */
 function warning({ state, reason }) {
-  if (state === "old") return "keeps no events, because its release is older.";
   return state === "up" ? `may have lost events: ${reason}` : `is ${state}, so events that only it has seen are missing.`;
 }
 

@@ -58,8 +58,8 @@ test("only the findings decide the verdict", async (t) => {
   const { page, mock } = await open(t, cluster);
   await untilShown(page, ".host .pill", "hibernating");
   await untilTexts(page, "#verdict h2", ["All is well"]);
-  cluster.findings.push({ kind: "clock", text: "the clock is late", value: "by 9 s", remedy: "run: chronyc makestep", nodes: [idOf("host2")] });
-  await untilTexts(page, ".problems > li > *", ["clock the clock is late by 9 s Reported by host2", "Run: chronyc makestep."]);
+  cluster.findings.push({ kind: "clock", text: "the clock is late", value: "by 9 s", remedy: "set it", steps: [{ action: "set it" }], nodes: [idOf("host2")] });
+  await untilTexts(page, ".problems > li > *", ["clock the clock is late by 9 s Reported by host2", "Set it."]);
   await untilTexts(page, "#verdict h2, #said", ["1 finding", "1 finding"]);
   mock.errors.set("/v1/cluster", 503);
   await untilTexts(page, "#verdict h2", ["No verdict"]);

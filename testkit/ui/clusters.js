@@ -69,7 +69,7 @@ export function broken(cluster) {
   for (const [from, to] of [[first, peer], [peer, first]]) from.broken_tunnels.push({ to: to.node, network: idOf("app"), state: "unreachable" });
   cluster.findings.push({
     kind: "tunnel", text: `containers on ${first.name} and ${peer.name} do not reach each other`,
-    remedy: "run on both: sudo ufw allow from 192.0.2.0/24 to any port 4789 proto udp", nodes: [first.node, peer.node],
+    remedy: "", steps: [{ action: "open UDP port 4789 on both" }], nodes: [first.node, peer.node],
   });
   cluster.containers.findLast((it) => it.service === "web").health = "unhealthy";
   return cluster;
@@ -85,7 +85,7 @@ export function night(cluster) {
     ({ time_ms: ago(hours), kind, subject: name ?? "wiki", node: name && idOf(name), host: name, text, witnesses: 1, ...more });
   const blocked = 'UDP port 4788 between "host3" and host1 is blocked';
   const down = event(3, "host-down", "host3", "went down; it ran postgres");
-  const states = { host3: { state: "down", reason: "timeout" }, host4: { state: "old", reason: "its release keeps no events" } };
+  const states = { host3: { state: "down", reason: "timeout" }, host4: { state: "silent", reason: "timeout" } };
   return {
     now_ms: NOW,
     hosts: cluster.hosts.filter((it) => it.name !== "host2").map(({ node, name }) => ({ node, name, state: "up", ...states[name] })),

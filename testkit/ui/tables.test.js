@@ -25,7 +25,7 @@ test("of a thousand members, the broken ones come first, and all can be paged an
   await until(ids, ["m900"]);
 });
 
-test("a consistency check shows each outcome, or that the node has none", async (t) => {
+test("a consistency check shows each outcome, or the error of the node", async (t) => {
   const here = { time: 7, owner: "m001", is_deleted: false, version: "0".repeat(32) };
   const peer = (id, outcome, more) => ({ id, addr: "192.0.2.1:1", outcome, tables: [], differences: [], is_cut: false, ...more });
   const peers = [
@@ -34,14 +34,14 @@ test("a consistency check shows each outcome, or that the node has none", async 
     peer("m003", "differs", { tables: ["t1"], differences: [{ table: "t1", key: "<k>", here, there: null }], is_cut: true }),
   ];
   const responses = [
-    { status: 404, json: { type: "urn:networkdb:problem:unknown-path" } },
+    { status: 404, json: { detail: "this node is not attached to network net1" } },
     { json: { network: "net1", is_consistent: false, digest: "ab".repeat(16), peers } },
   ];
   const { page } = await open(t, small(), { hash: "#/tables" });
   await page.route("**/consistency", (route) => route.fulfill(responses.shift()));
   const button = page.locator("#networks-table button").first();
   await button.click();
-  await untilShown(page, "#check", "does not support consistency checks");
+  await untilShown(page, "#check", "not attached to network net1");
   await button.click();
   for (const part of ["agrees", "differs", "t1 / <k>", "it <b>sleeps</b>", "there nothing", "More keys differ"]) await untilShown(page, "#check", part);
   await until(() => button.textContent(), "1 of 3 differ");

@@ -27,7 +27,7 @@ test("outages and findings are bars on the lines of their hosts, by the clock of
     "Jan 3 18:00:00host2went down; it ran db, wiki-web-1",
   ]);
   await untilTexts(page, ".missing", [
-    "host3 is down, so events that only it has seen are missing.", "host4 keeps no events, because its release is older.",
+    "host3 is down, so events that only it has seen are missing.", "host4 is silent, so events that only it has seen are missing.",
   ]);
   assert.equal(mock.count("/v1/cluster"), 0);
 });

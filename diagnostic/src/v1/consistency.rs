@@ -72,7 +72,7 @@ pub struct CheckedPeer {
     #[schema(required = false, nullable = false)]
     pub reason: Option<String>,
     /// The SHA-256 of the requested table on the peer when it responded, computed like `Consistency.hash` and absent in
-    /// the same cases. Also absent if the version of the peer does not support hashes.
+    /// the same cases.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false, pattern = "^[0-9a-f]{64}$")]
     pub hash: Option<String>,

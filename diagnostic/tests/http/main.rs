@@ -2,7 +2,6 @@
 
 mod authority;
 mod client;
-mod fdc4a37;
 mod large_table;
 mod metrics;
 mod tls;
