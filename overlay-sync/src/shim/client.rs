@@ -251,9 +251,6 @@ impl Shared {
                 }
             },
         };
-        // `give_log` sends a command, and so also waits until a new version of the shim listens. `restart_exposed`
-        // depends on that: until the shim listens, the kernel may report systemd as the peer of the socket.
-        self.give_log();
         let connection = match self.restart_exposed(&found, wait) {
             Ok(new) => new.unwrap_or(connection),
             Err(error) => {
@@ -268,6 +265,8 @@ impl Shared {
     /// Makes systemd restart a shim that runs as the user of this process, because `exec` cannot change the user.
     /// Returns the connection to the new shim, which gets the entries and the unfinished work of the old one.
     fn restart_exposed(&self, entries: &[Entry], wait: Duration) -> io::Result<Option<Connection>> {
+        // Wait until a new version of the shim listens. Until then, the kernel may report systemd as the peer.
+        ping(&process::open(&self.dir)?)?;
         let old = process::open(&self.dir)?;
         if !process::shares_user(&old) {
             return Ok(None);
@@ -286,33 +285,12 @@ impl Shared {
         Ok(connection)
     }
 
-    /// Gives the log file to a shim that an earlier version has started without one.
-    fn give_log(&self) {
-        let give = || {
-            let connection = process::open(&self.dir)?;
-            let refusal = call(&connection, "log", &[]).err();
-            let file = refusal
-                .filter(is_refusal)
-                .and_then(|_| process::open_log(&self.dir));
-            file.map(|file| call(&connection, "log", &[&Entry::of_file(file)]))
-                .transpose()
-        };
-        if let Err(error) = give() {
-            warn!(%error, "cannot give a log to the shim");
-        }
-    }
-
     /// Connects again, to a new shim if the old one has exited. `is_late` means that no shim has answered this process
     /// yet.
     fn reconnect(&self, is_late: bool) -> io::Result<Arc<Connection>> {
         if !is_late {
             let (connection, _) = self.connect(START_TIME)?;
-            // Check that the shim answers. No entry follows this key, so the answer is empty.
-            call(
-                &connection,
-                "next",
-                &[&Entry::of_key(&char::MAX.to_string())],
-            )?;
+            ping(&connection)?;
             return self.fill(connection);
         }
         let (connection, found) = self.take_over(START_TIME)?;
@@ -441,6 +419,13 @@ fn call(connection: &Connection, command: &str, entries: &[&Entry]) -> io::Resul
         Err(error) if error.kind() == ErrorKind::WouldBlock => Err(ErrorKind::TimedOut.into()),
         Err(error) => Err(error),
     }
+}
+
+/// Checks that the shim answers.
+fn ping(connection: &Connection) -> io::Result<()> {
+    // No entry follows this key, so the answer is empty.
+    let last = Entry::of_key(&char::MAX.to_string());
+    call(connection, "next", &[&last]).map(drop)
 }
 
 /// Returns true if the shim has answered a [`call`] with an error.

@@ -11,7 +11,6 @@
 //! | `exec` | replaces the shim by a new version, which takes over the table |
 //! | `retire` | stops the shim, so that systemd starts it with new settings. Returns unfinished work for the next shim |
 //! | `probe` | checks that the service works, and returns counters |
-//! | `log` | makes a file the shim's standard error. Without a file, fails if the shim has no log |
 //!
 //! The shim has no privileges and decides nothing. Its [`Service`] uses the descriptors, even while the agent is not
 //! running. The shim exits when the table is empty and no client is connected.

@@ -87,7 +87,7 @@ pub(super) fn open(dir: &Path) -> io::Result<Connection> {
 }
 
 /// Opens the log file. It is also opened for reading, because the shim trims the log to its newer half.
-pub(super) fn open_log(dir: &Path) -> Option<File> {
+fn open_log(dir: &Path) -> Option<File> {
     let mut options = OpenOptions::new();
     options.create(true).read(true).append(true).mode(0o600);
     let opened = options.open(dir.join(LOG));
@@ -106,7 +106,7 @@ pub(super) fn peer(connection: &Connection) -> Option<Pid> {
     Pid::from_raw(pid).filter(|_| name.trim_ascii_end() == NAME.to_bytes())
 }
 
-/// Returns true if systemd runs the shim as the user of this process, as the unit of release 86a5d80 does.
+/// Returns true if systemd runs the shim as the user of this process. The installed unit decides that.
 pub(super) fn shares_user(connection: &Connection) -> bool {
     // Unlike `peer`, this ignores the name of the process, because the name differs for a moment after `exec`.
     let is_in_unit = |pid| {

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use nix::unistd::{Gid, Uid, close, fexecve, setgid, setgroups, setuid};
 use rustix::event::{PollFd, PollFlags, poll};
-use rustix::fs::{FileType, fstat};
 use rustix::io::{Errno, ioctl_fionbio, retry_on_intr};
 use rustix::net::sockopt::{set_socket_send_buffer_size, socket_acceptconn, socket_peercred};
 use rustix::net::{
@@ -24,7 +23,7 @@ use rustix::process::{
     DumpableBehavior, Resource, Rlimit, chdir, geteuid, getrlimit, set_dumpable_behavior,
     setrlimit, setsid,
 };
-use rustix::stdio::{dup2_stderr, dup2_stdin};
+use rustix::stdio::dup2_stdin;
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_name, set_no_new_privs};
 use tracing::{info, warn};
 
@@ -319,7 +318,6 @@ impl<S: Service> Server<S> {
                 results.truncate(fitting);
                 Ok(())
             }
-            "log" => set_log(entries.first().and_then(|entry| entry.descriptors.first())),
             "remove" => {
                 for entry in entries {
                     self.table.entries.remove(&entry.key);
@@ -387,19 +385,6 @@ impl<S: Service> Server<S> {
             self.service.put(entry);
         }
         failed.inspect_err(|error| warn!(%error, "cannot run the other version"))
-    }
-}
-
-/// Makes a file the standard error of this process. Without a file, fails if standard error is a device such as
-/// `/dev/null`.
-fn set_log(file: Option<&OwnedFd>) -> io::Result<()> {
-    if let Some(file) = file {
-        dup2_stderr(file)?;
-        info!(pid = std::process::id(), "shim logs to this file");
-    }
-    match FileType::from_raw_mode(fstat(io::stderr())?.st_mode) == FileType::CharacterDevice {
-        true => Err(io::Error::other("the shim has no log")),
-        false => Ok(()),
     }
 }
 

@@ -20,7 +20,8 @@ use netlink_packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 
 use crate::kernel::firewall::can_rewrite_headers;
 use crate::kernel::host::uplink::{NAMESPACE_END, UPLINK_RANGES};
-use crate::kernel::nft::netlink::{self, BRIDGE, INET};
+use crate::kernel::nft;
+use crate::kernel::nft::netlink::{BRIDGE, INET};
 use crate::kernel::nft::sets::{self, Elements, Set};
 use crate::kernel::nft::table::{self, Table, header, set_of};
 use crate::kernel::overlay::devices::OpenNamespace;
@@ -28,7 +29,6 @@ use crate::kernel::sys::links::{self, bridge_name, vxlan_name};
 use crate::kernel::sys::netns;
 use crate::kernel::sys::policy::{self, Rule, Selector};
 use crate::kernel::sys::socket::{Request, RequestError};
-use crate::kernel::{conntrack, nft};
 use crate::mac::Mac;
 use crate::service::ReturnPaths;
 
@@ -47,15 +47,13 @@ const MARK_FLAG: u32 = 1 << 30;
 /// The maps hold the mark and the zone of each other host. The maps are named, because a rule that is being replaced
 /// finds nothing in an anonymous map.
 ///
-/// The sets hold the connections that a release before 0.1.3 has tracked. These connections get no zone.
+/// The sets hold open connections that are tracked without a zone, and that a zone would break. The agent adds no
+/// element, but a table that it takes over can have some.
 const OBJECTS: &str = "\
 map marks { type ether_addr : mark; }
 map zones { typeof ether saddr : ct zone; }
 set earlier-ip { type inet_proto . ipv4_addr . inet_service . ipv4_addr . inet_service; flags dynamic; size 1048576; }
 set earlier-ip6 { type inet_proto . ipv6_addr . inet_service . ipv6_addr . inet_service; flags dynamic; size 1048576; }";
-
-/// Chain that selects the zone.
-const ZONES: &str = "zones";
 
 /// Sets the rules and routes of a namespace, or removes them if `paths` is `None`.
 ///
@@ -106,10 +104,6 @@ pub(super) fn set(
         Some(paths) => {
             accept_any_source(&bridge_name(paths.vni))?;
             bridge_table(paths).set()?;
-            let chains = netlink::chains(INET, TABLE)?;
-            if !chains.is_empty() && !chains.iter().any(|it| it == ZONES) {
-                note_earlier_connections(paths, &marks)?;
-            }
             let table = with_zones(routing_table(paths, &marks), paths, &marks);
             write(&if has_ipvs { past_ipvs(table) } else { table }, &marks)
         }
@@ -250,11 +244,6 @@ fn routing_table(paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
         .base_chain("nat hook postrouting priority 99", keeping)
 }
 
-/// Returns the key of a packet in the sets of earlier connections.
-fn connection(ip: &str) -> String {
-    format!("meta l4proto . {ip} saddr . th sport . {ip} daddr . th dport")
-}
-
 /// Adds the chain that puts each connection into the zone of its entry host. The reply direction has no zone, so source
 /// translation picks another port if the replies of two connections would look the same.
 fn with_zones(table: Table, paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
@@ -262,12 +251,13 @@ fn with_zones(table: Table, paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> 
     let outside = from_outside(paths).filter(|_| !marks.is_empty());
     let rules = outside.flat_map(|(ip, outside)| {
         let from = format!("iifname \"{bridge}\" {outside}");
+        let key = format!("meta l4proto . {ip} saddr . th sport . {ip} daddr . th dport");
         [
-            format!("{from} {} @earlier-{ip} return", connection(ip)),
+            format!("{from} {key} @earlier-{ip} return"),
             format!("{from} ct original zone set ether saddr map @zones"),
         ]
     });
-    table.chain(ZONES, "filter hook prerouting priority raw", rules)
+    table.chain("zones", "filter hook prerouting priority raw", rules)
 }
 
 /// Adds the chains that hide from IPVS the replies that go to other hosts.
@@ -288,35 +278,4 @@ fn past_ipvs(table: Table) -> Table {
             "filter hook forward priority 101",
             rules("ct original proto-dst"),
         )
-}
-
-/// Fills the sets of earlier connections from connection tracking. Temporary rules add the connections that begin
-/// while the sets are being filled.
-fn note_earlier_connections(
-    paths: &ReturnPaths,
-    marks: &BTreeMap<Mac, u32>,
-) -> Result<(), RequestError> {
-    let bridge = bridge_name(paths.vni);
-    let rules = from_outside(paths).map(|(ip, outside)| {
-        let key = connection(ip);
-        format!("iifname \"{bridge}\" {outside} add @earlier-{ip} {{ {key} }}")
-    });
-    let hook = "filter hook prerouting priority raw";
-    write(
-        &routing_table(paths, marks).chain("noting", hook, rules),
-        marks,
-    )?;
-    let flows = conntrack::inside(&netns::current()?, |it| it.flows(None, |_| true))?;
-    let is_inside = |ip| paths.subnets.iter().any(|it| it.contains(&ip));
-    let outside = flows
-        .iter()
-        .filter(|it| !is_inside(it.source) && is_inside(it.destination.ip()));
-    let elements = outside.map(|it| {
-        let ip = header(it.source);
-        let to = it.destination;
-        let from = format!("{} . {}", it.source, it.source_port);
-        let key = format!("{} . {from} . {} . {}", it.protocol, to.ip(), to.port());
-        format!("add element inet {TABLE} earlier-{ip} {{ {key} }}\n")
-    });
-    nft::apply(None, &elements.collect::<String>())
 }

@@ -4,7 +4,7 @@
 //! the balancer and reach the client from an unknown address. Connections to targets therefore come from an address of
 //! the balancer. Each host has its own balancer address in every subnet.
 //!
-//! The table also has the rules of [`retries`]. An earlier release rewrites it, and so removes them after a downgrade.
+//! The table also has the rules of [`retries`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -20,8 +20,8 @@ use crate::kernel::nft;
 use crate::kernel::nft::generation::ReadAt;
 use crate::kernel::nft::table::{Table, element_changes, set_for};
 use crate::kernel::sys::socket::RequestError;
+use crate::service::Frontend;
 use crate::service::plan::ServiceOp;
-use crate::service::{Frontend, UPLINK};
 
 /// Name of the table.
 pub(super) const TABLE: &str = "networkdb-sources";
@@ -44,7 +44,7 @@ pub(super) struct SourceNat {
     /// Original destinations of connections to targets.
     frontends: BTreeSet<IpAddr>,
     /// The *guarded* addresses of the uplink, which accept only connections that the host has translated. An address is
-    /// added only after the host has the rule that marks such connections, because an earlier release lacks that rule.
+    /// added only after the host has the rule that marks such connections.
     guarded: BTreeSet<IpAddr>,
     pub(super) spares: Spares,
 }
@@ -90,10 +90,8 @@ impl SourceNat {
     /// Creates the table or replaces its rules. Does nothing if the rules are intact.
     pub(super) fn repair(&mut self, namespace: &File) -> Result<(), RequestError> {
         if !self.is_intact {
-            let first = [IpAddr::from(UPLINK.v4[1]), UPLINK.v6[1].into()];
-            // An earlier release leaves the spares as they were at the downgrade.
-            let mut changes = self.spares.clear();
-            changes.extend(first.iter().map(|ip| self.set_frontend(*ip, true)));
+            // `all` has no spares. Each frontend gets them again when it is set.
+            let changes = self.spares.clear();
             let mut all = source_changes(&BTreeMap::new(), &self.sources);
             all.extend(self.frontends.iter().map(|ip| frontend_change("add", *ip)));
             all.extend(self.guarded.iter().map(|ip| guard(*ip)));
@@ -190,8 +188,6 @@ fn table() -> Table {
     let sources = [
         "ct original ip daddr @frontends4 ip daddr != @frontends4 snat ip to ip daddr map @sources4",
         "ct original ip6 daddr @frontends6 ip6 daddr != @frontends6 snat ip6 to ip6 daddr map @sources6",
-        // One masquerade rule would do, but release 0.1.2 counts the rules of this chain. If it found three after a
-        // downgrade, it would keep this table, and the chain `uplink` would drop the connections to its ports.
         &format!("oifname \"{NAMESPACE_END}\" meta nfproto ipv4 masquerade"),
         &format!("oifname \"{NAMESPACE_END}\" meta nfproto ipv6 masquerade"),
     ];

@@ -382,7 +382,7 @@ fn create_link(
         ports::guard_uplink(host, outer.index)?;
     }
     if !has_v6 {
-        // Remove the IPv6 address that release 86a5d80 gave to every uplink.
+        // An address that is left from a withdrawn IPv6 port would keep the host forwarding IPv6.
         let net = with_prefix(number.ends(true)[0]);
         let mut remove = addresses::remove_address(outer.index, net);
         remove.ignored_errors = &[Errno::ADDRNOTAVAIL, Errno::OPNOTSUPP, Errno::NXIO];

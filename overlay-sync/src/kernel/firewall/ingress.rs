@@ -159,7 +159,6 @@ impl Ingress {
         let mut table = Table::new(INET, TABLE, &elements::definitions(&subnets));
         let vxlan = self.tunnel_port.iter();
         for (port, hook) in vxlan.flat_map(|port| [(port, "prerouting"), (port, "output")]) {
-            // Keep these chain names, because release 9e4c7d8 looks for them after a downgrade.
             let (name, rule) = (
                 format!("tunnels-{hook}-{port}"),
                 // Match the VXLAN header too, because replies to a client that uses the same port must stay tracked.

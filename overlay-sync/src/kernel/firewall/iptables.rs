@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use tracing::warn;
 
 use super::host::OwnLink;
-use crate::kernel::host::uplink::UplinkNumber;
 use crate::kernel::nft::netlink;
 use crate::kernel::sys::socket::RequestError;
 use crate::program;
@@ -228,13 +227,6 @@ fn plan(listed: &str, links: &[&str]) -> Vec<String> {
         true => commands.extend([format!("-F {CHAIN}"), format!("-X {CHAIN}")]),
         false => commands.extend(stale.iter().map(|rule| format!("-D {CHAIN} {rule}"))),
     }
-    // Remove the rules that release 86a5d80 put into `DOCKER-USER`, before those of the operator.
-    let old = links
-        .iter()
-        .filter(|link| UplinkNumber::of_name(link).is_none())
-        .flat_map(accepts);
-    let old = old.filter(|rule| has(&format!("-A {DOCKER_CHAIN} {rule}")));
-    commands.extend(old.map(|rule| format!("-D {DOCKER_CHAIN} {rule}")));
     commands
 }
 
@@ -273,20 +265,6 @@ mod tests {
             "-D FORWARD -j NETWORKDB-FORWARD",
         ];
         assert_eq!(plan(&later, &["br-1"]), moved);
-    }
-
-    #[test]
-    fn rules_of_the_first_release_are_removed_last() {
-        let old =
-            format!("{DOCKER}-A DOCKER-USER -i br-1 -j ACCEPT\n-A DOCKER-USER -i br-2 -j ACCEPT");
-        let commands = plan(&old, &["br-1"]);
-        assert_eq!(
-            commands[3..],
-            [
-                "-I FORWARD 2 -j NETWORKDB-FORWARD",
-                "-D DOCKER-USER -i br-1 -j ACCEPT"
-            ]
-        );
     }
 
     #[test]

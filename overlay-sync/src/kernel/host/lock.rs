@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
 use std::mem::forget;
 use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -76,28 +76,15 @@ pub fn lock_namespace(patience: Duration) -> Result<(), LockError> {
 /// Reserves a directory of network namespaces for this process. Waits up to `patience` for an agent that is stopping.
 pub fn lock_directory(dir: &Path, patience: Duration) -> Result<(), LockError> {
     fs::create_dir_all(dir)?;
-    let lock = || {
-        wait(patience, || {
-            let named = |error: io::Error| {
-                io::Error::new(
-                    error.kind(),
-                    format!("{}: {error}", dir.join(FILE).display()),
-                )
-            };
-            open(dir)
-                .map_err(named)?
-                .map_err(|user| LockError::Directory(user, dir.to_owned()))
-        })
+    let named = |error: io::Error| {
+        let path = dir.join(FILE);
+        io::Error::new(error.kind(), format!("{}: {error}", path.display()))
     };
-    let mut locked = lock();
-    // An earlier release created the file with permissions that let any user lock it. Replace such a file.
-    if fs::metadata(dir.join(FILE))?.mode() & 0o077 != 0 {
-        if let Err(error) = &locked {
-            warn!(%error, "replacing a lock file that every user can hold");
-        }
-        fs::remove_file(dir.join(FILE))?;
-        locked = lock();
-    }
+    let locked = wait(patience, || {
+        open(dir)
+            .map_err(named)?
+            .map_err(|user| LockError::Directory(user, dir.to_owned()))
+    });
     locked.map(forget)
 }
 
@@ -200,20 +187,6 @@ fn bind() -> io::Result<Result<Option<UnixListener>, String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn file_that_every_user_can_lock_is_replaced() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(FILE);
-        let other = File::create(&path).unwrap();
-        other
-            .set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))
-            .unwrap();
-        other.lock().unwrap();
-        lock_directory(dir.path(), PAUSE).unwrap();
-        assert_eq!(fs::metadata(path).unwrap().mode() & 0o777, 0o600);
-        assert!(lock_directory(dir.path(), PAUSE).is_err());
-    }
 
     #[test]
     fn directory_has_one_user() {

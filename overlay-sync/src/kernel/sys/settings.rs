@@ -17,7 +17,7 @@ const DIR: &str = "/proc/sys/net";
 
 /// Settings below [`DIR`] and their required values, in addition to [`netns::DEFAULTS`]. Those that the kernel lacks
 /// are ignored.
-const OF_NAMESPACE: [(&str, &str); 16] = [
+const OF_NAMESPACE: [(&str, &str); 15] = [
     // Forward packets between segments and to the backends of services.
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
@@ -38,9 +38,6 @@ const OF_NAMESPACE: [(&str, &str); 16] = [
     ("bridge/bridge-nf-call-arptables", "0"),
     // IPVS: track connections, so that nftables can translate their source addresses.
     ("ipv4/vs/conntrack", "1"),
-    // Select a new target for a client that reuses a port. This is the kernel's default, but it must be restored in
-    // namespaces in which release 0.1.2 has set 0.
-    ("ipv4/vs/conn_reuse_mode", "1"),
     // End connections to a removed target at once instead of letting them time out, and select a new target if a client
     // reuses the port of a connection to a target with weight 0.
     ("ipv4/vs/expire_nodest_conn", "1"),

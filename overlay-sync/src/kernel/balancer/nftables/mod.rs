@@ -8,7 +8,6 @@
 //! and then gets its target in the [second base chain](crate::kernel::nft::table::nat_chains). The table is read again
 //! only after another program has changed rules.
 
-mod compat;
 mod read;
 mod table;
 
@@ -16,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
 pub(super) use self::table::SEED;
-use self::table::{SLOTS_MAX, ServicesTable, TABLE, base_chains};
+use self::table::{SLOTS_MAX, ServicesTable, TABLE};
 use super::{Place, TargetSelector};
 use crate::kernel::conntrack::{self, Connections};
 use crate::kernel::nft;
@@ -146,10 +145,6 @@ impl Nftables {
             {
                 opened.insert(*frontend);
             }
-        }
-        // The second base chains get a transaction of their own, so that they exist while the changes below commit.
-        if std::mem::take(&mut table.lacks_second_chains) {
-            nft::apply(Some(namespace), &base_chains()[1])?;
         }
         let changes = table.apply(ops);
         opened.retain(|frontend| table.has_targets(frontend));

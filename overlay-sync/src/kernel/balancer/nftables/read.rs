@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rustix::io::Errno;
 
 use super::super::INDEX_MIN;
-use super::compat;
 use super::table::{Entry, HOOKS, OWN_CHAINS, RULES, ServicesTable, TABLE};
-use crate::kernel::nft;
 use crate::kernel::nft::netlink::{INET, chains, count_rules, elements};
 use crate::kernel::nft::table::nat_chains;
 use crate::kernel::sys::links::parse_ip;
@@ -26,11 +24,7 @@ const MAPS: [(&str, bool, bool); 4] = [
 /// Reads the table of the calling thread's namespace. Incomplete frontends are left out.
 pub(super) fn table() -> Result<ServicesTable, RequestError> {
     let counts = count_rules(TABLE)?;
-    let has = |rules: &[(&str, usize)]| rules.iter().all(|(at, it)| counts.get(*at) == Some(it));
-    if has(&compat::RULES) && !counts.contains_key("to-vips4") {
-        return table_with_former_layout();
-    }
-    if !has(&RULES) {
+    if !RULES.iter().all(|(at, it)| counts.get(*at) == Some(it)) {
         return Ok(ServicesTable::default());
     }
     let mut verdicts = BTreeMap::new();
@@ -49,21 +43,18 @@ pub(super) fn table() -> Result<ServicesTable, RequestError> {
             true => elements((TABLE, &format!("targets-{map}")), port),
             false => Ok(Vec::new()),
         };
-        // Release 0.1.2 has no `targets-*` map. That release stores the port after the address in the `slots-*` map.
-        let is_missing = ports.as_ref().is_err_and(|error| error.is(Errno::NOENT));
-        has_leftovers |= is_missing;
-        let mut ports = BTreeMap::from_iter(if is_missing { Vec::new() } else { ports? });
+        let mut ports = match ports {
+            // A table that lacks a map is created again.
+            Err(error) if error.is(Errno::NOENT) => return Ok(ServicesTable::default()),
+            ports => BTreeMap::from_iter(ports?),
+        };
         let slot = |key: &[u8], value: &[u8]| Some((place(key)?, value.to_vec()));
         for (at, value) in elements((TABLE, &format!("slots-{map}")), slot)? {
-            let target = match (has_ports, is_missing) {
-                (false, _) => parse_target(&value, [0; 2]),
-                (true, false) => ports
-                    .remove(&at)
-                    .and_then(|port| parse_target(&value, port)),
-                (true, true) => value
-                    .split_last_chunk()
-                    .and_then(|(ip, [high, low, _, _])| parse_target(ip, [*high, *low])),
+            let port = match has_ports {
+                true => ports.remove(&at),
+                false => Some([0; 2]),
             };
+            let target = port.and_then(|port| parse_target(&value, port));
             has_leftovers |= target.is_none();
             slots
                 .entry(at.0)
@@ -88,20 +79,8 @@ pub(super) fn table() -> Result<ServicesTable, RequestError> {
         .checked_sub(RULES.len() + used.len());
     let has_second = |hook: &&str| counts.get(&nat_chains(hook)[1]) == Some(&1);
     let is_complete = table.entries.len() == verdicts.len() && slots.is_empty() && !has_leftovers;
-    table.lacks_second_chains = is_complete && others == Some(0);
-    table.is_intact = table.lacks_second_chains
-        || is_complete && others == Some(HOOKS.len()) && HOOKS.iter().all(has_second);
+    table.is_intact = is_complete && others == Some(HOOKS.len()) && HOOKS.iter().all(has_second);
     Ok(table)
-}
-
-/// Reads the table of release 86a5d80.
-fn table_with_former_layout() -> Result<ServicesTable, RequestError> {
-    let services = compat::parse(&nft::list(None, TABLE)?.unwrap_or_default()).into_iter();
-    let entries = services.map(|(at, (index, service))| (at, Entry::new(index, &service, &[])));
-    Ok(ServicesTable {
-        entries: entries.collect(),
-        ..ServicesTable::default()
-    })
 }
 
 /// Builds the entry of a frontend from the name of its chain and from its slots. A frontend without a chain of its own

@@ -30,8 +30,7 @@ pub(super) const OWN_CHAINS: u32 = 256;
 /// Seed of the hash over client addresses. It is constant, so that clients keep their target after a restart.
 pub(in crate::kernel::balancer) const SEED: u32 = 0x6e_6462;
 
-/// Number of rules in each fixed chain, without the second base chains. Release 86a5d80 expects fewer rules in
-/// `choose`, so after a downgrade that release replaces this table.
+/// Number of rules in each fixed chain, without the second base chains.
 pub(super) const RULES: [(&str, usize); 8] = [
     ("choose", 5),
     ("prerouting", 1),
@@ -54,8 +53,6 @@ pub(super) const HOOKS: [&str; 2] = [
 pub(super) struct ServicesTable {
     /// True if the table in the kernel matches `entries`. If false, the next change creates the table again.
     pub(super) is_intact: bool,
-    /// True if the table is complete except for the second base chains, as release 0.1.5 writes it.
-    pub(super) lacks_second_chains: bool,
     pub(super) entries: BTreeMap<Frontend, Entry>,
 }
 
@@ -80,7 +77,7 @@ struct Script {
 impl Entry {
     /// Returns the entry of a service. Targets keep the slots that they have in `before`. With source hashing, the
     /// slots are assigned afresh instead, because all hosts must have the same targets in the same slots.
-    pub(super) fn new(index: u32, service: &VirtualService, before: &[Target]) -> Self {
+    fn new(index: u32, service: &VirtualService, before: &[Target]) -> Self {
         let mut missing = service.targets.clone();
         let count = missing.values().map(|weight| *weight as usize).sum();
         let is_hashed = service.scheduler == Scheduler::SourceHash;
@@ -342,7 +339,7 @@ fn definition() -> String {
         )
     });
     let versions = versions.concat();
-    let [first, second] = base_chains();
+    let base_chains = base_chains();
     format!(
         "table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n{versions}  chain choose {{
     meta l4proto != {{ tcp, udp, sctp }} return
@@ -352,21 +349,20 @@ fn definition() -> String {
     ip6 daddr vmap @vips6
   }}
   chain postrouting {{ type filter hook postrouting priority filter; policy accept; meta mark set 0; }}
-}}\n{first}{second}"
+}}\n{base_chains}"
     )
 }
 
-/// Returns commands that add the first base chain of each hook, and commands that add the second.
-pub(super) fn base_chains() -> [String; 2] {
-    let mut scripts = [String::new(), String::new()];
+/// Returns commands that add both base chains of each hook.
+fn base_chains() -> String {
+    let mut script = String::new();
     for hook in HOOKS {
-        for (script, name) in scripts.iter_mut().zip(nat_chains(hook)) {
-            *script +=
-                &format!("add chain inet {TABLE} {name} {{ type {hook}; policy accept; }}\n");
-            *script += &format!("add rule inet {TABLE} {name} jump choose\n");
+        for name in nat_chains(hook) {
+            script += &format!("add chain inet {TABLE} {name} {{ type {hook}; policy accept; }}\n");
+            script += &format!("add rule inet {TABLE} {name} jump choose\n");
         }
     }
-    scripts
+    script
 }
 
 #[cfg(test)]

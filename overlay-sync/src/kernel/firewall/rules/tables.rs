@@ -16,8 +16,7 @@ pub(super) const TABLE: &str = "networkdb-rules";
 /// The number of the group `all`.
 pub(super) const ALL: u32 = 1;
 
-/// The bit in the number of a group that marks an element of `ports` as a block of ports. The rules of earlier releases
-/// never set it.
+/// The bit in the number of a group that marks an element of `ports` as a block of ports.
 pub(super) const BLOCK: u32 = 1 << 31;
 
 /// The sizes of the blocks. A block begins at a multiple of its size, and its element has the port in its middle, which
@@ -217,7 +216,6 @@ meta protocol ip6 goto judge6"
         &format!("{DISCOVERY} return"),
         "meta protocol != arp drop",
     ];
-    // Another hook under the name of an earlier release's chain would replace the whole table, and lose its elements.
     table
         .chain("receiver", "", receiver)
         .base_chain("filter hook input priority -350", [SENDER])
