@@ -39,9 +39,6 @@ pub use registration::Refusal;
 
 pub use crate::underlay::Underlay;
 
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::Place;
-
 /// Desired state of one segment.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DesiredSegment {

@@ -6,7 +6,6 @@
 //! loses no packet, and state that other programs made is left alone.
 
 mod checksum;
-mod compat;
 pub mod desired;
 pub mod driver;
 #[doc(hidden)]

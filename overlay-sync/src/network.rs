@@ -15,9 +15,6 @@ use crate::scheduler::{Forwarding, Scheduler};
 use crate::underlay::{Underlay, overhead};
 use crate::vni::Vni;
 
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::room;
-
 /// Limit on the subnets of a network, so that no table value can keep a host busy creating devices.
 pub const SUBNETS_MAX: usize = 1_024;
 

@@ -9,13 +9,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::desired::{Desired, DesiredSegment};
-use crate::kernel::{Actual, ActualSegment, FdbRow, NeighbourRow, RowKey};
+use crate::kernel::{Actual, ActualSegment, FdbRow, NeighbourRow, Op, RowKey};
 use crate::mac::Mac;
 use crate::vni::Vni;
-
-pub use crate::compat::Op;
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::{loses_rows, plan_places};
 
 /// Lists the operations that turn `actual` into `desired`; without a desired state, everything we made is removed.
 #[must_use]

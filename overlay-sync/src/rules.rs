@@ -68,7 +68,7 @@ pub struct PortRange {
 /// A group that a server admits, at some ports or at all.
 pub type Grant = (String, Option<PortRange>);
 
-/// The additional fields that an endpoint's record has in an isolated network. Docker and earlier releases ignore them.
+/// The additional fields that an endpoint's record has in an isolated network. Docker ignores them.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct Access {
     /// The identity of the container: `PROJECT/SERVICE`, `/NAME` or [`HOST`], in lower case. The identity is empty
@@ -197,8 +197,7 @@ impl Access {
     /// Returns the container's label, extended so that it also admits `clients`. Each client is an identity with a
     /// port, or with `None` for all ports.
     ///
-    /// The new entries have only forms that every release reads. Returns `None` if that label would not work; see
-    /// [`no_label_reason`].
+    /// Returns `None` if that label would not work; see [`no_label_reason`].
     pub fn admitting<'a>(
         &self,
         clients: impl Iterator<Item = (&'a str, Option<Port>)>,

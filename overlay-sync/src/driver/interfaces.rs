@@ -16,7 +16,7 @@ type LastChanges = BTreeMap<NetworkId, u64>;
 #[derive(Debug, Default)]
 pub(super) struct InterfaceChanges {
     /// The sequence number of the last change in any network.
-    pub(super) count: watch::Sender<u64>,
+    count: u64,
     networks: watch::Sender<LastChanges>,
 }
 
@@ -31,9 +31,9 @@ pub struct InterfaceWatch {
 impl InterfaceChanges {
     /// Reports a change in a network. The first change of a network also prunes the networks that this host left long
     /// ago.
-    pub(super) fn report(&self, network: &NetworkId, is_attached: impl Fn(&NetworkId) -> bool) {
-        self.count.send_modify(|count| *count += 1);
-        let count = *self.count.borrow();
+    pub(super) fn report(&mut self, network: &NetworkId, is_attached: impl Fn(&NetworkId) -> bool) {
+        self.count += 1;
+        let count = self.count;
         self.networks.send_modify(|all| {
             if !all.contains_key(network) {
                 all.retain(|id, last| *last + KEPT_CHANGES > count || is_attached(id));
@@ -45,7 +45,7 @@ impl InterfaceChanges {
     pub(super) fn subscribe(&self) -> InterfaceWatch {
         InterfaceWatch {
             networks: self.networks.subscribe(),
-            seen: *self.count.borrow(),
+            seen: self.count,
         }
     }
 }
@@ -69,7 +69,7 @@ mod tests {
     #[tokio::test]
     async fn reader_gets_each_changed_network_once() {
         let [a, b, c] = ["a", "b", "c"].map(|it| NetworkId::new(it).unwrap());
-        let changes = InterfaceChanges::default();
+        let mut changes = InterfaceChanges::default();
         let mut watch = changes.subscribe();
         for network in [&a, &b, &a] {
             changes.report(network, |_| true);
@@ -81,7 +81,7 @@ mod tests {
         changes.report(&a, |_| true);
         changes.report(&c, |it| *it != a);
         assert_eq!(watch.changed().await, Some([a.clone(), c].into()));
-        changes.count.send_modify(|count| *count += KEPT_CHANGES);
+        changes.count += KEPT_CHANGES;
         changes.report(&NetworkId::new("d").unwrap(), |it| *it != a);
         assert_eq!(changes.networks.borrow().len(), 3);
         assert_eq!(watch.changed().await.unwrap().len(), 1);

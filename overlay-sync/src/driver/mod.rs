@@ -54,9 +54,6 @@ use crate::service::source::{SourceLeases, SourceNeeds};
 pub use self::registration::RegisterError;
 pub use crate::reconcile::services::Balancing;
 
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::{Host, Running};
-
 /// Table of the network configurations; the key is the network's id.
 pub const CONFIG_TABLE: &str = "networks";
 
@@ -95,9 +92,7 @@ pub struct DataPath {
     tunnels: Option<TunnelReports>,
     losses: broadcast::Sender<IpAddr>,
     balancing: Balancing,
-    /// Counts the changes of containers' interfaces.
-    interfaces: watch::Receiver<u64>,
-    networks_of_interfaces: InterfaceWatch,
+    interfaces: InterfaceWatch,
     source_needs: watch::Receiver<SourceNeeds>,
 }
 
@@ -160,7 +155,6 @@ pub(crate) enum Request {
         Box<Registration>,
         oneshot::Sender<Result<(), RegisterError>>,
     ),
-    Vteps(oneshot::Sender<BTreeMap<NetworkId, BTreeMap<IpAddr, usize>>>),
     Stop,
 }
 
@@ -198,8 +192,7 @@ impl DataPath {
             tunnels: None,
             losses: broadcast::Sender::new(LOSSES_MAX),
             balancing: access.balancing.clone(),
-            interfaces: changed.count.subscribe(),
-            networks_of_interfaces: changed.subscribe(),
+            interfaces: changed.subscribe(),
             source_needs,
         };
         let targets = SharedTargets::clone(&path.targets);
@@ -316,17 +309,11 @@ impl DataPath {
         self.query(network, Request::Namespace).await
     }
 
-    /// Returns a counter that changes when the interface of a container is added, changed or removed.
-    #[must_use]
-    pub fn watch_interfaces(&self) -> watch::Receiver<u64> {
-        self.interfaces.clone()
-    }
-
     /// Returns a watch that yields the networks in which the interface of a container is added, changed or removed.
     #[doc(hidden)]
     #[must_use]
     pub fn follow_interfaces(&self) -> InterfaceWatch {
-        self.networks_of_interfaces.clone()
+        self.interfaces.clone()
     }
 
     /// Replaces the local configurations. Returns the networks that refuse their latest configuration, with the

@@ -164,8 +164,6 @@ impl<K: Kernel> Driver<K> {
                 drop(to.send(self.reconciler.rows(&network, &after, limit)));
             }
             Request::Repair(network, to) => drop(to.send(self.reconciler.repair(&network))),
-            #[expect(deprecated, reason = "only a deprecated method sends this request")]
-            Request::Vteps(to) => drop(to.send(self.reconciler.vteps())),
             Request::Services(to) => drop(to.send(self.reconciler.services())),
             Request::PlanServices(network, to) => {
                 drop(to.send(self.reconciler.plan_services(&network)));

@@ -24,12 +24,6 @@ pub use super::host::ports::{ForwardedPort, PortReservation, free_port, is_free_
 /// Setting that is 1 if the IPv4 firewall rules also apply to packets between the ports of a bridge.
 const BRIDGE_FILTER: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
-/// Deletes the tracked flows of earlier containers that had these addresses on a bridge of this host.
-pub fn forget_flows(addresses: &[IpNet]) -> Result<(), KernelError> {
-    let deleted = flows::forget(addresses);
-    deleted.map_err(|error| kernel_error("delete the flows of an address".to_owned(), error))
-}
-
 /// Deletes the masqueraded flows of the `stale` addresses. Returns the other addresses in `subnets` that have
 /// masqueraded flows.
 #[doc(hidden)]

@@ -17,9 +17,6 @@ use super::firewall::{RefusedPacket, Rules};
 use super::{Actual, Device, Interface, Kernel, KernelError, Op, OpFailure, PortOf};
 use crate::Isolation;
 
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::memory::Trouble;
-
 /// Linux errors, numbered as in `errno.h`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum InjectedError {

@@ -48,6 +48,7 @@ use ipnet::IpNet;
 use networkdb::NetworkId;
 
 use crate::mac::Mac;
+use crate::vni::Vni;
 
 #[doc(hidden)]
 pub use containers::diagnosis;
@@ -61,9 +62,6 @@ pub(crate) use overlay::{packet_socket, traffic};
 pub use sys::links::bridge_name;
 pub use sys::{mounts, netns};
 
-pub use crate::compat::Vni;
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::{Failure, Notice};
 pub use crate::underlay::Flavour;
 
 /// VXLAN device of a segment and the bridge it is attached to.

@@ -50,9 +50,6 @@ use crate::service::plan::ServiceOp;
 use crate::service::source::SourceLeases;
 use crate::service::table::ServiceClaim;
 
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::AskError;
-
 /// Settings of a reconciler.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Settings {
@@ -536,12 +533,6 @@ impl<K: Kernel> Reconciler<K> {
             Some(AttachedNetwork::Running(network)) => Some(network),
             Some(AttachedNetwork::Unconfigured | AttachedNetwork::Refused { .. }) | None => None,
         }
-    }
-
-    /// Returns the desired state of each network that has a data path.
-    pub(crate) fn overlays(&self) -> impl Iterator<Item = (&NetworkId, &crate::desired::Overlay)> {
-        let running = self.running_networks();
-        running.map(|(id, network)| (id, &network.overlay))
     }
 
     fn running_networks(&self) -> impl Iterator<Item = (&NetworkId, &Network)> {

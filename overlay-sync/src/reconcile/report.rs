@@ -13,7 +13,6 @@ use crate::probe::report::TunnelReport;
 
 /// Counters since the start of the reconciler.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
-#[serde(into = "CountsJson")]
 pub struct Counts {
     /// Repaired external changes, by kind.
     pub drift: Drift,
@@ -169,12 +168,10 @@ pub struct NetworkReport {
     /// Records that cannot be used.
     pub rejected: Vec<RejectedReport>,
     /// Faults that the agent cannot repair.
-    #[serde(default)]
     pub faults: Vec<FaultReport>,
     /// Numbers and durations of syncs; absent without a data path.
     pub syncs: Option<SyncReport>,
     /// Counters since the start of the reconciler.
-    #[schema(value_type = CountsJson)]
     pub counts: Counts,
     /// Tunnels to the other hosts, as measured by probes; absent if probes are off. No probes are sent while this host
     /// has no endpoints.
@@ -384,39 +381,6 @@ impl PlanReport {
                 .count(),
             plan: ops.iter().take(PLAN_LINES_MAX).map(Op::to_string).collect(),
             operations: ops.len(),
-        }
-    }
-}
-
-/// Counters since the start of the reconciler.
-// The JSON form of `Counts`, which adds the deprecated member `freezes`. That member cannot be a field of `Counts`,
-// because a new field would break programs that construct the struct.
-#[derive(Serialize, ToSchema)]
-#[schema(as = Counts)]
-struct CountsJson {
-    /// Repaired external changes, by kind.
-    drift: Drift,
-    /// Failed operations on the kernel.
-    failures: u64,
-    /// Syncs with at least one failure.
-    failed_syncs: u64,
-    /// Always 0, because networks do not freeze. See the tunnels in the state `silent`.
-    #[schema(deprecated)]
-    freezes: u64,
-}
-
-impl From<Counts> for CountsJson {
-    fn from(counts: Counts) -> Self {
-        let Counts {
-            drift,
-            failures,
-            failed_syncs,
-        } = counts;
-        Self {
-            drift,
-            failures,
-            failed_syncs,
-            freezes: 0,
         }
     }
 }

@@ -142,7 +142,7 @@ pub struct PortMessage {
     pub published_port: u32,
 }
 
-/// The extra field in the record of a rootless container. Docker and earlier releases ignore it.
+/// The extra field in the record of a rootless container. Docker ignores it.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct Rootless {
     /// The user who runs the container.

@@ -31,7 +31,7 @@ const ROUTER_MTU: u32 = 1_492;
 #[serde(try_from = "u16", into = "u16")]
 pub struct Number(u16);
 
-/// This host and its peers. Peers that run an earlier release are not included.
+/// This host and its peers. Peers that have published no site are not included.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Topology {
     /// Tunnel address of this host.

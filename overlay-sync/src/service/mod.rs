@@ -28,9 +28,6 @@ use crate::record::Protocol;
 pub use crate::scheduler::{Forwarding, Scheduler};
 use crate::vni::Vni;
 
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::{Balancing, Link, Service};
-
 /// Addresses of the link between the host and the namespace of the first network with published ports.
 pub const UPLINK: UplinkAddresses = UplinkAddresses {
     v4: [

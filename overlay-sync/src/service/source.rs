@@ -15,9 +15,6 @@ use ipnet::IpNet;
 use networkdb::{Key, NetworkId, NodeName};
 use sha2::{Digest as _, Sha256};
 
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::{choose, key};
-
 /// Start of the keys of all balancers.
 const PREFIX: &str = "lb-";
 

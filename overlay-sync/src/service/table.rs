@@ -30,9 +30,6 @@ use crate::network::NetworkConfig;
 use crate::record::{EndpointRecord, EndpointRecordError};
 use crate::vni::Vni;
 
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::{Member, MemberState, View};
-
 /// Endpoint record with its version and owner, which decide conflicts.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ServiceClaim {

@@ -27,18 +27,6 @@ pub trait Balancer: fmt::Debug + Send {
     /// Returns the reason if the balancer does not support a service.
     fn unsupported_reason(&self, service: &VirtualService) -> Option<&'static str>;
 
-    /// Former name of [`Balancer::supports_zero_weight`].
-    #[deprecated(note = "use `Balancer::supports_zero_weight`")]
-    fn holds_idle(&self) -> bool {
-        self.supports_zero_weight()
-    }
-
-    /// Former name of [`Balancer::unsupported_reason`].
-    #[deprecated(note = "use `Balancer::unsupported_reason`")]
-    fn refusal(&self, service: &VirtualService) -> Option<&'static str> {
-        self.unsupported_reason(service)
-    }
-
     /// Reads our load balancing state in the namespace of a network. Returns an empty state if there is no namespace.
     fn read(&mut self, network: &NetworkId) -> Result<BalancerState, KernelError>;
 

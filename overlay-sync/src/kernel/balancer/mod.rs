@@ -47,9 +47,6 @@ use crate::service::{
     Frontend, PortScopes, Published, ReturnPaths, Scheduler, Standby, Target, VirtualService,
 };
 
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::{Held, Kind};
-
 /// Kernel facility that selects targets.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum BalancerKind {

@@ -75,12 +75,6 @@ pub struct RelaySockets {
 }
 
 impl Namespace {
-    /// Returns true if a program answers DNS queries at an address of the loopback device.
-    pub fn has_name_server(&self, server: Ipv4Addr) -> bool {
-        let found = netns::inside(self.file(), || has_socket(server, None));
-        found.unwrap_or(false)
-    }
-
     /// Checks the namespace at a path after each `period`, and returns true when a name server listens at `server`.
     /// Returns false if the path no longer refers to that namespace.
     #[doc(hidden)]

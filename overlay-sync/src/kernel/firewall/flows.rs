@@ -32,14 +32,6 @@ pub(super) fn follow(ports: &[ForwardedPort], subnets: &[IpNet]) -> Result<(), R
     conntrack::delete_on_host(&selections, |flow| is_stale(flow, &ports, subnets, &local))
 }
 
-/// Deletes the flows that an earlier container with these addresses has opened, because their replies would reach the
-/// new container. The flows to its published ports were already deleted with the ports.
-pub(in crate::kernel) fn forget(addresses: &[IpNet]) -> Result<(), RequestError> {
-    let has = |ip| addresses.iter().any(|net| net.addr() == ip);
-    let selections = addresses.iter().map(|net| Selection::From(net.addr()));
-    conntrack::delete_on_host(&Vec::from_iter(selections), |flow| has(flow.source))
-}
-
 /// Deletes the masqueraded flows of the `stale` addresses. Returns the other addresses in `subnets` that have
 /// masqueraded flows.
 ///

@@ -17,9 +17,6 @@ use crate::kernel::{Device, Flavour, Op};
 use crate::mac::Mac;
 use crate::vni::Vni;
 
-#[expect(deprecated, reason = "paths of fdc4a37")]
-pub use crate::compat::Missing;
-
 /// Missing requirements, worded for an operator.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
 #[error("data path unavailable: {}", .0.join("; "))]
