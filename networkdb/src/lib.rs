@@ -27,7 +27,7 @@
 //! assignment of shards. Up to thousands of nodes and a million entries are fine.
 //!
 //! Do not use it for
-//! * **locks, unique names or transactions**: two nodes can write the same key at the same time, and the later write wins. Use
+//! * **locks, unique names, a counter under one key, or transactions**: two nodes can write the same key at the same time, and the later write wins. Use
 //!   etcd or a SQL database.
 //! * **large amounts of data that must survive their writer**: entries are removed when their node leaves the cluster,
 //!   or is away for a day. Small tables can be [cluster-owned](TableOptions::cluster_owned) and
@@ -42,15 +42,14 @@
 //! * [`Db`] is the node. [`Db::builder`] has its settings.
 //! * [`Network`] is a group of nodes that share tables. [`Db::network`] joins it and waits until the copy is complete.
 //! * [`Table`] reads and writes typed entries, as JSON or in the encoding of a [`Codec`].
-//! * [`Written`] waits until other nodes have a write. [`Table::create_with_consent`] creates an entry that all nodes have to
-//!   accept.
+//! * [`Written`] waits until other nodes have a write, and counts them.
 //! * [`Watch`] reports every change of a table. [`Mirror`] is a decoded copy that follows the changes.
 //! * [`Db::members`] lists the nodes with their addresses and states. [`MemberWatch`] reports those that join, fail or leave.
 //!
 //! Nodes on several hosts should have a gossip key ([`Builder::keys`]), because everyone who can reach the port could otherwise
 //! change all tables.
 //!
-//! The folder `examples` has a service registry, feature flags, presence, cache invalidation and work sharding, each in
+//! The folder `examples` has a service registry, feature flags, presence, cache invalidation, work sharding and a counter, each in
 //! less than a hundred lines.
 //!
 //! In the repository, `docs/internals/protocol.md` states the rules of the protocol, and `docs/internals/architecture.md` shows where to change

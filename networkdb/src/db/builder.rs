@@ -1,20 +1,25 @@
 //! Settings of a node, and how it joins a cluster through seeds (addresses of existing members).
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::Db;
 use crate::config::Config;
 use crate::id::NodeName;
 use crate::keyring::Keyring;
-use crate::node::{NetworkDb, NodeConfig, StartError, resolve};
+use crate::node::{NetworkDb, NodeConfig, StartError};
 
 /// Default of [`Builder::join_timeout`].
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Default of [`Builder::join_timeout`] for a node that is itself a seed. It allows for one lost packet of TCP.
+const SEED_JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to reach a seed.
 const RETRY_PERIOD: Duration = Duration::from_millis(100);
 
@@ -43,6 +48,7 @@ pub struct Builder {
     node: NodeConfig,
     node_id: Option<String>,
     join_timeout: Option<Duration>,
+    joins_in_background: bool,
 }
 
 impl Builder {
@@ -53,27 +59,31 @@ impl Builder {
                 ..NodeConfig::default()
             },
             node_id: None,
-            join_timeout: Some(JOIN_TIMEOUT),
+            join_timeout: None,
+            joins_in_background: false,
         }
     }
 
     /// Sets the seeds: members of the cluster, each as `HOST[:PORT]`. One seed that answers is sufficient, because the
     /// node learns the other members from it. The list may contain this node, so all nodes can use the same list.
+    ///
+    /// A seed without a port is tried at the port of [`Builder::bind`], and then at 7946.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: ToString>) -> Self {
         self.node.join = seeds.into_iter().map(|seed| seed.to_string()).collect();
         self
     }
 
-    /// Limits the time that [`Builder::start`] waits for a seed. Default 10 s.
+    /// Limits the time that [`Builder::start`] waits for a seed. Default 10 s, or 2 s if this node is itself a seed.
     pub fn join_timeout(mut self, timeout: Duration) -> Self {
         self.join_timeout = Some(timeout);
+        self.joins_in_background = false;
         self
     }
 
     /// Lets [`Builder::start`] return before a seed has answered. The node then tries the seeds in the background.
     /// Until a seed answers, the tables contain only the entries of this node.
     pub fn join_in_background(mut self) -> Self {
-        self.join_timeout = None;
+        self.joins_in_background = true;
         self
     }
 
@@ -135,7 +145,9 @@ impl Builder {
 
     /// Starts the node. Returns when a seed has answered, if there are seeds.
     ///
-    /// If the node itself is among the seeds and no other seed answers in time, the node starts a new cluster.
+    /// If the node itself is among the seeds, it starts a new cluster as soon as all other seeds have refused the
+    /// connection, or after the [timeout](Builder::join_timeout). It keeps trying them, and the clusters merge when one
+    /// answers.
     pub async fn start(self) -> Result<Db, StartError> {
         self.start_boxed().await
     }
@@ -148,28 +160,54 @@ impl Builder {
             config.node_id = self.node_id.map(NodeName::new).transpose()?;
             let seeds = config.join.clone();
             let node = NetworkDb::start(config).await?;
-            if let Some(limit) = self.join_timeout.filter(|_| !seeds.is_empty()) {
-                join(&node, &seeds, limit).await?;
+            if !self.joins_in_background && !seeds.is_empty() {
+                join(&node, &seeds, self.join_timeout).await?;
             }
             Ok(Db { node })
         })
     }
 }
 
-/// Waits until another member is known.
-async fn join(node: &NetworkDb, seeds: &[String], limit: Duration) -> Result<(), StartError> {
+/// Waits until another member is known, or until this node may start the cluster.
+async fn join(
+    node: &NetworkDb,
+    seeds: &[String],
+    limit: Option<Duration>,
+) -> Result<(), StartError> {
     let mut reason = "no answer".to_owned();
-    let joined = timeout(limit, async {
-        while node.cluster_peers().len() < 2 {
-            if let Err(error) = node.join(seeds).await {
+    let answered = Arc::new(Notify::new());
+    let attempts = async {
+        while node.member_count() < 2 {
+            // One answer is enough, so do not wait for the attempts at silent seeds.
+            let joined = tokio::select! {
+                joined = node.join_notifying(seeds, &answered) => joined,
+                () = answered.notified() => Ok(()),
+            };
+            if let Err(error) = joined {
                 reason = error.to_string();
+                if is_seed(node, seeds).await {
+                    return;
+                }
             }
-            if node.cluster_peers().len() < 2 {
+            if node.member_count() < 2 {
                 sleep(RETRY_PERIOD).await;
             }
         }
-    });
-    if joined.await.is_ok() || is_seed(node, seeds).await {
+    };
+    let is_first = async {
+        let waited = sleep(limit.unwrap_or(SEED_JOIN_TIMEOUT));
+        let is_seed = is_seed(node, seeds).await;
+        waited.await;
+        is_seed
+    };
+    let joined = async {
+        tokio::select! {
+            true = is_first => {}
+            () = attempts => {}
+        }
+    };
+    let joined = timeout(limit.unwrap_or(JOIN_TIMEOUT), joined).await;
+    if joined.is_ok() || is_seed(node, seeds).await {
         return Ok(());
     }
     Err(StartError::NoSeed { reason })
@@ -177,11 +215,27 @@ async fn join(node: &NetworkDb, seeds: &[String], limit: Duration) -> Result<(),
 
 /// Returns true if the node itself is among the seeds.
 async fn is_seed(node: &NetworkDb, seeds: &[String]) -> bool {
+    let mut lookups = JoinSet::new();
     for seed in seeds {
-        let addrs = resolve(seed).await.unwrap_or_default();
-        if addrs.contains(&node.advertised_addr()) {
+        let (node, seed) = (node.clone(), seed.clone());
+        // A name that does not resolve is the name of another node, which has not started yet.
+        lookups.spawn(async move { node.resolve_member(&seed).await.unwrap_or_default() });
+    }
+    while let Some(addrs) = lookups.join_next().await {
+        let addrs = crate::tasks::joined(addrs).await;
+        if addrs.into_iter().any(|addr| is_own(node, addr)) {
             return true;
         }
     }
     false
+}
+
+/// Returns true if the node listens at an address.
+fn is_own(node: &NetworkDb, addr: SocketAddr) -> bool {
+    let bound = node.gossip_addr();
+    // Only an address of this host can be bound.
+    let is_local = || UdpSocket::bind((addr.ip(), 0)).is_ok();
+    let is_covered = bound.ip().is_unspecified() && (addr.is_ipv4() || bound.is_ipv6());
+    [bound, node.advertised_addr()].contains(&addr)
+        || is_covered && addr.port() == bound.port() && is_local()
 }

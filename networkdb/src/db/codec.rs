@@ -15,9 +15,9 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// use networkdb::{BoxError, Codec};
 ///
 /// /// Big-endian numbers of 8 bytes.
-/// enum Counter {}
+/// enum BigEndian {}
 ///
-/// impl Codec for Counter {
+/// impl Codec for BigEndian {
 ///     type Value = u64;
 ///
 ///     fn encode(value: &u64) -> Result<Vec<u8>, BoxError> {
@@ -30,8 +30,8 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// }
 ///
 /// # async fn open(network: networkdb::Network) -> Result<(), BoxError> {
-/// let visits = network.table::<Counter>("visits")?;
-/// visits.put("/index.html", &1).await?;
+/// let sizes = network.table::<BigEndian>("sizes")?;
+/// sizes.put("/index.html", &512).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -50,7 +50,13 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
     type Value = Self;
 
     fn encode(value: &Self) -> Result<Vec<u8>, BoxError> {
-        Ok(serde_json::to_vec(value)?)
+        let bytes = serde_json::to_vec(value)?;
+        // JSON has no NaN and no infinity. They become `null`, which no reader could decode as a number.
+        if bytes.windows(4).any(|word| word == b"null") {
+            serde_json::from_slice::<Self>(&bytes)
+                .map_err(|error| format!("its JSON cannot be read back: {error}"))?;
+        }
+        Ok(bytes)
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, BoxError> {

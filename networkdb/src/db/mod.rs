@@ -17,14 +17,16 @@ mod mirror;
 mod network;
 mod table;
 mod watch;
+mod written;
 
 pub use builder::Builder;
 pub use codec::{BoxError, Codec, Raw};
 pub use members::{Member, MemberChange, MemberState, MemberWatch};
 pub use mirror::Mirror;
 pub use network::Network;
-pub use table::{Entry, ReadError, Table, Written};
+pub use table::{Entry, ReadError, Table};
 pub use watch::{Change, Watch};
+pub use written::Written;
 
 /// A running node of a cluster. Cheap to clone.
 ///
@@ -94,7 +96,7 @@ impl Db {
     ///
     /// A node without a [state directory](Builder::state_dir) leaves the cluster, and all other nodes remove its
     /// entries. A node with a state directory resumes at its next start. Until then the other nodes hide its entries,
-    /// as after a failure.
+    /// as after a failure. Its tables and mirrors keep their last entries.
     pub async fn close(&self) {
         self.node.close().await;
     }

@@ -1,5 +1,6 @@
 //! A network that this node is attached to.
 
+use super::table::Caller;
 use super::{Codec, Db, Table};
 use crate::engine::NetworkError;
 use crate::id::{NameError, NetworkId, NodeId, TableName, TableOptions};
@@ -38,13 +39,16 @@ impl Network {
     }
 
     /// Returns a table with options. Tables with the same name and different options are different tables.
+    ///
+    /// Every node can read a [stored](TableOptions::stored) table. On a node that cannot store it, each write fails with
+    /// [`WriteError::NoDisk`](crate::WriteError::NoDisk).
     pub fn table_with<C: Codec>(
         &self,
         name: &str,
         options: TableOptions,
     ) -> Result<Table<C>, NameError> {
         let name = TableName::with_options(name, options)?;
-        Ok(self.db.node.typed_table(&self.id, &name))
+        Ok(Table::new(&self.db.node, &self.id, &name, Caller::Program))
     }
 
     /// Lists the live nodes of the network, this one included, sorted by id.

@@ -7,15 +7,16 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::watch::{Feed, Watch};
-use super::{BoxError, Codec, Mirror};
+use super::{BoxError, Codec, Mirror, Written};
 use crate::engine::{
     ConsentError, ConsentRule, Decision, Proposal, RecordName, RecordRef, SeenError, WriteError,
 };
 use crate::id::{Key, LamportTime, NetworkId, NodeId, Stamp, TableName, Version, VersionTag};
-use crate::node::{Accepted, Closed, NetworkDb, SeenRequests, Write, WriteAction};
+use crate::node::{Accepted, Closed, NetworkDb, Write, WriteAction};
 use crate::record::WriteKind;
 use crate::sync::RwLock;
 
@@ -77,52 +78,6 @@ impl<T> Entry<T> {
     }
 }
 
-/// A write that was made. Readers on this node see it already.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Written {
-    /// True if there was no entry under the key.
-    pub is_new: bool,
-    version: Version,
-    name: RecordName,
-    requests: SeenRequests,
-}
-
-impl Written {
-    /// Returns the version of the new entry. For a delete, returns the version of the tombstone.
-    #[must_use]
-    pub fn version(&self) -> VersionTag {
-        self.version.tag()
-    }
-
-    /// Waits until all other live nodes of the network have this write, or a later one of the same key.
-    ///
-    /// This normally takes one round trip. A node that fails in the meantime no longer counts. The timeout is at most a day.
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # use networkdb::{BoxError, Db};
-    /// # #[tokio::main]
-    /// # async fn main() -> Result<(), BoxError> {
-    /// # let db = Db::builder().start().await?;
-    /// let flags = db.network("app").await?.table::<bool>("flags")?;
-    /// let written = flags.put("read-only", &true).await?;
-    /// written.seen_by_all(Duration::from_secs(5)).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn seen_by_all(&self, timeout: Duration) -> Result<(), SeenError> {
-        self.requests.wait(self.name.clone(), None, timeout).await
-    }
-
-    /// Waits like [`Written::seen_by_all`], but only for `nodes` other nodes. If the network has too few nodes, this
-    /// method waits for more to attach.
-    pub async fn seen_by(&self, nodes: usize, timeout: Duration) -> Result<(), SeenError> {
-        let name = self.name.clone();
-        self.requests.wait(name, Some(nodes), timeout).await
-    }
-}
-
 /// Why an entry could not be read.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -150,19 +105,21 @@ pub enum ReadError {
 ///
 /// `C` is the type of the values, or another [`Codec`].
 ///
+/// No write is atomic across nodes. To count, give each node a key of its own, and add the values:
+///
 /// ```
 /// # use networkdb::{BoxError, Db};
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), BoxError> {
 /// # let db = Db::builder().start().await?;
-/// let stock = db.network("shop").await?.table::<u32>("stock")?;
-/// stock.put("apples", &3).await?;
+/// let sessions = db.network("shop").await?.table::<u32>("open-sessions")?;
+/// sessions.put(db.id().as_str(), &3).await?;
 ///
-/// if let Some(apples) = stock.get("apples")? {
-///     // Fails if the entry was written in the meantime.
-///     stock.update_if(&apples, &(apples.value - 1)).await?;
+/// let mut total = 0;
+/// for entry in sessions.try_iter() {
+///     total += entry?.value;
 /// }
-/// assert_eq!(stock.iter().map(|entry| entry.value).sum::<u32>(), 2);
+/// assert_eq!(total, 3);
 /// # Ok(())
 /// # }
 /// ```
@@ -171,11 +128,23 @@ pub struct Table<C> {
     codec: PhantomData<fn() -> C>,
 }
 
+/// The code that has opened a table.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Caller {
+    /// A program, through [`Network`](super::Network).
+    Program,
+    /// A crate of this workspace. These also run without a disk, and report entries that they cannot decode as findings.
+    Workspace,
+}
+
 /// The part of a [`Table`] that does not depend on its type.
 struct Inner {
     node: NetworkDb,
     network: NetworkId,
     name: TableName,
+    caller: Caller,
+    /// True if the log has a line about an omitted entry.
+    has_warned: AtomicBool,
     /// The table from the last lookup in the store, cached for later reads.
     found: RwLock<Option<Arc<crate::engine::Table>>>,
 }
@@ -202,6 +171,7 @@ impl Inner {
     }
 
     async fn write(&self, key: Key, action: WriteAction) -> Result<Written, WriteError> {
+        self.check_disk()?;
         let name = self.record(key);
         let (network, table, key) = name.clone();
         let write = Write {
@@ -217,6 +187,24 @@ impl Inner {
             name,
             requests: self.node.seen_requests(),
         })
+    }
+
+    /// Refuses a write to a stored table that would not reach a disk.
+    fn check_disk(&self) -> Result<(), WriteError> {
+        let needs_disk = self.caller == Caller::Program && self.name.options().is_stored;
+        if needs_disk && !self.node.has_disk() {
+            let table = self.name.clone();
+            return Err(WriteError::NoDisk { table });
+        }
+        Ok(())
+    }
+
+    /// Logs the first error that a read cannot return to its caller.
+    fn warn(&self, error: &ReadError) {
+        if self.caller == Caller::Program && !self.has_warned.swap(true, Ordering::Relaxed) {
+            let error: &dyn std::error::Error = error;
+            tracing::warn!(network = %self.network, table = %self.name, error, "a read omits entries; Table::try_iter returns the errors");
+        }
     }
 
     /// Returns the full name of the record under a key.
@@ -237,20 +225,31 @@ impl NetworkDb {
     /// Returns a table. It can be used while this node is attached to the network.
     #[must_use]
     pub fn typed_table<C: Codec>(&self, network: &NetworkId, name: &TableName) -> Table<C> {
-        let inner = Inner {
-            node: self.clone(),
-            network: network.clone(),
-            name: name.clone(),
-            found: RwLock::new(None),
-        };
-        Table {
-            inner: Arc::new(inner),
-            codec: PhantomData,
-        }
+        Table::new(self, network, name, Caller::Workspace)
     }
 }
 
 impl<C: Codec> Table<C> {
+    pub(super) fn new(
+        node: &NetworkDb,
+        network: &NetworkId,
+        name: &TableName,
+        caller: Caller,
+    ) -> Self {
+        let inner = Inner {
+            node: node.clone(),
+            network: network.clone(),
+            name: name.clone(),
+            caller,
+            has_warned: AtomicBool::new(false),
+            found: RwLock::new(None),
+        };
+        Self {
+            inner: Arc::new(inner),
+            codec: PhantomData,
+        }
+    }
+
     /// Returns the entry under a key.
     pub fn get(&self, key: &str) -> Result<Option<Entry<C::Value>>, ReadError> {
         let mut small = [0; SMALL_BYTES];
@@ -274,22 +273,41 @@ impl<C: Codec> Table<C> {
         Entry::decode::<C>(key, value, version).map(Some)
     }
 
-    /// Returns all entries in no particular order. Omits values that cannot be decoded.
+    /// Returns all entries in no particular order, with an error for each value that cannot be decoded. While this node
+    /// is not attached to the network, the only item is [`ReadError::NotAttached`].
     ///
-    /// Writes may happen during the iteration. An entry that exists all the time is returned exactly once. While this node is
-    /// not attached to the network, there are no entries.
+    /// Writes may happen during the iteration. An entry that exists all the time is returned exactly once.
+    pub fn try_iter(&self) -> impl Iterator<Item = Result<Entry<C::Value>, ReadError>> + use<C> {
+        self.try_prefix("")
+    }
+
+    /// Returns the entries whose keys begin with `prefix`, like [`Table::try_iter`]. Scans the whole table, unless it is
+    /// a stored table. Use a [`Mirror`] for frequent calls.
+    pub fn try_prefix(
+        &self,
+        prefix: &str,
+    ) -> impl Iterator<Item = Result<Entry<C::Value>, ReadError>> + use<C> {
+        let (table, error) = match self.inner.with(Arc::clone) {
+            Ok(table) => (table, None),
+            Err(error) => (None, Some(Err(error))),
+        };
+        let copies =
+            table.map(|table| table.copies(prefix, |record| record.value().map(<[u8]>::to_vec)));
+        let copies = copies.into_iter().flatten();
+        let entries = copies.map(|(key, value, version)| Entry::decode::<C>(key, &value, version));
+        entries.chain(error)
+    }
+
+    /// Returns the entries of [`Table::try_iter`] without its errors. Logs the first error of this handle as a warning.
     pub fn iter(&self) -> impl Iterator<Item = Entry<C::Value>> + use<C> {
         self.prefix("")
     }
 
-    /// Returns the entries whose keys begin with `prefix`, with the guarantees of [`Table::iter`]. Scans the whole
-    /// table, unless it is a stored table. Use a [`Mirror`] for frequent calls.
+    /// Returns the entries of [`Table::try_prefix`] without its errors. Logs the first error of this handle as a warning.
     pub fn prefix(&self, prefix: &str) -> impl Iterator<Item = Entry<C::Value>> + use<C> {
-        let table = self.inner.with(Arc::clone).ok().flatten();
-        let copies =
-            table.map(|table| table.copies(prefix, |record| record.value().map(<[u8]>::to_vec)));
-        let copies = copies.into_iter().flatten();
-        copies.filter_map(|(key, value, version)| Entry::decode::<C>(key, &value, version).ok())
+        let inner = Arc::clone(&self.inner);
+        let entries = self.try_prefix(prefix);
+        entries.filter_map(move |entry| entry.inspect_err(|error| inner.warn(error)).ok())
     }
 
     /// Counts the entries by visiting all of them. Includes values that cannot be decoded.
@@ -305,7 +323,7 @@ impl<C: Codec> Table<C> {
         self.len() == 0
     }
 
-    /// Creates or replaces an entry. This node becomes its owner.
+    /// Creates or replaces an entry. This node becomes its owner. The entry does not expire, even if the old one would have.
     ///
     /// If the future of any write method is dropped before it completes, the write may still take effect.
     pub async fn put(&self, key: &str, value: &C::Value) -> Result<Written, WriteError> {
@@ -313,7 +331,7 @@ impl<C: Codec> Table<C> {
         self.inner.write(Key::new(key)?, action).await
     }
 
-    /// Creates or replaces an entry like [`Table::put`]. The entry is removed after `ttl`, unless it is written again.
+    /// Creates or replaces an entry like [`Table::put`]. The entry is removed after `ttl`, unless it is put again.
     pub async fn put_for(
         &self,
         key: &str,
@@ -335,7 +353,11 @@ impl<C: Codec> Table<C> {
         self.inner.write(Key::new(key)?, action).await
     }
 
-    /// Replaces the value of an entry that was read before. Fails if this node knows a later version.
+    /// Replaces the value of an entry that was read before. Fails if this node knows a later version. An entry of
+    /// [`Table::put_for`] keeps the time at which it expires.
+    ///
+    /// This orders only the writers on this node. Two nodes can both succeed, and one of their values is then lost. So do
+    /// not use it for a counter that several nodes change; [`Table`] shows how to count.
     pub async fn update_if(
         &self,
         read: &Entry<C::Value>,
@@ -348,7 +370,7 @@ impl<C: Codec> Table<C> {
         self.inner.write(read.key.clone(), action).await
     }
 
-    /// Deletes an entry that was read before. Fails if this node knows a later version.
+    /// Deletes an entry that was read before. Fails if this node knows a later version, like [`Table::update_if`].
     pub async fn delete_if(&self, read: &Entry<C::Value>) -> Result<Written, WriteError> {
         let versions = vec![read.version()];
         let action = WriteAction::DeleteIf { versions };
@@ -388,6 +410,7 @@ impl<C: Codec> Table<C> {
     ) -> Result<BTreeMap<NodeId, Vec<u8>>, ConsentError> {
         let key = Key::new(key).map_err(WriteError::from)?;
         let value = encode::<C>(value)?;
+        self.inner.check_disk()?;
         let name = self.inner.record(key);
         self.inner.node.create_with_consent(name, value).await
     }
@@ -401,14 +424,16 @@ impl<C: Codec> Table<C> {
             return Ok(());
         };
         let requests = self.inner.node.seen_requests();
-        requests.wait(self.inner.record(key), None, timeout).await
+        let name = self.inner.record(key);
+        requests.wait(name, None, timeout).await.map(drop)
     }
 
     /// Sets the rule by which this node decides about new entries of the table, those of other nodes included.
     ///
     /// The rule is called with the new entry and all other entries. Entries of failed nodes are included, because these
     /// nodes may return. The rule must be fast, because the node handles nothing else in the meantime. Set the rule on
-    /// every node of the network: a node without a rule does not answer.
+    /// every node of the network: a node without a rule does not answer. While a value cannot be decoded, every new
+    /// entry is rejected, because it might conflict with that value.
     ///
     /// ```
     /// # use networkdb::{BoxError, Db, internal::engine::Decision};
@@ -439,10 +464,11 @@ impl<C: Codec> Table<C> {
             Entry::<C::Value>::decode::<C>(key, &value, version)
         };
         let rule = ConsentRule::new(move |new: &Proposal| {
-            let others = new.others().filter_map(|other| decode(other).ok());
-            match decode((new.key.clone(), new.value.to_vec(), new.version.clone())) {
-                Ok(entry) => rule(&entry, &others.collect::<Vec<_>>()),
-                Err(error) => Decision::Reject(error.to_string()),
+            let entry = decode((new.key.clone(), new.value.to_vec(), new.version.clone()));
+            let others: Result<Vec<_>, _> = new.others().map(decode).collect();
+            match (entry, others) {
+                (Ok(entry), Ok(others)) => rule(&entry, &others),
+                (Err(error), _) | (_, Err(error)) => Decision::Reject(error.to_string()),
             }
         });
         let it = &self.inner;
@@ -462,7 +488,7 @@ impl<C: Codec> Table<C> {
         C: 'static,
         C::Value: Send + Sync + 'static,
     {
-        Mirror::start(self.watch(prefix).await?).await
+        Mirror::start(self.watch(prefix).await?, self.inner.caller).await
     }
 }
 

@@ -4,7 +4,7 @@
 //! and turns that snapshot into the changes that were missed. A reader that applies all changes therefore has exactly
 //! the entries of the table.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 
-use super::{Codec, Entry};
+use super::{Codec, Entry, ReadError};
 use crate::engine::{RecordRef, Removal, Store, TableChange};
 use crate::id::{Key, NetworkId, NodeId, TableName, Version};
 use crate::node::{self, Closed, NetworkDb, WatchEvent, WatchFilter, WatchItem};
@@ -41,7 +41,8 @@ pub enum Change<T> {
 /// [`Table::watch`](super::Table::watch).
 ///
 /// A program that applies every change to a map gets the same entries as readers of the table, even if the program is
-/// slow. If an entry changes several times while the program is busy, only the last change may be reported.
+/// slow. If an entry changes several times while the program is busy, only the last change may be reported. A value
+/// that cannot be decoded is reported as a removal with the reason [`Removal::Unreadable`], also if its key is new.
 ///
 /// The watch reports removals when this node leaves the network, and continues when the node is attached again. The
 /// watch does not keep the node running. It is also a [`Stream`](futures_core::Stream).
@@ -69,6 +70,8 @@ pub enum Change<T> {
 /// ```
 pub struct Watch<C> {
     feed: Feed,
+    /// Keys whose values cannot be decoded.
+    unreadable: BTreeSet<Key>,
     codec: PhantomData<fn() -> C>,
 }
 
@@ -76,6 +79,7 @@ impl<C: Codec> Watch<C> {
     pub(super) fn new(feed: Feed) -> Self {
         Self {
             feed,
+            unreadable: BTreeSet::new(),
             codec: PhantomData,
         }
     }
@@ -87,11 +91,19 @@ impl<C: Codec> Watch<C> {
         poll_fn(|context| self.poll_change(context)).await
     }
 
+    pub(super) fn table(&self) -> &TableName {
+        &self.feed.table
+    }
+
     fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<Option<Change<C::Value>>> {
         loop {
             match ready!(self.poll_event(context)) {
                 Some(Event::Change(change)) => return Poll::Ready(Some(change)),
-                Some(Event::Complete) => {}
+                Some(Event::Unreadable { key, owner, .. }) => {
+                    let reason = Removal::Unreadable;
+                    return Poll::Ready(Some(Change::Removed { key, owner, reason }));
+                }
+                Some(Event::UnreadableRemoved(_) | Event::Complete) => {}
                 None => return Poll::Ready(None),
             }
         }
@@ -108,15 +120,20 @@ impl<C: Codec> Watch<C> {
         let event = match event {
             FeedEvent::Put(key, value, version) => {
                 let owner = version.owner.clone();
-                let decoded = Entry::decode::<C>(key.clone(), &value, version);
-                Event::Change(decoded.map_or_else(
-                    |_| {
-                        self.feed.reported.remove(&key);
-                        let reason = Removal::Unreadable;
-                        Change::Removed { key, owner, reason }
-                    },
-                    Change::Put,
-                ))
+                match Entry::decode::<C>(key.clone(), &value, version) {
+                    Ok(entry) => {
+                        self.unreadable.remove(&key);
+                        Event::Change(Change::Put(entry))
+                    }
+                    Err(error) => {
+                        self.unreadable.insert(key.clone());
+                        Event::Unreadable { key, owner, error }
+                    }
+                }
+            }
+            FeedEvent::Removed(key, ..) if self.unreadable.contains(&key) => {
+                self.unreadable.remove(&key);
+                Event::UnreadableRemoved(key)
             }
             FeedEvent::Removed(key, owner, reason) => {
                 Event::Change(Change::Removed { key, owner, reason })
@@ -149,6 +166,14 @@ impl<C> fmt::Debug for Watch<C> {
 #[derive(Debug)]
 pub(super) enum Event<T> {
     Change(Change<T>),
+    /// The value of an entry cannot be decoded.
+    Unreadable {
+        key: Key,
+        owner: NodeId,
+        error: ReadError,
+    },
+    /// An entry that could not be decoded was removed.
+    UnreadableRemoved(Key),
     /// All entries that existed at the start have been reported.
     Complete,
 }

@@ -38,7 +38,7 @@ impl Engine {
         self.io.prepare_clock(self.retention.millis(now), now);
         let stamp = self.tables.latest_stamp(&write.network, &self.io);
         let stamp = stamp.or_else(|| self.cluster.own_stamp(&write.network, &self.io));
-        let prepared = self.tables.prepare(write, stamp, &self.io);
+        let prepared = self.tables.prepare(write, stamp, now, &self.io);
         let Prepared { record, expected } =
             prepared.inspect_err(|error| error.count(&mut self.io.stats))?;
         match self.apply(&record, expected, Source::Local, now) {

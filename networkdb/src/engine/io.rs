@@ -147,8 +147,8 @@ pub enum Output {
     Seen {
         /// The request.
         token: RequestToken,
-        /// Success, or the nodes that have not replied.
-        result: Result<(), SeenError>,
+        /// The number of other live nodes that have confirmed the write, or the nodes that have not replied.
+        result: Result<usize, SeenError>,
     },
     /// An entry was created because all nodes have accepted it, or was not created.
     Consent {

@@ -347,7 +347,7 @@ impl Engine {
         (nodes, seen): (Option<usize>, usize),
         missing: &Missing,
         now: Instant,
-    ) -> Option<Result<(), SeenError>> {
+    ) -> Option<Result<usize, SeenError>> {
         let network = &request.name.0;
         if !self.tables.is_open(network) {
             let network = network.clone();
@@ -362,7 +362,7 @@ impl Engine {
         // nodes hold it or when its retention time is nearly over.
         let is_seen = nodes.map_or(missing.is_empty(), |nodes| seen >= nodes);
         if is_sent != Some(true) || is_seen && !self.requests.is_creating(&request.name) {
-            return Some(Ok(()));
+            return Some(Ok(seen));
         }
         let missing = missing.keys().cloned().collect();
         let is_late = now >= request.until;

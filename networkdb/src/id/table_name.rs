@@ -43,7 +43,7 @@ impl TableOptions {
     ///
     /// The entries of a node are still removed when it leaves, unless the table is also
     /// [`cluster_owned`](Self::cluster_owned). Deletes are remembered for 30 days, so a stored table suits entries that
-    /// are rarely deleted. Nodes need a state directory and the feature `disk`.
+    /// are rarely deleted. To write, a node needs a state directory and the feature `disk`.
     #[must_use]
     pub const fn stored(mut self) -> Self {
         self.is_stored = true;

@@ -18,13 +18,13 @@ pub(crate) struct SeenRequests(mpsc::WeakSender<Command>);
 
 impl SeenRequests {
     /// Waits until other live nodes hold the record under a key, or a later record. `nodes` is the number of nodes to
-    /// wait for; `None` means all attached nodes.
+    /// wait for; `None` means all attached nodes. Returns the number of nodes that have replied.
     pub(crate) async fn wait(
         &self,
         name: RecordName,
         nodes: Option<usize>,
         timeout: Duration,
-    ) -> Result<(), SeenError> {
+    ) -> Result<usize, SeenError> {
         let (to, answer) = oneshot::channel();
         let command = Command::AwaitSeen(name, nodes, timeout, to);
         let commands = self.0.upgrade().ok_or(SeenError::Closed)?;

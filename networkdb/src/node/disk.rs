@@ -339,6 +339,11 @@ impl DiskSync {
         )
     }
 
+    /// Returns true if [`DiskSync::wait`] waits for a disk.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Returns when everything that was written before the call is on disk. Returns at once if this node keeps no records.
     pub(crate) async fn wait(&self) -> Result<(), WriteError> {
         let Some(requests) = &self.0 else {

@@ -104,7 +104,7 @@ pub(crate) enum Command {
         RecordName,
         Option<usize>,
         Duration,
-        oneshot::Sender<Result<(), SeenError>>,
+        oneshot::Sender<Result<usize, SeenError>>,
     ),
     SetConsentRule(NetworkId, TableName, ConsentRule),
     CreateWithConsent(
@@ -164,7 +164,7 @@ pub(crate) struct State {
     streams: BTreeMap<StreamId, tcp::StreamHandle>,
     joins: Callers<Result<(), String>>,
     inspections: Callers<Result<Inspected, String>>,
-    seen: Callers<Result<(), SeenError>>,
+    seen: Callers<Result<usize, SeenError>>,
     consents: Callers<Result<Answers, ConsentError>>,
     networks: BTreeMap<NetworkId, Vec<oneshot::Sender<Result<(), NetworkError>>>>,
     watchers: Vec<Watcher>,

@@ -2,7 +2,9 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::address::split_host;
@@ -18,6 +20,15 @@ impl NetworkDb {
     /// If at least one member resolves, `members` replaces the list in [`NodeConfig::join`](super::NodeConfig::join),
     /// even if the join fails. A failed join changes nothing else.
     pub async fn join(&self, members: &[String]) -> Result<(), JoinError> {
+        self.join_notifying(members, &Arc::default()).await
+    }
+
+    /// Joins like [`NetworkDb::join`], and notifies `answered` as soon as a member has answered.
+    pub(crate) async fn join_notifying(
+        &self,
+        members: &[String],
+        answered: &Arc<Notify>,
+    ) -> Result<(), JoinError> {
         let mut attempts = JoinSet::new();
         let mut lookups = JoinSet::new();
         let mut found = Vec::new();
@@ -42,7 +53,11 @@ impl NetworkDb {
                 match seed {
                     Ok(seed) => {
                         addrs.extend(&seed.first);
-                        attempts.spawn(async move { (index, db.join_one(member, seed).await) });
+                        let answered = Arc::clone(answered);
+                        attempts.spawn(async move {
+                            let joined = db.join_one(member, seed).await;
+                            (index, joined.inspect(|()| answered.notify_one()))
+                        });
                     }
                     Err(error) => {
                         let addr = None;

@@ -275,6 +275,12 @@ impl NetworkDb {
         }
     }
 
+    /// Returns true if this node keeps records over a restart.
+    pub(crate) fn has_disk(&self) -> bool {
+        // A test cluster keeps the records of its nodes in memory.
+        self.disk.is_waiting() || !matches!(self.host, Host::System)
+    }
+
     /// Returns the members and the nodes of each network.
     pub(crate) fn roster(&self) -> &Arc<Roster> {
         &self.roster

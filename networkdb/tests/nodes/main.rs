@@ -10,4 +10,5 @@ mod members;
 mod node;
 mod partition;
 mod restart;
+mod traps;
 mod watch;

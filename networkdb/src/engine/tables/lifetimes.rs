@@ -15,7 +15,7 @@ use super::{Network, Tables};
 use crate::engine::context::Io;
 use crate::engine::deadlines::Deadline;
 use crate::engine::io::{Output, Removal, TableChange};
-use crate::id::{Key, TableName, Version};
+use crate::id::{Key, NetworkId, TableName, Version};
 use crate::record::{Body, EXPIRED, TableRecord, WriteKind};
 
 impl Tables {
@@ -26,6 +26,21 @@ impl Tables {
         left.map_or(0, |left| {
             self.retention.millis(now).saturating_add(left.max(1))
         })
+    }
+
+    /// Returns the rest of an entry's time to live, if it has one.
+    pub(super) fn lifetime_left(
+        &self,
+        (network, table, key): (&NetworkId, &TableName, &Key),
+        now: Instant,
+    ) -> Option<Duration> {
+        if self.networks.get(network)?.lifetimes.is_empty() {
+            return None;
+        }
+        let table = self.table(network, table)?;
+        let end = table.inspect(key.as_str(), |held| held.lifetime_end())??;
+        let left = end.saturating_sub(self.retention.millis(now));
+        Some(Duration::from_millis(left.max(1)))
     }
 
     /// Updates the times to live after a write, and sets a timer for the next entry that expires.

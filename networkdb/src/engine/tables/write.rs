@@ -6,7 +6,7 @@
 //!
 //! Implements `docs/internals/protocol.md`, section "Reads and writes".
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -36,7 +36,7 @@ pub struct Write {
 pub enum WriteAction {
     /// Creates an entry. Refused if a visible entry has the key.
     Create(Bytes),
-    /// Replaces the value of a visible entry.
+    /// Replaces the value of a visible entry. The entry expires when it would have expired before.
     Update(Bytes),
     /// Updates a visible entry, or creates it.
     Put(Bytes),
@@ -50,7 +50,7 @@ pub enum WriteAction {
     },
     /// Deletes a visible entry.
     Delete,
-    /// Updates a visible entry that has one of these versions.
+    /// Updates a visible entry that has one of these versions, like [`WriteAction::Update`].
     UpdateIf {
         /// The new value.
         value: Bytes,
@@ -151,6 +151,14 @@ pub enum WriteError {
         /// Error of the disk.
         reason: String,
     },
+    /// The table is [stored](crate::TableOptions::stored), but this node cannot store entries.
+    #[error(
+        "table {table} is stored, so a write needs a node with a state directory, and the feature `disk` of the crate networkdb"
+    )]
+    NoDisk {
+        /// The table.
+        table: TableName,
+    },
     /// The node has been closed.
     #[error("the node is closed")]
     Closed,
@@ -192,6 +200,7 @@ impl Tables {
         &self,
         write: Write,
         stamp: Option<Stamp>,
+        now: Instant,
         io: &Io,
     ) -> Result<Prepared, WriteError> {
         let network = self.networks.get(&write.network);
@@ -204,7 +213,10 @@ impl Tables {
         let mut lifetime = None;
         let (kind, body) = match write.action {
             WriteAction::Create(value) => (WriteKind::Create, Body::Value(value)),
-            WriteAction::Update(value) => (WriteKind::Update, Body::Value(value)),
+            WriteAction::Update(value) => {
+                lifetime = self.lifetime_left(place, now);
+                (WriteKind::Update, Body::Value(value))
+            }
             WriteAction::Put(value) => (self.kind_of_put(place), Body::Value(value)),
             WriteAction::PutFor {
                 value,
@@ -217,6 +229,7 @@ impl Tables {
             WriteAction::UpdateIf { value, versions } => {
                 attached()?;
                 self.check_version(place, &versions)?;
+                lifetime = self.lifetime_left(place, now);
                 (WriteKind::Update, Body::Value(value))
             }
             WriteAction::DeleteIf { versions } => {

@@ -43,7 +43,7 @@ fn await_seen(net: &mut Net, nodes: Option<usize>, millis: u64) {
     net.engines[0].await_seen(name("k"), nodes, timeout, 7, now);
 }
 
-fn seen(net: &Net) -> Option<&Result<(), SeenError>> {
+fn seen(net: &Net) -> Option<&Result<usize, SeenError>> {
     net.notices.iter().find_map(|notice| match notice {
         (0, Output::Seen { token: 7, result }) => Some(result),
         _ => None,
@@ -83,7 +83,7 @@ fn write_is_seen_in_one_round_trip_even_if_its_broadcast_is_lost() {
     net.run(1);
     assert_eq!(seen(&net), None);
     net.run(1);
-    assert_eq!(seen(&net), Some(&Ok(())));
+    assert_eq!(seen(&net), Some(&Ok(2)));
     assert!(is_visible(&net, 1, "k") && is_visible(&net, 2, "k"));
 }
 
@@ -95,7 +95,7 @@ fn large_value_is_seen_after_a_sync() {
     net.run(2);
     assert_eq!(seen(&net), None, "the peer fetches the value");
     net.run(100);
-    assert_eq!(seen(&net), Some(&Ok(())));
+    assert_eq!(seen(&net), Some(&Ok(1)));
     assert!(is_visible(&net, 1, "k"));
 }
 
@@ -111,7 +111,7 @@ fn later_version_counts_as_seen() {
         .unwrap();
     await_seen(&mut net, None, 1_000);
     net.run(3);
-    assert_eq!(seen(&net), Some(&Ok(())));
+    assert_eq!(seen(&net), Some(&Ok(1)));
 }
 
 /// Makes a node say that it stops. Afterwards it gets no datagram, and its streams hang.
@@ -198,7 +198,7 @@ fn node_that_does_not_reply_is_named_and_no_longer_counts_when_it_has_failed() {
     net.create(0, "t", "k", b"v");
     await_seen(&mut net, Some(1), 1_000);
     net.run(2);
-    assert_eq!(seen(&net), Some(&Ok(())));
+    assert_eq!(seen(&net), Some(&Ok(1)));
     await_seen(&mut net, None, 300);
     net.run(301);
     let missing = vec![net.engines[2].id().clone()];
@@ -210,7 +210,7 @@ fn node_that_does_not_reply_is_named_and_no_longer_counts_when_it_has_failed() {
     assert_eq!(seen(&net), Some(&Err(late)));
     await_seen(&mut net, None, 60_000);
     net.run(ENDED_MILLIS);
-    assert_eq!(seen(&net), Some(&Ok(())));
+    assert_eq!(seen(&net), Some(&Ok(1)));
     await_seen(&mut net, Some(2), 300);
     net.run(301);
     let missing = Vec::new();
