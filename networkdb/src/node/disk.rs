@@ -13,6 +13,9 @@
 //! collected for up to 2 s. A write to a stored table skips this delay: the writer wakes the thread, and the call
 //! returns when everything up to the write is on disk. Callers that arrive during a transaction share the next
 //! transaction. If a write fails, all waiting callers get the error, and the thread retries every second.
+//!
+//! Before and after each write, and when the status is read, the thread checks that the directory still has its files.
+//! It writes those again that another program has removed or replaced.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -23,9 +26,12 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use super::belonging::{FileStamp, contradiction};
 use super::driver::now;
 use super::shared::SharedEngine;
-use super::state_dir::{LastRun, State, StateDir, StateDirError};
+use super::state_dir::{
+    DATABASE_FILE, KEY_FILE, LastRun, STATE_FILE, State, StateDir, StateDirError, at,
+};
 #[cfg(feature = "disk")]
 use super::{host::unix_time, state_file::StateFile};
 #[cfg(feature = "disk")]
@@ -34,6 +40,7 @@ use crate::engine::{Identity, Persistent, Store, Unsaved, WriteError};
 #[cfg(feature = "disk")]
 use crate::id::TableOptions;
 use crate::id::{NodeId, NodeName};
+use crate::identity::NodeKey;
 use crate::sync::Mutex;
 use crate::tasks::run_thread;
 
@@ -47,6 +54,8 @@ const MEMBER_PERIOD: Duration = Duration::from_millis(10);
 const RECEIVED_PERIOD_MAX: Duration = Duration::from_secs(2);
 /// Interval between attempts to write after an error.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
+/// Number of attempts at a write during which another program removes the files.
+const ATTEMPTS: usize = 3;
 /// Interval at which the running time is stored if nothing else changes.
 pub(super) const IDLE_PERIOD: Duration = Duration::from_secs(24 * 3_600);
 
@@ -90,7 +99,9 @@ impl Changes {
 pub(crate) struct Files {
     dir: StateDir,
     /// Contents of `node.json`, as far as this process has written them.
-    node: Option<State>,
+    node: Option<(State, FileStamp)>,
+    /// The key, once the node has started and the directory has the key.
+    key: Option<(NodeKey, FileStamp)>,
     /// True if the directory already has the key and the name with which the node starts.
     resumes: bool,
     /// The part of the last run's state that the node keeps if it gets a new key.
@@ -106,8 +117,17 @@ impl Files {
         dir: &Path,
         name: Option<&NodeName>,
     ) -> Result<(Self, LastRun), StateDirError> {
+        let path = dir.to_owned();
         let (dir, state) = StateDir::open(dir)?;
         let key = dir.key()?;
+        #[cfg(feature = "disk")]
+        let owner = StateFile::owner(&dir)?;
+        #[cfg(not(feature = "disk"))]
+        let owner = None;
+        let tag = key.as_ref().map(NodeKey::tag);
+        if let Some(reason) = contradiction(tag, state.as_ref(), owner.as_ref()) {
+            return Err(StateDirError::Mixed { path, reason });
+        }
         #[cfg(feature = "disk")]
         let (file, saved) = StateFile::open(&dir)?;
         #[cfg(not(feature = "disk"))]
@@ -142,6 +162,7 @@ impl Files {
         let files = Self {
             dir,
             node: None,
+            key: None,
             resumes: key.is_some() && state.as_ref().is_some_and(|state| !state.is_keyless()),
             inherited,
             #[cfg(feature = "disk")]
@@ -158,8 +179,10 @@ impl Files {
         identity: &Identity,
         engine: &SharedEngine,
     ) -> Result<Result<Persistent, StateDirError>, StateDirError> {
-        if !self.resumes {
-            self.dir.store_key(&identity.key)?;
+        // Store a new key last, and remove the old one first, so that no other file ever contradicts the key.
+        let has_key = self.dir.key()?.as_ref() == Some(&identity.key);
+        if !has_key {
+            self.dir.remove_key()?;
         }
         #[cfg(feature = "disk")]
         self.restore_records(&mut engine.lock())?;
@@ -169,13 +192,45 @@ impl Files {
             state: Some(state.clone()),
             ..Changes::default()
         };
-        match self.save(&changes, (engine.store(), engine.id())) {
-            Ok(()) => Ok(Ok(state)),
+        let begun = match self.save(&changes, (engine.store(), engine.id())) {
+            Ok(()) => Ok(state),
             // A node whose key and name are already on disk may run although the disk is full. At its next start it
             // may then find an outdated state. The protocol handles that case like a start from an old backup.
-            Err(error) if self.resumes && error.is_full() => Ok(Err(error)),
-            Err(error) => Err(error),
+            Err(error) if self.resumes && error.is_full() => Err(error),
+            Err(error) => return Err(error),
+        };
+        if !has_key {
+            self.dir.store_key(&identity.key)?;
         }
+        self.key = Some((identity.key.clone(), self.dir.stamp(KEY_FILE)?));
+        Ok(begun)
+    }
+
+    /// Writes the small files again if another program has removed or replaced them. Returns true if that has happened
+    /// to the database, so that the whole state has to be saved.
+    fn reclaim(&mut self) -> Result<bool, StateDirError> {
+        self.dir.keep_locked()?;
+        let dir = &self.dir;
+        let is_lost = |name, stamp: FileStamp| {
+            let path = dir.path(name);
+            stamp.vacate_if_lost(&path).map_err(at(&path))
+        };
+        if let Some((state, stamp)) = &mut self.node
+            && is_lost(STATE_FILE, *stamp)?
+        {
+            dir.store(state)?;
+            *stamp = dir.stamp(STATE_FILE)?;
+        }
+        if let Some((key, stamp)) = &mut self.key
+            && is_lost(KEY_FILE, *stamp)?
+        {
+            dir.store_key(key)?;
+            *stamp = dir.stamp(KEY_FILE)?;
+        }
+        #[cfg(feature = "disk")]
+        return self.file.abandon_if_lost();
+        #[cfg(not(feature = "disk"))]
+        Ok(false)
     }
 
     #[cfg(feature = "disk")]
@@ -202,10 +257,10 @@ impl Files {
             true => Persistent::beginning_at(state.epoch),
             false => state.clone(),
         };
-        let state = State::new(of.1.name().clone(), state);
-        if self.node.as_ref() != Some(&state) {
+        let state = State::new(of.1.name().clone(), state).with_key_tag(of.1.tag());
+        if self.node.as_ref().is_none_or(|(node, _)| *node != state) {
             self.dir.store(&state)?;
-            self.node = Some(state);
+            self.node = Some((state, self.dir.stamp(STATE_FILE)?));
         }
         Ok(())
     }
@@ -278,8 +333,10 @@ impl Disk {
         self.requests.is_some()
     }
 
-    /// Returns why the last write failed; `None` if everything is written.
+    /// Returns why the last write failed; `None` if everything is written. Also lets the thread check the files, so that
+    /// a later call reports files that are lost and cannot be written again.
     pub(crate) fn error(&self) -> Option<String> {
+        self.announce(RECEIVED);
         if self.writer.as_ref().is_some_and(JoinHandle::is_finished) {
             return Some("the thread that writes it has panicked; restart this node".to_owned());
         }
@@ -388,17 +445,8 @@ impl Writer {
         loop {
             let is_last = self.wait(pause);
             self.urgency.store(UNCHANGED, Ordering::Release);
-            {
-                let mut engine = self.engine.lock();
-                changes.state = Some(engine.persistent()).filter(|state| *state != self.stored);
-                changes.unsaved.extend(engine.take_unsaved(now()));
-            }
             let began = now();
-            let saved = self.files.save(&changes, (&store, &me));
-            if saved.is_ok() {
-                let state = std::mem::take(&mut changes).state;
-                self.stored = state.unwrap_or(self.stored);
-            }
+            let saved = self.write(&mut changes, (&store, &me));
             self.report(saved.map_err(|error| error.to_string()));
             if is_last {
                 return self.files.dir;
@@ -406,6 +454,37 @@ impl Writer {
             // Pause at least as long as the write took, so that this thread is busy for at most half of the time.
             pause = BATCH_PERIOD.max(now().saturating_duration_since(began));
         }
+    }
+
+    /// Writes all changes into the files that the next start reads. After an error, `changes` has those that are left.
+    fn write(&mut self, changes: &mut Changes, of: (&Store, &NodeId)) -> Result<(), StateDirError> {
+        self.reclaim(changes)?;
+        for _ in 0..ATTEMPTS {
+            {
+                let mut engine = self.engine.lock();
+                changes.state = Some(engine.persistent()).filter(|state| *state != self.stored);
+                changes.unsaved.extend(engine.take_unsaved(now()));
+            }
+            self.files.save(changes, of)?;
+            if let Some(state) = std::mem::take(changes).state {
+                self.stored = state;
+            }
+            if !self.reclaim(changes)? {
+                return Ok(());
+            }
+        }
+        let source = std::io::Error::other("another program keeps removing or changing the file");
+        Err(at(&self.files.dir.path(DATABASE_FILE))(source))
+    }
+
+    /// Returns true if the database is lost, and then marks the whole state as changed.
+    fn reclaim(&mut self, changes: &mut Changes) -> Result<bool, StateDirError> {
+        let is_lost = self.files.reclaim()?;
+        if is_lost {
+            self.stored = Persistent::default();
+            changes.unsaved.is_all = true;
+        }
+        Ok(is_lost)
     }
 
     /// Waits until it is time for the next write. Returns true if the node has ended.

@@ -60,16 +60,12 @@ impl NetworkDb {
                         });
                     }
                     Err(error) => {
-                        let addr = None;
-                        let reason = error.to_string();
-                        failures.push((
-                            index,
-                            JoinFailure {
-                                member,
-                                addr,
-                                reason,
-                            },
-                        ));
+                        let failure = JoinFailure {
+                            member,
+                            addr: None,
+                            reason: error.to_string(),
+                        };
+                        failures.push((index, failure));
                     }
                 }
             }

@@ -24,6 +24,7 @@ use crate::stats::Stats;
 mod address;
 mod admission;
 mod aside;
+mod belonging;
 mod callers;
 mod channel;
 mod check;
@@ -43,6 +44,8 @@ mod join;
 mod member_signal;
 #[cfg(feature = "test-util")]
 mod memory;
+#[cfg(feature = "disk")]
+mod preview;
 mod refusals;
 mod report;
 mod seeds;

@@ -1,6 +1,6 @@
 //! State directory: keeps the identity of a node over restarts, in two small files.
 //!
-//! `key` has the secret key of the node. `node.json` has the node id and its epoch, a number that rises with each
+//! `key` has the secret key of the node. `node.json` has the node id, the tag of that key, and the epoch, a number that rises with each
 //! start. Both files are written to a temporary file, synced and renamed, so a crash leaves either the old or the new
 //! file. The rest of the state is in a database, see `state_file.rs`. Programs without the feature `disk` keep that
 //! state in `node.json`, and so did format 1.
@@ -16,8 +16,9 @@ use std::path::{Path, PathBuf};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::belonging::{FileStamp, aside};
 use crate::engine::Persistent;
-use crate::id::{NetworkId, NodeName, Stamp};
+use crate::id::{NetworkId, NodeName, NodeTag, Stamp};
 use crate::identity::NodeKey;
 use crate::input::{FILE_BYTES_MAX, SmallFile, decode_lossy, shorten};
 
@@ -58,6 +59,14 @@ pub enum StateDirError {
         /// Reason for the failure.
         reason: String,
     },
+    /// The files are not those of one node.
+    #[error("{path}: {reason}")]
+    Mixed {
+        /// Path of the directory.
+        path: PathBuf,
+        /// The files that contradict each other, and the way out.
+        reason: String,
+    },
     /// Another process uses the directory.
     #[error("{path} is locked, another process uses this state directory")]
     Locked {
@@ -84,10 +93,11 @@ const STATE_BYTES_MAX: usize = match cfg!(feature = "disk") {
     false => 16 * FILE_BYTES_MAX,
 };
 
-const STATE_FILE: &str = "node.json";
+pub(super) const STATE_FILE: &str = "node.json";
 /// Copy of a [`STATE_FILE`] of format 1, which releases up to 0.1.6 have stored when they migrated that file.
 const FORMAT_1_COPY: &str = "node.json.v1";
-const KEY_FILE: &str = "key";
+pub(super) const KEY_FILE: &str = "key";
+const LOCK_FILE: &str = "lock";
 /// Database with all state that is not in [`KEY_FILE`] or [`STATE_FILE`].
 pub(super) const DATABASE_FILE: &str = "state.redb";
 /// Version of the format of [`STATE_FILE`].
@@ -102,6 +112,9 @@ pub(crate) struct State {
     #[serde(deserialize_with = "known_version")]
     version: u32,
     pub node_id: NodeName,
+    /// Tag of the node's key, in hex. Missing in the files of releases up to 0.1.6, and while a copy has no key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    key_tag: Option<String>,
     /// State of the last run. Format 1 was written by nodes without a key pair, so only the networks are taken from
     /// such a file, and the epoch is 0.
     #[serde(default, deserialize_with = "current")]
@@ -141,8 +154,19 @@ impl State {
         Self {
             version: VERSION,
             node_id,
+            key_tag: None,
             last_run: Some(last_run),
         }
+    }
+
+    pub(super) fn with_key_tag(self, tag: NodeTag) -> Self {
+        let key_tag = Some(tag.to_string());
+        Self { key_tag, ..self }
+    }
+
+    pub(super) fn key_tag(&self) -> Option<NodeTag> {
+        let tag = u64::from_str_radix(self.key_tag.as_ref()?, 16);
+        tag.ok().map(NodeTag)
     }
 
     /// Returns true if the file has format 1. Nodes that wrote this format had no key pair.
@@ -200,7 +224,7 @@ impl Drop for StateDir {
     }
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> StateDirError + '_ {
+pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> StateDirError + '_ {
     move |source| StateDirError::Io {
         path: path.to_owned(),
         source,
@@ -236,11 +260,16 @@ pub(super) fn sync_dir(file: &Path) -> io::Result<()> {
     }
 }
 
-/// Opens the lock file. If the file already exists, other users lose their access to it.
-fn lock_file(path: &Path) -> io::Result<File> {
-    let lock = create_private(path)?;
-    lock.set_permissions(Permissions::from_mode(0o600))?;
-    Ok(lock)
+/// Opens and locks the lock file. If the file already exists, other users lose their access to it.
+fn lock(path: PathBuf) -> Result<File, StateDirError> {
+    let lock = create_private(&path).map_err(at(&path))?;
+    let private = lock.set_permissions(Permissions::from_mode(0o600));
+    private.map_err(at(&path))?;
+    match lock.try_lock() {
+        Ok(()) => Ok(lock),
+        Err(TryLockError::WouldBlock) => Err(StateDirError::Locked { path }),
+        Err(TryLockError::Error(source)) => Err(at(&path)(source)),
+    }
 }
 
 impl StateDir {
@@ -249,15 +278,7 @@ impl StateDir {
         let mut private = DirBuilder::new();
         private.recursive(true).mode(0o700);
         private.create(dir).map_err(at(dir))?;
-        let lock_path = dir.join("lock");
-        let lock = lock_file(&lock_path).map_err(at(&lock_path))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                return Err(StateDirError::Locked { path: lock_path });
-            }
-            Err(TryLockError::Error(source)) => return Err(at(&lock_path)(source)),
-        }
+        let lock = lock(dir.join(LOCK_FILE))?;
         let state_dir = Self {
             dir: dir.into(),
             lock,
@@ -279,11 +300,38 @@ impl StateDir {
         self.dir.join(name)
     }
 
+    /// Creates and locks the directory again, if it or its lock file was removed or replaced.
+    pub(super) fn keep_locked(&mut self) -> Result<(), StateDirError> {
+        let path = self.path(LOCK_FILE);
+        let held = FileStamp::new(&self.lock.metadata().map_err(at(&path))?);
+        let found = FileStamp::read(&path).map_err(at(&path))?;
+        if found.is_some_and(|found| found.is_same_file(held)) {
+            return Ok(());
+        }
+        if !self.dir.exists() {
+            // Create no parents, which may be those of a file system that is no longer mounted.
+            let created = DirBuilder::new().mode(0o700).create(&self.dir);
+            let synced = created.and_then(|()| sync_dir(&std::path::absolute(&self.dir)?));
+            synced.map_err(at(&self.dir))?;
+        }
+        self.lock = lock(path)?;
+        Ok(())
+    }
+
+    /// Returns the stamp of a file that exists.
+    pub(super) fn stamp(&self, name: &str) -> Result<FileStamp, StateDirError> {
+        let path = self.path(name);
+        Ok(FileStamp::new(&fs::metadata(&path).map_err(at(&path))?))
+    }
+
     /// Removes all state, so that the next start creates a new node.
-    pub(super) fn erase(&self) -> Result<(), StateDirError> {
+    pub(super) fn erase(mut self) -> Result<(), StateDirError> {
+        // The directory may have become that of another process.
+        self.keep_locked()?;
         // Remove the key first. State without a key is ignored, so a crash in between does no harm.
-        for name in [KEY_FILE, DATABASE_FILE, STATE_FILE, FORMAT_1_COPY] {
-            let path = self.path(name);
+        let names = [KEY_FILE, DATABASE_FILE, STATE_FILE, FORMAT_1_COPY];
+        let paths = names.map(|name| self.path(name));
+        for path in paths.into_iter().flat_map(|it| [aside(&it), it]) {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(at(&path)(error));

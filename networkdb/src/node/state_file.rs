@@ -19,8 +19,10 @@ use redb::{
     TableDefinition, TableError, WriteTransaction,
 };
 
+use super::belonging::FileStamp;
 use super::disk::{Changes, IDLE_PERIOD};
-use super::state_dir::{DATABASE_FILE, StateDir, StateDirError, create_private, sync_dir};
+use super::preview::Preview;
+use super::state_dir::{DATABASE_FILE, StateDir, StateDirError, at, create_private, sync_dir};
 use crate::engine::{Body, Persistent, Store, TableRecord, Unsaved};
 use crate::id::{NodeId, NodeName, NodeTag};
 use crate::wire::{self, Message};
@@ -98,6 +100,8 @@ pub(super) struct StateFile {
     path: PathBuf,
     /// The open database. `None` if there is no file yet, or after an error. The next write then opens the database.
     db: Option<Database>,
+    /// The file that has the state, with its stamp after the last write. `None` if there is no file yet.
+    held: Option<(File, FileStamp)>,
     /// Time for which the node had run before this process started, in milliseconds.
     ran: u64,
     /// Running time at the last write.
@@ -115,7 +119,54 @@ impl StateFile {
         };
         let loaded = file.load();
         let state = loaded.map_err(|error| file.failed(error))?;
+        file.hold().map_err(at(&file.path))?;
         Ok((file, state))
+    }
+
+    /// Returns the node whose state is in the file, if the file names one. Does not change the file.
+    pub(super) fn owner(dir: &StateDir) -> Result<Option<NodeId>, StateDirError> {
+        let file = Self {
+            path: dir.path(DATABASE_FILE),
+            ..Self::default()
+        };
+        let read = || {
+            if !file.path.exists() {
+                return Ok(None);
+            }
+            read_id(&builder(true).create_with_backend(Preview::open(&file.path)?)?)
+        };
+        read().map_err(|error| file.failed(error))
+    }
+
+    /// Returns true if another program has removed, replaced or changed the file. The next write then creates a new
+    /// one, so it has to contain the whole state.
+    pub(super) fn abandon_if_lost(&mut self) -> Result<bool, StateDirError> {
+        let Some((file, stamp)) = &self.held else {
+            return Ok(false);
+        };
+        let is_changed = FileStamp::new(&file.metadata().map_err(at(&self.path))?) != *stamp;
+        if !stamp.vacate_if_lost(&self.path).map_err(at(&self.path))? {
+            return Ok(false);
+        }
+        self.held = None;
+        let db = self.db.take();
+        if is_changed {
+            // To close the database, redb would read and write a file that is no longer its own, and could panic.
+            std::mem::forget(db);
+        }
+        Ok(true)
+    }
+
+    /// Takes the stamp of the file after this process has written to it.
+    fn hold(&mut self) -> std::io::Result<()> {
+        if let Some((file, stamp)) = &mut self.held {
+            *stamp = FileStamp::new(&file.metadata()?);
+        } else if self.db.is_some() {
+            let file = File::open(&self.path)?;
+            let stamp = FileStamp::new(&file.metadata()?);
+            self.held = Some((file, stamp));
+        }
+        Ok(())
     }
 
     fn failed(&self, error: redb::Error) -> StateDirError {
@@ -168,11 +219,8 @@ impl StateFile {
         let Some(db) = &self.db else {
             return Ok(None);
         };
-        let state = db.begin_read()?.open_table(STATE)?;
-        Ok(state.get(ID)?.and_then(|id| {
-            let name = id.value().strip_prefix(&tag.0.to_le_bytes())?;
-            NodeName::new(str::from_utf8(name).ok()?).ok()
-        }))
+        let id = read_id(db)?.filter(|id| id.tag() == tag);
+        Ok(id.map(|id| id.name().clone()))
     }
 
     /// Calls `each` with every record, or with `None` for a record that has expired or cannot be decoded.
@@ -215,16 +263,6 @@ impl StateFile {
         of: (&Store, &NodeId),
         unix: Duration,
     ) -> Result<(), StateDirError> {
-        let saved = self.commit(changes, of, unix);
-        saved.map_err(|error| self.failed(error))
-    }
-
-    fn commit(
-        &mut self,
-        changes: &Changes,
-        of: (&Store, &NodeId),
-        unix: Duration,
-    ) -> Result<(), redb::Error> {
         let times = Times {
             unix: millis(unix),
             running: self.ran.saturating_add(changes.unsaved.taken),
@@ -232,6 +270,19 @@ impl StateFile {
         if changes.is_empty() && times.running < self.written.saturating_add(millis(IDLE_PERIOD)) {
             return Ok(());
         }
+        let saved = self.commit(changes, of, times);
+        // A write that fails can change the file too.
+        let held = self.hold();
+        saved.map_err(|error| self.failed(error))?;
+        held.map_err(at(&self.path))
+    }
+
+    fn commit(
+        &mut self,
+        changes: &Changes,
+        of: (&Store, &NodeId),
+        times: Times,
+    ) -> Result<(), redb::Error> {
         let db = match self.db.take() {
             Some(db) => db,
             None => open(&self.path, false)?,
@@ -311,14 +362,34 @@ impl StateFile {
     }
 }
 
-/// Opens the file, and creates it if necessary.
+/// Returns the node that is named under [`ID`].
+fn read_id(db: &Database) -> Result<Option<NodeId>, redb::Error> {
+    let state = match db.begin_read()?.open_table(STATE) {
+        Ok(state) => state,
+        Err(TableError::TableDoesNotExist(_)) => return Ok(None),
+        Err(error) => return Err(error.into()),
+    };
+    Ok(state.get(ID)?.and_then(|id| {
+        let (tag, name) = id.value().split_first_chunk()?;
+        let name = NodeName::new(str::from_utf8(name).ok()?).ok()?;
+        Some(NodeId::new(name, NodeTag(u64::from_le_bytes(*tag))))
+    }))
+}
+
+/// Returns the settings for opening the file.
 ///
 /// With `is_checked`, the integrity of the file is checked first, which reads the whole file. Without that check, redb
 /// can panic if another program has changed the file.
-fn open(path: &Path, is_checked: bool) -> Result<Database, redb::Error> {
+fn builder(is_checked: bool) -> redb::Builder {
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES);
     builder.set_check_integrity_on_open(is_checked);
+    builder
+}
+
+/// Opens the file, and creates it if necessary.
+fn open(path: &Path, is_checked: bool) -> Result<Database, redb::Error> {
+    let builder = builder(is_checked);
     if path.exists() {
         return Ok(builder.create(path)?);
     }

@@ -10,5 +10,6 @@ mod members;
 mod node;
 mod partition;
 mod restart;
+mod state_dir;
 mod traps;
 mod watch;

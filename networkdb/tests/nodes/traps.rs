@@ -73,7 +73,10 @@ async fn update_keeps_the_time_of_expiry_and_put_ends_it() {
         for (after, count) in [(MINUTE / 2 - MINUTE / 30, 4), (MINUTE / 15, 1)] {
             sleep(after).await;
             for table in &tables {
-                assert_eq!(Vec::from_iter(table.iter().map(|it| it.value)), vec![2; count]);
+                assert_eq!(
+                    Vec::from_iter(table.iter().map(|it| it.value)),
+                    vec![2; count]
+                );
             }
         }
     }
@@ -138,14 +141,21 @@ async fn value_that_no_reader_could_decode_is_refused() {
 }
 
 async fn start_soon(builder: Builder) -> Db {
-    let start = async || timeout(DEADLINE, builder.clone().start()).await.expect("in time");
+    let start = async || {
+        timeout(DEADLINE, builder.clone().start())
+            .await
+            .expect("in time")
+    };
     when_port_is_free(start).await
 }
 
 #[tokio::test]
 async fn nodes_with_one_list_of_seeds_without_ports_form_a_cluster() {
     let ips = [1, 2].map(|last| Ipv4Addr::new(127, 31, 8, last));
-    let free = TcpListener::bind((ips[0], 0)).unwrap().local_addr().unwrap();
+    let free = TcpListener::bind((ips[0], 0))
+        .unwrap()
+        .local_addr()
+        .unwrap();
     let mut nodes = Vec::new();
     for ip in ips {
         let builder = Db::builder().bind((ip, free.port()).into());
