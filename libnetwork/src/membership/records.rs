@@ -49,8 +49,9 @@ impl Membership {
         }
     }
 
-    /// Returns the hosts, for a decision that depends on their underlays. Waits like [`Self::require_fit`] for the records
-    /// of hosts that have just joined. It waits only once per host, because a node that is no agent never publishes a record.
+    /// Returns the hosts, for a decision that depends on their underlays. Waits like [`Self::require_fit`] for the
+    /// records of hosts that have just joined. It waits only once per host, because a node that is no agent never
+    /// publishes a record.
     pub(crate) async fn settled_hosts(&self) -> Result<Hosts, Closed> {
         let me = self.0.node.id();
         let mut pauses = 0;

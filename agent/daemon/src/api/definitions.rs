@@ -1,4 +1,5 @@
-//! The parts of which [`networks`](super::networks) and [`services`](super::services) build the resources of `/v1/definitions`.
+//! Parts of the resources of `/v1/definitions`. [`networks`](super::networks) and [`services`](super::services) have the
+//! resources themselves.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

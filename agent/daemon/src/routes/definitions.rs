@@ -348,7 +348,7 @@ pub(super) fn create_problem(error: CreateError) -> Problem {
     }
 }
 
-/// Asks for an upgrade only if a host is known to need one.
+/// Advises an upgrade only if a host is known to need one.
 fn hosts_problem(error: UnfitHosts) -> Problem {
     match error.outdated.is_empty() {
         true => Problem::no_consent(error),

@@ -171,7 +171,7 @@ async fn change<T: DeserializeOwned + Send + 'static>(
         .map_err(Problem::closed)
 }
 
-/// Returns all hosts, each of which can issue invitations. Also updates the directory of host names.
+/// Returns all hosts, because each can issue invitations. Also updates the directory of host names.
 async fn issuers(rpc: &Rpc) -> Result<Vec<NodeId>, Problem> {
     let definitions = &rpc.parts.definitions;
     let hosts = definitions.hosts().await?;

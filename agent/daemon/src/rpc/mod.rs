@@ -1,4 +1,5 @@
-//! Requests between agents: JSON over channels of the database. Agents of the last release must understand every request and answer.
+//! Requests between agents: JSON over channels of the database. Agents of the last release must understand every
+//! request and answer.
 //!
 //! `report` describes this host. `probe` makes the observations of a check, using real `packets`. `published` makes the
 //! observations for a published port of this host.

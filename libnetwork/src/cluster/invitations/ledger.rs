@@ -35,7 +35,7 @@ pub struct Record {
     pub hosts: Vec<(IpAddr, String)>,
     /// The reason why the invitation has ended. Once set, it stays set, even if the clock or the keys change back.
     end: Option<End>,
-    /// Tag of its issuer. Release 0.1.4 neither writes nor keeps it.
+    /// Tag of its issuer. `None` in a record that release 0.1.4 has stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) issuer: Option<u64>,
 }
@@ -75,8 +75,8 @@ struct Entry {
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Ledger {
     invitations: Vec<Entry>,
-    /// Identifies the node and the file for which this ledger was written. Release 0.1.4 neither writes nor keeps this
-    /// field.
+    /// Identifies the node and the file for which this ledger was written. `None` in a file that release 0.1.4 has
+    /// stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     owner: Option<String>,
 }

@@ -59,8 +59,8 @@ pub(in crate::findings) fn secrets(networks: &NetworkSpecs, causes: &mut Vec<Cau
     }
 }
 
-/// Finds services whose names differ only in case. Earlier releases have stored such names, and two sides of a partition can cause
-/// it.
+/// Finds services whose names differ only in case. Earlier releases have stored such names, and two sides of a
+/// partition can create them.
 pub(in crate::findings) fn equal_names(
     networks: &NetworkSpecs,
     services: &[ServiceSpec],
