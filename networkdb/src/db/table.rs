@@ -383,6 +383,28 @@ impl<C: Codec> Table<C> {
         self.inner.write(key, WriteAction::Delete).await
     }
 
+    /// Returns the entries that this node has set aside. They are no longer in the table, and no other node has them.
+    ///
+    /// Deletes in a stored, cluster-owned table are kept for 30 days. A node that was away for longer sets aside the entries
+    /// that the others have deleted in the meantime. [`Table::put`] restores one, and [`Table::discard_set_aside`] drops it.
+    pub fn set_aside(&self) -> impl Iterator<Item = Result<Entry<C::Value>, ReadError>> + use<C> {
+        let it = &self.inner;
+        let copies = Self::new(&it.node, &it.network, &it.name.set_aside(), it.caller);
+        it.name
+            .is_lasting()
+            .then(|| copies.try_iter())
+            .into_iter()
+            .flatten()
+    }
+
+    /// Drops an entry of [`Table::set_aside`]. Fails if there is none.
+    pub async fn discard_set_aside(&self, key: &str) -> Result<(), WriteError> {
+        let it = &self.inner;
+        it.node
+            .discard_set_aside(&it.network, &it.name, &Key::new(key)?)
+            .await
+    }
+
     /// Returns a handle to the same table whose writes do not wait for the disk. Such a write reaches the disk at the
     /// latest with the next write that does wait. Only for `libnetwork`, like [`internal`](crate::internal).
     #[doc(hidden)]

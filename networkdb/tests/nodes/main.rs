@@ -1,6 +1,7 @@
 //! Nodes in one process: in memory, and with sockets on loopback.
 
 mod attack;
+mod away;
 mod cluster;
 mod db;
 mod first_read;

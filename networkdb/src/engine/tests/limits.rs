@@ -50,6 +50,53 @@ fn write_beyond_the_table_limit_names_the_limit() {
 }
 
 #[test]
+fn emptied_tables_count_only_against_a_higher_limit() {
+    let mut rig = limited(|config| config.tables_max = 2);
+    write(&mut rig, "kept", "k", "v").unwrap();
+    let empty = |rig: &mut Rig, table: &str| {
+        let (table, key) = (TableName::new(table).unwrap(), Key::new("k").unwrap());
+        rig.engine
+            .delete_entry(&network(), &table, &key, rig.now)
+            .unwrap();
+    };
+    for table in (1..32).map(|number| number.to_string()) {
+        write(&mut rig, &table, "k", "v").unwrap();
+        empty(&mut rig, &table);
+    }
+    let refused = write(&mut rig, "new", "k", "v").unwrap_err().to_string();
+    assert!(
+        refused.contains("32 tables with entries or recent deletes"),
+        "{refused}"
+    );
+    write(&mut rig, "1", "k", "v").unwrap();
+    let refused = write(&mut rig, "2", "k", "v").unwrap_err().to_string();
+    assert!(refused.contains("2 tables, "), "{refused}");
+}
+
+#[test]
+fn sync_brings_more_tables_than_the_limit_if_most_are_emptied() {
+    let config = Config {
+        tables_max: 1,
+        ..Config::lan()
+    };
+    let mut net = Net::attached(2, &config);
+    net.is_lossy = true;
+    for table in ["a", "b", "c"] {
+        net.create(0, table, "k", b"v");
+        let (table, key) = (TableName::new(table).unwrap(), Key::new("k").unwrap());
+        net.engines[0]
+            .delete_entry(&network(), &table, &key, net.now)
+            .unwrap();
+    }
+    net.create(0, "d", "k", b"v");
+    net.run(2);
+    net.is_lossy = false;
+    net.run(10_000);
+    net.assert_equal();
+    assert_eq!(net.stats(0).syncs_failed + net.stats(1).syncs_failed, 0);
+}
+
+#[test]
 fn write_beyond_the_memory_limit_is_refused_until_others_are_deleted() {
     let mut rig = limited(|config| {
         config.value_bytes_max = 4_096;

@@ -88,13 +88,15 @@ fn repeats_and_stream_messages_in_datagrams_are_counted_and_dropped() {
 }
 
 #[test]
-fn state_is_stored_again_when_a_clock_reaches_its_ceiling() {
+fn state_is_stored_again_when_an_own_write_reaches_the_ceiling() {
     let mut rig = with_z();
     let before = rig.engine.persistent();
     assert_eq!(before.attachments, [(network(), rig.stamp())]);
     let late = before.table_time_ceiling.0 + 1;
     rig.receive(&Message::Table(live("z", stamp(1), late, "k", "v")));
     let is_persist = |output: &Output| matches!(output, Output::Persist);
+    assert!(!rig.outputs().iter().any(is_persist));
+    rig.create("l", "v");
     assert!(rig.outputs().iter().any(is_persist));
     let after = rig.engine.persistent();
     assert!(after.table_time_ceiling.0 > late);

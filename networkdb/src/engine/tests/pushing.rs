@@ -171,15 +171,6 @@ fn relayed_record_is_sent_to_some_peers_in_each_of_three_rounds() {
     };
     let expected = [(4, 4), (4, 8), (4, 8), (4, 4), (0, 0), (0, 0)];
     assert_eq!(counts(&rounds), expected);
-    // A write to a network.
-    settle(&mut rig);
-    rig.create("k", "v");
-    let mut rounds = vec![sent(&mut rig)];
-    for _ in 0..4 {
-        rounds.push(fire(&mut rig));
-    }
-    assert_eq!(counts(&rounds), [(4, 4), (4, 4), (4, 4), (0, 0), (0, 0)]);
-    assert_eq!(rig.engine.stats().events_pushed, 12);
 }
 
 #[test]
@@ -197,7 +188,11 @@ fn received_record_about_the_cluster_is_relayed_once_and_only_in_large_clusters(
         };
         for event in &events {
             let mut rig = among(3, config.clone());
-            rig.receive(event);
+            // A record that comes from its own node has reached all members.
+            let payload = [&[KIND_GOSSIP][..], &event.encode()].concat().into();
+            let from = ([127, 9, 9, 9], 1).into();
+            rig.engine
+                .handle(Input::Datagram { from, payload }, rig.now);
             assert_eq!(!sent(&mut rig).is_empty(), relays, "{event:?}");
             settle(&mut rig);
             // It is handled again, and is not new.

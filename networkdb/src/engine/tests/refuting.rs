@@ -90,10 +90,10 @@ fn only_a_live_record_of_the_current_stamp_is_vetoed() {
 }
 
 #[test]
-fn leave_of_a_network_that_this_node_is_not_attached_to_is_not_answered() {
+fn leave_of_a_network_that_this_node_is_not_attached_to_is_kept_and_not_answered() {
     let mut rig = Rig::resuming(Vec::new());
     rig.receive(&Message::Attachment(attachment("n", stamp(7), true)));
-    assert_eq!(known(&rig, "n"), None);
+    assert_eq!(known(&rig, "n"), Some((stamp(7), true)));
     rig.meet(&other(1));
     rig.receive(&Message::Attachment(attachment("n", stamp(7), false)));
     quiet(&mut rig);

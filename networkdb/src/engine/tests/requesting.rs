@@ -1,5 +1,7 @@
 //! Requests to hold a record and to consent to it, with nodes that fail, do not reply or reject.
 
+mod readiness;
+
 use super::net::Net;
 use super::rules::node;
 use super::*;

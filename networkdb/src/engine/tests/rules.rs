@@ -56,6 +56,8 @@ impl Rig {
         };
         let config = Config {
             reap_interval: REAP,
+            // The records of these tests have small times.
+            disabled_rules: [&config.disabled_rules[..], &[Rule::ClockFloor]].concat(),
             ..config
         };
         let config = config.check().unwrap();

@@ -377,10 +377,10 @@ fn offer_with_too_many_tables_is_refused() {
             ..offer("z", more)
         })
     };
-    let two_of_two = [part(&["a"], true), part(&["b"], false)];
-    assert!(stays_open(&mut rig, StreamId::Incoming(1), &two_of_two));
-    let three = [part(&["a", "b"], true), part(&["c"], false)];
-    assert!(!stays_open(&mut rig, StreamId::Incoming(2), &three));
+    let all = [part(&["a"; 16], true), part(&["b"; 16], false)];
+    assert!(stays_open(&mut rig, StreamId::Incoming(1), &all));
+    let more = [part(&["a"; 32], true), part(&["b"], false)];
+    assert!(!stays_open(&mut rig, StreamId::Incoming(2), &more));
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod agents;
 mod definitions;
 mod demo;
 mod docs;
+mod history;
 mod keys;
 mod life;
 mod records;
