@@ -162,13 +162,7 @@ impl Rpc {
             Request::Encryption(question) => encode(&question.answer(&self.parts).await),
             Request::Keys(step) => encode(&self.parts.keys.apply(step, key).await),
             Request::PortUsers(plain, rules) => {
-                let users = self
-                    .parts
-                    .definitions
-                    .feed
-                    .port_users(&Ports { plain, rules })
-                    .await;
-                encode(&users.map_err(|it| it.to_string()))
+                encode(&published::users(&self.parts, &Ports { plain, rules }).await)
             }
             Request::Closed(plain, rules) => {
                 encode(&published::await_closed(&self.parts, &Ports { plain, rules }).await)

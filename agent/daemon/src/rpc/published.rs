@@ -62,12 +62,7 @@ pub(super) async fn observe(
         .first()
         .and_then(|it| parts.definitions.backends.port_obstacle(&service, it));
     let ports = Ports::new(ports).map_err(|it| it.to_string())?;
-    let users = parts
-        .definitions
-        .feed
-        .port_users(&ports)
-        .await
-        .map_err(|it| it.to_string())?;
+    let users = users(parts, &ports).await?;
     let path = &parts
         .data_path
         .as_ref()
@@ -91,6 +86,19 @@ pub(super) async fn observe(
         targets,
         obstacle,
     })
+}
+
+/// Returns the sockets of other programs that keep this host from opening any of `ports`. A host without a data path
+/// opens no port, so it has none.
+pub(super) async fn users(
+    parts: &Parts,
+    ports: &Ports,
+) -> Result<Vec<(Protocol, SocketAddr)>, String> {
+    if parts.data_path.is_none() {
+        return Ok(Vec::new());
+    }
+    let users = parts.definitions.feed.port_users(ports).await;
+    users.map_err(|it| it.to_string())
 }
 
 /// Waits until the kernel no longer forwards any of `ports` at the addresses where they were published.

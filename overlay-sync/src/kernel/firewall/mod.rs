@@ -51,7 +51,7 @@ pub mod ways;
 #[doc(hidden)]
 pub use self::forwarding::needs_advertisements;
 pub use self::ingress::open_ports;
-pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation};
+pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation, may_read_rules};
 #[doc(hidden)]
 pub use self::ports::Assigned;
 pub use self::reconciler::{Firewall, Members, clear};

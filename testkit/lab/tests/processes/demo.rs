@@ -41,7 +41,7 @@ fn as_ordinary_user(program: &Path) -> Command {
 }
 
 /// Returns the reason if ordinary users cannot create the namespaces of the demo on this machine.
-fn missing_namespaces() -> Option<String> {
+pub(crate) fn missing_namespaces() -> Option<String> {
     let mut probe = as_ordinary_user("unshare".as_ref());
     probe.args(["--map-root-user", "--net", "--mount", "true"]);
     let error = match probe.output() {
@@ -78,7 +78,8 @@ fn await_good_verdict(demo: &Process) -> Result<()> {
 }
 
 #[test]
-fn demo_shows_init_where_it_can_encrypt_and_ends_well() -> Result<()> {
+#[ignore = "needs root"]
+fn as_root_demo_shows_init_where_it_can_encrypt_and_ends_well() -> Result<()> {
     let missing = check_root().err().map(|it| it.to_string());
     let missing = missing.or_else(missing_namespaces);
     if skip::if_missing(missing.or(wireguard::available().err().map(|it| it.to_string())))? {

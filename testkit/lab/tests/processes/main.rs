@@ -15,4 +15,5 @@ mod status;
 mod support;
 mod table;
 mod test_service;
+mod unprivileged;
 mod updates;

@@ -10,7 +10,7 @@ use networkdb::internal::tasks;
 use networkdb::internal::tasks::now;
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::firewall::{
-    Obstacle, OtherRules, Owner, can_rewrite_headers, generation,
+    Obstacle, OtherRules, Owner, can_rewrite_headers, generation, may_read_rules,
 };
 use overlay_sync::kernel::host_addresses;
 use overlay_sync::pace::Turn;
@@ -131,9 +131,9 @@ impl Inspector {
     ) -> FirewallFacts {
         let own = facts.address.advertised;
         let is_full = facts.is_full;
-        // An agent without a data path can read the rules only as root.
-        let is_allowed = source.is_some() || geteuid().is_root();
-        if is_allowed && !own.ip().is_loopback() {
+        // An agent without a data path can read the rules only as root. In a container, even root can lack that right.
+        let is_allowed = || source.is_some() || geteuid().is_root() && may_read_rules();
+        if !own.ip().is_loopback() && is_allowed() {
             self.finish().await;
             self.start(needed_ports(own, source, facts), is_full);
             self.finish().await;

@@ -106,6 +106,12 @@ pub fn generation() -> Option<u32> {
     generation.filter(|_| !Iptables::has_legacy_tables())
 }
 
+/// Returns true if the kernel shows the rules of nftables to this process, which needs `CAP_NET_ADMIN` for that.
+#[must_use]
+pub fn may_read_rules() -> bool {
+    Socket::open_netfilter().is_ok_and(|mut it| generation::generation(&mut it).is_some())
+}
+
 impl OtherRules {
     /// Reads the rules. This function runs external programs and blocks.
     pub fn read() -> Result<Self, KernelError> {
