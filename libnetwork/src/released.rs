@@ -24,12 +24,13 @@ use crate::services::ServiceSpec;
 const CLUSTER: &str = "default";
 
 /// Lines with network, table, key and value, of each release.
-const ENTRIES: [&str; 5] = [
+const ENTRIES: [&str; 6] = [
     include_str!("../../testkit/released/tests/86a5d80/entries.txt"),
     include_str!("../../testkit/released/tests/9e4c7d8/entries.txt"),
     include_str!("../../testkit/released/tests/9dcd6c27/entries.txt"),
     include_str!("../../testkit/released/tests/bb8fc22c/entries.txt"),
     include_str!("../../testkit/released/tests/b3d71a64/entries.txt"),
+    include_str!("../../testkit/released/tests/f92478e3/entries.txt"),
 ];
 
 /// Reads the values below `SCOPE/TABLE` or `SCOPE/TABLE/KEY`. Checks that each value keeps all its fields when it is
@@ -116,8 +117,11 @@ fn definitions_are_written_again_as_they_were() {
     assert_eq!(of_up, ["secret", "converted"].repeat(2));
     let (of_init, with_isolation) = of_init.split_at(5);
     assert_eq!(of_init, ["closed", "of-peer", "secret", "ranged", "app"]);
-    assert_eq!(with_isolation.len(), 8);
-    assert_eq!(modes, ["walled true", "watched watch", "reopened false"]);
+    assert_eq!(with_isolation.len(), 16);
+    assert_eq!(
+        modes,
+        ["walled true", "watched watch", "reopened false"].repeat(2)
+    );
     let services = assert_kept::<ServiceSpec>("_cluster/services");
     let private = services.iter().find(|it| it.name.as_str() == "private");
     let rules = private.unwrap().ports.rules.clone();
@@ -139,11 +143,22 @@ fn changes_and_troubles_are_read_whole() {
 }
 
 #[test]
+fn removed_network_keeps_its_subnets() {
+    let changes = entries("_cluster/network-changes").into_iter();
+    let changes =
+        changes.filter_map(|(_, it)| serde_json::from_str::<Change<NetworkSpec>>(it).ok());
+    let removed = Vec::from_iter(changes.filter_map(|it| it.removed));
+    assert_eq!(Vec::from_iter(removed.iter().map(|it| &it.name)), ["stack"]);
+    let earlier = removed[0].subnet_instead_of("10.0.0.0/20".parse().unwrap(), &[]);
+    assert_eq!(earlier, "10.205.16.0/20".parse().ok());
+}
+
+#[test]
 fn records_of_hosts_are_read_whole() {
     assert_kept::<HostRecord>("_cluster/hosts");
     assert_kept::<Profile>("_cluster/members");
     let ends = assert_kept::<End>("_cluster/former-members");
-    assert_eq!(ends, [End::Removed; 4]);
+    assert_eq!(ends, [End::Removed; 6]);
     let lists = assert_kept::<Inventory>("_cluster/containers");
     assert!(lists[0].containers.iter().any(|it| it.name == "twelve"));
 }
@@ -154,7 +169,7 @@ fn records_of_an_isolated_network_have_their_identities() {
     let all = records.filter_map(|(_, value)| Access::of_record(&unescape(value)));
     let mut identities = Vec::from_iter(all.map(|it| it.identity));
     identities.sort();
-    assert_eq!(identities, ["shop/db", "shop/web"]);
+    assert_eq!(identities, ["shop/db", "shop/db", "shop/web", "shop/web"]);
 }
 
 #[test]
@@ -167,5 +182,8 @@ fn signed_statements_are_valid_and_name_the_host_behind_a_nat() {
         let site = statement.site.filter(|it| it.is_inner);
         inner.extend(site.map(|it| it.number.inner_address(false).to_string()));
     }
-    assert_eq!(inner, ["240.0.47.226", "240.0.6.120", "240.0.19.116"]);
+    assert_eq!(
+        inner,
+        ["240.0.47.226", "240.0.6.120", "240.0.19.116", "240.0.39.67"]
+    );
 }

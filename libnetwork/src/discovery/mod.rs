@@ -197,6 +197,7 @@ mod tests {
             "gGoEApYgAMwseMCP6kfJvP2iiHzRjzbLOeqWpYxtUfs=",
             "j5BawtDkRqA5tbtCij4LT1N8wud3jZJ9sR97c+Fn+tY=",
             "bjzHoLD5esebvcPPzBMc4cTwbS480nljQ/3eOtFGxIA=",
+            "SnBJ6AseywQxb8wQ3SB3a6kakkJ5KLROXOwDYeTFvD4=",
         ]
         .map(|key| Ciphers::new(vec![key.into()]));
         let mut names = Vec::new();
@@ -210,7 +211,7 @@ mod tests {
             names.push(listing.name);
         }
         names.sort();
-        assert_eq!(names, [["eight"; 3], ["nine"; 3]].concat());
+        assert_eq!(names, [["eight"; 4], ["nine"; 4]].concat());
     }
 
     #[test]

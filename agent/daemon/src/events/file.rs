@@ -134,3 +134,18 @@ fn open(options: &mut fs::OpenOptions, path: &Path) -> io::Result<File> {
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
     options.custom_flags(flags.bits().cast_signed()).open(path)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_of_f92478e3_is_read_whole() {
+        let stored = include_str!("../../../../testkit/released/tests/f92478e3/events.jsonl");
+        let lines = stored.lines().map(|it| serde_json::from_str(it).unwrap());
+        assert_eq!(text(lines), stored);
+        let contents = parse(stored.as_bytes(), "f7fc696d6a50c59b");
+        assert_eq!(contents.history.iter().count(), 45);
+        assert_eq!(contents.known.len(), 20);
+    }
+}

@@ -157,6 +157,19 @@ mod tests {
     }
 
     #[test]
+    fn invitation_of_f92478e3_is_read() {
+        let text = include_str!("../../../../testkit/released/tests/f92478e3/invitation.txt");
+        let Ok(Pass::Invitation(read)) = text.parse::<Pass>() else {
+            panic!("no invitation")
+        };
+        let keyring = Keyring::parse("SnBJ6AseywQxb8wQ3SB3a6kakkJ5KLROXOwDYeTFvD4=").unwrap();
+        let issuer = networkdb::internal::NodeTag(0xf7fc_696d_6a50_c59b);
+        let guest = Guest::of(0x6e7c_2aa0_b154_079b, issuer, &keyring);
+        assert_eq!(read.guest, guest);
+        assert_eq!(read.to_string(), text.trim());
+    }
+
+    #[test]
     fn invitation_of_b3d71a64_is_read_with_the_fingerprint_of_its_issuer() {
         let text = include_str!("../../../../testkit/released/tests/b3d71a64/invitation.txt");
         let Ok(Pass::Invitation(read)) = text.parse::<Pass>() else {

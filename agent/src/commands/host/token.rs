@@ -279,6 +279,14 @@ mod tests {
     }
 
     #[test]
+    fn token_of_f92478e3_is_read() {
+        let text = include_str!("../../../../testkit/released/tests/f92478e3/token.txt");
+        let token: JoinToken = text.parse().unwrap();
+        assert_eq!(token.keys, ["SnBJ6AseywQxb8wQ3SB3a6kakkJ5KLROXOwDYeTFvD4="]);
+        assert_eq!(token.to_string(), text.trim());
+    }
+
+    #[test]
     fn token_of_b3d71a64_is_read() {
         let text = include_str!("../../../../testkit/released/tests/b3d71a64/token.txt");
         let token: JoinToken = text.parse().unwrap();

@@ -237,6 +237,14 @@ mod tests {
     }
 
     #[test]
+    fn file_of_f92478e3_is_read_whole() {
+        let text = include_bytes!("../../../../testkit/released/tests/f92478e3/invitations.json");
+        let mut ledger: Ledger = crate::released::read_whole(text);
+        let own = NodeTag(0xf7fc_696d_6a50_c59b);
+        assert_eq!(ledger.adopt(own, "1799156908729305257 "), 0);
+    }
+
+    #[test]
     fn file_of_b3d71a64_is_read_whole_and_stays_with_its_owner() {
         let text = include_bytes!("../../../../testkit/released/tests/b3d71a64/invitations.json");
         let mut ledger: Ledger = crate::released::read_whole(text);
