@@ -153,5 +153,5 @@ has_listed() {
 
 @test "commands, routes, metrics, and the content of the state directory" {
     NETWORKDB_BIN=$PROGRAMS/networkdb SSD_BIN=$PROGRAMS/ssd CLIENT_BIN=$PROGRAMS/diagnosticClient \
-        NETWORKDB_TEST_BIN=$PROGRAMS/networkdb-test cargo test --workspace --test released
+        NETWORKDB_TEST_BIN=$PROGRAMS/networkdb-test cargo test --workspace --test released -- --include-ignored
 }

@@ -240,11 +240,11 @@ mod tests {
 
     #[test]
     fn case_that_one_command_leaves_out_needs_another() {
-        let text = format!("# bats test_tags=older, older:1\n{CASE}{CASE}");
-        let release = "bats --filter-tags !older,!slow t/a.bats";
+        let text = format!("# bats test_tags=ipvs, ipvs:1\n{CASE}{CASE}");
+        let release = "bats --filter-tags !ipvs,!slow t/a.bats";
         let check = |nightly| findings("", release, nightly, &text);
-        assert_eq!(check("bats --filter-tags older:1 t/a.bats"), "");
-        let found = check("bats --filter-tags older:2 t/a.bats");
+        assert_eq!(check("bats --filter-tags ipvs:1 t/a.bats"), "");
+        let found = check("bats --filter-tags ipvs:2 t/a.bats");
         assert!(found.starts_with("t/a.bats:2: no check runs"), "{found}");
         assert_eq!(found.lines().count(), 1);
     }

@@ -2,8 +2,7 @@
 //!
 //! The check follows the `mod` declarations from the directory's `mod.rs`, `main.rs` or `lib.rs`, the root. Each path in a `use`
 //! declaration or in other code counts as an import. A name that the root imports counts for the module that it comes from, and
-//! one that the root defines counts for none. Comments, strings and `#[cfg(test)]` items are skipped. So is
-//! `pub use crate::compat`, which only keeps the path that an item had in a release.
+//! one that the root defines counts for none. Comments, strings and `#[cfg(test)]` items are skipped.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
@@ -88,7 +87,6 @@ impl Tree {
             let mut found = Vec::new();
             rest = match (*first, after) {
                 ("#", _) if is_test_attribute(after) => skip_item(after),
-                ("pub", _) if keeps_released_path(after) => skip_item(after),
                 ("mod", [(name, _), (end @ (";" | "{"), _), after @ ..]) => {
                     let child = [&current[..], &[(*name).to_owned()]].concat();
                     self.modules.insert(child.clone());
@@ -208,12 +206,6 @@ fn parse_paths<'a, 'b>(
     };
     found.extend(name.map(|name| (path, name)));
     rest
-}
-
-/// Returns true if the tokens after a `pub` export an item of `compat`.
-fn keeps_released_path(tokens: &[Token<'_>]) -> bool {
-    let start = tokens.iter().take(4).map(|(text, _)| *text);
-    start.eq(["use", "crate", "::", "compat"])
 }
 
 /// Returns true if the tokens after a `#` restrict an item to tests.

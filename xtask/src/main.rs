@@ -4,11 +4,11 @@
 //! `networkdb/src/engine` does not name the I/O layer below it, only one folder names `foca`, and only files in
 //! `overlay-sync/src/kernel` and one of the diagnostic server name netlink. The tasks of the agent have an owner. The modules
 //! in some directories import each other without a cycle, see [`cycles`]. Tags say when CI runs each bats file, see [`bats`]. All tests have
-//! the same features, and shipped programs lack them, see [`features`]. The manual keeps its two budgets of words, see
-//! [`manual`]. Tests follow the commands of remedies, see [`remedies`].
+//! the same features, and shipped programs lack them, see [`features`].
+//! No item is deprecated. Tests follow the commands of remedies, see [`remedies`].
 //! Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
 //!
-//! `cargo xtask api`: see [`api`]. `cargo xtask dist`: see [`dist`]. `cargo xtask released`: see [`released`].
+//! `cargo xtask api`: see [`api`]. `cargo xtask dist`: see [`dist`].
 
 use std::fs;
 use std::io::{self, Write};
@@ -20,12 +20,6 @@ mod bats;
 mod cycles;
 mod dist;
 mod features;
-mod manual;
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the enums of rustdoc have dozens of variants"
-)]
-mod released;
 mod remedies;
 
 /// Maximum number of lines of a file before its tests.
@@ -89,16 +83,7 @@ fn main() -> ExitCode {
         "tidy" => print_findings(),
         "api" => print_api(),
         "dist" => print_packages(&args[1..]),
-        "released" if args.len() == 2 => print_released(Path::new(&args[1])),
-        _ => finish(2, "usage: cargo xtask tidy | api | dist | released DIR"),
-    }
-}
-
-/// Prints a program that uses all public items of a checkout.
-fn print_released(checkout: &Path) -> ExitCode {
-    match released::program(checkout) {
-        Ok(lines) => finish(0, &lines.join("\n")),
-        Err(error) => finish(1, &format!("released: {error}")),
+        _ => finish(2, "usage: cargo xtask tidy | api | dist"),
     }
 }
 
@@ -130,7 +115,6 @@ fn print_findings() -> ExitCode {
     let findings = tidy(&root, &ACYCLIC).and_then(|mut findings| {
         findings.extend(bats::check(&root)?);
         findings.extend(features::check(&root)?);
-        findings.extend(manual::check(&root)?);
         findings.extend(remedies::check(&root)?);
         Ok(findings)
     });
@@ -230,6 +214,9 @@ fn check(name: &str, text: &str) -> Vec<String> {
             );
         }
         let code = line.split("//").next().unwrap_or_default();
+        if is_deprecation(code) {
+            find(number, "delete the item, and do not deprecate it".into());
+        }
         let in_tests = number > lines || is_test_file(name);
         for word in BELOW_THE_LINE {
             // Tests need a start time.
@@ -268,6 +255,14 @@ fn check(name: &str, text: &str) -> Vec<String> {
 /// Returns true if a file has only tests.
 fn is_test_file(name: &str) -> bool {
     name.ends_with("/tests.rs") || name.contains("/tests/")
+}
+
+/// Returns true if a line of code is an attribute that deprecates an item, or that allows the use of such an item.
+fn is_deprecation(code: &str) -> bool {
+    let code = code.trim_start();
+    let outside_of_text = code.split('"').step_by(2);
+    ["#[", "#!["].iter().any(|it| code.starts_with(it))
+        && names(&outside_of_text.collect::<String>(), "deprecated")
 }
 
 /// Returns true if a text starts with `(#123)`.
@@ -316,6 +311,22 @@ mod tests {
         for rest in [": later", "(me)", "(#)", "(#x)"] {
             assert_eq!(reminder(rest).len(), 1, "{rest}");
             assert!(reminder(rest)[0].starts_with("a/src/b.rs:2: "));
+        }
+    }
+
+    #[test]
+    fn no_item_is_deprecated() {
+        for attribute in [
+            "[deprecated]",
+            "[deprecated(note = \"use b\")]",
+            "[cfg_attr(feature = \"a\", deprecated)]",
+            "![expect(deprecated, reason = \"a\")]",
+        ] {
+            let code = format!("    #{attribute}");
+            assert_eq!(check("a/src/b.rs", &code).len(), 1, "{code}");
+        }
+        for code in ["// deprecated", "#[error(\"deprecated by Docker\")]"] {
+            assert!(check("a/src/b.rs", code).is_empty(), "{code}");
         }
     }
 

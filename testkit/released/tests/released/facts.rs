@@ -1,27 +1,39 @@
-//! Compares facts about the programs with those that were recorded for each release.
+//! Compares facts about the programs with those that were recorded for a release.
 //!
 //! A fact is a line such as `networkdb up --join`. All recorded facts must still hold. A fact `A requires B` is a demand on
-//! the user, so it may go, but an `A` of a release must not get a new one.
+//! the user, so it may go, but an `A` of a release must not get a new one. `breaks.txt` lists the intended exceptions.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 
 pub(crate) type Facts = BTreeSet<String>;
 
 const REQUIRES: &str = " requires ";
 
-/// Compares facts with the file `name` of each release.
+/// Lines `FILE: BREAK` with the intended breaks of the last release.
+const BREAKS: &str = include_str!("../../breaks.txt");
+
+/// Compares facts about an interface with the file `name` of the last release. Exactly the intended breaks must occur.
 pub(crate) fn check(name: &str, facts: &Facts) -> Result<()> {
-    let mut releases = releases(name)?.into_iter();
-    releases.try_for_each(|release| compare(&release.join(name), facts))
+    let [release] = &releases(name)?[..] else {
+        bail!("only the last release may have {name}");
+    };
+    let lines = BREAKS.lines().filter_map(|line| line.split_once(": "));
+    let intended = lines.filter(|(file, _)| *file == name).map(|(_, it)| it);
+    compare_except(&release.join(name), facts, &Vec::from_iter(intended))
+}
+
+/// Compares facts about stored state with a file. No break is accepted.
+pub(crate) fn compare(file: &Path, facts: &Facts) -> Result<()> {
+    compare_except(file, facts, &[])
 }
 
 /// Compares facts with a file. If the variable `RECORD` names a release, writes the file instead.
-pub(crate) fn compare(file: &Path, facts: &Facts) -> Result<()> {
+fn compare_except(file: &Path, facts: &Facts, intended: &[&str]) -> Result<()> {
     ensure!(!facts.is_empty(), "no facts for {}", file.display());
     if env::var_os("RECORD").is_some() {
         let lines: String = facts.iter().map(|fact| format!("{fact}\n")).collect();
@@ -29,8 +41,10 @@ pub(crate) fn compare(file: &Path, facts: &Facts) -> Result<()> {
     }
     let recorded = fs::read_to_string(file)?;
     let broken = broken(&recorded.lines().map(str::to_owned).collect(), facts);
-    let file = file.display();
-    ensure!(broken.is_empty(), "breaks {file}:\n{}", broken.join("\n"));
+    let name = file.file_name().unwrap_or_default().display();
+    let wrong = unintended(broken, intended).into_iter();
+    let wrong: String = wrong.map(|it| format!("\n{name}: {it}")).collect();
+    ensure!(wrong.is_empty(), "breaks {}:{wrong}", file.display());
     Ok(())
 }
 
@@ -71,6 +85,26 @@ fn broken(recorded: &Facts, now: &Facts) -> Vec<String> {
     });
     let gone = gone.map(|fact| format!("gone: {fact}"));
     gone.chain(new.map(|fact| format!("new: {fact}"))).collect()
+}
+
+/// Returns the breaks that are not intended, and the intended ones that do not occur.
+fn unintended(mut broken: Vec<String>, intended: &[&str]) -> Vec<String> {
+    let absent = intended
+        .iter()
+        .filter(|it| !broken.iter().any(|b| b == *it));
+    let absent = Vec::from_iter(absent.map(|it| format!("listed, but not broken: {it}")));
+    broken.retain(|it| !intended.contains(&it.as_str()));
+    [broken, absent].concat()
+}
+
+#[test]
+fn exactly_the_intended_breaks_are_accepted() {
+    let broken = || vec!["gone: a".to_owned(), "gone: ab".to_owned()];
+    assert_eq!(unintended(broken(), &["gone: a", "gone: ab"]), [""; 0]);
+    assert_eq!(
+        unintended(broken(), &["gone: a", "gone: c"]),
+        ["gone: ab", "listed, but not broken: gone: c"]
+    );
 }
 
 #[test]

@@ -52,7 +52,8 @@ fn metrics_remain() -> Result<()> {
 }
 
 #[test]
-fn metrics_of_the_data_path_remain() -> Result<()> {
+#[ignore = "needs root"]
+fn as_root_metrics_of_the_data_path_remain() -> Result<()> {
     if hosts::is_skipped()? {
         return Ok(());
     }

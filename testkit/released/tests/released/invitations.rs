@@ -5,10 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use agent::api::invitations::{Invitation, Invitations};
 use anyhow::{Context as _, Result, bail};
+use daemon::api::invitations::{Invitation, Invitations};
 use lab::e2e::agent::Agent;
-use libnetwork::cluster::invitations::{RedeemError, Refusal, redeem};
+use libnetwork::cluster::invitations::{Claim, Fingerprint, RedeemError, Refusal, redeem_claim};
 use networkdb::Keyring;
 use networkdb::internal::NodeKey;
 use networkdb::internal::node::Guest;
@@ -26,18 +26,19 @@ async fn agent_lists_the_invitations_and_admits_hosts_as_they_allow() -> Result<
         let seconds = move_to_the_present(&dir.path().join(LEDGER))?;
         let keyring = Keyring::parse(&fs::read_to_string(dir.path().join("gossip.key"))?)?;
         let node = start_node(dir.path()).await?;
-        let tag = node.id().tag();
+        let (tag, issuer) = (node.id().tag(), Fingerprint::of(&node.key().public()));
         node.close().await;
         let agent = start_agent(dir.path())?;
         let (mut facts, mut states) = (Facts::new(), BTreeSet::new());
         for mut invitation in list(&agent)? {
             let guest = Guest::of(u64::from_str_radix(&invitation.id, 16)?, tag, &keyring);
+            let join = async |host| join(&agent, (&guest, issuer), &keyring, host).await;
             if invitation.state == "open" {
                 for host in invitation.used..invitation.uses {
-                    assert_eq!(join(&agent, &guest, &keyring, host).await?, "admitted");
+                    assert_eq!(join(host).await?, "admitted");
                 }
             }
-            let refusal = join(&agent, &guest, &keyring, invitation.uses).await?;
+            let refusal = join(invitation.uses).await?;
             assert_eq!(refusal, invitation.state.replace("open", "used"));
             states.insert(invitation.state.clone());
             invitation.expires -= seconds;
@@ -93,10 +94,21 @@ fn list(agent: &Agent) -> Result<Vec<Invitation>> {
 }
 
 /// Asks for the keys as the new host with a number. Returns `admitted`, or the state for which the agent refuses.
-async fn join(agent: &Agent, guest: &Guest, keyring: &Keyring, host: u16) -> Result<String> {
-    let claim = NodeKey::from_secret([u8::try_from(host + 1)?; 32]);
+async fn join(
+    agent: &Agent,
+    (guest, issuer): (&Guest, Fingerprint),
+    keyring: &Keyring,
+    host: u16,
+) -> Result<String> {
+    let claim = Claim {
+        key: NodeKey::from_secret([u8::try_from(host + 1)?; 32]),
+        number: guest.number,
+        issuer: Some(issuer),
+        name: "new".to_owned(),
+        node: None,
+    };
     let request = async |address: &str, body: &[u8]| guest.request(address, body).await;
-    match redeem(&[agent.gossip.to_string()], (&claim, "new"), request).await {
+    match redeem_claim(&[agent.gossip.to_string()], &claim, request).await {
         Ok(grant) => {
             assert_eq!(grant.keys, [keyring.primary().to_base64()]);
             Ok("admitted".to_owned())

@@ -1,4 +1,4 @@
-//! Checks that programs, scripts and state directories of all releases still work.
+//! Checks that the programs and scripts of the last release, and the state directory of every release, still work.
 //!
 //! Each release has a folder beside this one, which `record.bats` has written. Its files never change.
 

@@ -1,7 +1,7 @@
 //! The state directory that `networkdb up` or `networkdb init` of a release has left.
 //!
 //! The nodes are bound to loopback, so their calls to the stored members do not leave this machine. Unit tests of `libnetwork` decode
-//! the values in `entries.txt` with its private types, and those of `agent` read the join token, the invitation and the address of a host behind a NAT.
+//! the values in `entries.txt` with its private types, and those of `agent` and `daemon` read the other files.
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;

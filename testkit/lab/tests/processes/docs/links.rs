@@ -1,43 +1,11 @@
 //! Checks the links and images of all Markdown files.
 
-use std::path::Path;
-
 use anyhow::{Result, ensure};
 
 use super::{markdown_files, read, workspace};
 
 /// Texts before and after the target of a link or an image.
 const DELIMITERS: [(&str, char); 3] = [("](", ')'), (" src=\"", '"'), (" srcset=\"", '"')];
-
-/// A page that a release names in its output, and a text of the topic that it is named for.
-struct Printed {
-    page: &'static str,
-    topic: &'static str,
-}
-
-/// No entry may be removed, because the releases stay in use.
-const PRINTED: [Printed; 4] = [
-    // The alert rules of 0.1.0 and 0.1.1.
-    Printed {
-        page: "docs/OPERATORS.md",
-        topic: "\n## Dropped messages\n",
-    },
-    // The alert rules since 0.1.2.
-    Printed {
-        page: "docs/reference/metrics.md",
-        topic: "\n## Dropped messages\n",
-    },
-    // `bench` of 0.1.2 to 0.1.4.
-    Printed {
-        page: "docs/performance.md",
-        topic: "Docker, recorded",
-    },
-    // The notes of each release.
-    Printed {
-        page: "CHANGELOG.md",
-        topic: "\n## 0.1.4\n",
-    },
-];
 
 #[test]
 fn links_between_documents_are_valid() -> Result<()> {
@@ -55,21 +23,6 @@ fn links_between_documents_are_valid() -> Result<()> {
         }
     }
     assert!(broken.is_empty(), "broken links: {broken:#?}");
-    Ok(())
-}
-
-#[test]
-fn links_that_releases_print_lead_to_their_topics() -> Result<()> {
-    for Printed { page, topic } in PRINTED {
-        // The page has the topic, or leads to a page that has it.
-        let text = read(page)?;
-        let mut texts = vec![text.clone()];
-        for link in prose(&text).flat_map(links).take(1) {
-            let file = Path::new(page).with_file_name(link.split('#').next().unwrap_or(link));
-            texts.extend(read(&file.to_string_lossy()));
-        }
-        assert!(texts.iter().any(|it| it.contains(topic)), "{page}: {topic}");
-    }
     Ok(())
 }
 
