@@ -1,4 +1,4 @@
-# Encryption with hosts of the released version, and its advice.
+# Faults of encryption, and its advice.
 
 # bats file_tags=nightly
 
@@ -10,61 +10,9 @@ load ../lib/encryption
 setup() {
     export HOSTS
     routed_hosts 4
-    OLD=${RELEASED:-}/networkdb
 }
 
-join_old() {
-    local token
-    token=$(on 1 networkdb token)
-    on 4 "$OLD" up --join "${token##* }"
-}
-
-# bats test_tags=older, older:86a5d80
-@test "an old member keeps encryption and rotation from starting" {
-    plain cluster
-    join_old
-    fails_with 'older agents cannot encrypt' on 1 networkdb up --encrypted
-    fails_with 'older agents cannot encrypt' on 2 networkdb network create --encrypted secret
-    fails_with 'older agents cannot encrypt' on 2 networkdb network update app --encrypted
-    fails_with 'its version is old' on 2 networkdb key rotate
-    prints_no 'secret|yes' on 1 networkdb network ls
-    id=$(on 4 sha256sum /var/lib/networkdb/key)
-    on 2 networkdb key rotate --force | grep '10.77.0.5 .* left out'
-    on 4 "$OLD" down
-    join 4
-    [ "$(on 4 sha256sum /var/lib/networkdb/key)" = "$id" ]
-    on 2 networkdb network update app --encrypted
-    works 1 2 3
-}
-
-# bats test_tags=older, older:86a5d80
-@test "an old agent that joins late is a finding, and carries nothing in the clear" {
-    cluster
-    talk 1 2 3
-    capture
-    join_old
-    eventually fails_with 'hosts with an older version do not see the encrypted networks' on 1 networkdb status
-    prints_no app on 4 "$OLD" network ls
-    id=$(on 1 networkdb network ls | awk '$2 == "app" { print $1 }')
-    ip netns add "$HOSTS-c4"
-    RANDOM=${TESTKIT_SEED:-1}
-    for step in $(seq 200); do
-        random_step "$step" >>"$BATS_TEST_TMPDIR/steps" 2>&1 3>&-
-        ((step % 20 == 1)) || continue
-        run ! on 4 "$OLD" network create app --subnet 10.50.0.0/24
-        run ! on 4 "$OLD" attach --network "$id" --name c4 --netns "/run/netns/$HOSTS-c4"
-        on 4 curl -s --unix-socket "$AGENT_SOCKET" "localhost:2000/joinnetwork?nid=$id"
-    done
-    for host in 1 2 3; do
-        eventually restore $host
-    done
-    eventually reaches c2 10.50.0.13
-    fails_with 'all new networks of this cluster are encrypted' on 4 "$OLD" network create other
-    wire_is_clean
-    echo "# $(cat "$BATS_TEST_TMPDIR/wire")" >&3
-}
-
-@test "the same random steps on a plain network show its packets" {
+@test "random steps on a plain network show its packets" {
     plain cluster
     random_steps 25
     exceeds clear 100

@@ -285,24 +285,18 @@ served_through_balancer() {
     are_fast 1 2
 }
 
-# bats test_tags=older, older:9e4c7d8
-@test "an upgrade to the fast path and a downgrade lose no connection" {
-    released on 1 networkdb up
-    released join_with_token 2
-    released start_network
+@test "an upgrade from the last release loses no connection" {
+    released start --fast-path
     released server 2 app far 10.50.0.22 --service web
-    eventually served_through_balancer
-    keep before talk "$VIP"
-    on 1 sh -c 'networkdb down && networkdb up --fast-path'
     eventually gets "far 10.50.0.11 $VIP" "$VIP"
-    keep mixed talk "$VIP"
-    are_fast 1
-    released join_with_token 3
-    on 2 sh -c 'networkdb down && networkdb up --fast-path'
-    are_fast 2
-    on 1 sh -c 'networkdb up --fast-path=false && networkdb down'
-    released on 1 networkdb up
-    eventually served_through_balancer
-    still_talk before mixed
+    keep before talk "$VIP"
+    for host in 1 2; do
+        on $host networkdb down
+        on $host networkdb up 3>&-
+        eventually gets "far 10.50.0.11 $VIP" "$VIP"
+        keep after$host talk "$VIP"
+        are_fast 1 2
+    done
+    still_talk before after1 after2
     eventually on 1 networkdb status
 }

@@ -228,20 +228,6 @@ with_iptables() {
     first nft list table inet networkdb-tunnels
 }
 
-# bats test_tags=older, older:86a5d80
-@test "the rules of release 0.1.1 are taken over, and its hosts are members" {
-    first sh -ec 'iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -I FORWARD -j DOCKER-USER'
-    on 3 python3 -m http.server 80 >/dev/null 2>&1 3>&- &
-    released first networkdb up
-    released first networkdb token | grep -o '[^ ]*$' | tail -n 1 | released on 2 networkdb up --join -
-    released publish
-    first iptables -S DOCKER-USER | grep br-
-    first sh -ec 'networkdb down; networkdb up'
-    eventually prints_no br- first iptables -S DOCKER-USER
-    eventually first nft list table inet networkdb-tunnels
-    all_works
-}
-
 @test "a program that turns forwarding on later gets it, also after leave" {
     add_lan 2
     on 3 ip route add 192.168.70.0/24 via 10.77.0.3

@@ -248,21 +248,19 @@ crash() {
     on 2 test ! -e $EVENTS
 }
 
-@test "a host of the last release is named, and starts with the file of this one" {
-    [ -n "${RELEASED:-}" ] || lacks 'RELEASED names no directory with the last release'
+@test "a host of the last release shares its events, and keeps them in its upgrade" {
     plain named_cluster 2
     command=$(on 1 networkdb invite)
     released as_named 3 sh -c "$command"
     released on 3 networkdb network create old
     eventually tells 1 'host3 joined' 'host3 created network old'
+    eventually released tells 3 'host3 joined' 'host3 created network old'
     run -0 --separate-stderr on 2 networkdb events
-    [ "$stderr" = 'networkdb: warning: host "host3" keeps no events, because its release is older' ]
-    fails_with 'it is older than this program' on 3 networkdb events
+    [ -z "$stderr" ]
 
-    on 2 networkdb down
-    released as_named 2 networkdb up
-    on 2 test -s $EVENTS
     named_restart 3
-    eventually tells 3 'host2 changed from release .*' 'host3 changed from release .*' 'host3 joined' 'host3 created network old'
-    eventually on 1 networkdb status --all
+    eventually tells 1 'host3 changed from release .*'
+    on 1 networkdb down
+    on 2 networkdb down
+    eventually tells 3 'host3 created network old'
 }

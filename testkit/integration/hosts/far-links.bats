@@ -48,7 +48,6 @@ refutes() {
     init_cluster on 1
     far 2
     join 2
-    # A range needs the record of each host, which shows that it is not too old.
     on 1 networkdb network create ranged --subnet 10.60.0.0/24 --ip-range 10.60.0.0/25
     containers 1 2
     stays_good 1 2
@@ -64,10 +63,9 @@ refutes() {
     stays_good 1 2 3
 }
 
-# bats test_tags=older, older:9e4c7d8
-@test "a suspicion that is refuted is no failure, also if release 0.1.2 has raised it" {
-    on 1 "${RELEASED:?}/networkdb" up
-    join_with_token 2
+@test "a suspicion that is refuted is no failure" {
+    init_cluster on 1
+    join 2
     # The count begins again when a host returns from a failure.
     eventually refutes 3
 }

@@ -127,24 +127,6 @@ free_addresses() {
     [ "$(free_addresses)" = "$before" ]
 }
 
-# bats test_tags=older, older:9e4c7d8
-@test "a cluster of release 0.1.2 with a dead host upgrades host by host" {
-    released on 1 networkdb up --encrypted
-    released join_with_token 2
-    released join_with_token 3
-    released containers 1 2 3
-    released die 3
-    for host in 1 2; do
-        restart_all $host
-        eventually has_code host-down $host
-        on $host networkdb network create net$host
-        eventually reaches c1 10.50.0.12
-    done
-    on 1 networkdb node rm "${ADDRESS[3]}"
-    eventually are_members 1 2
-    on 2 networkdb key rotate
-}
-
 @test "ephemeral hosts leave nothing after ten minutes, and one that was cut off returns" {
     init_cluster on 1
     join 2 --ephemeral

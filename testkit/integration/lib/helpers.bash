@@ -44,14 +44,9 @@ plain() {
     TESTKIT_PLAIN=1 "$@"
 }
 
-# Runs a function with the program of a release, whose directory is RELEASED: released FUNCTION...
+# Runs a function with the program of the last release, whose directory is RELEASED: released FUNCTION...
 released() {
     PATH=${RELEASED:?}:$PATH "$@"
-}
-
-# Succeeds if a program has the command `init`, which came with release 0.1.4: has_init PROGRAM
-has_init() {
-    "$1" --help | grep -q '^ *init '
 }
 
 # Joins a host with an invitation of host 1: join HOST [FLAG...]
@@ -60,7 +55,7 @@ join() {
     command=$(on 1 networkdb invite) && on "$1" sh -c "$command ${*:2}" 3>&-
 }
 
-# Joins with a token, which all releases take, and for which host 1 need not be within reach: join_with_token HOST [FLAG...]
+# Joins with a token, for which host 1 need not be within reach: join_with_token HOST [FLAG...]
 join_with_token() {
     local command
     command=$(on 1 networkdb token) && on "$1" networkdb up --join "${command##* }" "${@:2}" 3>&-

@@ -373,31 +373,3 @@ time.sleep(600)" 3>&- &
     transfers 1 3
     transfers 3 1
 }
-
-# bats test_tags=older, older:9e4c7d8
-@test "a cluster of release 0.1.2 upgrades without loss, and then takes a host at home" {
-    mixed_hosts server plain plain home
-    released named_up 1 --encrypted
-    released named_join_with_token 2
-    released named_join_with_token 3
-    released containers 1 2 3
-    inside c2 ping -i 0.05 10.50.0.13 >"$BATS_TEST_TMPDIR/pings" 3>&- &
-    for host in 1 2; do
-        on $host networkdb down
-        named_up $host
-    done
-    fails_with 'those at 10.77.0.4 cannot reach it through WireGuard' named_join 4
-    on 3 networkdb down
-    named_up 3
-    eventually are_members 1 2 3 4
-    ip netns add "$HOSTS-c4"
-    on 4 networkdb attach --network app --name c4 --ip 10.50.0.14 --netns "/run/netns/$HOSTS-c4"
-    works 1 2 3 4
-    no_ping_is_lost "$BATS_TEST_TMPDIR/pings"
-
-    cut_off 10.77.0.3 10.77.0.4
-    eventually reports 'WireGuard' on 2
-    gets_no_reply c2 10.50.0.13
-    named_up 1 --relay
-    works 1 2 3 4
-}

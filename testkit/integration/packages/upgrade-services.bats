@@ -1,4 +1,4 @@
-# An encrypted cluster with a service is upgraded host by host. RELEASED names the directory with a `networkdb` that has both.
+# A cluster with a service is upgraded host by host from the last release. RELEASED names the directory with its `networkdb`.
 
 # bats file_tags=release
 
@@ -9,84 +9,104 @@ load ../lib/encryption
 load ../lib/services
 load ../lib/rules
 
-# Forms a cluster of the first hosts, in the way that the manual of the release teaches: old_cluster COUNT
-old_cluster() {
-    local host
-    if has_init networkdb; then
-        # shellcheck disable=SC2046 # They are numbers.
-        form_cluster on $(seq "$1")
-        return
-    fi
-    on 1 networkdb up
-    for host in $(seq 2 "$1"); do join_with_token "$host"; done
-}
-
-# Prints a pattern for the version that `node ls` shows for the release. The program of 0.1.2 calls itself 0.1.0.
-old_version() {
-    released networkdb --version | sed 's/^networkdb //; s/^0.1.0 (9e4c7d8.*/0.1.2 (9e4c7d8)/; s/[.()]/\\&/g'
-}
-
-# Succeeds if the port of each host reaches both containers.
-is_served() {
-    local host
-    for host in 1 2 3; do
-        eventually receives c1 "${ADDRESS[$host]}/8080" on 4 || return
-        eventually receives c2 "${ADDRESS[$host]}/8080" on 4 || return
-    done
-}
-
-# Succeeds if requests still get answers, and all have got one.
-none_is_lost() {
-    grows "$BATS_TEST_TMPDIR/answers" 30
-    prints_no . sed '/^c[12]$/d; s/^$/no answer/' "$BATS_TEST_TMPDIR/answers"
-    echo "# $(wc -l <"$BATS_TEST_TMPDIR/answers") requests, none lost" >&3
-}
-
 setup() {
     export HOSTS
     routed_hosts 4
 }
 
-@test "requests, the setting and rotations survive the upgrade of each host, and a downgrade" {
-    released plain old_cluster 3
+# Succeeds if the agent of a host has the version of the program in the PATH: runs_this HOST
+runs_this() {
+    local version
+    version=$(networkdb --version) || return
+    on "$1" curl -sf localhost:2000/v1/hosts | jq -e --arg node "$(id_of "$1")" --arg version "${version#networkdb }" \
+        '.hosts[] | select(.node | startswith($node)) | .version == $version'
+}
+
+# Succeeds if a host balances the services of the network `app` in some way: uses nftables|ipvs HOST
+uses() {
+    local id
+    id=$(on "$2" curl -sf localhost:2000/v1/definitions/networks/app | jq -r .id)
+    on "$2" curl -sf "localhost:2000/v1/services/$id" | grep "\"balancer\": *\"$1\""
+}
+
+# Requests the service again and again, and writes one line for each answer: send_requests NAME ADDRESS/PORT on HOST, or ... inside NAME
+send_requests() {
+    # shellcheck disable=SC2016 # The inner shell expands it.
+    "${@:3}" bash -c 'while sleep 0.03; do timeout 10 cat </dev/tcp/$0 || date "+lost at %T.%N"; echo; done' "$2" \
+        >"$BATS_TEST_TMPDIR/answers-$1" 2>&1 3>&- &
+}
+
+# Succeeds if each client still gets answers from all three containers, and has got one to each request.
+none_is_lost() {
+    local file count
+    for file in "$BATS_TEST_TMPDIR"/answers-*; do
+        grows "$file" 1 || return
+        count=$(wc -l <"$file")
+        eventually prints 'c1 c2 c3' sh -c "tail -n +$count '$file' | sort -u | xargs" || return
+        prints_no . sed '/^c[123]$/d; s/^$/no answer/' "$file" || { echo "in $file" && return 1; }
+    done
+}
+
+# Upgrades three hosts one by one. Each has a container of the service, and one that requests its VIP. The fourth host requests the
+# published port of each: upgrade_under_traffic nftables|ipvs
+upgrade_under_traffic() {
+    local host other
+    run ! cmp "${RELEASED:?}/networkdb" "$(command -v networkdb)"
+    released plain form_cluster on 1 2 3
     released on 1 networkdb network create plain
-    released on 1 networkdb up --encrypted
+    released on 1 networkdb up --encrypted 3>&-
+    for host in 1 2 3; do
+        released on $host networkdb config set load-balancer "$1" 3>&-
+    done
     released on 1 networkdb network create app --subnet 10.50.0.0/24
-    released on 1 networkdb service create --network app --publish 8080:80 web
-    for host in 1 2; do
-        ip netns add "$HOSTS-c$host"
-        released on $host networkdb attach --network app --name c$host --service web --ip 10.50.0.1$host --netns "/run/netns/$HOSTS-c$host"
+    released on 1 networkdb service create --network app --vip 10.50.0.200 --publish 8080:80 web
+    for host in 1 2 3; do
+        released eventually container $host app c$host --service web
+        released container $host app client$host
         serve c$host
     done
-    is_served
-    # shellcheck disable=SC2016 # The inner shell expands it.
-    on 4 bash -c 'while sleep 0.02; do for ip; do timeout 10 cat </dev/tcp/$ip/8080 || date "+lost at $ip, %T.%N"; echo; done; done' - \
-        "${ADDRESS[1]}" "${ADDRESS[2]}" "${ADDRESS[3]}" >"$BATS_TEST_TMPDIR/answers" 2>&1 3>&- &
+    for host in 1 2 3; do
+        for other in 1 2 3; do
+            eventually receives c$other "${ADDRESS[$host]}/8080" on 4
+            eventually receives c$other 10.50.0.200/80 inside client$host
+        done
+        send_requests port$host "${ADDRESS[$host]}/8080" on 4
+        send_requests vip$host 10.50.0.200/80 inside client$host
+        uses "$1" $host
+    done
+    none_is_lost
 
     for host in 1 2 3; do
+        released runs_this $host
         on $host networkdb down
         on $host networkdb up 3>&-
-        ((host == 3)) || eventually prints "$(old_version)" on $host networkdb node ls
+        eventually runs_this $host
+        eventually uses "$1" $host
         eventually on $host networkdb key rotate
         on $host networkdb network create net$host
-        on 3 networkdb network ls | grep " net$host .* yes\$"
-        # A change of the service replaces the rules of the earlier version.
+        eventually prints " net$host [^"$'\n'"]* yes" on 3 networkdb network ls
+        # A change of the service replaces the rules of the last release.
         on $host networkdb service update --publish-add 900$host:80 web
         eventually receives c2 "${ADDRESS[$host]}/900$host" on 4
         eventually on $host networkdb status --all
+        none_is_lost
     done
-    none_is_lost
-    on 3 networkdb down
-    released on 3 networkdb up 3>&-
-    is_served
-    eventually on 1 networkdb status --all
     on 1 networkdb network ls | grep ' plain .* no$'
-    # The agent of 0.1.2 can reset the connections that are open when it takes over, as the manual says.
-    [[ $(old_version) == *9e4c7d8* ]] || none_is_lost
+    echo "# $(cat "$BATS_TEST_TMPDIR"/answers-* | wc -l) requests, none lost" >&3
+}
+
+@test "three hosts upgrade one by one under traffic, and lose no request, with nftables" {
+    upgrade_under_traffic nftables
+}
+
+# bats test_tags=ipvs
+@test "three hosts upgrade one by one under traffic, and lose no request, with IPVS" {
+    unshare --net ipvsadm --list --numeric >/dev/null 2>&1 || lacks 'this kernel has no IPVS; use kernel/run'
+    upgrade_under_traffic ipvs
 }
 
 @test "an upgrade replaces altered rules, and loses no connection" {
-    released old_cluster 2
+    released form_cluster on 1 2
     released on 1 networkdb network create app --subnet 10.50.0.0/24
     released on 1 networkdb service create --network app --publish 8080:80 web
     released replica 1 app web a
@@ -100,7 +120,7 @@ setup() {
         eventually grep -x open "$BATS_TEST_TMPDIR/$name"
     done
     on 1 networkdb down
-    # A running agent of 0.1.3 would repair them itself. The requests need neither rule.
+    # A running agent would repair them itself. The requests need neither rule.
     for rule in 'networkdb-ingress choose on 1' 'networkdb-sources postrouting in_overlay'; do
         read -r table chain place <<<"$rule"
         handle=$($place nft -a list chain inet "$table" "$chain" | awk '/ip6 daddr/ { print $NF; exit }')

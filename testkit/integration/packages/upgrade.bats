@@ -30,15 +30,8 @@ setup_file() {
     for host in 1 2 3; do
         install_program "$host" "$OLD"
     done
-    if has_init "$OLD"; then
-        form_cluster as_root 1 2 3
-        JOIN=$(as_root 1 networkdb invite)
-    else
-        as_root 1 networkdb up
-        JOIN=$(as_root 1 networkdb token)
-        as_root 2 sh -c "$JOIN"
-        as_root 3 sh -c "$JOIN"
-    fi
+    form_cluster as_root 1 2 3
+    JOIN=$(as_root 1 networkdb invite)
     as_root 1 networkdb network create app
     start_containers app old
     for host in 1 2 3; do
@@ -156,8 +149,8 @@ upgrade() {
     as_root "$1" networkdb up
     took=$(((${EPOCHREALTIME/[.,]/} - start) / 1000))
     runs "$1" "$NEW"
-    # The shim replaces its program. It ends only where its unit has got another user.
-    [ "$1" != 3 ] || [ "$(process_of "$1" shim)" = "$shim" ]
+    # The shim replaces its program, and does not end.
+    [ "$(process_of "$1" shim)" = "$shim" ]
     is_locked_out "$(process_of "$1" shim)"
     for ((host = $1 + 1; host <= 3; host++)); do
         runs "$host" "$OLD"
@@ -188,7 +181,7 @@ upgrade() {
     upgrade 3
 }
 
-@test "an invitation or a token of the released version admits a host with the new one" {
+@test "an invitation of the released version admits a host with the new one" {
     on 4 sh -c "$JOIN"
     runs 4 "$NEW"
     eventually on 4 networkdb run --network app --name client -- ping -c 1 -W 1 old1

@@ -1,5 +1,4 @@
-# Host 1 has the Podman of root, and those of the users deploy and guest. Host 2 has attached containers. The last cases reboot host 1, and
-# downgrade it to the release in the directory RELEASED.
+# Host 1 has the Podman of root, and those of the users deploy and guest. Host 2 has attached containers. The last cases reboot host 1.
 
 # bats file_tags=release, long, also:other-podmans
 
@@ -399,17 +398,6 @@ END
     patiently prints far fetch deploy web far
     prints 0 deploy systemctl --user show --value --property NRestarts web
     deploy sh -c 'systemctl --user stop web; rm .config/containers/systemd/web.container'
-}
-
-@test "the last release starts with grants in the state, and refuses the user" {
-    start deploy web --network app
-    root sh -c 'cd /usr/local/bin && cp networkdb today && cat >new && chmod 755 new && mv new networkdb' <"${RELEASED:?}/networkdb"
-    root systemctl restart networkdb
-    eventually root networkdb status
-    fails_with 'rootless containers cannot use' deploy podman run --rm --network app box sleep 0
-    fails_with 'Connection refused' forge deploy app
-    root sh -c 'mv /usr/local/bin/today /usr/local/bin/networkdb; systemctl restart networkdb'
-    eventually prints web deploy podman run --rm --network app box wget -qO- web
 }
 
 @test "a host that leaves ends its grants" {

@@ -1,5 +1,5 @@
-# A hundred agents on loopback, which is above the size for direct pushes. RELEASED names the directory with `networkdb` of 9e4c7d8,
-# which has no broadcast trees; the new one is in the PATH.
+# A hundred agents on loopback, which is above the size for direct pushes. RELEASED names the directory with `networkdb` of the last
+# release; the new one is in the PATH.
 
 # bats file_tags=nightly, alone
 
@@ -64,7 +64,7 @@ copies() {
     done | awk '$1 == "networkdb_events_received_total" { sum += $2 } END { print sum }'
 }
 
-@test "a cluster with 50 old nodes loses no write, and uses trees after their upgrade" {
+@test "a cluster loses no write while 50 nodes are upgraded from the last release, and uses trees" {
     local node before
     for node in $(seq $NODES); do
         if ((node % 2)); then start "$node" networkdb; else start "$node" "$RELEASED/networkdb"; fi

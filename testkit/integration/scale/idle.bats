@@ -1,6 +1,6 @@
 # What idle hosts send, and what they still find out when their probes take turns.
 #
-# RELEASED is the directory with the programs of release 0.1.2.
+# RELEASED is the directory with the programs of the last release.
 
 # bats file_tags=nightly, alone
 

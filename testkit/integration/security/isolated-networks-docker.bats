@@ -1,4 +1,4 @@
-# Isolated networks with Docker and Compose, and with a host of an older release.
+# Isolated networks with Docker and Compose.
 
 # bats file_tags=nightly
 
@@ -96,48 +96,4 @@ first() {
     launch 2 two edge -l networkdb.identity=b/web -l networkdb.service=web
     eventually has_finding 1 'service web' 'several projects: "a, b"'
     eventually at 1 sh -c 'networkdb status 2>&1 | grep "/typo.* admits .*/job.*, which no container"'
-}
-
-# bats test_tags=older, older:bb8fc22c
-@test "an older host opens nothing, and keeps a network from becoming isolated" {
-    downgrade() { at 2 networkdb down && released at 2 networkdb up 3>&-; }
-    upgrade() { released at 2 networkdb down && at 2 networkdb up 3>&-; }
-    at 1 networkdb network create edge --isolated=watch
-    at 1 networkdb network create open
-    everywhere edge open
-    project 1 shop
-    project 2 blog 'shop/web:80'
-    at 1 networkdb network update edge --isolated
-    local shop blog
-    shop=$(of 1 shop web) blog=$(of 2 blog web)
-    launch 2 alone edge
-    stays_closed() {
-        answers 2 "$blog" blog/db "$(address_of 2 "$(of 2 blog db)")" || return
-        fails_with 'timed out' at 2 docker exec "$blog" nc -w 1 "$(address_of 1 "$shop")" 80 || return
-        fails_with 'timed out' at 2 docker exec alone nc -w 1 "$(address_of 2 "$blog")" 80 || return
-        fails_with 'timed out' at 1 docker exec "$shop" nc -w 1 "$(address_of 2 alone)" 80
-    }
-    eventually answers 1 "$shop" blog/web "$blog"
-    stays_closed
-    downgrade
-    eventually has_finding 1 'do not see the isolated networks'
-    stays_closed
-    run ! at 2 docker run --rm --network edge box true
-    fails_with 'older agents cannot isolate' at 1 networkdb network update open --isolated
-    fails_with 'older agents cannot isolate' at 1 networkdb network create --isolated other
-    run ! released at 2 networkdb network update edge --label a=b
-    # It would write the record again from a change that it can read.
-    at 1 networkdb network update edge --label a=b
-    released at 2 docker network create -d networkdb --ipam-driver networkdb -o isolated=true asked
-    eventually has_finding 1 'network asked is open'
-    flush_networks
-    stays_closed
-    at 1 networkdb network inspect edge | grep -x '  isolated: true'
-    upgrade
-    eventually at 1 sh -c '! networkdb status | grep "do not see"'
-    follow 'isolation-ignored' at 1
-    patiently answers 1 "$shop" blog/web "$blog"
-    stays_closed
-    all_is_good
-    [ "$(first 2 db -l networkdb.identity=shop/job)" = shop/db ]
 }

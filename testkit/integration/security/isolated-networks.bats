@@ -1,4 +1,4 @@
-# Isolated networks, with containers of `networkdb attach`. `security/isolated-networks-docker.bats` has the engines and an older release.
+# Isolated networks, with containers of `networkdb attach`. `security/isolated-networks-docker.bats` has the engines.
 
 # bats file_tags=release, also:kernel-suites
 
@@ -263,13 +263,13 @@ for family, address in (socket.AF_INET, "10.50.0.11"), (socket.AF_INET6, "fd50::
     grep ' host: a host has no label' <<<"$output"
 }
 
-@test "a host of the last release admits no more than a label says, and its rules change without a gap" {
-    edge 2 --isolated
+@test "hosts of the last release and of this one admit the same connections, and an upgrade leaves no gap" {
+    released edge 2 --isolated
     local labels=(--identity shop/db --allow 'web:4096-8191,*:81,web:82 job:83,web:80,job:*/udp')
-    member 1 new 10 "${labels[@]}"
-    member 2 old 11 "${labels[@]}"
-    member 2 web 12 --identity shop/web
-    member 2 job 13 --identity shop/job
+    released member 1 far 10 "${labels[@]}"
+    released member 2 near 11 "${labels[@]}"
+    released member 2 web 12 --identity shop/web
+    released member 2 job 13 --identity shop/job
     # The element of the range has the port 6144.
     is_closed() {
         answers_at '' web "$1" 8 79 83 4095 8192 && answers_at '' job "$1" 8 80 82 6144
@@ -281,19 +281,15 @@ for family, address in (socket.AF_INET, "10.50.0.11"), (socket.AF_INET6, "fd50::
         eventually is_open 10.50.0.$number
         inside web ping -i 0.02 10.50.0.$number >"$BATS_TEST_TMPDIR/pings$number" 3>&- &
     done
-    on 2 networkdb down
-    released on 2 networkdb up 3>&-
-    # The call returns when that agent has written its rules.
-    eventually api 2 PUT endpoints/edge/web/access --json '{"identity": "shop/web"}'
-    for number in 10 11; do
-        is_closed 10.50.0.$number
-        answers_at 80 web 10.50.0.$number 80
-    done
-    released on 2 networkdb down
-    on 2 networkdb up 3>&-
-    for number in 10 11; do
-        eventually is_open 10.50.0.$number
-        is_closed 10.50.0.$number
-        no_ping_is_lost "$BATS_TEST_TMPDIR/pings$number"
+    for host in 2 1; do
+        on $host networkdb down
+        on $host networkdb up 3>&-
+        # The call returns when that agent has written its rules.
+        eventually api 2 PUT endpoints/edge/web/access --json '{"identity": "shop/web"}'
+        for number in 10 11; do
+            eventually is_open 10.50.0.$number
+            is_closed 10.50.0.$number
+            no_ping_is_lost "$BATS_TEST_TMPDIR/pings$number"
+        done
     done
 }

@@ -1,4 +1,4 @@
-# Services with nginx, with a host that fails, with a host of the released version, and with both load balancers.
+# Services with nginx, with a host that fails, and with both load balancers.
 
 # bats file_tags=nightly
 
@@ -59,22 +59,4 @@ start() {
     outside_gets "a $OUTSIDE" tcp 10.77.0.4 8080
     touch "$BATS_TEST_TMPDIR/go"
     eventually grep '^a ' "$BATS_TEST_TMPDIR/held"
-}
-
-# bats test_tags=older, older:86a5d80
-@test "a host of release 0.1.1 reaches the VIP, and opens the ports after its upgrade" {
-    plain start
-    released join_with_token 3
-    vip=$(on 1 networkdb service create --network app --publish 8080:80 web 2>"$BATS_TEST_TMPDIR/warning")
-    grep 'older version: .*10.77.0.4' "$BATS_TEST_TMPDIR/warning"
-    replica 1 app web a
-    eventually reports 'the ports of service web are closed on hosts with an older version' on 2
-    outside_gets ConnectionRefusedError tcp 10.77.0.4 8080
-    ip netns add "$HOSTS-client"
-    on 3 networkdb attach --network app --name client --netns "/run/netns/$HOSTS-client"
-    eventually served_by a "$vip" 80 inside client
-    on 3 sh -c 'networkdb down && networkdb up'
-    eventually outside_gets "a $OUTSIDE" tcp 10.77.0.4 8080
-    served_by a "$vip" 80 inside client
-    eventually on 2 networkdb status
 }

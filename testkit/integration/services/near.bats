@@ -135,17 +135,3 @@ follows_the_nearest() {
     on 1 networkdb apply "$BATS_TEST_TMPDIR/file"
     eventually uses w2
 }
-
-# bats test_tags=older, older:9dcd6c27
-@test "release 0.1.3 serves such a service with all containers, and keeps the setting" {
-    released on 2 networkdb up
-    on 1 networkdb up --join "$(on 2 networkdb token | awk '{ print $NF }')"
-    on 1 networkdb network create app
-    on 1 networkdb service create --network app -p 8080:80 --scheduler near web 2>&1 | grep 'its scheduler has no effect'
-    for host in 1 2; do replica $host app web w$host; done
-    eventually served_by w1,w2 "${ADDRESS[2]}" 8080 on 2
-    released on 2 networkdb service update --alias-add www web
-    eventually on 1 sh -c 'networkdb service inspect web | grep www'
-    served_by w1 "${ADDRESS[1]}" 8080 on 1
-    eventually read_finding 'needs a newer version on some hosts' on 1
-}

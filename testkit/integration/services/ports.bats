@@ -228,21 +228,3 @@ stop_server() {
     done
     [ "$last" = "$vip" ]
 }
-
-# bats test_tags=older, older:9e4c7d8
-@test "an older agent refuses a port with an address, and never opens it" {
-    plain init_cluster on 1
-    on 1 networkdb network create app
-    released join_with_token 2
-    fails_with 'upgrade networkdb' on 1 networkdb service create --network app -p 10.77.0.0/24:5432:80 db
-    released on 2 networkdb leave
-    eventually on 1 networkdb service create --network app -p 10.77.0.0/24:5432:80 -p 8080:80 db
-    replica 1 app db a
-    released join_with_token 3
-    eventually outside_gets "a $OUTSIDE" tcp "${ADDRESS[3]}" 8080
-    released on 3 networkdb service update --alias-add sql db
-    eventually on 1 sh -c 'networkdb service inspect db | grep sql'
-    outside_gets ConnectionRefusedError tcp "${ADDRESS[3]}" 5432
-    outside_gets "a $OUTSIDE" tcp "${ADDRESS[1]}" 5432
-    eventually read_finding 'service db needs a newer version' on 1
-}

@@ -176,7 +176,7 @@ none_is_refused() {
 }
 
 # bats test_tags=kernel
-@test "an upgrade adds the second attempt and a downgrade removes it, and neither loses a connection" {
+@test "an upgrade from the last release keeps the second attempt, and loses no connection" {
     released edge 3
     released web
     eventually meets 'a/1 b/1 c/1' from_client 6 $VIP 81
@@ -187,17 +187,11 @@ none_is_refused() {
     on 1 networkdb up 3>&-
     eventually meets ECONNREFUSED/2 from_client 3 $VIP 82
     eventually meets "$A_OR_B" from_client 12 $VIP 81
-    on 1 networkdb down
-    released on 1 networkdb up 3>&-
-    eventually meets ECONNREFUSED/1 from_client 3 $VIP 82
-    released eventually on 1 networkdb check client web:80
     touch "$BATS_TEST_TMPDIR/stop"
     wait $sender
     diff <(echo 'a/1 b/1 c/1') <(sort -u "$BATS_TEST_TMPDIR/results")
-    # The spares that the earlier release has not followed are replaced.
-    released on 1 networkdb detach --network edge a
-    on 1 networkdb down
-    on 1 networkdb up 3>&-
+    # The spares that the last release has chosen are replaced.
+    on 1 networkdb detach --network edge a
     eventually meets '(b/1 )?b/2' from_client 12 $VIP 81
 }
 

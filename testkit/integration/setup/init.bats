@@ -1,4 +1,4 @@
-# `init` for automation, and the guards of `up`, `join` and `config set`. RELEASED names the directory with bb8fc22c.
+# `init` for automation, and the guards of `up`, `join` and `config set`.
 
 # bats file_tags=release
 
@@ -136,22 +136,15 @@ shown() {
     [ "$(on 1 networkdb table get --raw data t k)" = "$token" ]
 }
 
-# bats test_tags=older, older:bb8fc22c
-@test "a secret that release 0.1.4 has stored is reported, and shown nowhere" {
-    [ -n "${RELEASED:-}" ] || lacks 'RELEASED is not set'
-    on 1 "$RELEASED/networkdb" init 3>&-
-    token=$(on 1 "$RELEASED/networkdb" token)
+# Releases up to 0.1.4 have accepted these values.
+@test "a secret in stored settings is reported, and shown nowhere" {
+    init_cluster on 1
+    token=$(on 1 networkdb token)
     token=${token##* }
-    on 1 "$RELEASED/networkdb" config set "join=$token" "cluster=$token" "hostname=${token:0:60}" "diagnostic-host=$token" 3>&-
-    network=$(on 1 "$RELEASED/networkdb" network create "${token:0:60}")
-    # It keeps the seeds that a command replaces.
-    on 1 "$RELEASED/networkdb" up --peer host1 3>&-
-    on 1 "$RELEASED/networkdb" config set "join=host1:7947,$token" 3>&-
-    shown 1 | grep -qF -- "${token:20:12}"
-    on 1 sh -c 'networkdb down && networkdb up' 3>&-
+    on 1 networkdb down
+    configure 1 "$(jq -n --arg it "$token" '{join: ["host1:7947", $it], cluster: $it, hostname: $it[:60], "diagnostic-host": [$it]}')"
+    on 1 networkdb up 3>&-
     prints_no "${token:20:12}" on 1 curl -s localhost:2000/metrics
-    follow 'secret-in-name' on 1
-    follow 'secret-in-name network rm' on 1 "the network with the id $network contains a token"
     follow 'secret-in-settings' on 1
     prints_no "${token:20:12}" shown 1
     on 1 networkdb config get join | grep host1

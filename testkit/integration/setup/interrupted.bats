@@ -1,5 +1,4 @@
 # Commands that end between two of their steps. strace kills each one at every system call that completes a step, in turn.
-# RELEASED names the directory with bb8fc22c.
 
 # bats file_tags=release
 
@@ -55,9 +54,9 @@ has_begun() {
     on "$1" ls $DIR | grep -qv -e '\.new$' -e '^claim'
 }
 
-# Starts the agent as systemd does: start_plainly HOST [PROGRAM]
+# Starts the agent as systemd does: start_plainly HOST
 start_plainly() {
-    on "$1" "${2:-networkdb}" agent --config $DIR/agent.json >/dev/null 2>&1 3>&- &
+    on "$1" networkdb agent --config $DIR/agent.json >/dev/null 2>&1 3>&- &
     patiently on "$1" networkdb network ls
 }
 
@@ -80,17 +79,6 @@ is_safe() {
     on 1 curl -sf --unix-socket "$AGENT_SOCKET" -X PUT --json '{"new_networks": false}' localhost/v1/encryption
     on 1 networkdb down
     on 1 networkdb up 3>&- | grep 'is not encrypted'
-}
-
-# bats test_tags=older, older:bb8fc22c
-@test "release 0.1.4 follows the request of an init that has failed" {
-    [ -n "${RELEASED:-}" ] || lacks 'RELEASED is not set'
-    on 1 mkdir -p $DIR/state.redb
-    fails_with 'the agent has exited' on 1 networkdb init
-    on 1 rmdir $DIR/state.redb
-    start_plainly 1 "$RELEASED/networkdb"
-    patiently on 1 sh -c 'curl -s localhost:2000/v1/encryption | grep "new_networks.: *true"'
-    is_safe 1
 }
 
 init_ends() {

@@ -196,19 +196,6 @@ print("2" + base64.urlsafe_b64encode(data + hashlib.sha256(data).digest()[:3]).d
     named 2 "$command"
 }
 
-# bats test_tags=older, older:bb8fc22c
-@test "a new host takes no keys from an issuer that knows only the exchange without a signature" {
-    mixed_hosts server server
-    named 1 'networkdb init'
-    command=$(on 1 networkdb invite)
-    on 1 networkdb down
-    released named_up 1
-    fails_with 'cannot prove that it is the issuer' named 2 "$command"
-    on 1 networkdb down
-    named_up 1
-    named 2 "$command"
-}
-
 @test "copies of a host whose join has failed share no use, and the issuer logs the second one" {
     mixed_hosts server server server
     first=$(named 1 'networkdb init' | tail -n 1)
@@ -271,46 +258,21 @@ print("2" + base64.urlsafe_b64encode(data + hashlib.sha256(data).digest()[:3]).d
         on 1 env SUDO_COMMAND="/run/bin/networkdb invite revoke $secret" networkdb invite revoke "$secret"
 }
 
-# bats test_tags=older, older:bb8fc22c
-@test "hosts of release 0.1.4 and newer ones invite each other" {
+@test "hosts of the last release and of this one invite each other, and its invitations outlive an upgrade" {
     mixed_hosts server server server server
     first=$(released named 1 'networkdb init' | tail -n 1)
     named 2 "$first"
     released named 3 "$(on 2 networkdb invite)"
-    prints 'does not identify its issuer host1' on 1 networkdb invite
-    old=$(released on 1 networkdb invite) new=$(on 2 networkdb invite)
+    old=$(released on 1 networkdb invite) new=$(on 2 networkdb invite) open=$(released on 1 networkdb invite)
     on 2 networkdb invite revoke "$old"
     released on 3 networkdb invite revoke "$new"
-    fails_with 'was revoked' named 4 "$old"
     released fails_with 'was revoked' named 4 "$new"
     released prints 'host2 +revoked' on 1 networkdb invite ls
-    containers 1 2 3
-}
-
-# bats test_tags=older, older:bb8fc22c
-@test "invitations and claims of release 0.1.4 outlive an upgrade, and its copies confirm no revocation" {
-    mixed_hosts server server server server
-    begun=$(released named 1 'networkdb init' | tail -n 1)
-    open=$(released on 1 networkdb invite) revoked=$(released on 1 networkdb invite)
-    released fails_with nowhere0 named 2 "$begun --advertise-addr nowhere0"
-    copy_home 2 3
-    copy_home 1 4
     on 1 networkdb down
     named_up 1
-    # The released claim is for the first invitation only.
-    named 3 "$open"
-    fails_with 'was used' named 2 "$open"
-    named 2 "$begun"
-
-    released named_up 4 --peer 10.77.0.2 || true
-    eventually prints 'host4 ' on 2 networkdb node ls
-    eventually prints '"missing": \[\]' on 2 networkdb invite ls -o json
-    [ "$(on 2 networkdb invite ls | grep "$(id_in "$revoked")" | tr -s ' ' | cut -d ' ' -f 2,3)" = 'host1 open' ]
-    on 1 networkdb down
-    fails_with 'may be its issuer: host1' on 2 networkdb invite revoke "$revoked"
-    named_up 1
-    eventually on 2 networkdb invite revoke "$revoked"
-    prints 'host1 +revoked' on 1 networkdb invite ls
+    fails_with 'was revoked' named 4 "$old"
+    named 4 "$open"
+    containers 1 2 3 4
 }
 
 @test "a host behind a NAT uses an invitation, and invites a host of another home" {
@@ -319,17 +281,4 @@ print("2" + base64.urlsafe_b64encode(data + hashlib.sha256(data).digest()[:3]).d
     named 3 "$(on 2 networkdb invite)"
     containers 1 2 3
     prints 'host1 +used .*host1 +used ' on 3 networkdb invite ls
-}
-
-# bats test_tags=older, older:9dcd6c27
-@test "a cluster with a host of release 0.1.3 takes an invited host" {
-    mixed_hosts server server server
-    released named_up 1 --encrypted
-    fails_with 'agent is older' on 1 networkdb invite
-    named_join_with_token 2
-    command=$(on 2 networkdb invite)
-    released fails_with 'newer version' named_up 3 --join "${command##* }"
-    named 3 "$command"
-    containers 1 2 3
-    prints '"missing": \[\]' on 3 networkdb invite ls -o json
 }

@@ -47,7 +47,6 @@ pub struct Cluster {
     pub hosts: Hosts,
     /// Program of servers that are started later.
     pub program: PathBuf,
-    keeps_state: bool,
     count: usize,
     ledger: Arc<Mutex<Ledger>>,
     servers: BTreeMap<usize, Process>,
@@ -55,13 +54,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates hosts, starts their servers, joins them, and attaches them to the network. With `keeps_state`, servers
+    /// Creates hosts, starts their servers, joins them, and attaches them to the network. Servers
     /// have a state directory, so that a killed one resumes.
-    pub fn up(name: &str, count: usize, program: &Path, keeps_state: bool) -> Result<Self> {
+    pub fn up(name: &str, count: usize, program: &Path) -> Result<Self> {
         let mut cluster = Self {
             hosts: Hosts::up(name, count, 0)?,
             program: program.to_owned(),
-            keeps_state,
             count,
             ledger: Arc::default(),
             servers: BTreeMap::new(),
@@ -110,9 +108,7 @@ impl Cluster {
         let mut command = self.hosts.command(host)?;
         command.args(wrapper).arg(&self.program);
         command.args(["server", &PORT.to_string()]);
-        if self.keeps_state {
-            command.arg("--state-dir").arg(self.state_dir(host));
-        }
+        command.arg("--state-dir").arg(self.state_dir(host));
         command.env("TASK_ID", format!("task{host}"));
         let server = Process::start_command(command)?;
         server.line("diagnostic server listening on ", 1)?;
@@ -148,7 +144,7 @@ impl Cluster {
             "the server of host {host} exited with {code:?}: {}",
             server.log().join("\n")
         );
-        let resumes = signal == Signal::KILL && self.keeps_state;
+        let resumes = signal == Signal::KILL;
         self.ledger().mark_uncertain(host, resumes);
         if self.servers.is_empty() {
             // Entries are stored in the nodes' memory only.

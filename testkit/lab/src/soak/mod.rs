@@ -81,7 +81,7 @@ impl Round {
 pub fn run(soak: &Soak) -> Result<()> {
     let start = now();
     let name = format!("soak-{}", std::process::id());
-    let mut cluster = Cluster::up(&name, soak.hosts, &networkdb_test_binary()?, true)?;
+    let mut cluster = Cluster::up(&name, soak.hosts, &networkdb_test_binary()?)?;
     let mut planner = Planner::new(soak.seed, soak.hosts, &soak.kinds);
     let mut rounds = Vec::new();
     let mut outcome = Ok(());

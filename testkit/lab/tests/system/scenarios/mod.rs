@@ -18,7 +18,7 @@ fn up(what: &str, count: usize) -> Result<Option<Cluster>> {
     if hosts::is_skipped()? {
         return Ok(None);
     }
-    Cluster::up(&name(what), count, &networkdb_test_binary()?, true).map(Some)
+    Cluster::up(&name(what), count, &networkdb_test_binary()?).map(Some)
 }
 
 fn name(what: &str) -> String {

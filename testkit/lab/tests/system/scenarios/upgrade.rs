@@ -1,4 +1,4 @@
-//! Rolling upgrade from the previous version.
+//! Rolling upgrade from the last release.
 
 use std::path::PathBuf;
 use std::thread;
@@ -11,14 +11,14 @@ use lab::scenario::Cluster;
 
 use super::{name, under_writes};
 
-/// Variable with the path of the previous `networkdb-test`, which `.ci/previous` builds.
+/// Variable with the path of `networkdb-test` of the last release, which `.ci/previous` builds.
 const PREVIOUS: &str = "TESTKIT_PREVIOUS";
 
 /// Time with mixed versions after each host.
 const MIXED: Duration = Duration::from_secs(2);
 
 #[test]
-#[ignore = "run by .ci/release, which builds the previous version"]
+#[ignore = "run by .ci/release, which builds the last release"]
 fn rolling_upgrade_under_writes_loses_nothing() -> Result<()> {
     let previous = std::env::var_os(PREVIOUS).map(PathBuf::from);
     let previous = previous
@@ -26,8 +26,7 @@ fn rolling_upgrade_under_writes_loses_nothing() -> Result<()> {
     if hosts::is_skipped()? {
         return Ok(());
     }
-    // The previous version cannot save its state.
-    let mut cluster = Cluster::up(&name("upgrade"), 4, &previous, false)?;
+    let mut cluster = Cluster::up(&name("upgrade"), 4, &previous)?;
     cluster.program = networkdb_test_binary()?;
     under_writes("rolling upgrade", &mut cluster, |cluster| {
         for host in cluster.all() {
@@ -36,12 +35,6 @@ fn rolling_upgrade_under_writes_loses_nothing() -> Result<()> {
             thread::sleep(MIXED);
         }
         Ok(())
-    })?;
-    // Downgrades one of them.
-    cluster.program = previous;
-    under_writes("downgrade", &mut cluster, |cluster| {
-        cluster.end(2, Signal::TERM)?;
-        cluster.restart(2)
     })?;
     Ok(())
 }
