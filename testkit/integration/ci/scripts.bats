@@ -1,4 +1,4 @@
-# The records of .ci/release and .ci/nightly, the cache of dependencies, and the lints of a build.
+# The records of .ci/release and .ci/nightly, the cache of dependencies, the lints of a build, and the tests of an ordinary user.
 # The scripts run in a repository of their own, whose steps the tests write.
 # shellcheck disable=SC2016 # The steps expand their variables.
 
@@ -208,6 +208,27 @@ passed() {
     [[ $output == *damaged*'Compiling itoa'* ]]
     run -0 build four
     [[ $output != *'Compiling itoa'* ]]
+}
+
+# bats test_tags=push
+@test "an ordinary user runs the tests that root has built in a closed folder, and can compile nothing" {
+    ((EUID == 0)) || lacks 'another user needs root'
+    cp "$BATS_TEST_DIRNAME"/../../../.ci/as-user checkout/.ci
+    cp "$BATS_TEST_DIRNAME"/../../../rust-toolchain.toml checkout
+    printf '[package]\nname = "app"\nedition = "2024"\n[workspace]\n' >checkout/Cargo.toml
+    mkdir checkout/src
+    printf 'fn main() {}\n#[test]\nfn test() { std::fs::write("/run/as-user", "").unwrap_err(); }\n' >checkout/src/main.rs
+    touch private
+    chmod 700 . checkout
+    cd checkout
+    cargo test --offline --no-run
+    run -0 .ci/as-user cargo test --offline
+    [[ $output == *'1 passed'* && $output != *Compiling* ]]
+    .ci/as-user git status
+    .ci/as-user test ! -e ../private
+    [ "$(stat -c %a . .. | xargs)" = '700 700' ]
+    touch src/main.rs
+    fails_with 'Permission denied' .ci/as-user cargo test --offline
 }
 
 # bats test_tags=push

@@ -38,15 +38,17 @@ fn older_program_does_not_run_after_a_failed_build() {
 
 /// Creates directories, and runs the launcher in the first one. Returns its exit code and its output.
 fn launch(dirs: &[&str], build_code: &str) -> io::Result<(Option<i32>, String)> {
-    // The programs are links, because a file that a parallel test's child still has open for writing cannot be run.
-    let temporary = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let temporary = tempfile::tempdir()?;
     let root = temporary.path().canonicalize()?;
     for dir in dirs {
         fs::create_dir_all(root.join(dir))?;
     }
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
     let launcher = root.join(dirs[0]).join("launcher");
-    fs::hard_link(env!("CARGO_BIN_EXE_launcher"), &launcher)?;
+    // This process writes no program, because a file that a parallel test's child still has open for writing cannot be run.
+    let mut copy = Command::new("install");
+    copy.arg(env!("CARGO_BIN_EXE_launcher")).arg(&launcher);
+    assert!(copy.status()?.success(), "{copy:?}");
     symlink(
         scripts.join("networkdb.sh"),
         launcher.with_file_name("networkdb"),

@@ -80,13 +80,6 @@ fn descriptors_outlive_the_client_the_shim_and_its_version() -> Result<()> {
     let found: Vec<_> = found.iter().map(content).collect::<Result<_>>()?;
     ensure!(found == wanted, "{found:?}");
     ensure!(shim.process().is_none(), "the shim was started again");
-    let running = fs::read_link(format!("/proc/{}/exe", second.as_raw_nonzero()));
-    match running {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            lab::skip::because("reading the program of the shim needs CAP_SYS_PTRACE")?;
-        }
-        running => ensure!(running? == next, "the shim runs another program"),
-    }
     drop(other);
     wait_for(dir, &wanted)?;
 
@@ -104,6 +97,31 @@ fn descriptors_outlive_the_client_the_shim_and_its_version() -> Result<()> {
     }
     drop(shim);
     until("the shim to end", SOON, || Ok(has_ended(second)))?;
+    Ok(())
+}
+
+// Only root can read which program the shim runs.
+#[test]
+#[ignore = "needs root"]
+fn as_root_shim_continues_with_the_program_of_the_next_client() -> Result<()> {
+    if lab::skip::if_missing(lab::hosts::check_root().err().map(|it| it.to_string()))? {
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let (dir, next) = (dir.path(), dir.path().join("next"));
+    copy_binary(&next)?;
+    let (first, _) = Shim::open(dir, Some(&binary()?))?;
+    let running = format!("/proc/{}/exe", pid(&first)?.as_raw_nonzero());
+    let kept = entry("a", "first")?;
+    let wanted = [content(&kept)?];
+    first.put(kept);
+    wait_for(dir, &wanted)?;
+    drop(first);
+
+    let (second, _) = Shim::open(dir, Some(&next))?;
+    let running = fs::read_link(running)?;
+    second.remove("a");
+    ensure!(running == next, "the shim runs {}", running.display());
     Ok(())
 }
 

@@ -32,7 +32,8 @@ fn metric_reference_is_current() -> Result<()> {
 }
 
 #[test]
-fn metric_reference_of_the_data_path_is_current() -> Result<()> {
+#[ignore = "needs root"]
+fn as_root_metric_reference_of_the_data_path_is_current() -> Result<()> {
     if hosts::is_skipped()? {
         return Ok(());
     }
