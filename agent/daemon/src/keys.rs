@@ -31,6 +31,10 @@ impl KeyFile for File {
         read(&self.0).map_err(|error| format!("{error:#}"))
     }
 
+    fn name(&self) -> String {
+        self.to_string()
+    }
+
     async fn write(&self, ring: &Ring) -> Result<(), String> {
         let text = ring.to_string();
         LedgerFile::write(self, Box::new(|_| text)).await

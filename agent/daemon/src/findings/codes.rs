@@ -227,6 +227,14 @@ libnetwork::codes! {
     settings_invalid(error: Text, file: Word) in "disk" after 2:
         "the agent of this host would not start again, because its settings are invalid: {error}",
         tell("correct the file").run("networkdb config check --config {file}");
+    key_file_differs(reason: Text) in "disk" after 5:
+        "the next start of the agent would not load the gossip keys that it uses: {reason}",
+        tell("restore the file, or copy it from another host"),
+        tell("if you have changed the keys on purpose, send SIGHUP to the agent");
+    address_file_missing(file: Word) in "disk" after 5:
+        "{file} was removed, so this host may select another address at its next start",
+        tell("restore the file"),
+        RESTART_AGENT.when("to select the address now");
     secret_in_settings(key: Word, file: Word) in "disk" after 2:
         "the setting {key} contains a token or an invitation, which releases up to 0.1.4 have shown to every account of this host",
         tell("remove it from {file}"),

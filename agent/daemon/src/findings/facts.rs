@@ -176,6 +176,10 @@ pub struct MachineFacts {
     /// True if Podman has containers in our networks, but does not find the plugin.
     pub(super) lacks_podman_plugin: bool,
     pub(super) losses: Losses,
+    /// The reason why the next start would not load the gossip keys that the node uses.
+    pub(super) key_file: Option<String>,
+    /// The file with the address of this host, if it was removed while the agent ran.
+    pub(super) lost_address: Option<PathBuf>,
     /// The config file, if something is wrong with it.
     pub(super) settings: Option<(PathBuf, SettingsFault)>,
 }

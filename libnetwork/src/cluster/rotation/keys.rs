@@ -57,6 +57,11 @@ pub trait KeyFile: fmt::Debug + Send + Sync {
     /// Reads the keys.
     fn read(&self) -> Result<Ring, String>;
 
+    /// Returns the name of the file, for messages.
+    fn name(&self) -> String {
+        "the key file".to_owned()
+    }
+
     /// Replaces the keys. The new keys are on the disk when this returns.
     async fn write(&self, ring: &Ring) -> Result<(), String>;
 }
@@ -88,6 +93,18 @@ impl Keys {
     /// Returns the keys that the node uses.
     pub(crate) fn ring(&self) -> Option<Ring> {
         self.active.lock().clone()
+    }
+
+    /// Returns why the next start would not load the keys that the node uses. Returns `None` while the keys change.
+    #[must_use]
+    pub fn file_fault(&self) -> Option<String> {
+        let file = self.file.try_lock().ok()?;
+        let (file, active) = (file.as_ref()?, self.ring()?);
+        match file.read() {
+            Ok(ring) if ring.lines() == active.lines() => None,
+            Ok(_) => Some(format!("{} has other keys", file.name())),
+            Err(error) => Some(error),
+        }
     }
 
     /// Returns true from the first step of a rotation until all hosts have completed a rotation.

@@ -5,6 +5,7 @@ mod agents;
 mod definitions;
 mod demo;
 mod docs;
+mod files;
 mod history;
 mod keys;
 mod life;

@@ -31,6 +31,14 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     if machine.losses.has_lost_key {
         add(codes::node_key_lost(dir.join("key").display()));
     }
+    // A key file that cannot be read also makes the settings invalid.
+    let is_invalid = matches!(machine.settings, Some((_, SettingsFault::Invalid(_))));
+    if let Some(reason) = machine.key_file.as_ref().filter(|_| !is_invalid) {
+        add(codes::key_file_differs(reason));
+    }
+    if let Some(path) = &machine.lost_address {
+        add(codes::address_file_missing(path.display()));
+    }
     if let Some(path) = &machine.lost_socket {
         add(codes::socket_missing(path.display()));
     }

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use async_trait::async_trait;
 
 use super::{ConfigFile, Losses, Machine, datapath, firewall, limits, ways};
+use crate::address::stored_path;
 use crate::directory;
 use crate::findings::facts::{DataPathFacts, Facts, KernelFacts, MachineFacts, WayFacts};
 use crate::parts::Parts;
@@ -17,6 +19,8 @@ pub(crate) struct System {
     parts: Parts,
     losses: Losses,
     config: Option<ConfigFile>,
+    /// True if the state directory has had the file with the address during this run.
+    had_address: bool,
     data_path: datapath::Inspector,
     firewall: firewall::Inspector,
     limits: limits::Inspector,
@@ -30,12 +34,25 @@ impl System {
             parts: parts.clone(),
             losses: losses.clone().unwrap_or_default(),
             config,
+            had_address: losses
+                .as_ref()
+                .is_some_and(|it| stored_path(&it.dir).exists()),
             data_path: datapath::Inspector::default(),
             firewall: firewall::Inspector::default(),
             limits: limits::Inspector::default(),
             ways: ways::Inspector::default(),
             heap: Heap::default(),
         }
+    }
+
+    fn lost_address(&mut self) -> Option<PathBuf> {
+        let path = self
+            .parts
+            .has_state_dir
+            .then(|| stored_path(&self.losses.dir))?;
+        let exists = path.try_exists().ok()?;
+        self.had_address |= exists;
+        (self.had_address && !exists).then_some(path)
     }
 }
 
@@ -78,6 +95,8 @@ impl Machine for System {
             faults: self.parts.faults(),
             users: users(&self.parts, facts),
             losses: self.losses.clone(),
+            key_file: self.parts.keys.file_fault(),
+            lost_address: self.lost_address(),
             kernel: match &self.parts.data_path {
                 Some(source) => self.limits.read(&self.parts, &source.dir, facts).await,
                 None => KernelFacts::default(),
