@@ -338,6 +338,29 @@ fn two_signals_at_once_are_one_request_to_stop() {
     assert_eq!(agent.wait().unwrap().code(), Some(0));
 }
 
+#[test]
+fn concurrent_changes_of_a_config_file_all_hold() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = ["cluster", "hostname", "node-id"];
+    for round in 0..10 {
+        let path = write(dir.path(), "agent.json", r#"{"bind-port": 1}"#, 0o600);
+        let change = |words: &[&str]| {
+            let outcome = run(&[&["config"], words, &["--config", &path]].concat());
+            assert_eq!(outcome.code, Some(0), "{outcome:?}");
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| change(&["unset", "bind-port"]));
+            for key in keys {
+                scope.spawn(move || change(&["set", key, "x"]));
+            }
+        });
+        let file: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        let expected = serde_json::json!({"cluster": "x", "hostname": "x", "node-id": "x"});
+        assert_eq!(file, expected, "round {round}");
+    }
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+}
+
 /// Runs a command until it exits.
 fn run(args: &[&str]) -> Outcome {
     let output = Command::new(env!("CARGO_BIN_EXE_networkdb"))

@@ -58,6 +58,7 @@ pub mod supervisor;
 mod survey;
 #[doc(hidden)]
 pub mod swarm_overlays;
+pub mod turn;
 
 use std::pin::pin;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
@@ -11,7 +11,8 @@ use anyhow::{Context as _, Result, bail};
 use networkdb::internal::input::{SmallFile, shell_word};
 use rustix::fs::{Mode, fchmod};
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
-use rustix::process::geteuid;
+
+use crate::turn::Turn;
 
 /// Atomically writes a file that only the owner of its directory can read.
 pub fn write_private(path: &Path, text: &str) -> Result<()> {
@@ -25,25 +26,15 @@ pub(crate) fn write_private_with<T: AsRef<[u8]>>(
 ) -> Result<()> {
     let new = path.with_extension("new");
     let write = || {
-        // Remove the temporary path first, because the owner of the directory could have put a link there.
-        drop(fs::remove_file(&new));
-        let mut options = File::options();
-        let mut file = options
-            .create_new(true)
-            .write(true)
-            .mode(0o600)
-            .open(&new)?;
-        if let Some(dir) = path.parent().filter(|_| geteuid().is_root()) {
-            let dir = fs::metadata(dir)?;
-            fchown(&file, Some(dir.uid()), Some(dir.gid()))?;
-        }
+        // Another writer of this temporary file has to wait until it is renamed.
+        let turn = Turn::take(&new, || {})?;
+        let mut file = turn.file();
         file.write_all(text(&new).as_ref())?;
         file.sync_all()?;
         fs::rename(&new, path)?;
         sync_parent(path)
     };
-    let written = write().inspect_err(|_| drop(fs::remove_file(&new)));
-    written.with_context(|| format!("cannot write {}", path.display()))
+    write().with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Removes a file if it exists.

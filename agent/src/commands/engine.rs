@@ -56,7 +56,7 @@ pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
 }
 
 async fn clear() -> Result<ExitCode> {
-    root::require()?;
+    let _turn = root::take_turn()?;
     leftovers::clear().await?;
     print_line("Docker has no networks of the cluster.");
     Ok(ExitCode::SUCCESS)
@@ -141,6 +141,8 @@ pub(super) fn cni_advice(found: &Engines) -> Option<&'static str> {
 }
 
 async fn remove(client: &Client, args: &RemoveEngineArgs) -> Result<()> {
+    let is_own = args.server.agent.is_none();
+    let _turn = is_own.then(root::take_turn_if_root).transpose()?;
     let engine = args.engine.as_deref().map(str::to_ascii_lowercase);
     daemon::call(
         client,
@@ -152,7 +154,7 @@ async fn remove(client: &Client, args: &RemoveEngineArgs) -> Result<()> {
     let is_for_cni = engine
         .as_ref()
         .is_none_or(|it| it == PluginEngine::Cni.name());
-    if is_for_cni && args.server.agent.is_none() && is_own_host() && cni::remove(None)? > 0 {
+    if is_for_cni && is_own && is_own_host() && cni::remove(None)? > 0 {
         print_line("The CNI configurations are removed. `networkdb engine cni` writes them again.");
     } else if engine.as_deref() == Some("cni") {
         print_line("No CNI configuration was removed.");
@@ -184,7 +186,7 @@ async fn configure_cni(client: &Client, args: &CniArgs) -> Result<()> {
         print_line(cni::text(network).trim_end());
         return Ok(());
     }
-    root::require()?;
+    let _turn = root::take_turn()?;
     if args.remove {
         // Refuse while a container uses the network, because a runtime cannot remove a container without the
         // configuration of its network.

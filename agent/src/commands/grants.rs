@@ -26,7 +26,7 @@ use super::root;
 const SERVICE_TEXT: &str = include_str!("../../systemd/networkdb-podman.service");
 
 pub(super) async fn grant(client: &Client, user: &Name, networks: &[Name]) -> Result<()> {
-    root::require()?;
+    let _turn = root::take_turn()?;
     ensure!(
         has_systemd(),
         "rootless Podman needs systemd, which does not run on this host"
@@ -59,7 +59,7 @@ pub(super) async fn grant(client: &Client, user: &Name, networks: &[Name]) -> Re
 }
 
 pub(super) async fn revoke(client: &Client, user: &Name, networks: &[Name]) -> Result<()> {
-    root::require()?;
+    let _turn = root::take_turn()?;
     let networks = networks.iter().map(Name::to_string).collect();
     let rest = daemon::call(client, &Grant::revoke(user.as_str(), networks)).await?;
     for network in &rest.not_granted {

@@ -9,10 +9,14 @@ use daemon::process::sudo::for_reader;
 
 use super::args::{KeyAction, OutputFormat};
 use super::report::{exit_code, print_json, print_table};
+use super::root;
 
 /// Runs the command.
 pub(crate) async fn run(KeyAction::Rotate(args): &KeyAction) -> Result<ExitCode> {
     let client = args.server.client()?;
+    // A command that restarts the agent would interrupt the rotation.
+    let is_own = args.server.agent.is_none();
+    let _turn = is_own.then(root::take_turn_if_root).transpose()?;
     let mut request = RotationRequest::default();
     request.remove = args.remove.clone();
     request.force = args.force;

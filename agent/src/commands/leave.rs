@@ -12,12 +12,14 @@ use diagnostic::{Client, ClientError};
 use networkdb::NodeName;
 
 use crate::commands::args::{LeaveArgs, PruneArgs, RemoveArgs};
-use crate::commands::host;
 use crate::commands::report::{Refused, exit_code, no_answer};
+use crate::commands::{host, root};
 
 /// Runs the command.
 pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
-    if args.node.is_none() && args.server.agent.is_none() && host::can_leave() {
+    let is_own = args.node.is_none() && args.server.agent.is_none();
+    let _turn = is_own.then(root::take_turn_if_root).transpose()?;
+    if is_own && host::can_leave() {
         return host::leave(args).await;
     }
     if args.disconnect {

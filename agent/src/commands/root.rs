@@ -1,6 +1,7 @@
-//! Gives a command root's rights through sudo, so that users need not know which commands need root.
+//! Gives a command root's rights through sudo, so that users need not know which commands need root. Lets the commands
+//! that change this host take turns.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{ErrorKind, IsTerminal as _, stderr, stdin};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
@@ -10,6 +11,8 @@ use std::{env, io};
 
 use anyhow::{Context as _, Result, bail};
 use daemon::names::argument;
+use daemon::process::print_error;
+use daemon::turn::Turn;
 use diagnostic::default_socket;
 use rustix::process::geteuid;
 
@@ -17,6 +20,22 @@ use super::args::ApplyArgs;
 
 /// The socket of an agent that runs as a service.
 const SOCKET: &str = "/run/networkdb/networkdb.sock";
+
+/// The file that a command holds while it changes this host. It is outside the state directory, which `leave` removes.
+const TURN: &str = "/run/networkdb.lock";
+
+/// Like [`require`], and then waits until no other command changes the files of this host or restarts its agent.
+pub(super) fn take_turn() -> Result<Turn> {
+    require()?;
+    let on_wait = || print_error("waiting for another networkdb command that changes this host");
+    let taken = fs::create_dir_all("/run").and_then(|()| Turn::take(TURN.as_ref(), on_wait));
+    taken.with_context(|| format!("cannot create {TURN}"))
+}
+
+/// Like [`take_turn`], for a command that also works without root, and then changes no file itself.
+pub(super) fn take_turn_if_root() -> Result<Option<Turn>> {
+    geteuid().is_root().then(take_turn).transpose()
+}
 
 /// Returns the command that runs this program as root. sudo reads a password from the terminal, not from stdin.
 pub(super) fn sudo() -> io::Result<Command> {

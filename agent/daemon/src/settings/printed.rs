@@ -15,6 +15,7 @@ use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
 use crate::private_file::write_private;
+use crate::turn::Turn;
 
 /// Name of the JSON member with the checksums.
 const NOT_SET: &str = "checksums-of-unset-values";
@@ -42,23 +43,29 @@ pub fn settings_in(mut content: Map<String, Value>) -> Map<String, Value> {
 /// and count as not set. For example, `"encrypted": true` would then be ignored, and the cluster would stay
 /// unencrypted.
 pub(crate) fn unmark_edited(config: &Path) -> Result<()> {
-    // Skip a pipe, which can be read only once.
-    if !config.is_file() {
+    // Skip a pipe, which can be read only once. Take no turn without need, because the directory may be read-only.
+    if !config.is_file() || unmarked(config)?.is_none() {
         return Ok(());
     }
+    let _turn = Turn::to_edit(config)?;
+    unmarked(config)?.map_or(Ok(()), |text| write_private(config, &text))
+}
+
+/// Returns a config file without the checksums of edited values, `None` if it has no such checksum.
+fn unmarked(config: &Path) -> Result<Option<String>> {
     let mut content: Map<String, Value> = serde_json::from_str(&SmallFile::open(config)?.text()?)?;
     let Some(Value::String(marked)) = content.get(NOT_SET) else {
-        return Ok(());
+        return Ok(None);
     };
     let present = Vec::from_iter(content.iter().map(|(key, value)| checksum(key, value)));
     let (kept, edited): (Vec<&str>, Vec<&str>) = marked
         .split_whitespace()
         .partition(|it| present.iter().any(|sum| sum == it));
     if edited.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     content[NOT_SET] = kept.join(" ").into();
-    write_private(config, &(serde_json::to_string_pretty(&content)? + "\n"))
+    Ok(Some(serde_json::to_string_pretty(&content)? + "\n"))
 }
 
 fn checksum(key: &str, value: &Value) -> String {

@@ -9,9 +9,10 @@
 //! the config file, because every release with encryption applies that entry at each start. The command also creates a
 //! marker file next to the config file. The marker means that the entry is temporary, and must be removed once the
 //! cluster has the setting.
+//!
+//! Both commands and the agent change these files, so each change takes a [`Turn`].
 
 use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -21,6 +22,7 @@ use serde_json::{Map, Value};
 
 use super::{parse_config, read_config};
 use crate::private_file::{remove_file, write_private};
+use crate::turn::Turn;
 
 /// Returns the file with the settings that a command has requested, and not written yet.
 pub fn requested(config: &Path) -> PathBuf {
@@ -39,6 +41,7 @@ pub fn encryption_mark(config: &Path) -> PathBuf {
 
 /// Stores the next content of a config file.
 pub fn store(config: &Path, text: &str) -> Result<()> {
+    let _turn = Turn::to_edit(config)?;
     let path = requested(config);
     write_private(&path, text)?;
     // If the clock was set back, the config file looks newer than the request, as if the operator had edited it later.
@@ -57,6 +60,10 @@ fn changed(path: &Path) -> Option<SystemTime> {
 
 /// Replaces a config file, and removes the stored request.
 pub fn write(config: &Path, text: &str) -> Result<()> {
+    write_in(&Turn::to_edit(config)?, config, text)
+}
+
+fn write_in(_turn: &Turn, config: &Path, text: &str) -> Result<()> {
     let encrypts = parse_config(text).is_ok_and(|it| it.encrypted == Some(true));
     if encrypts && !read_config(config).is_ok_and(|it| it.encrypted == Some(true)) {
         write_private(&encryption_mark(config), "")?;
@@ -72,6 +79,10 @@ pub fn write(config: &Path, text: &str) -> Result<()> {
 /// Writes the settings of a command that has not finished. Call this only while no agent runs with the config file.
 pub fn resume(config: &Path) -> Result<()> {
     let path = requested(config);
+    if !path.exists() {
+        return Ok(());
+    }
+    let turn = Turn::to_edit(config)?;
     let Some(stored) = changed(&path) else {
         return Ok(());
     };
@@ -82,7 +93,7 @@ pub fn resume(config: &Path) -> Result<()> {
     // Write a first config file only if the gossip key file exists. A new host without that file has not joined a
     // cluster yet.
     if config.exists() || read_config(&path)?.key_file.is_some_and(|it| it.exists()) {
-        write(config, &SmallFile::open(&path)?.text()?)?;
+        write_in(&turn, config, &SmallFile::open(&path)?.text()?)?;
     }
     Ok(())
 }
@@ -91,14 +102,11 @@ pub fn resume(config: &Path) -> Result<()> {
 /// later start would undo `--encrypted=false`.
 pub fn end_encryption(config: &Path) -> Result<()> {
     let path = encryption_mark(config);
-    let mark = match File::open(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        opened => opened,
-    };
-    // Lock the marker, because both the command and the agent call this function.
-    let _lock = mark
-        .and_then(|it| it.lock().map(|()| it))
-        .with_context(|| format!("cannot lock {}", path.display()))?;
+    // Look before the turn too, because the directory of the config file may be read-only.
+    let turn = path.exists().then(|| Turn::to_edit(config)).transpose()?;
+    if turn.is_none() || !path.exists() {
+        return Ok(());
+    }
     let mut settings: Map<String, Value> = serde_json::from_str(&SmallFile::open(config)?.text()?)?;
     if settings.remove("encrypted").is_some() {
         let text = serde_json::to_string_pretty(&settings)? + "\n";

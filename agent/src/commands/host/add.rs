@@ -78,6 +78,7 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
         "--advertise-addr: several hosts cannot have one address; give an interface or a subnet, or add them one by one"
     );
     let home = Home::default();
+    let turn = root::take_turn()?;
     if current_token(&home).await.is_err() {
         super::start::resume(&home).await?;
         home.restore_config()?;
@@ -111,6 +112,7 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
         encryption::set_up(&home, Some(true), &mut lines).await?;
         lines.iter().for_each(|it| print_line(it));
     }
+    drop(turn);
     join_all(&home, args).await
 }
 

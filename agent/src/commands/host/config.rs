@@ -13,6 +13,7 @@ use daemon::process::print_line;
 use daemon::settings::args::AgentArgs;
 use daemon::settings::{canonical, parse_config, printed, read_config, secrets};
 use daemon::supervisor::check_settings;
+use daemon::turn::Turn;
 use networkdb::internal::input::{SmallFile, hide_secrets};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
@@ -29,8 +30,12 @@ pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
         .config
         .clone()
         .unwrap_or_else(|| Home::default().config());
+    let is_change = matches!(
+        args.action,
+        ConfigAction::Set { .. } | ConfigAction::Unset { .. }
+    );
+    let _turns = take_turns(args, &path, is_change)?;
     if args.config.is_none() && !path.exists() {
-        root::require()?;
         Home::default().restore_config()?;
         ensure!(
             path.exists(),
@@ -38,10 +43,6 @@ pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
             daemon::NO_CLUSTER
         );
     }
-    let is_change = matches!(
-        args.action,
-        ConfigAction::Set { .. } | ConfigAction::Unset { .. }
-    );
     if is_change && args.config.is_none() {
         resume(&Home::default()).await?;
     }
@@ -78,6 +79,23 @@ pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
         }
     };
     change(args.config.as_deref(), &before, &after).await
+}
+
+/// Waits until no other command changes the config file at `path`, if this one may write it.
+fn take_turns(args: &ConfigArgs, path: &Path, is_change: bool) -> Result<Vec<Turn>> {
+    let mut turns = Vec::new();
+    if args.config.is_none() && (is_change || !path.exists()) {
+        turns.push(root::take_turn()?);
+    } else if is_change {
+        // The errors of `read` say more about a wrong path.
+        read(path)?;
+        let path = fs::canonicalize(path).with_context(|| path.display().to_string())?;
+        if fs::canonicalize(Home::default().config()).is_ok_and(|own| own == path) {
+            turns.extend(root::take_turn_if_root()?);
+        }
+        turns.push(Turn::to_edit(&path)?);
+    }
+    Ok(turns)
 }
 
 /// Returns settings in the spelling that every release reads.
@@ -273,7 +291,6 @@ fn refusal(key: &str, before: &Config, after: &Config) -> Option<String> {
 
 /// Applies new settings to the agent of this host, and returns a line that describes the result.
 async fn apply(before: &Config, after: &Config, changed: &[&str]) -> Result<&'static str> {
-    root::require()?;
     if let Some(reason) = changed.iter().find_map(|key| refusal(key, before, after)) {
         bail!("nothing has changed: {reason}");
     }

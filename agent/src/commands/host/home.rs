@@ -318,6 +318,7 @@ impl Home {
             stored_path(&self.0),
             PreparedKey::mark(self),
             self.0.join("lock"),
+            self.config().with_added_extension("lock"),
             log.with_extension("log.old"),
             log,
         ] {

@@ -165,7 +165,9 @@ fn erase(home: &Home) -> Result<()> {
             "warning: networks are left in the kernel; remove the cause, then run: networkdb datapath cleanup",
         );
     }
-    NODE_FILES
-        .iter()
-        .try_for_each(|it| service::remove_file(&home.dir().join(it)))
+    for file in NODE_FILES.map(|name| home.dir().join(name)) {
+        service::remove_file(&file.with_added_extension("replaced"))?;
+        service::remove_file(&file)?;
+    }
+    Ok(())
 }

@@ -53,7 +53,7 @@ const REMOVED: &str = "this host was removed from the cluster for good, so it ca
 
 /// Stops the agent. Containers keep their network.
 pub(crate) fn down() -> Result<ExitCode> {
-    root::require()?;
+    let _turn = root::take_turn()?;
     print_line(match service::stop(&Home::default())? {
         true => {
             "The agent has stopped. Containers keep their networks. `networkdb up` starts it again."

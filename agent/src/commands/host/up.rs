@@ -27,6 +27,7 @@ use super::token::{JoinToken, Pass};
 use super::{address, encryption, forms, prepared, service, token_input};
 use crate::commands::args::{Form, UpArgs};
 use crate::commands::report::print_json;
+use crate::commands::root;
 
 /// Longest wait for another member.
 const JOIN_MAX: Duration = Duration::from_secs(10);
@@ -43,6 +44,7 @@ const FINDING_END: Duration = Duration::from_secs(4);
 /// Runs the command.
 pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     let pass = token_input::pass(args)?;
+    let _turn = root::take_turn()?;
     let home = Home::default();
     resume(&home).await?;
     home.restore_config()?;
