@@ -178,7 +178,7 @@ pub(crate) async fn get(
 /// The other nodes receive the entry by gossip.
 ///
 /// With `If-Match: "VERSION"` (one or more versions, or `*` for any), the request updates an existing entry that has
-/// one of these versions, and never creates an entry. With `If-None-Match: *`, the request creates an entry and never
+/// one of these versions, keeps its expiry, and never creates an entry. With `If-None-Match: *`, the request creates an entry and never
 /// updates one. If the condition fails, nothing is written and the status is 412.
 #[utoipa::path(put, path = "/v1/networks/{network}/tables/{table}/entries/{key}", tag = "entries",
     operation_id = "putEntry",
