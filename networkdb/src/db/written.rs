@@ -27,7 +27,7 @@ impl Written {
     /// Waits until all other live nodes of the network have this write, or a later one of the same key.
     ///
     /// This normally takes one round trip. A node that fails in the meantime no longer counts, so the call also succeeds
-    /// on a node that is alone or cut off. [`Written::seen_count`] and [`Written::seen_by`] tell those cases apart. The
+    /// on a node that is alone or cut off. [`Written::seen_count`] and [`Written::seen_by`] detect those cases. The
     /// timeout is at most a day.
     ///
     /// ```

@@ -207,7 +207,7 @@ impl Files {
     }
 
     /// Writes the small files again if another program has removed or replaced them. Returns true if that has happened
-    /// to the database, so that the whole state has to be saved.
+    /// to the database, so that the whole state must be saved.
     fn reclaim(&mut self) -> Result<bool, StateDirError> {
         self.dir.keep_locked()?;
         let dir = &self.dir;

@@ -68,13 +68,16 @@ fn owner_deletes_its_entry_when_the_time_is_over_unless_it_was_written_again() {
 }
 
 #[test]
-fn value_written_without_a_time_to_live_stays() {
+fn value_put_without_a_time_to_live_stays() {
     let (mut rig, (table, key)) = (Rig::new(), place("k"));
     put(&mut rig, &table, "k");
-    let updated = rig
-        .engine
-        .update_entry(&network(), &table, &key, "w".into(), rig.now);
-    assert_eq!(updated, Ok(()));
+    let write = Write {
+        network: network(),
+        table,
+        key,
+        action: WriteAction::Put("w".into()),
+    };
+    rig.engine.perform(write, rig.now).unwrap();
     for _ in 0..3 {
         pass(&mut rig, LIFETIME);
     }
