@@ -103,7 +103,7 @@ async fn join(
     let claim = Claim {
         key: NodeKey::from_secret([u8::try_from(host + 1)?; 32]),
         number: guest.number,
-        issuer: Some(issuer),
+        issuer,
         name: "new".to_owned(),
         node: None,
     };
