@@ -40,6 +40,8 @@ const DOUBLINGS: u32 = 3;
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Time for which the status lists a node that has not replied to a request.
 const SILENT_TIME: Duration = Duration::from_secs(600);
+/// Interval at which such a node is asked again.
+const RECHECK: Duration = Duration::from_secs(3);
 /// Maximum number of records per second that this node reads to decide about entries of other nodes. Reading at this
 /// rate takes a few tenths of a CPU core.
 const READ_MAX: usize = 1 << 20;
@@ -99,6 +101,8 @@ pub(super) struct Requests {
     /// Live nodes that did not reply to a consent request. The value is the time of the node's last timeout, and the
     /// epoch that the node had at that time.
     silent: BTreeMap<NodeId, (Instant, Epoch)>,
+    /// The last consent request that timed out. A reply to it shows that a node is no longer silent.
+    unanswered: Option<Unanswered>,
 }
 
 /// A request that is repeated until each live attached node has replied.
@@ -110,6 +114,15 @@ pub(super) struct Request {
     pub replies: Answers,
     pub until: Instant,
     pub repetitions: u32,
+}
+
+#[derive(Debug)]
+struct Unanswered {
+    number: u64,
+    /// The datagram as it was sent, because its size may be the reason for the silence.
+    message: Bytes,
+    /// End of the repetitions. The tombstone of the withdrawn entry lasts longer.
+    until: Instant,
 }
 
 #[derive(Debug)]
@@ -129,6 +142,7 @@ impl Requests {
             read: 0,
             read_since: None,
             silent: BTreeMap::new(),
+            unanswered: None,
         }
     }
 
@@ -182,7 +196,7 @@ impl Requests {
     }
 
     /// Returns the nodes that let a consent request time out within the last ten minutes, and have neither replied to
-    /// another one nor restarted since.
+    /// one nor restarted since.
     pub(super) fn silent(
         &self,
         cluster: &ClusterState,
@@ -255,8 +269,7 @@ impl Engine {
 
     /// Encodes a request with the current record. The value is left out if it does not fit into a datagram. Returns
     /// `None` if there is no record, or if the record does not fit even without its value.
-    fn store_request(&self, number: u64, now: Instant) -> Option<Bytes> {
-        let request = self.requests.open.get(&number)?;
+    fn store_request(&self, number: u64, request: &Request, now: Instant) -> Option<Bytes> {
         if matches!(request.purpose, Purpose::Consent(_, None)) {
             // The new entry is not written yet, so a record under its key would belong to an earlier entry.
             return None;
@@ -288,11 +301,15 @@ impl Engine {
 
     /// Continues a request, and sends it to the nodes that have not replied.
     pub(super) fn repeat_store_request(&mut self, number: u64, now: Instant) {
+        if !self.requests.open.contains_key(&number) {
+            return self.ask_silent_again(number, now);
+        }
         let Some(missing) = self.continue_store_request(number, now) else {
             return;
         };
         let mut queued = Duration::ZERO;
-        if let Some(message) = self.store_request(number, now) {
+        let request = self.requests.open.get(&number);
+        if let Some(message) = request.and_then(|it| self.store_request(number, it, now)) {
             queued = self.io.queue_time(missing.len());
             for addr in missing.values() {
                 self.io.send_gossip(*addr, &message);
@@ -300,6 +317,38 @@ impl Engine {
         }
         if let Some(after) = self.requests.next_repetition(number, queued, now) {
             self.io.set_deadline(after, Deadline::Request(number), now);
+        }
+    }
+
+    /// Repeats a consent request that has timed out, while nodes are silent.
+    fn ask_silent_again(&mut self, number: u64, now: Instant) {
+        let last = self.requests.unanswered.as_ref();
+        let Some(last) = last.filter(|it| it.number == number && now < it.until) else {
+            return;
+        };
+        let silent = Vec::from_iter(self.requests.silent(&self.cluster, now));
+        for node in &silent {
+            if let Some(addr) = self.io.roster.addr(node) {
+                self.io.send_gossip(addr, &last.message);
+            }
+        }
+        if !silent.is_empty() {
+            self.io
+                .set_deadline(RECHECK, Deadline::Request(number), now);
+        }
+    }
+
+    /// Keeps a consent request that has timed out, before its entry is withdrawn.
+    fn keep_unanswered(&mut self, number: u64, request: &Request, now: Instant) {
+        if let Some(message) = self.store_request(number, request, now) {
+            let until = now + SILENT_TIME.min(self.requests.config.reap_interval / 2);
+            self.requests.unanswered = Some(Unanswered {
+                number,
+                message,
+                until,
+            });
+            self.io
+                .set_deadline(RECHECK, Deadline::Request(number), now);
         }
     }
 
@@ -326,6 +375,9 @@ impl Engine {
                 }
                 Err(error) => {
                     self.io.cancel_deadline(&Deadline::Request(number));
+                    if matches!(error, ConsentError::Timeout { .. }) {
+                        self.keep_unanswered(number, &request, now);
+                    }
                     self.withdraw(request, error, now);
                     return None;
                 }
@@ -376,6 +428,14 @@ impl Engine {
             number,
             decision,
         } = response;
+        if self
+            .requests
+            .unanswered
+            .as_ref()
+            .is_some_and(|it| it.number == number)
+        {
+            self.requests.silent.remove(&by);
+        }
         let Some(request) = self.requests.open.get_mut(&number) else {
             return;
         };
