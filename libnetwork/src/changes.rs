@@ -21,7 +21,7 @@ use crate::addresses::defaults::RemovedNetwork;
 /// Field of a record with the ids of the changes that it includes.
 pub(crate) const INCLUDED: &str = "changes";
 
-/// Limit on the changes of a definition. The oldest ones are dropped, and the record keeps their effect.
+/// Number of changes that a definition keeps while every host has its record. The record keeps the effect of older ones.
 const CHANGES_MAX: usize = 64;
 
 /// Ids of changes, or names of settings.
@@ -91,7 +91,11 @@ pub(crate) struct Change<T> {
 
 /// The changes of one definition, oldest first.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Changes<T>(Vec<Change<T>>);
+pub(crate) struct Changes<T> {
+    all: Vec<Change<T>>,
+    /// For each id, the positions of the changes that have seen it.
+    successors: BTreeMap<String, Vec<usize>>,
+}
 
 /// Two concurrent commands that conflict.
 #[derive(Debug, PartialEq)]
@@ -128,7 +132,15 @@ impl<T: Mergeable> FromIterator<Change<T>> for Changes<T> {
         let mut all = Vec::from_iter(changes);
         all.sort_by(|one, two| (one.time, &one.id).cmp(&(two.time, &two.id)));
         all.dedup();
-        Self(all)
+        let mut successors = BTreeMap::from_iter(all.iter().map(|it| (it.id.clone(), Vec::new())));
+        for (position, change) in all.iter().enumerate() {
+            for id in &change.seen {
+                if let Some(positions) = successors.get_mut(id) {
+                    positions.push(position);
+                }
+            }
+        }
+        Self { all, successors }
     }
 }
 
@@ -139,22 +151,32 @@ impl<T: Mergeable> Changes<T> {
 
     /// Returns the latest change.
     pub(crate) fn last(&self) -> Option<&Change<T>> {
-        self.0.last()
+        self.all.last()
     }
 
     /// Returns the ids of the changes before a table time.
     pub(crate) fn before(&self, time: u64) -> Set {
-        let earlier = self.0.iter().filter(|it| it.time < time);
+        let earlier = self.all.iter().filter(|it| it.time < time);
         earlier.map(|it| it.id.clone()).collect()
     }
 
-    fn successors<'a>(&'a self, change: &'a Change<T>) -> impl Iterator<Item = &'a Change<T>> {
-        self.0.iter().filter(|it| it.seen.contains(&change.id))
+    /// Returns the ids that an update of the settings `named` need not list as seen, because it does not supersede them.
+    /// Without them, the size of an update does not depend on the number of earlier changes.
+    pub(crate) fn unaffected_by(&self, named: &Set) -> Set {
+        let unaffected = self.all.iter().filter(|it| {
+            let is_latest = self.successors(it).next().is_none();
+            it.after.is_some() && it.named.is_disjoint(named) && !is_latest
+        });
+        unaffected.map(|it| it.id.clone()).collect()
+    }
+
+    fn successors(&self, change: &Change<T>) -> impl Iterator<Item = &Change<T>> {
+        self.successors[&change.id].iter().map(|it| &self.all[*it])
     }
 
     /// Returns the changes that no later creation or removal has superseded.
     fn current(&self) -> impl DoubleEndedIterator<Item = &Change<T>> + Clone {
-        self.0.iter().filter(|change| {
+        self.all.iter().filter(|change| {
             let ends =
                 |it: &Change<T>| it.is_creation || it.after.is_none() || change.after.is_none();
             !self.successors(change).any(ends)
@@ -192,13 +214,20 @@ impl<T: Mergeable> Changes<T> {
         let creation = missing.clone().rfind(|it| it.is_creation);
         let base = creation.or(of_command.is_none().then_some(newest));
         let mut merged = base.map_or(of_command, |it| it.after.as_ref())?.clone();
+        let named = BTreeSet::from_iter(missing.flat_map(|it| &it.named));
         for (name, writers) in self.writers() {
-            if base.is_some() || missing.clone().any(|it| it.named.contains(name)) {
+            if base.is_some() || named.contains(name) {
                 merged.copy_setting(name, writers.last()?.after.as_ref()?);
             }
         }
         held.iter().for_each(|it| merged.inherit(it));
         Some(merged)
+    }
+
+    /// Returns true if the commands agree that the definition is removed, and a record with `included` does not know that.
+    pub(crate) fn has_missed_removal(&self, included: &Set) -> bool {
+        self.current().all(|it| it.after.is_none())
+            && self.current().any(|it| !included.contains(&it.id))
     }
 
     /// Returns the commands that have lost against a concurrent one.
@@ -227,18 +256,28 @@ impl<T: Mergeable> Changes<T> {
         disputes
     }
 
-    /// Returns the ids of the changes that are no longer needed, oldest first.
+    /// Returns the ids of the changes that later ones have superseded, oldest first.
     pub(crate) fn obsolete(&self) -> Vec<&String> {
+        let needed = self.needed();
+        let ids = self.all.iter().map(|it| &it.id);
+        ids.filter(|id| !needed.contains(id)).collect()
+    }
+
+    /// Returns the ids of the oldest changes that still have an effect. They may be dropped only if every host has a
+    /// record that includes them. Otherwise the record of a host that lacks them could win.
+    pub(crate) fn excess(&self) -> Vec<&String> {
+        let needed = self.needed();
+        let ids = self.all.iter().map(|it| &it.id);
+        let excess = needed.len().saturating_sub(CHANGES_MAX);
+        ids.filter(|id| needed.contains(id)).take(excess).collect()
+    }
+
+    fn needed(&self) -> BTreeSet<&String> {
         let writers = self.writers().into_values().flatten().map(|it| &it.id);
         let marks = self.current().filter(|it| {
             it.is_creation || it.after.is_none() || self.successors(it).next().is_none()
         });
-        let needed: BTreeSet<&String> = writers.chain(marks.map(|it| &it.id)).collect();
-        let mut excess = needed.len().saturating_sub(CHANGES_MAX);
-        let mut is_excess = || excess.checked_sub(1).map(|rest| excess = rest).is_some();
-        let ids = self.0.iter().map(|it| &it.id);
-        ids.filter(|id| !needed.contains(id) || is_excess())
-            .collect()
+        writers.chain(marks.map(|it| &it.id)).collect()
     }
 }
 
@@ -278,10 +317,10 @@ mod tests {
             let all: Vec<Change<_>> = all.collect();
             let base = Some(web(&[(1, 9), (2, 9)]));
             let mut held = base.clone();
-            let mut known = Changes(Vec::new());
+            let mut known = Changes::from_iter([]);
             for batch in batches.into_iter().chain([(0..9).collect()]) {
                 let included = known.ids();
-                known = known.0.into_iter().chain(batch.iter().filter_map(|at| all.get(*at).cloned())).collect();
+                known = known.all.into_iter().chain(batch.iter().filter_map(|at| all.get(*at).cloned())).collect();
                 held = known.merge(held, &included);
             }
             let settings = held.unwrap().settings();

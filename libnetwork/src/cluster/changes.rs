@@ -1,14 +1,14 @@
-//! Stores the [changes](crate::changes) of services and networks, and applies those that a record lacks.
+//! Reads and stores the [changes](crate::changes) of services and networks.
+//!
+//! A command makes all its writes, and then waits for the disk once. So after [`WriteError::NotStored`], the whole
+//! change is made.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::{ConsentError, Digest, RecordRef};
-use networkdb::{Entry, Raw, Table, WriteError};
+use networkdb::{Entry, NetworkId, Raw, Table, WriteError};
 use sha2::{Digest as _, Sha256};
-use tracing::info;
 
 use super::{CreateError, Created, service_in};
 use crate::changes::{Change, Changes, Dispute, Mergeable, Set};
@@ -18,9 +18,6 @@ use crate::fault::{Fault, Registry, Subject, codes, foreign};
 use crate::membership::Membership;
 use crate::services::ServiceSpec;
 use crate::tables::{NETWORKS, SERVICES, cluster, network_in, table, table_name};
-
-/// Time for which the change that removes a definition is kept. It equals the lifetime of tombstones.
-const REMOVAL_TIME: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 /// The changes of all networks and services. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -46,6 +43,11 @@ pub(super) trait Stored: Mergeable {
 
     fn record(&self) -> Vec<u8>;
 
+    /// Returns the network whose hosts would restore this definition after a removal.
+    fn restored_by(&self) -> Option<NetworkId> {
+        None
+    }
+
     /// Returns the fault for two conflicting commands. `has_record` is true if the definition exists.
     fn describe(
         dispute: &Dispute<'_, Self>,
@@ -59,17 +61,9 @@ pub(super) trait Stored: Mergeable {
 pub(super) struct Held<T> {
     key: String,
     pub(super) record: Option<Entry<Vec<u8>>>,
-    changes: Changes<T>,
+    pub(super) changes: Changes<T>,
     /// The changes that the record or its tombstone includes.
     pub(super) included: Set,
-}
-
-/// Result of the last search for changes that are not applied.
-#[derive(Debug, Default)]
-pub(super) struct CheckedChanges {
-    digests: [Option<Digest>; 4],
-    /// For each definition that needs a repair, the number of consecutive searches that have found it.
-    due: BTreeMap<String, usize>,
 }
 
 impl<T: Stored> Held<T> {
@@ -131,19 +125,20 @@ impl ChangeLog {
         });
         let changes: Changes<T> = changes.collect();
         let record = table(&self.node, T::RECORDS).get(key).ok().flatten();
-        // A record or tombstone that an older agent wrote has no list of the changes that it includes. We then assume
-        // that it includes every change that was written before it.
         let included = match (&record, self.tombstone::<T>(key)) {
+            // A record from before 0.1.3 has no list. It includes every change that was written before it.
             (Some(record), _) => {
                 let listed = T::read(record).and_then(|mut it| it.included().take());
                 listed.unwrap_or_else(|| changes.before(record.full_version().time.0))
             }
-            (None, Some((version, time))) => {
+            // A tombstone without a list includes all changes. Its list may still be on the way. Or it is the veto of an
+            // old record, and the changes of that record must not define it again before their own vetoes arrive.
+            (None, Some(version)) => {
                 let ends = table(&self.node, T::ENDS).prefix(&format!("{key}/"));
                 let mut ends =
                     ends.filter_map(|it| serde_json::from_slice::<(String, Set)>(&it.value).ok());
                 ends.find(|(of, _)| *of == version)
-                    .map_or_else(|| changes.before(time), |(_, listed)| listed)
+                    .map_or_else(|| changes.ids(), |(_, listed)| listed)
             }
             // The record has not arrived yet. Count all changes as included, so that this host does not build a record
             // from them.
@@ -157,14 +152,21 @@ impl ChangeLog {
         }
     }
 
-    /// Returns the version and the time of a definition's tombstone.
-    fn tombstone<T: Stored>(&self, key: &str) -> Option<(String, u64)> {
+    /// Returns the version of a definition's tombstone.
+    fn tombstone<T: Stored>(&self, key: &str) -> Option<String> {
         let tables = self.node.store().network(&cluster())?;
         let records = tables.table(&table_name(T::RECORDS))?;
         let version = records.inspect(key, |record: &RecordRef<'_>| record.version())?;
-        version
-            .tombstone
-            .then(|| (version.tag().to_string(), version.time.0))
+        version.tombstone.then(|| version.tag().to_string())
+    }
+
+    /// Returns the record for an edit that the agent makes by itself. The record lists the changes that it includes, so
+    /// a merge applies the commands that this host has not seen.
+    pub(super) fn edited_record<T: Stored>(&self, mut definition: T) -> Vec<u8> {
+        if definition.included().is_none() {
+            *definition.included() = Some(self.held::<T>(&definition.record_key()).included);
+        }
+        definition.record()
     }
 
     /// Returns the change for a command of this host.
@@ -213,11 +215,11 @@ impl ChangeLog {
         for change in changes {
             self.store_change(&held.key, change).await?;
         }
+        self.node.flush_to_disk().await?;
         Ok(true)
     }
 
-    /// Refuses a change that is too large for a table. The record needs no check, because it is smaller than its
-    /// change.
+    /// Refuses a change that is too large for a table, before its record is written.
     pub(super) fn check_size<T: Stored>(&self, change: &Change<T>) -> Result<(), WriteError> {
         let bytes = encode(change).len();
         let bytes_max = self.node.protocol().value_bytes_max;
@@ -249,7 +251,16 @@ impl ChangeLog {
         };
         let created = created?;
         stored.map_err(ConsentError::Write)?;
+        // A repeated command also waits, because the disk may have refused the first one.
+        if created.is_new || change.is_some() {
+            self.confirm().await?;
+        }
         Ok(created)
+    }
+
+    /// Returns when the disk has the result of a creation.
+    pub(super) async fn confirm(&self) -> Result<(), ConsentError> {
+        Ok(self.node.flush_to_disk().await?)
     }
 
     async fn store_change<T: Stored>(
@@ -258,11 +269,12 @@ impl ChangeLog {
         change: &Change<T>,
     ) -> Result<(), WriteError> {
         let key = format!("{key}/{}", change.id);
-        let changes = table(&self.node, T::CHANGES);
+        let changes = table(&self.node, T::CHANGES).unsynced();
+        let keep = self.node.protocol().stored_reap_interval;
         let value = encode(change);
         match change.after {
             Some(_) => changes.put(&key, &value).await.map(drop),
-            None => changes.put_for(&key, &value, REMOVAL_TIME).await.map(drop),
+            None => changes.put_for(&key, &value, keep).await.map(drop),
         }
     }
 
@@ -299,69 +311,16 @@ impl ChangeLog {
         key: &str,
         included: &Set,
     ) -> Result<(), WriteError> {
-        let Some((version, _)) = self.tombstone::<T>(key) else {
+        let Some(version) = self.tombstone::<T>(key) else {
             return Ok(());
         };
         let value = serde_json::to_vec(&(version, included)).expect("texts are JSON");
         let key = format!("{key}/{}", self.node.id().tag());
         table(&self.node, T::ENDS)
-            .put_for(&key, &value, REMOVAL_TIME)
+            .unsynced()
+            .put_for(&key, &value, self.node.protocol().stored_reap_interval)
             .await
             .map(drop)
-    }
-
-    /// Applies the changes that records lack, deletes obsolete changes, and reports conflicting commands.
-    pub(super) async fn merge<T: Stored>(
-        &self,
-        networks: &NetworkSpecs,
-        checked: &mut CheckedChanges,
-    ) -> Result<(), WriteError> {
-        let digests = [T::RECORDS, T::CHANGES, T::ENDS, NETWORKS].map(|it| self.digest_of(it));
-        if digests == checked.digests && checked.due.is_empty() {
-            return Ok(());
-        }
-        let _changing = self.changing.lock().await;
-        let changes = table(&self.node, T::CHANGES);
-        let keys = changes
-            .iter()
-            .filter_map(|it| Some(it.key.as_str().rsplit_once('/')?.0.to_owned()));
-        // A record and its changes arrive separately, so a record can seem to lack a change for a moment. A host
-        // therefore repairs a record only after several searches in a row have found the gap. The host with the lowest
-        // id needs the fewest searches, so that usually only that host repairs.
-        let first = self.node.first_peer(&cluster());
-        let searches_max = 2 + usize::from(first.is_some_and(|it| it != *self.node.id())) * 2;
-        let mut due = BTreeMap::new();
-        let mut faults = Vec::new();
-        for key in keys.collect::<Set>() {
-            let held = self.held::<T>(&key);
-            let describe = |it| T::describe(it, held.record.is_some(), networks);
-            faults.extend(held.disputes().iter().filter_map(describe));
-            let known = held.changes.ids();
-            let obsolete = held.changes.obsolete();
-            let is_complete = known.is_subset(&held.included);
-            if is_complete && obsolete.is_empty() {
-                continue;
-            }
-            let searches = checked.due.get(&key).map_or(1, |it| it + 1);
-            if searches < searches_max {
-                due.insert(key, searches);
-            } else if is_complete {
-                for id in obsolete {
-                    changes.delete(&format!("{key}/{id}")).await?;
-                }
-            } else if self
-                .write_definition(&table(&self.node, T::RECORDS), &held, held.merged(), &known)
-                .await?
-            {
-                info!(table = T::RECORDS, key, "concurrent changes merged");
-            }
-        }
-        self.faults.replace(
-            T::CHANGES,
-            faults.into_iter().map(|it| (it, Duration::ZERO)),
-        );
-        *checked = CheckedChanges { digests, due };
-        Ok(())
     }
 
     /// Returns the digest of a table of the cluster.
@@ -433,6 +392,10 @@ impl Stored for NetworkSpec {
 
     fn record_key(&self) -> String {
         self.id().into()
+    }
+
+    fn restored_by(&self) -> Option<NetworkId> {
+        Some(self.id())
     }
 
     fn record(&self) -> Vec<u8> {

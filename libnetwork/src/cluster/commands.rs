@@ -56,14 +56,14 @@ impl ChangeLog {
     ///
     /// `propose` gets the number of the attempt, and plans the definition from what this host knows. `object` gets the
     /// answers of the hosts that have accepted the definition. If `object` returns an error, the definition is refused
-    /// after all.
+    /// after all. Does not wait for the disk.
     pub(super) async fn create<T: Stored>(
         &self,
         propose: impl Fn(u32) -> Result<Proposal<T>, CreateError>,
         object: impl Fn(&T, &Answers) -> Option<CreateError>,
         run: Run,
     ) -> Result<Created<T>, CreateError> {
-        let records = table(&self.node, T::RECORDS);
+        let records = table(&self.node, T::RECORDS).unsynced();
         let mut attempt = 1;
         loop {
             let definition = match propose(attempt)? {
@@ -130,6 +130,9 @@ impl ChangeLog {
             let mut from = before;
             for to in halfway.into_iter().chain([after.clone()]) {
                 let mut change = self.new_change(&held, held.named(&from, &to), Some(to.clone()));
+                if !change.is_creation {
+                    change.seen = &change.seen - &held.changes.unaffected_by(&change.named);
+                }
                 change.seen.extend(changes.last().map(|it| it.id.clone()));
                 self.check_size(&change)?;
                 changes.push(change);

@@ -10,8 +10,10 @@ use networkdb::{Key, NetworkError, NetworkId, Raw, Table, WriteError};
 use tracing::info;
 
 use super::commands::await_creation;
+use super::leases::container_addresses;
 use super::{ChangeError, NetworkStore, table_name};
 use crate::definitions::{NetworkSpec, NetworkSpecs};
+use crate::tables::{NETWORKS, cluster, delete};
 
 /// Table in which a network has its own definition.
 pub(super) const COPY_TABLE: &str = "definition";
@@ -54,12 +56,20 @@ impl NetworkStore {
         self.node.typed_table(network, &table_name(COPY_TABLE))
     }
 
+    fn set_aside_record(&self, id: &str) -> Option<Vec<u8>> {
+        let mut all = self.node.set_aside(&cluster()).into_iter();
+        let found = all.find(|it| it.table.as_str() == NETWORKS && it.key.as_str() == id);
+        found.map(|it| it.value.to_vec())
+    }
+
     /// Updates the copies of the networks that this host is attached to, and restores the definitions that were
     /// removed.
     ///
     /// The `resumed` networks, to which the host was already attached when it started, are not restored. The host may
     /// no longer use them: a host that starts from a backup is attached to networks that it left after the backup was
     /// made.
+    ///
+    /// A network that this host has set aside was removed long ago. It is restored only for containers.
     pub(super) async fn keep_used(&self, resumed: &BTreeSet<NetworkId>) -> Result<(), WriteError> {
         for network in self.node.networks() {
             self.keep_encryption(&network).await?;
@@ -68,14 +78,23 @@ impl NetworkStore {
             let (Ok(defined), Ok(copy)) = (self.records.get(key), copies.get(key)) else {
                 continue;
             };
-            match (defined, copy) {
-                (None, Some(copy)) if !resumed.contains(&network) => {
-                    info!(%network, "network defined again, because this host uses it");
-                    self.records.put(key, &copy.value).await?;
-                }
-                (Some(defined), copy)
-                    if copy.as_ref().map(|copy| &copy.value) != Some(&defined.value) =>
+            let old = defined
+                .is_none()
+                .then(|| self.set_aside_record(key))
+                .flatten();
+            let is_old = old.is_some();
+            match (defined, old.or(copy.map(|it| it.value))) {
+                (None, Some(_)) if resumed.contains(&network) => {}
+                (None, Some(_))
+                    if is_old && container_addresses(&self.node, &network).is_empty() =>
                 {
+                    delete(&copies, key).await?;
+                }
+                (None, Some(copy)) => {
+                    info!(%network, "network defined again, because this host uses it");
+                    self.records.put(key, &copy).await?;
+                }
+                (Some(defined), copy) if copy.as_ref() != Some(&defined.value) => {
                     copies.put(key, &defined.value).await?;
                 }
                 (Some(_) | None, _) => {}

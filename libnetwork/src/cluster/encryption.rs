@@ -49,13 +49,17 @@ impl NetworkStore {
         if is_on && !is_set {
             self.require_encryption().await?;
         } else if !is_on && is_set {
-            table(&self.node, SECURITY).delete(DEFAULT).await?;
+            table(&self.node, SECURITY)
+                .unsynced()
+                .delete(DEFAULT)
+                .await?;
             self.delete_lists().await?;
         }
         self.membership.first_sync().choose_encryption(is_on);
         self.write_setting().await?;
         let status = self.node.status().await?;
-        Ok(self.membership.publish_host(&status).await?)
+        self.membership.publish_host(&status).await?;
+        Ok(self.node.flush_to_disk().await?)
     }
 
     /// Writes the entry that turns encryption on for new networks, if the operator has requested that. Does nothing
@@ -72,7 +76,7 @@ impl NetworkStore {
             self.delete_lists().await?;
             let list = Exemptions::new(self.known().iter(), self.node.unix_time());
             let list = serde_json::to_vec(&list).expect("a number and texts are JSON");
-            let entries = table(&self.node, SECURITY);
+            let entries = table(&self.node, SECURITY).unsynced();
             let key = format!("{LISTS}{}", self.node.id().tag());
             entries.put(&key, &list).await?;
             entries.put(DEFAULT, &HAS_LISTS.to_vec()).await?;
@@ -82,7 +86,7 @@ impl NetworkStore {
     }
 
     async fn delete_lists(&self) -> Result<(), WriteError> {
-        let entries = table(&self.node, SECURITY);
+        let entries = table(&self.node, SECURITY).unsynced();
         let keys: Vec<_> = entries.iter().map(|entry| entry.key).collect();
         for key in keys.iter().filter(|key| key.as_str().starts_with(LISTS)) {
             match entries.delete(key.as_str()).await {
@@ -124,7 +128,8 @@ impl NetworkStore {
             .map_err(|Closed| WriteError::Closed)?;
         while let Some((record, mut network)) = find() {
             network.encrypt(&hosts);
-            match self.records.update_if(&record, &network.encode()).await {
+            let edited = self.log.edited_record(network.clone());
+            match self.records.update_if(&record, &edited).await {
                 Ok(_) => {
                     warn!(network = %network.name, "a host that was cut off has created a plain network; it is now encrypted")
                 }
@@ -143,14 +148,19 @@ impl NetworkStore {
         let copy = self.copies(id).get(id.as_str()).ok().flatten();
         if let Some(copy) = copy.and_then(|it| network_in(&it))
             && copy.options.encrypted
-            && let Ok((_, mut network)) = self.record(id.as_str())
+            && let Ok((record, mut network)) = self.record(id.as_str())
             && !network.options.encrypted
         {
             warn!(network = %network.name, "an encrypted network was written as a plain one; it stays encrypted");
             network.mtu = copy.mtu;
             network.recorded_mtu = copy.default_mtu();
             network.options.encrypted = true;
-            self.records.put(id.as_str(), &network.encode()).await?;
+            let edited = self.log.edited_record(network);
+            match self.records.update_if(&record, &edited).await {
+                // The change of the record causes another call.
+                Ok(_) | Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
+                Err(error) => return Err(error),
+            }
         }
         Ok(())
     }

@@ -311,7 +311,8 @@ impl Feed {
                 && fitting < network.default_mtu()
             {
                 network.recorded_mtu = fitting;
-                store.records.update_if(&record, &network.encode()).await?;
+                let edited = store.log.edited_record(network);
+                store.records.update_if(&record, &edited).await?;
             }
         }
         Ok(())

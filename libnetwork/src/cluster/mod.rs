@@ -10,12 +10,14 @@
 //! |---|---|---|
 //! | `NetworkStore` | `networks`, `encryption`, `copies` | reads, creates and changes networks |
 //! | `ServiceStore` | `services`, `vips` | does the same for services |
-//! | `ChangeLog` | `commands`, `changes` | writes a command once it has passed `check`, and merges concurrent ones |
+//! | `ChangeLog` | `commands`, `changes`, `merge` | writes a command once it has passed `check`, and merges concurrent ones |
 //! | `Backends` | `backends`, `service_records` | knows the containers of services, and their health |
 //! | `Feed` | `feed`, `balancer`, `near` | passes networks and services to the data path |
 //!
-//! `upkeep` is the background task, and `compat` has the methods that adapt the stores to definitions.
+//! `upkeep` is the background task, `aside` handles what this host has set aside, and `compat` has the methods that
+//! adapt the stores to definitions.
 
+mod aside;
 mod backends;
 mod balancer;
 mod changes;
@@ -29,6 +31,7 @@ mod feed;
 #[doc(hidden)]
 pub mod invitations;
 pub mod leases;
+mod merge;
 mod near;
 mod networks;
 #[doc(hidden)]
@@ -61,6 +64,7 @@ pub use self::services::VipRequest;
 pub(crate) use self::services::services_of;
 #[doc(hidden)]
 pub use self::{
+    aside::{Aside, AsideKind, set_aside},
     backends::Backends,
     check::{check_network, check_service},
     commands::Run,

@@ -133,6 +133,10 @@ impl NetworkStore {
         let created = self.log.create(propose, |_, _| None, run).await;
         match creation.into_inner().filter(|_| run == Run::Real) {
             Some((held, change)) => self.log.end_creation(&held, Some(&change), created).await,
+            None if run == Run::Real && created.is_ok() => {
+                self.log.confirm().await?;
+                created
+            }
             None => created,
         }
     }
@@ -207,7 +211,8 @@ impl NetworkStore {
             if let Some(swarm) = &mut network.swarm {
                 swarm.add_id(id);
             }
-            match self.records.update_if(&record, &network.encode()).await {
+            let edited = self.log.edited_record(network);
+            match self.records.update_if(&record, &edited).await {
                 Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
                 written => return Ok(written.map(drop)?),
             }

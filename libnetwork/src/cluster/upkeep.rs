@@ -4,7 +4,8 @@
 //! * It restores the definition of each network that it is attached to, if that was removed (`copies`).
 //! * It encrypts the plain networks that hosts have created without knowing that the cluster encrypts (`encryption`).
 //! * It moves services whose VIP was given out twice (`vips`).
-//! * It merges concurrent changes of services and networks (`changes`).
+//! * It merges concurrent changes of services and networks (`merge`).
+//! * It discards the records of the agents that this host has set aside (`aside`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use networkdb::{Closed, NetworkError, NetworkId};
 use overlay_sync::pace::{Pace, Turn};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::changes::CheckedChanges;
+use super::merge::CheckedChanges;
 use super::vips::CheckedVips;
 use super::{Definitions, NetworkStore};
 use crate::definitions::NetworkSpec;
@@ -89,6 +90,7 @@ pub(super) async fn run(all: &Definitions) {
             copies_due =
                 COPY_PACE.next(Turn::among(all.node.member_count(), true).over(state.1.len()));
             let done = networks.keep_used(&resumed).await;
+            let done = done.and(super::aside::discard_bookkeeping(&all.node).await);
             let done = done.and(all.feed.fit_networks().await);
             report(&all.faults, "keep the networks that it uses", &done);
             kept = done.ok().map(|()| state);

@@ -172,7 +172,8 @@ impl ServiceStore {
             vip: Some(vip),
             ..service.clone()
         };
-        self.records.update_if(&record, &moved.encode()).await?;
+        let moved = self.log.edited_record(moved);
+        self.records.update_if(&record, &moved).await?;
         Ok(())
     }
 }

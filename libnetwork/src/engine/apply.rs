@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use networkdb::WriteError;
+use networkdb::internal::engine::ConsentError;
 use networkdb::{BoxError, NetworkId};
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
@@ -9,7 +11,7 @@ use tracing::{debug, info, warn};
 use super::plan::{Action, Step, argument};
 use super::{EngineError, Reconciler, Settings, SwarmChange};
 use crate::addresses::Subnets;
-use crate::cluster::{ChangeError, Run};
+use crate::cluster::{ChangeError, CreateError, Created, Run};
 use crate::controller::{Endpoint, EndpointChange};
 use crate::definitions::{Name, NetworkSpec};
 use crate::dns::View;
@@ -161,7 +163,15 @@ impl Reconciler {
         let subnets = Subnets::new(settings.subnets.clone())?;
         let draft = settings.draft(name, Some(subnets));
         let store = &self.0.definitions.network_store;
-        let created = store.create(&draft, Run::Real).await?;
+        let is_new = draft.existing(&store.known()).is_none();
+        let created = match store.create(&draft, Run::Real).await {
+            // The network exists in the cluster. The engine has answered its user already, and a full disk is a finding.
+            Err(CreateError::Consent(ConsentError::Write(WriteError::NotStored { .. }))) => {
+                let definition = store.get(draft.spec.name.as_str()).await?;
+                Created { definition, is_new }
+            }
+            created => created?,
+        };
         // If the network is not new, another host defined it first, and the next plan compares the settings.
         if created.is_new {
             info!(network = %draft.spec.name, "network of the engine created in the cluster");
@@ -185,7 +195,9 @@ impl Reconciler {
             .await?;
         for attempt in 1.. {
             match self.0.definitions.remove_network(network.as_str()).await {
-                Ok(()) => info!(%network, "network removed from the cluster, as from the engine"),
+                Ok(()) | Err(ChangeError::Write(WriteError::NotStored { .. })) => {
+                    info!(%network, "network removed from the cluster, as from the engine")
+                }
                 Err(ChangeError::Undefined(_)) => {}
                 Err(ChangeError::InUse(_)) if attempt < REMOVALS_MAX => {
                     sleep(REMOVAL_PERIOD).await;

@@ -19,7 +19,9 @@ use super::records;
 use crate::hosts::HostRecord;
 use crate::inventory;
 use crate::life::{End, Facts, Life, Lives, Outage, Profile, Step};
-use crate::tables::{cluster, delete_hidden, each_record, lease_table, table, table_name, tag_in};
+use crate::tables::{
+    cluster, delete_hidden, each_record, lease_table, made, table, table_name, tag_in,
+};
 
 /// Table with the profiles of the members, by node tag.
 pub(super) const PROFILES: &str = "members";
@@ -242,10 +244,10 @@ impl LifeWriter {
             return Err(RemoveError::Unknown);
         }
         for id in dead {
-            self.end_host(id, End::Removed, SEEN_MAX).await?;
-            self.sweep(id).await?;
+            made(self.end_host(id, End::Removed, SEEN_MAX).await)?;
+            made(self.sweep(id).await)?;
         }
-        Ok(())
+        Ok(db.flush_to_disk().await?)
     }
 
     /// Stores that this host leaves permanently. Without this entry, hosts that are down now would later wait for this

@@ -56,6 +56,14 @@ pub(crate) fn network_in(entry: &Entry<Vec<u8>>) -> Option<NetworkSpec> {
     NetworkSpec::decode(&entry.key, &entry.value).ok()
 }
 
+/// Lets a command go on after a write that is made, but not on the disk. The command must wait for the disk at its end.
+pub(crate) fn made(written: Result<(), WriteError>) -> Result<(), WriteError> {
+    match written {
+        Err(WriteError::NotStored { .. }) => Ok(()),
+        written => written,
+    }
+}
+
 /// Deletes an entry if there is one.
 pub(crate) async fn delete<C: Codec>(table: &Table<C>, key: &str) -> Result<(), WriteError> {
     match table.get(key) {

@@ -1,5 +1,6 @@
 //! Clusters in memory. They are one program, because each program is linked again after an edit.
 
+mod absence;
 mod addresses;
 mod changes;
 mod definitions;

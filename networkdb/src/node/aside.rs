@@ -38,6 +38,21 @@ impl NetworkDb {
         entries
     }
 
+    /// Sets an entry aside again, after a write that has ended its copy was withdrawn.
+    pub async fn keep_set_aside(
+        &self,
+        network: &NetworkId,
+        entry: &SetAside,
+    ) -> Result<(), WriteError> {
+        let write = Write {
+            network: network.clone(),
+            table: entry.table.set_aside(),
+            key: entry.key.clone(),
+            action: WriteAction::Put(entry.value.clone()),
+        };
+        self.perform(write).await.map(drop)
+    }
+
     /// Drops the copy of an entry that was set aside. Fails with [`WriteError::Missing`] if there is none.
     pub async fn discard_set_aside(
         &self,

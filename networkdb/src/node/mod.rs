@@ -41,6 +41,7 @@ mod hosts;
 mod inbound;
 mod inspect;
 mod join;
+mod lasting;
 mod member_signal;
 #[cfg(feature = "test-util")]
 mod memory;

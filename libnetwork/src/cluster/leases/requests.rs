@@ -61,7 +61,7 @@ pub enum AssignError {
         addresses: usize,
     },
     /// The other hosts have not answered a request.
-    #[error("no address could be requested: {0}")]
+    #[error("no address could be requested: {0}. To see why, run: networkdb status")]
     Request(#[source] ConsentError),
     /// The address cannot be written.
     #[error(transparent)]

@@ -1,0 +1,292 @@
+//! Definitions on hosts that are apart for a long time.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use libnetwork::Name;
+use libnetwork::cluster::{
+    CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
+    set_aside,
+};
+use libnetwork::services::parse_ports;
+use networkdb::internal::{Config, NetworkDb, NodeConfig};
+use networkdb::test::Cluster;
+use networkdb::{Raw, Table, TableName, TableOptions};
+use tokio::time::sleep;
+
+/// Time for which deletes are kept.
+const KEPT: Duration = Duration::from_secs(120);
+/// Time after which all deletes are forgotten.
+const LONG: Duration = Duration::from_secs(300);
+/// Time after which hosts have noticed a failure, or have merged their changes.
+const SETTLED: Duration = Duration::from_secs(45);
+
+struct Host {
+    node: NetworkDb,
+    all: Definitions,
+}
+
+impl Host {
+    async fn start(cluster: &Cluster, name: &str) -> Result<Self> {
+        let protocol = Config {
+            reap_interval: KEPT,
+            stored_reap_interval: KEPT,
+            ..Config::lan()
+        };
+        let config = NodeConfig {
+            protocol,
+            ..NodeConfig::default()
+        };
+        Self::of(cluster.start_with(name, config).await?).await
+    }
+
+    async fn restart(cluster: &Cluster, name: &str) -> Result<Self> {
+        Self::of(cluster.restart(name).await.into_node()).await
+    }
+
+    async fn of(node: NetworkDb) -> Result<Self> {
+        let all = Definitions::open(&node).await?;
+        tokio::spawn(all.clone().maintain());
+        all.networks().await?;
+        Ok(Self { node, all })
+    }
+
+    async fn create_network(&self, text: &str) -> Result<()> {
+        let new = NewNetwork {
+            name: name(text),
+            vni: None,
+            subnets: None,
+            settings: NetworkSettings::default(),
+        };
+        Ok(self.all.create_network(&new).await.map(drop)?)
+    }
+
+    async fn create_service(&self, text: &str, ports: &str) -> Result<()> {
+        let settings = ServiceSettings {
+            aliases: Vec::new(),
+            ports: parse_ports(ports)?,
+        };
+        let new = NewService {
+            network: "app".to_owned(),
+            name: name(text),
+            vip: VipRequest::Any,
+            settings,
+        };
+        Ok(self.all.create_service(&new).await.map(drop)?)
+    }
+
+    /// Adds an alias to the service `web`, and a label to the network `app`.
+    async fn add(&self, text: &str) -> Result<()> {
+        let alias = |it: &mut ServiceSettings, _: &mut _| it.aliases.push(name(text));
+        self.all.edit_service("app", "web", alias).await?;
+        let label = |it: &mut NetworkSettings| drop(it.labels.insert(text.into(), String::new()));
+        Ok(self.all.edit_network("app", label).await.map(drop)?)
+    }
+
+    /// Returns the numbers of these aliases and labels.
+    async fn added(&self) -> Result<[usize; 2]> {
+        let aliases = self.all.service("app", "web").await?.aliases;
+        Ok([aliases.len(), self.all.network("app").await?.labels.len()])
+    }
+
+    /// Returns the names of all networks and services.
+    async fn names(&self) -> Result<Vec<String>> {
+        let networks = self.all.networks().await?;
+        let mut names = Vec::from_iter(networks.iter().map(|it| it.name.to_string()));
+        names.extend(
+            self.all
+                .services()
+                .await?
+                .iter()
+                .map(|it| it.name.to_string()),
+        );
+        names.sort();
+        Ok(names)
+    }
+
+    fn aside(&self) -> Vec<String> {
+        set_aside(&self.node)
+            .into_iter()
+            .map(|it| it.name)
+            .collect()
+    }
+
+    async fn restore(&self, name: &str) -> Result<()> {
+        let found = set_aside(&self.node).into_iter().find(|it| it.name == name);
+        Ok(self.all.restore(&found.context("set aside")?).await?)
+    }
+
+    fn table(&self, name: &str) -> Result<Table<Raw>> {
+        let options = TableOptions::default().stored().cluster_owned();
+        let table = TableName::with_options(name, options)?;
+        Ok(self.node.typed_table(&CLUSTER.parse()?, &table))
+    }
+}
+
+fn name(text: &str) -> Name {
+    text.to_owned().try_into().expect("a valid name")
+}
+
+/// Starts the hosts `a` and `b`, with the network `app` and its service `web`.
+async fn pair(cluster: &Cluster) -> Result<[Host; 2]> {
+    let (a, b) = (
+        Host::start(cluster, "a").await?,
+        Host::start(cluster, "b").await?,
+    );
+    a.create_network("app").await?;
+    a.create_service("web", "8000:80").await?;
+    sleep(SETTLED).await;
+    Ok([a, b])
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_changes_of_a_partition_merge_and_are_dropped_afterwards() -> Result<()> {
+    for commands in [72, 300] {
+        let cluster = Cluster::new(1);
+        let hosts = pair(&cluster).await?;
+        cluster.cut("a", "b");
+        for number in 0..commands {
+            hosts[0].add(&format!("a{number}")).await?;
+            hosts[1].add(&format!("b{number}")).await?;
+        }
+        sleep(SETTLED).await;
+        cluster.heal("a", "b");
+        sleep(SETTLED).await;
+        for host in &hosts {
+            assert_eq!(host.added().await?, [2 * commands; 2]);
+            for table in ["service-changes", "network-changes"] {
+                assert_eq!(host.table(table)?.iter().count(), 64, "{table}");
+            }
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_was_away_sets_aside_what_was_removed() -> Result<()> {
+    for (seed, is_stopped) in [(1, true), (2, false), (3, true), (4, false)] {
+        let cluster = Cluster::new(seed);
+        let [a, mut b] = pair(&cluster).await?;
+        a.create_network("old").await?;
+        a.create_service("gone", "9000:80").await?;
+        a.add("dropped").await?;
+        sleep(SETTLED).await;
+        cluster.reserve("c");
+        cluster.cut("a", "b");
+        cluster.cut("c", "b");
+        sleep(SETTLED).await;
+        // The host is attached to the network, but has no container there.
+        b.all.join(&b.all.network("old").await?).await?;
+        b.add("away").await?;
+        b.create_service("new", "9001:80").await?;
+        if is_stopped {
+            cluster.crash("b").await;
+        }
+        a.all.remove_network("old").await?;
+        a.all.remove_service("app", "gone").await?;
+        a.all
+            .edit_service("app", "web", |it, _| it.aliases.clear())
+            .await?;
+        sleep(LONG).await;
+        let c = Host::start(&cluster, "c").await?;
+        sleep(SETTLED).await;
+        cluster.heal("c", "b");
+        cluster.heal("a", "b");
+        if is_stopped {
+            b = Host::restart(&cluster, "b").await?;
+        }
+        sleep(2 * SETTLED).await;
+        for host in [&a, &b, &c] {
+            assert_eq!(host.names().await?, ["app", "new", "web"], "seed {seed}");
+            assert_eq!(
+                host.all.service("app", "web").await?.aliases,
+                [name("away")]
+            );
+        }
+        assert_eq!(b.aside(), ["network/old", "service/app/gone"]);
+        assert_eq!(b.node.set_aside(&CLUSTER.parse()?).len(), 2);
+        assert_eq!(a.aside(), [""; 0]);
+
+        a.create_service("rival", "9000:80").await?;
+        let refused = b
+            .restore("service/app/gone")
+            .await
+            .err()
+            .context("the port is taken")?;
+        ensure!(refused.to_string().contains("rival"), "{refused}");
+        a.all.remove_service("app", "rival").await?;
+        sleep(SETTLED).await;
+        // A proposal without consent is withdrawn.
+        cluster.cut("a", "b");
+        ensure!(b.restore("service/app/gone").await.is_err());
+        cluster.heal("a", "b");
+        sleep(SETTLED).await;
+        b.restore("service/app/gone").await?;
+        b.all.discard(&set_aside(&b.node)[0]).await?;
+        sleep(SETTLED).await;
+        assert_eq!(a.names().await?, ["app", "gone", "new", "web"]);
+        assert_eq!(b.aside(), [""; 0]);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_that_was_off_loses_nothing() -> Result<()> {
+    let cluster = Cluster::new(1);
+    let [a, _] = pair(&cluster).await?;
+    cluster.crash("b").await;
+    sleep(SETTLED).await;
+    a.create_network("late").await?;
+    a.add("late").await?;
+    cluster.crash("a").await;
+    sleep(LONG).await;
+    let hosts = [
+        Host::restart(&cluster, "b").await?,
+        Host::restart(&cluster, "a").await?,
+    ];
+    sleep(SETTLED).await;
+    for host in &hosts {
+        assert_eq!(host.names().await?, ["app", "late", "web"]);
+        assert_eq!((host.added().await?, host.aside()), ([1, 1], Vec::new()));
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn agents_own_edit_does_not_undo_an_earlier_removal() -> Result<()> {
+    let cluster = Cluster::new(1);
+    let [a, b] = pair(&cluster).await?;
+    a.create_network("old").await?;
+    let id = a.all.network("old").await?.id();
+    sleep(SETTLED).await;
+    cluster.cut("a", "b");
+    a.all.remove_network("old").await?;
+    sleep(SETTLED).await;
+    let records = b.table("networks")?;
+    let record = records.get(id.as_str())?.context("not removed here")?;
+    records.update_if(&record, &record.value).await?;
+    cluster.heal("a", "b");
+    sleep(SETTLED).await;
+    for host in [&a, &b] {
+        assert_eq!(host.names().await?, ["app", "web"]);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_is_silent_until_the_cause_ends() -> Result<()> {
+    let cluster = Cluster::new(1);
+    let [a, _b] = pair(&cluster).await?;
+    // A node without the rules for definitions answers no request for consent.
+    let c = cluster.start("c").await.into_node();
+    c.join_network(&CLUSTER.parse()?).await?;
+    sleep(SETTLED).await;
+    ensure!(a.create_network("blocked").await.is_err());
+    sleep(SETTLED).await;
+    assert_eq!(a.node.status().await?.silent, [c.id().clone()]);
+    let c = Host::of(c).await?;
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(a.node.status().await?.silent, []);
+    assert_eq!(c.names().await?, ["app", "web"]);
+    Ok(())
+}
