@@ -81,6 +81,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Export(args)) => return block_on(commands::definitions::export(&args)),
         Some(Command::Apply(args)) => return block_on(commands::definitions::apply(&args)),
         Some(Command::Table(args)) => return block_on(commands::table::run(&args)),
+        Some(Command::Aside(action)) => return block_on(commands::aside::run(&action)),
         Some(Command::Attach(args)) => return block_on(attach::attach(&args)),
         Some(Command::Detach(args)) => return block_on(attach::detach(&args)),
         Some(Command::Expose(args)) => return block_on(commands::expose::expose(&args)),

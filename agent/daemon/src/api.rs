@@ -1,6 +1,8 @@
 //! Resources of `/v1/datapath` and `/v1/services`, and the requests for them.
 
 pub mod addresses;
+#[doc(hidden)]
+pub mod aside;
 pub mod check;
 pub mod cluster;
 pub mod definitions;

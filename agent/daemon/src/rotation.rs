@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use diagnostic::api::Problem;
 use libnetwork::cluster::rotation::{Caller, Members, Rank, Reasons, RotationError, Step};
+use networkdb::WriteError;
 use networkdb::{GossipKey, NodeId};
 
 use crate::api::encryption::{RotatedHost, Rotation, RotationRequest};
@@ -89,6 +90,10 @@ fn problem(error: RotationError) -> Problem {
         RotationError::NotJoined => Problem::no_consent(
             "nothing has changed, because this host has not reached its cluster yet; run the command on a host that has",
         ),
+        RotationError::Write(WriteError::NotStored { reason }) => Problem::not_stored(format!(
+            "hosts are revoked, but that is not on the disk of this host, and the rotation is not finished: {reason}. Remove the \
+             cause, and run the command again"
+        )),
         RotationError::Write(error) => error.into(),
         RotationError::Closed(error) => error.into(),
     }

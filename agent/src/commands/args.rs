@@ -1,5 +1,6 @@
 //! Commands and flags, with defaults and units.
 
+pub(crate) mod aside;
 mod cluster;
 mod containers;
 mod host;
@@ -120,16 +121,19 @@ pub(crate) enum Command {
     /// host. Refused while containers on this host use the networks. To restart or upgrade an agent, just stop it. A stopped
     /// agent is started first, so that it can notify the other hosts.
     ///
-    /// Exit codes: 0 the host has left, or was removed; 1 refused, nothing has changed; 2 wrong usage; 3 agent not reachable.
+    /// Exit codes: 0 the host has left, or was removed; 1 refused, nothing has changed; 2 wrong usage; 3 agent not reachable,
+    /// or the change is made but not on the disk.
     Leave(LeaveArgs),
     /// Create, list, show and remove the networks of the cluster
     ///
     /// A network exists on all hosts until it is removed. Queries the agent of this host. Exit codes: 0 done; 1 refused, nothing has
-    /// changed; 2 wrong usage; 3 agent not reachable.
+    /// changed; 2 wrong usage; 3 agent not reachable,
+    /// or the change is made but not on the disk.
     Network(NetworkArgs),
     /// Create, list, show, change and remove services: one name and one port for many containers
     ///
-    /// Queries the agent of this host. Exit codes: 0 done; 1 refused, nothing has changed; 2 wrong usage; 3 agent not reachable.
+    /// Queries the agent of this host. Exit codes: 0 done; 1 refused, nothing has changed; 2 wrong usage; 3 agent not reachable,
+    /// or the change is made but not on the disk.
     Service(ServiceArgs),
     /// Print the networks and services of the cluster as a file for `networkdb apply`
     ///
@@ -139,13 +143,21 @@ pub(crate) enum Command {
     /// Create and update the networks and services of a file
     ///
     /// Removes no network and no service, and can be repeated. Changes nothing if the file has an error. Exit codes: 0 done; 1
-    /// refused or not finished; 2 wrong usage; 3 agent not reachable.
+    /// refused or not finished; 2 wrong usage; 3 agent not reachable,
+    /// or the change is made but not on the disk.
     Apply(ApplyArgs),
     /// Read, write and watch the tables of the database
     ///
     /// Each network has tables, and each host that is attached to the network has a copy of them. Queries the agent of this host.
     /// Exit codes: 0 done; 1 no such entry, or refused; 2 wrong usage; 3 the agent is not reachable or cannot know the answer.
     Table(tables::TableArgs),
+    /// List, restore and discard what this host has set aside after a long absence
+    ///
+    /// Deletes are kept for 30 days. A host that returns later sets aside the networks, services and entries that the others have
+    /// removed. Exit codes: 0 done; 1 refused or not finished; 2 wrong usage; 3 agent not reachable, or the change is made but not on
+    /// the disk.
+    #[command(subcommand)]
+    Aside(aside::AsideAction),
     /// Attach a container of this host to a network, and print its address
     ///
     /// Creates an interface in the network namespace of the container. No other container of the cluster has its address. The
@@ -163,7 +175,8 @@ pub(crate) enum Command {
     Expose(ExposeArgs),
     /// Undo `networkdb expose`
     ///
-    /// Exit codes: 0 the network is not exposed; 1 refused; 2 wrong usage; 3 agent not reachable.
+    /// Exit codes: 0 the network is not exposed; 1 refused; 2 wrong usage; 3 agent not reachable,
+    /// or the change is made but not on the disk.
     Unexpose(UnexposeArgs),
     /// Run a command on a network, in a network namespace of its own
     ///
@@ -177,7 +190,8 @@ pub(crate) enum Command {
     /// Show the container engines of this host, set up a CNI runtime, or remove the cluster's networks from an engine
     ///
     /// The agent connects the engines that it finds, and those that are installed later. Exit codes: 0 done; 1 refused, nothing has
-    /// changed; 2 wrong usage; 3 agent not reachable.
+    /// changed; 2 wrong usage; 3 agent not reachable,
+    /// or the change is made but not on the disk.
     Engine(EngineArgs),
     /// Replace the gossip key of the cluster, and remove hosts for good
     ///
@@ -259,6 +273,7 @@ impl Command {
             }) | Self::Node(NodeArgs {
                 action: NodeAction::Rm(_) | NodeAction::Prune(_)
             }) | Self::Apply(_)
+                | Self::Aside(_)
                 | Self::Check(_)
                 | Self::Key(_)
                 | Self::Expose(_)

@@ -47,7 +47,7 @@ pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
     match done.map_err(anyhow::Error::downcast::<ClientError>) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(Err(error)) => Err(error),
-        Err(Ok(ClientError::Refused(problem))) => bail!("{problem}"),
+        Err(Ok(ClientError::Refused(problem))) => Ok(super::report::refusal(&problem)),
         Err(Ok(error)) => {
             print_error(&daemon::describe(&client, &error.into()));
             Ok(ExitCode::from(EXIT_NO_ANSWER))

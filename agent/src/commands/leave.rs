@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use daemon::api;
 use daemon::api::hosts::Hosts;
 use daemon::directory;
@@ -12,7 +12,7 @@ use diagnostic::{Client, ClientError};
 use networkdb::NodeName;
 
 use crate::commands::args::{LeaveArgs, PruneArgs, RemoveArgs};
-use crate::commands::report::{Refused, exit_code, no_answer};
+use crate::commands::report::{Refused, exit_code, is_made, no_answer, refusal};
 use crate::commands::{host, root};
 
 /// Runs the command.
@@ -45,7 +45,7 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
             }
             Ok(ExitCode::SUCCESS)
         }
-        Err(ClientError::Refused(problem)) => bail!("{problem}"),
+        Err(ClientError::Refused(problem)) => Ok(refusal(&problem)),
         Err(error) => Ok(no_answer(&client, &error.into())),
     }
 }
@@ -95,7 +95,7 @@ async fn remove_each(
     for (host, name) in hosts {
         match client.call(&api::remove_member(&host, is_forced)).await {
             Ok(()) => print_line(&format!("{} is removed", line(&name))),
-            Err(ClientError::Refused(problem)) => {
+            Err(ClientError::Refused(problem)) if !is_made(&problem) => {
                 kept += 1;
                 print_error(&problem.to_string());
             }

@@ -1,6 +1,7 @@
 //! The command line, and the subcommands other than `agent` and `shim`.
 
 pub(crate) mod args;
+pub(crate) mod aside;
 pub(crate) mod attach;
 pub(crate) mod check;
 mod closing;

@@ -7,12 +7,13 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use daemon::names::line;
 use daemon::process::{print_error, print_line};
+use diagnostic::api::Problem;
 use diagnostic::{Client, ClientError};
 use serde::Serialize;
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
 
-/// Exit code if the agent did not answer.
+/// Exit code if the agent did not answer, or has made a change that its disk refuses.
 pub(crate) const EXIT_NO_ANSWER: u8 = 3;
 
 /// An error with which the command itself refuses a request, because the agent would accept the request without doing
@@ -31,10 +32,23 @@ pub(super) fn exit_code(client: &Client, done: Result<()>) -> ExitCode {
         return ExitCode::FAILURE;
     }
     if let Some(ClientError::Refused(problem)) = error.downcast_ref() {
-        print_error(&problem.to_string());
-        return ExitCode::FAILURE;
+        return refusal(problem);
     }
     no_answer(client, &error)
+}
+
+/// Prints a problem of the agent, and returns the exit code for it.
+pub(super) fn refusal(problem: &Problem) -> ExitCode {
+    print_error(&problem.to_string());
+    match is_made(problem) {
+        true => ExitCode::from(EXIT_NO_ANSWER),
+        false => ExitCode::FAILURE,
+    }
+}
+
+/// Returns true if the change is made despite the problem, because only the disk has refused it.
+pub(super) fn is_made(problem: &Problem) -> bool {
+    problem.code() == "not-stored"
 }
 
 /// Prints why the agent has not answered, and returns the exit code for that.

@@ -143,6 +143,8 @@ impl Problem {
         kernel, INTERNAL_SERVER_ERROR, "kernel", "The kernel rejected the operation";
         /// The tables have reached their memory limit.
         memory, INSUFFICIENT_STORAGE, "memory", "The tables have reached their memory limit";
+        /// The change was made, but the disk has refused it.
+        not_stored, INSUFFICIENT_STORAGE, "not-stored", "The change is made, but not on the disk";
         /// Some nodes that have to accept a definition have not replied.
         no_consent, SERVICE_UNAVAILABLE, "no-consent", "Not all nodes have replied";
         /// The node has just started and does not know the state of the others yet.
@@ -238,9 +240,11 @@ impl From<WriteError> for Problem {
             WriteError::ValueTooLarge { .. } => Self::too_large(error),
             WriteError::Full { .. } => Self::limit(error),
             WriteError::OutOfMemory { .. } => Self::memory(error),
-            WriteError::Name(_) | WriteError::Encode { .. } | WriteError::Closed | _ => {
-                Self::closed(error)
-            }
+            WriteError::NotStored { reason } => Self::not_stored(format!(
+                "the change is made, but it is not on the disk of this node, which keeps trying: {reason}"
+            )),
+            WriteError::Name(_) => Self::name(error),
+            WriteError::Encode { .. } | WriteError::Closed | _ => Self::closed(error),
         }
     }
 }

@@ -272,9 +272,11 @@ subnet() {
         cat /dev/zero >/var/lib/networkdb/ballast || true
         label=\$(head -c 20000 /dev/zero | tr '\\0' x)
         for number in \$(seq 200); do
-            networkdb network create n\$number --label a=\$label >/dev/null 2>$BATS_TEST_TMPDIR/errors
-            [ ! -s $BATS_TEST_TMPDIR/errors ] || break
+            networkdb network create n\$number --label a=\$label >/dev/null 2>$BATS_TEST_TMPDIR/errors ||
+                { echo \$? n\$number >$BATS_TEST_TMPDIR/failed; break; }
         done"
-    name=$(sed -n 's/.*warning: network \(.*\) exists in the cluster, but is not on the disk.*/\1/p' "$BATS_TEST_TMPDIR/errors")
+    read -r code name <"$BATS_TEST_TMPDIR/failed"
+    [ "$code" = 3 ]
+    grep -q 'the change is made' "$BATS_TEST_TMPDIR/errors"
     on 1 networkdb network inspect "$name" >/dev/null
 }

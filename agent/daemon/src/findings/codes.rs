@@ -114,7 +114,12 @@ libnetwork::codes! {
         run("ip -br addr; ip route").when("to check the network of this host");
     member_silent(host: Id) in "silent":
         "{host} is up but does not answer requests, so no network and no service can be created, and hosts get no more addresses",
-        RESTART_AGENT.on("{host}");
+        RESTART_AGENT.on("{host}"),
+        run("networkdb status --all").when("if this lasts, to find the cause");
+    own_not_ready() in "silent":
+        "this host cannot compare its tables with those of the other hosts, so no host can create a network or a service, or get more addresses",
+        run("networkdb status --all").when("to find a host or a port that this host does not reach"),
+        run("networkdb down").when("to let the other hosts go on without this one");
     report_unanswered(host: Id, reason: Phrase) in "silent":
         "{host} does not answer, so its containers and findings are not known: {reason}", run("networkdb status").on("{host}");
     report_of_down_host(host: Id, reason: Phrase, since: Words) in "down":
@@ -272,6 +277,11 @@ libnetwork::codes! {
         "network {network}: {count} entries belong to {owner}, which {reason}; one is {example}", DELETE;
 
     // Definitions and addresses.
+    entries_set_aside(names: Phrase) in "definition":
+        "this host has set aside what the other hosts removed while it was away: {names}",
+        run("networkdb aside ls").when("to see all of it"),
+        run("networkdb aside restore NAME").when("if it is still needed"),
+        run("networkdb aside discard --all").when("if it is not");
     network_name_shared(name: Text, first: Text, id: Word, request: Command) in "definition":
         "two networks are named {name}: the name refers to {first}, and the other one needs its id {id}", DELETE_UNUSED;
     network_vni_shared(network: Text, vni: Text, other: Text, request: Command) in "definition":

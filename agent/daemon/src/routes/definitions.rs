@@ -6,12 +6,11 @@ use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
-use libnetwork::cluster::{ChangeError, CreateError, Created, Definitions, EncryptionError, Run};
+use libnetwork::cluster::{ChangeError, CreateError, Definitions, EncryptionError, Run};
 use libnetwork::definitions::{NetworkDraft, NetworkSpec};
 use libnetwork::hosts::UnfitHosts;
 use libnetwork::services::ServiceConflict;
 use libnetwork::underlay::HIDES_ROUTES;
-use networkdb::WriteError;
 use networkdb::internal::engine::ConsentError;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -88,7 +87,7 @@ async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, 
     (status = 201, description = "The network was created.", body = NetworkDetails),
     (status = 409, description = "Another network has the name, the VNI or some of the addresses; a host needs an upgrade before a network can be `encrypted` or `isolated`; or this host does not know whether the cluster encrypts.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit. With the problem `not-stored`, the change is made, but the disk has refused it.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn create_network(
     State(parts): State<Parts>,
@@ -120,17 +119,9 @@ pub(super) async fn define(
     let draft = request.draft().map_err(create_problem)?;
     check_for_cluster(parts, request, &draft)?;
     let store = &parts.definitions.network_store;
-    let (created, unstored) = match store.create(&draft, run).await {
-        Err(CreateError::Consent(ConsentError::Write(WriteError::NotStored { reason }))) => {
-            let definition = store.get(request.name.as_str()).await;
-            let definition = definition.map_err(change_problem)?;
-            let is_new = true;
-            (Created { definition, is_new }, Some(reason))
-        }
-        created => (created.map_err(create_problem)?, None),
-    };
+    let created = store.create(&draft, run).await.map_err(create_problem)?;
     let network = created.definition;
-    let mut details = with_warnings(&parts.definitions, &network, unstored).await?;
+    let mut details = with_warnings(&parts.definitions, &network).await?;
     let unmet = network.unmet(&draft.spec);
     details
         .warnings
@@ -226,11 +217,10 @@ async fn create_on_host(
     Ok((status, Json(details)))
 }
 
-/// Returns a network that was just written, with its warnings. `unstored` is the error if saving it to disk failed.
+/// Returns a network that was just written, with its warnings.
 pub(super) async fn with_warnings(
     cluster: &Definitions,
     network: &NetworkSpec,
-    unstored: Option<String>,
 ) -> Result<NetworkDetails, Problem> {
     let hosts = cluster.hosts().await?;
     let name = network.name.as_str();
@@ -243,10 +233,7 @@ pub(super) async fn with_warnings(
     }
     let mtu = mtu_problem(network, &cluster.network_store.known(), &hosts);
     let mtu = mtu.map(|it| format!("{}; {}", it.write(it.code.text, &named), it.remedy()));
-    let unstored = unstored.map(|reason| {
-        format!("network {name} exists in the cluster, but is not on the disk of this host yet: {reason}")
-    });
-    details.warnings.extend(mtu.into_iter().chain(unstored));
+    details.warnings.extend(mtu);
     Ok(details)
 }
 
@@ -273,6 +260,7 @@ async fn get_network(
 #[utoipa::path(delete, path = "/v1/definitions/networks/{network}", tag = "definitions", operation_id = "removeNetworkDefinition",
     params(NetworkPath), responses(
     (status = 204, description = "The network was removed."),
+    (status = 507, description = "The network was removed, but the disk has refused the change.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Hosts are attached to the network, failed ones included, or services are defined in it.", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -288,11 +276,8 @@ async fn remove_network(
                 docker.settle().await;
             }
             settle_podman(&parts, None).await;
-            match remove_when_left(&parts.definitions, &path.network).await {
-                // The network is gone from the cluster. The disk error is reported separately, as a finding.
-                Err(ChangeError::Write(WriteError::NotStored { .. })) => {}
-                removed => removed.map_err(change_problem)?,
-            }
+            let removed = remove_when_left(&parts.definitions, &path.network).await;
+            removed.map_err(change_problem)?;
             settle_podman(&parts, None).await;
         }
     }
@@ -344,6 +329,9 @@ pub(super) fn create_problem(error: CreateError) -> Problem {
         | CreateError::Exhausted(_)
         | CreateError::Consent(ConsentError::Rejected { .. }) => Problem::defined(error),
         CreateError::Consent(ConsentError::NotReady) => Problem::starting(error),
+        CreateError::Consent(ConsentError::Timeout { .. }) => {
+            Problem::no_consent(format!("{error}. To see why, run: networkdb status"))
+        }
         CreateError::Consent(_) | _ => Problem::no_consent(error),
     }
 }

@@ -6,10 +6,12 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::Name;
+use libnetwork::cluster::leases::AssignError;
 use libnetwork::controller::{
     self, AttachError, Controller, CreateError, DetachError, NewEndpoint,
 };
 use libnetwork::drivers::Remote;
+use networkdb::WriteError;
 use overlay_sync::driver::RegisterError;
 use serde::Deserialize;
 use tracing::warn;
@@ -247,6 +249,14 @@ pub(super) fn attach_problem(error: AttachError) -> Problem {
         AttachError::Namespace { .. }
         | AttachError::HostNamespace(_)
         | AttachError::OwnNamespace(_) => Problem::namespace(error),
+        // The endpoint is removed again, so the change is not made.
+        AttachError::Address(AssignError::Write(WriteError::NotStored { reason }))
+        | AttachError::Write(WriteError::NotStored { reason })
+        | AttachError::Register(RegisterError::Write(WriteError::NotStored { reason })) => {
+            Problem::closed(format!(
+                "nothing is attached, because the disk of this host refuses writes: {reason}"
+            ))
+        }
         AttachError::Address(error) => assign_problem(error),
         AttachError::DataPath(error) | AttachError::Register(RegisterError::DataPath(error)) => {
             datapath::problem(error)

@@ -6,10 +6,10 @@
 
 use axum::extract::State;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams};
-use libnetwork::cluster::{ChangeError, Run};
+use libnetwork::cluster::Run;
 use libnetwork::definitions::{NetworkSpec, OptionsError};
 use libnetwork::hosts::Hosts;
-use networkdb::{NetworkId, WriteError};
+use networkdb::NetworkId;
 use utoipa_axum::routes;
 
 use super::definitions::{NetworkPath, change_problem, with_warnings};
@@ -36,7 +36,7 @@ pub(super) fn endpoints() -> OpenApiRouter<Rpc> {
     (status = 400, description = "The query is invalid, or the body is not valid JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit. With the problem `not-stored`, the change is made, but the disk has refused it.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn change_network(
     State(rpc): State<Rpc>,
@@ -63,7 +63,7 @@ async fn change_network(
     (status = 409, description = "A host needs an upgrade, gossip has no key, or a host cannot encrypt or isolate its containers.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit. With the problem `not-stored`, the change is made, but the disk has refused it.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn edit_network(
     State(rpc): State<Rpc>,
@@ -126,14 +126,9 @@ pub(super) async fn write(
 ) -> Result<Json<NetworkDetails>, Problem> {
     let definitions = &rpc.parts.definitions;
     let store = &definitions.network_store;
-    let (changed, unstored) = match store.update(network, edit, run).await {
-        Err(ChangeError::Write(WriteError::NotStored { reason })) => {
-            (store.get(network).await, Some(reason))
-        }
-        changed => (changed, None),
-    };
+    let changed = store.update(network, edit, run).await;
     let changed = changed.map_err(change_problem)?;
-    Ok(Json(with_warnings(definitions, &changed, unstored).await?))
+    Ok(Json(with_warnings(definitions, &changed).await?))
 }
 
 /// Refuses to encrypt or to isolate a network unless each of its hosts says that it can.

@@ -79,7 +79,7 @@ async fn list_services(State(rpc): State<Rpc>) -> Result<Json<ServiceList>, Prob
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Another service has the name, the VIP or a port, or an endpoint has the VIP.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid, or the address cannot be a VIP of the network.", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit. With the problem `not-stored`, the change is made, but the disk has refused it.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn create_service(
     State(rpc): State<Rpc>,
@@ -142,7 +142,7 @@ async fn get_service(
     (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Another service has one of the ports.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit. With the problem `not-stored`, the change is made, but the disk has refused it.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn change_service(
     State(rpc): State<Rpc>,
@@ -160,6 +160,7 @@ async fn change_service(
 #[utoipa::path(delete, path = "/v1/definitions/services/{network}/{service}", tag = "definitions", operation_id = "removeServiceDefinition",
     params(ServicePath), responses(
     (status = 204, description = "The service was removed."),
+    (status = 507, description = "The service was removed, but the disk has refused the change.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn remove_service(

@@ -30,7 +30,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
         "Container",
         &["run", "attach", "detach", "expose", "unexpose", "engine"],
     ),
-    ("Data", &["export", "apply", "table"]),
+    ("Data", &["export", "apply", "table", "aside"]),
 ];
 
 /// The arguments that may contain a token or an invitation. Each either expects such a secret, or holds data that this

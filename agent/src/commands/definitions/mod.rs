@@ -24,7 +24,7 @@ use libnetwork::services::Ports;
 use self::file::{File, Network, Service};
 use self::plan::{Present, Step};
 use super::args::{ApplyArgs, ExportArgs, ExportFormat};
-use super::report::{Refused, exit_code, print_json};
+use super::report::{Refused, exit_code, is_made, print_json};
 use super::{closing, cluster};
 
 /// Largest number of errors that are printed.
@@ -152,9 +152,11 @@ async fn run_steps(client: &Client, steps: &[Step], is_dry_run: bool) -> Result<
         let (subject, done) = describe(step);
         let warnings = match is_dry_run {
             true => preview(client, step).await?,
-            false => perform(client, step).await.inspect_err(|_| {
+            false => perform(client, step).await.inspect_err(|error| {
+                let is_done = matches!(error.downcast_ref(), Some(ClientError::Refused(it)) if is_made(it));
+                let not = if is_done { "" } else { "not " };
                 print_error(&format!(
-                    "{subject} was not {done}; to continue, remove the cause and run the command again"
+                    "{subject} was {not}{done}; to continue, remove the cause and run the command again"
                 ));
             })?,
         };

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod agents;
+mod confirmations;
 mod definitions;
 mod demo;
 mod docs;

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use libnetwork::cluster::CLUSTER;
 use libnetwork::cluster::rotation::Mismatch;
 use libnetwork::membership::address::Trouble;
 use networkdb::internal::node::{MemberState, MemberStatus};
@@ -374,6 +375,10 @@ pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
     let limit = node.memory_max;
     if used >= limit / 5 * 4 {
         add("", codes::memory_nearly_full(used >> 20, limit >> 20));
+    }
+    // Only the tables of the cluster need the consent of this host.
+    if node.unready.iter().any(|it| it.as_str() == CLUSTER) {
+        add("", codes::own_not_ready());
     }
     for limit in &facts.limits {
         let metrics = "-s http://localhost/metrics | grep -E '^networkdb_(entries|table_memory)'";

@@ -363,7 +363,7 @@ impl Reader {
         let is_confirmed = || self.tables.causes.is_empty() || map.hosts() == self.walked_hosts;
         // A full reading always walks, because the entries of a host without an agent can become visible without
         // changing a digest.
-        if !is_full && walked == self.walked && is_confirmed() {
+        if !is_full && walked == self.walked && is_confirmed() && !self.tables.has_set_aside {
             return;
         }
         let db = self.db.clone();

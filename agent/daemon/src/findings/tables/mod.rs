@@ -29,12 +29,17 @@ use crate::findings::requests::delete_entry;
 use crate::findings::tracker::Cause;
 use crate::names::shown;
 
+/// Largest number of names in the finding about what is set aside.
+const ASIDE_MAX: usize = 10;
+
 /// Findings about the contents of the tables.
 #[derive(Clone, Debug, Default)]
 pub(in crate::findings) struct TableFacts {
     pub(in crate::findings) causes: Vec<Cause>,
     /// True if endpoints belong to services.
     pub(in crate::findings) has_services: bool,
+    /// True if this host has set something aside. That ends without a change of a digest.
+    pub(in crate::findings) has_set_aside: bool,
     pub(in crate::findings) underlay: UnderlayFacts,
     pub(in crate::findings) revoked: Revocations,
     /// True if the cluster has no unencrypted network, and either has an encrypted network or encrypts new networks.
@@ -94,7 +99,23 @@ pub(in crate::findings) fn walk(
     definitions::secrets(&networks, &mut facts.causes);
     definitions::orphans(&networks, &services, &mut facts.causes);
     definitions::lost_addresses(&networks, &leases::disconnected(db), &mut facts.causes);
+    facts.has_set_aside = set_aside(db, &mut facts.causes);
     facts
+}
+
+/// Finds what this host has set aside. Returns true if there is something.
+fn set_aside(db: &NetworkDb, causes: &mut Vec<Cause>) -> bool {
+    let mut all = Vec::from_iter(cluster::set_aside(db).into_iter().map(|it| it.name));
+    all.dedup();
+    if all.is_empty() {
+        return false;
+    }
+    let mut names = Vec::from_iter(all.iter().take(ASIDE_MAX).map(|it| shown(it))).join(", ");
+    if all.len() > ASIDE_MAX {
+        names += &format!(" and {} more", all.len() - ASIDE_MAX);
+    }
+    causes.push(Cause::new("set-aside", codes::entries_set_aside(names)));
+    true
 }
 
 /// Returns the records of a network, and finds its entries without an owner.
