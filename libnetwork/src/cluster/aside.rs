@@ -1,7 +1,7 @@
 //! Lists, restores and discards what this host has set aside.
 //!
 //! A host sets an entry aside if the others removed it while the host was away for longer than deletes are kept. Only
-//! what a person has stored is listed. The records that the agents keep for themselves are discarded.
+//! entries that a person has stored are listed. The records that the agents keep for themselves are discarded.
 
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::ConsentError;
@@ -20,7 +20,7 @@ use crate::tables::{NETWORKS, SERVICES, cluster, delete};
 pub struct Aside {
     /// `network/NAME`, `service/NETWORK/NAME` or `table/NETWORK/TABLE`. The entries of a table share the name.
     pub name: String,
-    /// What it is.
+    /// The kind.
     pub kind: AsideKind,
     /// The stored form.
     pub entry: SetAside,

@@ -168,7 +168,7 @@ async fn host_that_was_away_sets_aside_what_was_removed() -> Result<()> {
         let cluster = Cluster::new(seed);
         let [a, mut b] = pair(&cluster).await?;
         a.create_network("old").await?;
-        a.create_service("gone", "9000:80").await?;
+        a.create_service("mail", "9000:80").await?;
         a.add("dropped").await?;
         sleep(SETTLED).await;
         cluster.reserve("c");
@@ -183,7 +183,7 @@ async fn host_that_was_away_sets_aside_what_was_removed() -> Result<()> {
             cluster.crash("b").await;
         }
         a.all.remove_network("old").await?;
-        a.all.remove_service("app", "gone").await?;
+        a.all.remove_service("app", "mail").await?;
         a.all
             .edit_service("app", "web", |it, _| it.aliases.clear())
             .await?;
@@ -203,13 +203,13 @@ async fn host_that_was_away_sets_aside_what_was_removed() -> Result<()> {
                 [name("away")]
             );
         }
-        assert_eq!(b.aside(), ["network/old", "service/app/gone"]);
+        assert_eq!(b.aside(), ["network/old", "service/app/mail"]);
         assert_eq!(b.node.set_aside(&CLUSTER.parse()?).len(), 2);
         assert_eq!(a.aside(), [""; 0]);
 
         a.create_service("rival", "9000:80").await?;
         let refused = b
-            .restore("service/app/gone")
+            .restore("service/app/mail")
             .await
             .err()
             .context("the port is taken")?;
@@ -218,13 +218,13 @@ async fn host_that_was_away_sets_aside_what_was_removed() -> Result<()> {
         sleep(SETTLED).await;
         // A proposal without consent is withdrawn.
         cluster.cut("a", "b");
-        ensure!(b.restore("service/app/gone").await.is_err());
+        ensure!(b.restore("service/app/mail").await.is_err());
         cluster.heal("a", "b");
         sleep(SETTLED).await;
-        b.restore("service/app/gone").await?;
+        b.restore("service/app/mail").await?;
         b.all.discard(&set_aside(&b.node)[0]).await?;
         sleep(SETTLED).await;
-        assert_eq!(a.names().await?, ["app", "gone", "new", "web"]);
+        assert_eq!(a.names().await?, ["app", "mail", "new", "web"]);
         assert_eq!(b.aside(), [""; 0]);
     }
     Ok(())

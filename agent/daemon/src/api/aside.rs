@@ -5,7 +5,7 @@ use diagnostic::{Call, Method};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What this host has set aside, because the other hosts removed it while this host was away.
+/// The entries that this host has set aside, because the other hosts removed them while this host was away.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct AsideList {
     /// Networks first, then services, then entries of tables.

@@ -1,4 +1,4 @@
-//! `/v1/set-aside`: what the other hosts removed while this host was away for longer than deletes are kept.
+//! `/v1/set-aside`: the entries that the other hosts removed while this host was away for longer than deletes are kept.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -38,7 +38,7 @@ pub(super) fn endpoints() -> OpenApiRouter<Rpc> {
 
 /// Lists the networks, services and entries that this host has set aside.
 #[utoipa::path(get, path = "/v1/set-aside", tag = "definitions", operation_id = "listSetAside", responses(
-    (status = 200, description = "What is set aside.", body = AsideList)
+    (status = 200, description = "The list.", body = AsideList)
 ))]
 async fn list_aside(State(parts): State<Parts>) -> Json<AsideList> {
     let entries = set_aside(&parts.db).into_iter().map(|it| AsideEntry {

@@ -1,4 +1,4 @@
-//! The exit code of a command for a definition tells what has happened.
+//! The exit code of a command for a definition shows what has happened.
 
 use std::process::{Command, Output};
 
