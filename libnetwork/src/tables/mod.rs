@@ -92,8 +92,7 @@ pub(crate) async fn delete_hidden(
     let entries = db.typed_table::<Raw>(&cluster(), table);
     let mut deleted = 0;
     for key in hidden {
-        // The entries of a failed host are hidden, and only a visible entry can be deleted. So first overwrite the
-        // entry, which makes this node its owner and the entry visible.
+        // Overwrite the entry first, because that fails if its host has returned in the meantime.
         match entries.unsynced().create(&key, &Vec::new()).await {
             Ok(_) => {}
             Err(WriteError::Exists { .. }) => continue,

@@ -152,6 +152,7 @@ impl Db {
             // table.
             table: Some(TableName::new("_no-table").expect("a short name")),
             members: true,
+            is_merged: false,
         };
         let mut tick = interval(ADDRESS_PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

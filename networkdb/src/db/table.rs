@@ -180,7 +180,7 @@ impl Inner {
             key,
             action,
         };
-        let Accepted { kind, version } = self.node.perform(write).await?;
+        let Accepted { kind, version, .. } = self.node.perform(write).await?;
         Ok(Written {
             is_new: kind == WriteKind::Create,
             version,
@@ -377,10 +377,10 @@ impl<C: Codec> Table<C> {
         self.inner.write(read.key.clone(), action).await
     }
 
-    /// Deletes an entry of any owner. Fails if there is none.
+    /// Deletes an entry of any owner, also if it is hidden because its owner is down. Fails if there is none.
     pub async fn delete(&self, key: &str) -> Result<Written, WriteError> {
         let key = Key::new(key)?;
-        self.inner.write(key, WriteAction::Delete).await
+        self.inner.write(key, WriteAction::DeleteKept).await
     }
 
     /// Returns the entries that this node has set aside. They are no longer in the table, and no other node has them.

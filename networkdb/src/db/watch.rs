@@ -213,6 +213,7 @@ impl Feed {
             network: Some(network.clone()),
             table: Some(table.clone()),
             members: false,
+            is_merged: false,
         };
         Ok(Self {
             watch: node.watch(filter).await?,

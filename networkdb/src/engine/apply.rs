@@ -9,11 +9,13 @@ use std::time::Instant;
 
 use super::context::{Class, ClusterRecord};
 use super::tables::table::{Applied, Expected};
-use super::tables::{Accepted, Prepared, Target, Unsaved, Write, WriteError, WriteRef, unexpected};
+use super::tables::{
+    Accepted, Prepared, Target, Unsaved, Write, WriteAction, WriteError, WriteRef, unexpected,
+};
 use super::{Engine, Output};
 use crate::id::{NetworkId, NodeId, Stamp, Version};
 use crate::identity::SignedNode;
-use crate::record::{AttachmentRecord, NodeRecord, Standing, TableRecord, WriteKind};
+use crate::record::{AttachmentRecord, Body, NodeRecord, Standing, TableRecord, WriteKind};
 use crate::wire::Route;
 
 /// Origin of a record.
@@ -30,26 +32,43 @@ pub(super) enum Source {
     Routed,
     /// A sync.
     Sync,
+    /// A rule by which every node derives the same record from those that it holds.
+    Derived,
 }
 
 impl Engine {
     /// Applies a write of this node and queues it for broadcast. If the write is refused, nothing changes.
-    pub fn perform(&mut self, write: Write, now: Instant) -> Result<Accepted, WriteError> {
+    pub fn perform(&mut self, mut write: Write, now: Instant) -> Result<Accepted, WriteError> {
         self.io.prepare_clock(self.retention.millis(now), now);
         let stamp = self.tables.latest_stamp(&write.network, &self.io);
         let stamp = stamp.or_else(|| self.cluster.own_stamp(&write.network, &self.io));
-        let prepared = self.tables.prepare(write, stamp, now, &self.io);
-        let Prepared { record, expected } =
+        let mut tenure = None;
+        while let WriteAction::Merged(action, chosen) = write.action {
+            (write.action, tenure) = (*action, Some(chosen));
+        }
+        let prepared = match tenure {
+            Some(tenure) => self
+                .tables
+                .prepare_merged((write, tenure), stamp, now, &self.io),
+            None => self
+                .tables
+                .prepare(write, stamp, now, &self.io)
+                .map(|it| (it, Vec::new())),
+        };
+        let (Prepared { record, expected }, endings) =
             prepared.inspect_err(|error| error.count(&mut self.io.stats))?;
         match self.apply(&record, expected, Source::Local, now) {
             Applied::Newer(_) => {
                 if self.io.clocks.note_write(record.version.time) {
                     self.io.push(Output::Persist);
                 }
+                self.apply_endings(&endings, (&record, Source::Local), now);
                 self.finish(now);
-                let kind = record.kind;
-                let version = record.version;
-                Ok(Accepted { kind, version })
+                Ok(Accepted {
+                    kind: record.kind,
+                    version: record.version,
+                    is_lasting: record.table.is_lasting(),
+                })
             }
             Applied::Unexpected => {
                 let place = (&record.network, &record.table, &record.key);
@@ -150,7 +169,7 @@ impl Engine {
         let tables = &mut self.tables;
         let io = &mut self.io;
         match source {
-            Source::Local => {}
+            Source::Local | Source::Derived => {}
             // Records from disk bypass the limits, because the disk may hold the only copy.
             Source::Disk => tables.note_times(record, io),
             Source::Push | Source::Routed | Source::Sync => {
@@ -177,9 +196,14 @@ impl Engine {
         match &applied {
             Applied::Newer(_) => {
                 self.count_change(record.kind, source);
+                let has_twins = target.has_twins();
                 self.broadcast_applied(record, target, source, now);
                 self.sessions.touch(&record.network, now, &mut self.io);
                 self.keep_locally(&traces, now);
+                if has_twins {
+                    let endings = self.tables.end_older_twins(record);
+                    self.apply_endings(&endings, (record, source), now);
+                }
             }
             Applied::Older if source != Source::Local => {
                 if let Some(renewed) = self.tables.renew(record, now, &mut self.io) {
@@ -204,6 +228,25 @@ impl Engine {
                 } = record;
                 tracing::warn!(%network, table = table.as_str(), key = key.as_str(), "entry set aside, because other nodes deleted it while this node was away");
             }
+        }
+    }
+
+    /// Applies the tombstones that end a key in other twins than that of `cause`.
+    fn apply_endings(
+        &mut self,
+        endings: &[TableRecord],
+        (cause, source): (&TableRecord, Source),
+        now: Instant,
+    ) {
+        for ending in endings {
+            // Peers fetch a large value. A broadcast of its tombstones would arrive first, and look like a delete.
+            let bytes_max = self.io.message_bytes_max() / 2;
+            let is_large = matches!(&cause.body, Body::Value(value) if value.len() > bytes_max);
+            let source = match source == Source::Local && !is_large {
+                true => Source::Local,
+                false => Source::Derived,
+            };
+            self.apply_record(ending, source, now);
         }
     }
 
@@ -250,7 +293,7 @@ impl Engine {
         let class = match source {
             Source::Local => Class::Own,
             Source::Push if self.broadcast.relays_in(network, &self.io) => Class::Relay,
-            Source::Push | Source::Routed | Source::Sync | Source::Disk => return,
+            Source::Push | Source::Routed | Source::Sync | Source::Disk | Source::Derived => return,
         };
         self.broadcast_write(network, target.into_write(record), class, now);
     }
@@ -274,7 +317,7 @@ impl Engine {
     fn count_change(&mut self, kind: WriteKind, source: Source) {
         let stats = &mut self.io.stats;
         let count = match (source, kind) {
-            (Source::Disk, _) => return,
+            (Source::Disk | Source::Derived, _) => return,
             (Source::Local, WriteKind::Create) => &mut stats.local_creates,
             (Source::Local, WriteKind::Update) => &mut stats.local_updates,
             (Source::Local, WriteKind::Delete) => &mut stats.local_deletes,

@@ -240,6 +240,19 @@ pub struct TableChange {
     pub version: Version,
     /// Reason of the removal, `None` if there is a value.
     pub removal: Option<Removal>,
+    /// The watchers that see this change.
+    pub audience: Audience,
+}
+
+/// Watchers of a table that see a change. They differ only while its name has twins.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Audience {
+    /// All watchers.
+    All,
+    /// Those that keep the twins of a name apart.
+    Twin,
+    /// Those that watch the merged table.
+    Merged,
 }
 
 /// Reason why readers no longer see an entry.

@@ -198,7 +198,9 @@ impl Engine {
                 let (sessions, view, io) = self.sessions(now);
                 sessions.pass_on(id, &records, view, io);
             }
-            Some(Received::Synced(records)) => {
+            Some(Received::Synced(mut records)) => {
+                // If a key has moved to another twin, watchers must get its value before its tombstone.
+                records.sort_by_key(|record| !record.is_marked());
                 for record in &records {
                     self.io.stats.sync_records_received += 1;
                     if !self.apply_record(record, Source::Sync, now) {

@@ -57,8 +57,8 @@ pub use cluster::roster::Roster;
 pub use cluster::{HostProbe, MemberState, MemberStatus, NetworkError, RemovalError};
 pub use consent::{Answers, ConsentError, ConsentRule, Proposal};
 pub use io::{
-    Difference, Input, InspectToken, Inspected, JoinProgress, JoinToken, LostEntry, OWN_ADDRESS,
-    Output, Persistent, Question, Removal, RequestToken, StreamId, TableChange, Timer,
+    Audience, Difference, Input, InspectToken, Inspected, JoinProgress, JoinToken, LostEntry,
+    OWN_ADDRESS, Output, Persistent, Question, Removal, RequestToken, StreamId, TableChange, Timer,
 };
 #[cfg(feature = "simulation")]
 pub use membership::forged_packet;
@@ -67,7 +67,8 @@ pub use requests::SeenError;
 pub use status::NetworkStats;
 pub use tables::table::{Bookmark, Lookup, Owner, RecordRef, Table, TableStats};
 pub use tables::{
-    Accepted, NetworkTables, RecordName, Store, Unsaved, Write, WriteAction, WriteError,
+    Accepted, MergedStats, MergedTable, NetworkTables, RecordName, Store, Tenure, Unsaved, Write,
+    WriteAction, WriteError,
 };
 
 #[cfg(feature = "node")]
@@ -230,6 +231,7 @@ impl Engine {
             }
             TimerKind::Expire => {
                 io.stats.reaped += self.tables.expire(now);
+                self.tables.notify_unshadowed(io);
                 cluster.expire(now, io);
                 let forgotten = self.tables.take_forgotten();
                 self.keep_locally(&forgotten, now);

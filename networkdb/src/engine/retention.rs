@@ -99,6 +99,23 @@ impl Retention {
         }
     }
 
+    /// Returns the retention time of a new tombstone. If the deleted entry is hidden, the tombstone has to outlast the
+    /// absence of its owner.
+    pub(crate) fn of_delete(&self, table: &TableName, is_hidden: bool) -> Duration {
+        let keep = self.of_tombstones(table);
+        match is_hidden {
+            true => keep.max(self.config.node_reap_interval),
+            false => keep,
+        }
+    }
+
+    /// Returns the expiry time of a tombstone or a stub.
+    pub(crate) fn dead_until(&self, record: &TableRecord, now: Instant) -> u64 {
+        let is_long =
+            record.version.tombstone && record.residual > Some(self.of_tombstones(&record.table));
+        self.expires_at(record.residual, self.of_delete(&record.table, is_long), now)
+    }
+
     /// Returns the expiry time of a dead record. The record is kept for the remaining time that was sent with it, but
     /// no longer than `keep`.
     pub(crate) fn expires_at(

@@ -23,6 +23,7 @@ mod rules;
 mod saving;
 mod syncing;
 mod timers;
+mod twins;
 mod watching;
 mod writing;
 

@@ -115,6 +115,26 @@ impl TableName {
     pub fn is_lasting(&self) -> bool {
         options_of(&self.0) == Some(ALL_OPTIONS)
     }
+
+    /// Returns the name without options, under which the table is merged with its twins. A table with other options
+    /// than those of [`TableOptions`] is merged with none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn merged(&self) -> Option<Self> {
+        match options_of(&self.0) {
+            None => Some(self.clone()),
+            Some(STORED..=ALL_OPTIONS) => Self::new(self.as_str()).ok(),
+            Some(_) => None,
+        }
+    }
+
+    /// Returns this name with each set of options, beginning with none. The longest names have no room for options.
+    pub(crate) fn twins(&self) -> impl Iterator<Item = Self> {
+        let name = self.as_str();
+        let with = move |options| Self::decode(format!("{}{name}", char::from(options))).ok();
+        let others = (STORED..=ALL_OPTIONS).filter_map(with);
+        std::iter::once(Self(name.into())).chain(others)
+    }
 }
 
 /// Local tables: a node stores them, and neither sends nor lists them. See `engine/tables/aside.rs`.

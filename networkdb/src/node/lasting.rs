@@ -1,12 +1,118 @@
 //! Answers whether writes are safe: on this node's disk, and on another node.
 
-use super::NetworkDb;
+use std::time::Duration;
+
+use super::driver::now;
+use super::{CheckOutcome, NetworkDb, PeerCheck};
 use crate::engine::WriteError;
+use crate::id::{NetworkId, TableName};
+
+/// Time limit for each answer of a peer.
+const ANSWER_TIME: Duration = Duration::from_secs(3);
+
+/// Contents of the stored, cluster-owned tables of a network.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct LastingRecords {
+    /// Number of entries.
+    pub entries: usize,
+    /// Number of deletes that an attached node may have missed, because it is down.
+    pub deletes: usize,
+}
+
+impl LastingRecords {
+    /// Returns true if nothing is lost when this copy is dropped.
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
 
 impl NetworkDb {
+    /// Returns true if this node keeps records in a state directory.
+    #[must_use]
+    pub fn keeps_records(&self) -> bool {
+        self.disk.is_waiting()
+    }
+
     /// Returns when the disk has this node's attachments and all its writes so far, or at once if it keeps no records.
     /// Concurrent callers share one transaction.
     pub async fn flush_to_disk(&self) -> Result<(), WriteError> {
         self.disk.wait().await
+    }
+
+    /// Detaches this node from a network, unless it holds lasting records there. No write comes between the check and
+    /// the detach. `is_ignored` gets table and key of each record. Returns false if the node stays attached.
+    pub fn leave_unless_lasting(
+        &self,
+        network: &NetworkId,
+        is_ignored: impl Fn(&TableName, &str) -> bool,
+    ) -> bool {
+        // Count without the lock first, so that a large table does not block the engine.
+        if self.count_lasting(network, true, &is_ignored).entries > 0 {
+            return false;
+        }
+        self.engine.change(|engine| {
+            let are_all_up = engine.attached_nodes(network).len() <= self.peer_count(network);
+            let is_empty = self
+                .count_lasting(network, are_all_up, &is_ignored)
+                .is_empty();
+            if is_empty && !self.commands.is_closed() {
+                // Fails only if this node is not attached.
+                drop(engine.leave_network(network, now()));
+            }
+            is_empty
+        })
+    }
+
+    /// Returns the lasting records of a network, unless there are none, or a live peer proves that it has all of them.
+    /// `is_ignored` gets table and key of each record.
+    pub async fn last_copy(
+        &self,
+        network: &NetworkId,
+        is_ignored: impl Fn(&TableName, &str) -> bool,
+    ) -> Option<LastingRecords> {
+        let attached = self.attached_nodes(network).await;
+        let are_all_up = attached.is_ok_and(|it| it.len() <= self.peer_count(network));
+        let records = self.count_lasting(network, are_all_up, &is_ignored);
+        if records.is_empty() {
+            return None;
+        }
+        let checks = self.check(network, None, ANSWER_TIME).await;
+        let is_copied = checks.is_ok_and(|checks| checks.iter().any(has_lasting_records));
+        (!is_copied).then_some(records)
+    }
+
+    fn count_lasting(
+        &self,
+        network: &NetworkId,
+        are_all_up: bool,
+        is_ignored: impl Fn(&TableName, &str) -> bool,
+    ) -> LastingRecords {
+        let tables = self.store.network(network);
+        let tables = tables.map_or(Vec::new(), |it| it.tables());
+        let mut records = LastingRecords::default();
+        for table in tables.iter().filter(|it| it.name().is_lasting()) {
+            table.walk(|record| match record.value() {
+                _ if is_ignored(table.name(), record.key()) => {}
+                Some(_) => records.entries += 1,
+                None => records.deletes += usize::from(!are_all_up),
+            });
+        }
+        records
+    }
+}
+
+/// Returns true if a peer has all lasting records of this node, or newer ones.
+fn has_lasting_records(check: &PeerCheck) -> bool {
+    match &check.outcome {
+        CheckOutcome::Equal => true,
+        CheckOutcome::Differs {
+            differences,
+            is_cut,
+            ..
+        } => {
+            let mut lasting = differences.iter().filter(|it| it.table.is_lasting());
+            !is_cut && lasting.all(|it| it.there >= it.here)
+        }
+        CheckOutcome::Failed { .. } => false,
     }
 }

@@ -78,6 +78,7 @@ pub use copy::renew_identity;
 pub use guest::{Guest, GuestError, GuestRequest};
 pub use history::{HISTORY_BYTES, HISTORY_EVENTS, Position, PositionError};
 pub use inspect::{NodeStatus, Timings};
+pub use lasting::LastingRecords;
 pub use refusals::RefusedNode;
 pub use start::StartError;
 pub use state_dir::StateDirError;
@@ -210,6 +211,11 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
         .try_fill_bytes(&mut bytes)
         .expect("the operating system has random bytes");
     bytes
+}
+
+/// Returns true if a write is confirmed only when the disk has it.
+fn waits_for_disk(write: &Write) -> bool {
+    write.table.options().is_stored || matches!(write.action, WriteAction::Merged(..))
 }
 
 /// Handle to a running node. Cheap to clone.
@@ -364,14 +370,14 @@ impl NetworkDb {
             .unwrap_or(Err(NetworkError::Closed))
     }
 
-    /// Executes a write. When the call returns, the write is visible on this node. In a stored table, the write is then
-    /// also on this node's disk.
+    /// Executes a write. When the call returns, the write is visible on this node. In a stored or a merged table, the
+    /// write is then also on this node's disk.
     ///
     /// Do not call this within [`NetworkDb::walk`] and similar methods, which lock the table.
     pub async fn perform(&self, write: Write) -> Result<Accepted, WriteError> {
         // A loop of writes must yield to other tasks, even if no write waits.
         consume_budget().await;
-        let is_stored = write.table.options().is_stored;
+        let is_stored = waits_for_disk(&write);
         let made = match self.try_write(write) {
             Ok(made) => made,
             Err(write) => self
@@ -402,8 +408,7 @@ impl NetworkDb {
         &self,
         writes: Vec<Write>,
     ) -> Result<Vec<Result<Accepted, WriteError>>, Closed> {
-        let is_stored = |write: &Write| write.table.options().is_stored;
-        let stored: Vec<bool> = writes.iter().map(is_stored).collect();
+        let stored: Vec<bool> = writes.iter().map(waits_for_disk).collect();
         let mut results = Vec::with_capacity(writes.len());
         let mut writes = writes.into_iter();
         loop {

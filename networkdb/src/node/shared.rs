@@ -72,6 +72,13 @@ impl SharedEngine {
         self.outputs_ready.notified().await;
     }
 
+    /// Changes the engine outside the driver, and wakes the driver for the outputs.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Engine) -> T) -> T {
+        let result = change(&mut self.lock());
+        self.outputs_ready.notify_one();
+        result
+    }
+
     /// Tries to execute a write directly. Returns it as `Err(write)` if the driver has to execute it.
     pub(crate) fn try_write(
         &self,

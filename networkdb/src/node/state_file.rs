@@ -328,7 +328,19 @@ impl StateFile {
         names.dedup();
         for name in names {
             match store.saved_record(me, name, unsaved.taken) {
-                Some(record) => self.put(&mut records, record, times)?,
+                Some(record) => {
+                    // The key may have moved to another twin since the list was taken. Its tombstone must not reach the
+                    // disk without the value.
+                    let twins = record.version.tombstone.then(|| name.1.twins());
+                    for twin in twins.into_iter().flatten().filter(|it| *it != name.1) {
+                        let name = (name.0.clone(), twin, name.2.clone());
+                        let moved = store.saved_record(me, &name, unsaved.taken);
+                        if let Some(moved) = moved.filter(TableRecord::is_marked) {
+                            self.put(&mut records, moved, times)?;
+                        }
+                    }
+                    self.put(&mut records, record, times)?;
+                }
                 None => {
                     let (network, table, key) = name;
                     records.remove((network.as_str(), table.encoded(), key.as_str()))?;
@@ -546,6 +558,24 @@ mod tests {
         save(&mut file, &mut other);
         drop(file);
         assert_eq!(left(dir.path(), Duration::ZERO), [record("new", None)]);
+    }
+
+    #[test]
+    fn key_that_moves_during_a_transaction_keeps_a_value() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut file, _) = open_in(dir.path());
+        let mut engine = attached();
+        engine.list_unsaved(false, now());
+        let put = || WriteAction::Put("v".into());
+        write(&mut engine, "k", put());
+        let changes = changes(&mut engine);
+        let moved = WriteAction::Merged(Box::new(put()), crate::engine::Tenure::Lasting);
+        write(&mut engine, "k", moved);
+        let saved = file.save(&changes, (engine.store(), engine.id()), UNIX);
+        saved.unwrap();
+        drop(file);
+        let mut records = load(dir.path(), UNIX).into_iter().flatten();
+        assert!(records.any(|it| it.body == Body::Value("v".into())));
     }
 
     #[test]

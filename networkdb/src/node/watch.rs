@@ -26,9 +26,13 @@ use tokio::sync::{Notify, mpsc};
 use super::driver::Command;
 use super::history::{HISTORY_EVENTS, History, Position};
 use super::{Closed, NetworkDb};
-use crate::engine::{LostEntry, Roster, Store, TableChange, key_position};
+use crate::engine::{Audience, LostEntry, Roster, Store, TableChange, key_position};
 use crate::id::{Key, NetworkId, NodeId, TableName};
 use crate::sync::Mutex;
+
+mod filter;
+
+pub use filter::WatchFilter;
 
 /// Maximum number of queued events before changes of the same key are merged.
 pub const PENDING_EXACT: usize = 4_096;
@@ -41,34 +45,6 @@ pub const PENDING_BYTES_MAX: usize = 64 << 20;
 const CHUNK_ENTRIES: usize = 1_024;
 /// Size of one chunk of a snapshot in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
-
-/// Selects the events of a watch. The default selects the changes of all tables.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct WatchFilter {
-    /// Limits the watch to one network.
-    pub network: Option<NetworkId>,
-    /// Limits the watch to tables with this name.
-    pub table: Option<TableName>,
-    /// True if the watch also reports members: first the members that are up, then each member that comes up or goes
-    /// down.
-    pub members: bool,
-}
-
-impl WatchFilter {
-    fn accepts(&self, event: &WatchEvent) -> bool {
-        match event {
-            WatchEvent::Change(change) => self.matches(&change.network, &change.table),
-            WatchEvent::Lost(entry) => self.matches(&entry.network, &entry.table),
-            WatchEvent::MemberUp { .. } | WatchEvent::MemberDown { .. } => self.members,
-            WatchEvent::Resync => true,
-        }
-    }
-
-    fn matches(&self, network: &NetworkId, table: &TableName) -> bool {
-        self.network.as_ref().is_none_or(|only| only == network)
-            && self.table.as_ref().is_none_or(|only| only == table)
-    }
-}
 
 /// Event of a watch.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -316,19 +292,17 @@ impl Pending {
     /// Queues the entries of the next chunk.
     fn queue_entries(&mut self, filter: &WatchFilter, store: &Store, position: Position) {
         for network in store.networks() {
-            let tables = store.network(&network);
-            for table in tables.map_or(Vec::new(), |tables| tables.tables()) {
-                let name = table.name();
+            let Some(tables) = store.network(&network) else {
+                continue;
+            };
+            for name in &filter.tables_of(&network, &tables) {
                 let mut from = match &self.walk {
                     Walk::At(at, of, _) if (&network, name) < (at, of) => continue,
                     Walk::At(at, of, from) if (&network, name) == (at, of) => *from,
                     Walk::At(..) | Walk::NotStarted | Walk::Done => 0,
                 };
-                if !filter.matches(&network, name) {
-                    continue;
-                }
                 loop {
-                    let next = table.walk_from(from, |record| {
+                    let next = filter.walk_from((&tables, name), from, |record| {
                         if let (Some(value), Ok(key)) = (record.value(), Key::new(record.key())) {
                             self.enqueue(QueuedItem::Snapshot(WatchEvent::Change(TableChange {
                                 network: network.clone(),
@@ -338,6 +312,7 @@ impl Pending {
                                 value: Some(value.to_vec().into()),
                                 removal: None,
                                 version: record.version(),
+                                audience: Audience::All,
                             })));
                         }
                     });
@@ -390,8 +365,8 @@ impl Watcher {
     }
 
     pub(crate) fn push(&self, event: &WatchEvent, number: u64) {
-        if self.filter.accepts(event) {
-            self.shared.pending.lock().push(event.clone(), number);
+        if let Some(event) = self.filter.select(event) {
+            self.shared.pending.lock().push(event, number);
             self.shared.changed.notify_one();
         }
     }
@@ -413,7 +388,7 @@ impl Watcher {
         pending.walk = Walk::Done;
         pending.is_synced = true;
         for (number, event) in missed {
-            if self.filter.accepts(&event) {
+            if let Some(event) = self.filter.select(&event) {
                 pending.push(event, number);
             }
         }
@@ -631,6 +606,7 @@ mod tests {
     ) -> TableChange {
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
         TableChange {
+            audience: Audience::All,
             network: NetworkId::new("n").unwrap(),
             table: TableName::new("t").unwrap(),
             key: Key::new(format!("k{key}")).unwrap(),

@@ -108,6 +108,7 @@ impl TableWatcher {
             network: None,
             table: Some(table),
             members: false,
+            is_merged: false,
         };
         let mut tick = interval(TICK_PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -7,7 +7,7 @@
 //! | module | measures |
 //! |---|---|
 //! | `floor` | limits of this machine |
-//! | `ops`, `memory` | the engine and the handle of one node |
+//! | `ops`, `memory`, `synced` | the engine and the handle of one node |
 //! | `propagate`, `rate`, `bulk` | time until all nodes have a write |
 //! | `growth` | cost of a write with direct pushes and with trees |
 //! | `addresses` | networks and addresses of containers |
@@ -90,6 +90,7 @@ mod rows;
 mod scale;
 mod services;
 mod starts;
+mod synced;
 mod traffic;
 
 #[cfg(feature = "peers")]

@@ -8,7 +8,7 @@ use crate::figure::Report;
 use crate::{
     addresses, attach, bulk, busy, crowd, datapath, detect, docker, encrypted, failover, fast_path,
     fdb, floor, growth, idle, isolation, join, joins, many_hosts, many_services, memory, names,
-    nat, ops, podman, propagate, ps, rate, repair, scale, services, starts, traffic,
+    nat, ops, podman, propagate, ps, rate, repair, scale, services, starts, synced, traffic,
 };
 
 /// Amount of work of a row.
@@ -74,6 +74,7 @@ impl Row {
 pub(crate) const ROWS: &[Row] = &[
     Row::new("floor", "limits of this machine", floor::run),
     Row::new("ops", "writes, reads and scans on one node", ops::run),
+    Row::new("synced", "writes that wait for the disk", synced::run),
     Row::new("memory", "bytes per entry", memory::run),
     Row::new("propagate", "one key to all nodes", propagate::run),
     Row::new("define", "networks and addresses", addresses::define),

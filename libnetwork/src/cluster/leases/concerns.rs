@@ -78,6 +78,7 @@ impl Host {
                 network: None,
                 table: Some(table),
                 members,
+                is_merged: false,
             })
         };
         let named = |name| TableName::new(name).expect("a short name");

@@ -167,7 +167,9 @@ impl InspectRequest {
             hash_table,
         } = &self.question;
         if let (Some(theirs), Some(table)) = (self.hash, hash_table)
-            && differing.iter().all(|ranges| ranges.table != *table)
+            && differing
+                .iter()
+                .all(|ranges| ranges.table.as_str() != table.as_str())
         {
             let ours = view.tables.state_hash(network, table);
             self.is_hash_different = ours.is_some_and(|ours| ours != theirs);

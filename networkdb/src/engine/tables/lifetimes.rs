@@ -117,8 +117,10 @@ impl Tables {
                 });
             } else if let Some(previous) = held.elapse(key.as_str())
                 && self.is_watched
+                && let Some(all) = self.networks.get(&network)
             {
                 io.push(Output::Notify(TableChange {
+                    audience: all.tables.audience(&held, &key),
                     network,
                     table,
                     key,

@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::context::Io;
 use super::io::Removal;
@@ -27,9 +27,11 @@ use crate::record::{Body, Digest, Standing, StateHash, TableRecord, WriteKind};
 
 mod aside;
 mod expiry;
+mod export;
 mod lifetimes;
 mod limits;
 mod memory;
+mod merged;
 mod notify;
 mod refute;
 mod saved;
@@ -37,10 +39,13 @@ mod state_hash;
 mod store;
 pub(crate) mod table;
 mod tombstones;
+mod twins;
 mod write;
 
+pub use merged::{MergedStats, MergedTable};
 pub use saved::{RecordName, Unsaved};
 pub use store::{NetworkTables, Store};
+pub use twins::Tenure;
 pub use write::{Accepted, Write, WriteAction, WriteError};
 pub(crate) use write::{Prepared, unexpected};
 
@@ -48,7 +53,7 @@ use crate::wire::Message;
 use bytes::Bytes;
 use memory::Memory;
 use notify::notify_all_of;
-use table::{Applied, Expected, HeldRecord, Owner, RecordRef, RecordWrite, Table, WriteId};
+use table::{Applied, Expected, HeldRecord, Owner, RecordWrite, Table, WriteId};
 use tombstones::{TombstoneTimes, Tombstones};
 
 /// The tables of all networks. Only the methods of this type change a record.
@@ -82,6 +87,8 @@ struct Network {
     tombstones: Tombstones,
     /// Tombstones of stored tables, which are never removed early.
     stored_tombstones: Tombstones,
+    /// Values that a merged table does not show, because another twin has a newer record.
+    shadowed: BTreeSet<(TableName, Key)>,
     /// Table and owner of the last write, cached for the next write.
     latest: Option<Target>,
     /// Time at which a record of another node was last refused, because there was no memory.
@@ -131,6 +138,11 @@ impl WriteRef {
 }
 
 impl Target {
+    /// Returns true if the network has a table with the same name and other options.
+    pub(crate) fn has_twins(&self) -> bool {
+        self.table.has_twins()
+    }
+
     /// Returns a reference to a record that was written here.
     pub(crate) fn into_write(self, record: &TableRecord) -> WriteRef {
         WriteRef {
@@ -186,7 +198,6 @@ impl Tables {
         let Some(closed) = self.networks.remove(network) else {
             return;
         };
-        let tables = closed.tables.tables();
         for table in closed.tables.with_local() {
             table.retire();
         }
@@ -197,7 +208,7 @@ impl Tables {
         for owner in owners.filter(|owner| owner.standing() == Standing::Live) {
             owner.set_standing(Standing::Over);
             if self.is_watched {
-                notify_all_of(owner, Some(Removal::Detached), network, &tables, io);
+                notify_all_of(owner, Some(Removal::Detached), network, &closed.tables, io);
             }
         }
     }
@@ -394,10 +405,7 @@ impl Tables {
         let is_stub = standing == Standing::Over && matches!(record.body, Body::Value(_));
         let expires = match &record.body {
             Body::Value(_) => self.lifetime_end(record.lifetime, now),
-            Body::Stub | Body::Tombstone => {
-                let keep = self.retention.of_tombstones(&record.table);
-                self.retention.expires_at(record.residual, keep, now)
-            }
+            Body::Stub | Body::Tombstone => self.retention.dead_until(record, now),
         };
         // A value is sent to peers unless its owner has faded on this node. The remaining time in the received record
         // is ignored for values, so that all values of one owner fade at the same time.
@@ -407,6 +415,7 @@ impl Tables {
             standing == Standing::Live || !self.has_faded(&record.network, &target.owner)
         };
         let is_local = record.table.is_local();
+        let merged = self.merged_value(target, record);
         let applied = target.table.apply(&RecordWrite {
             key: &record.key,
             version,
@@ -430,7 +439,7 @@ impl Tables {
             }
             self.note_unsaved(record, change.tag_before, io);
             if !is_local {
-                self.notify_change(record, change, standing, io);
+                self.notify_change((target, record), change, merged, io);
             }
         }
         applied
@@ -520,7 +529,7 @@ impl Tables {
         let is_live = standing == Standing::Live;
         if self.is_watched && was_live != is_live {
             let removal = Removal::by_owner(standing);
-            notify_all_of(&owner, removal, network, &tables, io);
+            notify_all_of(&owner, removal, network, &held.tables, io);
         }
         for table in tables {
             if was_faded {
@@ -531,71 +540,6 @@ impl Tables {
             }
             self.note_unsaved_of(&owner, network, &table, io);
         }
-    }
-
-    /// Returns a record as it is sent to other nodes, `None` if it is not exchanged or has expired.
-    pub(crate) fn export(
-        &self,
-        network: &NetworkId,
-        table: &TableName,
-        held: &RecordRef<'_>,
-        now: Instant,
-    ) -> Option<TableRecord> {
-        if !held.is_exchanged() {
-            return None;
-        }
-        let version = held.version();
-        let (body, tombstone_expires) = held.body();
-        let expires = match held.owner().standing() {
-            Standing::Live => tombstone_expires,
-            Standing::Hidden | Standing::Over => {
-                tombstone_expires.or_else(|| held.owner().expires())
-            }
-        };
-        let residual = match expires {
-            None => None,
-            Some(at) => Some(Duration::from_millis(
-                at.checked_sub(self.retention.millis(now))
-                    .filter(|left| *left > 0)?,
-            )),
-        };
-        let kind = match body {
-            Body::Value(_) | Body::Stub => WriteKind::Create,
-            Body::Tombstone => WriteKind::Delete,
-        };
-        Some(TableRecord {
-            network: network.clone(),
-            table: table.clone(),
-            key: Key::new(held.key()).expect("written from a key"),
-            version,
-            kind,
-            body,
-            extra: held.extra(),
-            lifetime: held.lifetime_end().map(|end| {
-                let left = end.saturating_sub(self.retention.millis(now));
-                Duration::from_millis(left.max(1))
-            }),
-            residual,
-        })
-    }
-
-    /// Reads a write as it is sent to other nodes, `None` if it was superseded.
-    pub(crate) fn read(
-        &self,
-        network: &NetworkId,
-        write: &WriteRef,
-        now: Instant,
-    ) -> Option<TableRecord> {
-        let export = |held: &RecordRef<'_>| {
-            let is_same = held.is_of(&write.id);
-            let record = is_same.then(|| self.export(network, write.table.name(), held, now))??;
-            let kind = match record.kind {
-                WriteKind::Delete => WriteKind::Delete,
-                WriteKind::Create | WriteKind::Update => write.kind,
-            };
-            Some(TableRecord { kind, ..record })
-        };
-        write.table.inspect(write.key.as_str(), export).flatten()
     }
 }
 

@@ -1,25 +1,38 @@
 //! Notifies watchers when the visible entries of a table change.
 //!
-//! A watcher that applies every [`TableChange`] in order has exactly what readers see.
+//! A watcher that applies every [`TableChange`] for its [`Audience`] in order has exactly what readers see.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Tables;
 use super::table::{Change, Owner, Table};
+use super::{NetworkTables, Tables, Target};
 use crate::engine::context::Io;
-use crate::engine::io::{LostEntry, Output, Removal, TableChange};
-use crate::id::{Key, NetworkId};
-use crate::record::{Standing, TableRecord};
+use crate::engine::io::{Audience, LostEntry, Output, Removal, TableChange};
+use crate::id::{Key, NetworkId, TableName};
+use crate::record::TableRecord;
 
 impl Tables {
-    /// Notifies watchers of a change. Also reports if another node has replaced or deleted an entry of this node.
+    /// Returns the value that the merged table shows under the key of a record, if watchers need it.
+    pub(super) fn merged_value(&self, target: &Target, record: &TableRecord) -> Option<Bytes> {
+        if !self.is_watched || !target.has_twins() {
+            return None;
+        }
+        let tables = &self.networks.get(&record.network)?.tables;
+        let merged = tables.merged(&record.table);
+        merged.inspect(record.key.as_str(), |_, held| {
+            held.value().map(Bytes::copy_from_slice)
+        })?
+    }
+
+    /// Notifies watchers of a change. `merged` is the result of [`Self::merged_value`] before the change. Also reports
+    /// if another node has replaced or deleted an entry of this node.
     pub(super) fn notify_change(
         &self,
-        record: &TableRecord,
+        (target, record): (&Target, &TableRecord),
         change: &Change,
-        standing: Standing,
+        merged: Option<Bytes>,
         io: &mut Io,
     ) {
         let by = &record.version.owner;
@@ -31,21 +44,88 @@ impl Tables {
                 by: by.clone(),
             }));
         }
-        if self.is_watched && (change.before.is_some() || change.after.is_some()) {
+        if !self.is_watched {
+            return;
+        }
+        let mut notify = |previous: Option<Bytes>, audience| {
+            if previous.is_none() && change.after.is_none() {
+                return;
+            }
             io.push(Output::Notify(TableChange {
                 network: record.network.clone(),
                 table: record.table.clone(),
                 key: record.key.clone(),
-                previous: change.before.clone(),
+                previous,
                 value: change.after.clone(),
                 removal: match &change.after {
                     Some(_) => None,
                     None if record.version.has_expired() => Some(Removal::Expired),
                     None if record.version.tombstone => Some(Removal::Deleted),
-                    None => Removal::by_owner(standing),
+                    None => Removal::by_owner(target.owner.standing()),
                 },
                 version: record.version.clone(),
+                audience,
             }));
+        };
+        if !target.has_twins() {
+            return notify(change.before.clone(), Audience::All);
+        }
+        notify(change.before.clone(), Audience::Twin);
+        let network = self.networks.get(&record.network);
+        if network.is_some_and(|it| it.tables.is_newest(&target.table, &record.key)) {
+            notify(merged, Audience::Merged);
+        }
+    }
+
+    /// Remembers a value that the merged table does not show, because another twin has a newer record.
+    pub(super) fn note_shadowed(&mut self, network: &NetworkId, twin: TableName, key: &Key) {
+        if let Some(network) = self.networks.get_mut(network) {
+            network.shadowed.insert((twin, key.clone()));
+        }
+    }
+
+    /// Notifies the watchers of merged tables of values that they see again, because a newer record was forgotten.
+    pub(crate) fn notify_unshadowed(&mut self, io: &mut Io) {
+        for (id, network) in &mut self.networks {
+            let tables = &network.tables;
+            network.shadowed.retain(|(twin, key)| {
+                let table = tables.table(twin);
+                let Some((held, table)) = table.and_then(|it| Some((it.held(key)?, it))) else {
+                    return false;
+                };
+                if !tables.is_newest(&table, key) {
+                    return held.value.is_some();
+                }
+                if self.is_watched && table.is_visible(key.as_str()) {
+                    io.push(Output::Notify(TableChange {
+                        network: id.clone(),
+                        table: twin.clone(),
+                        key: key.clone(),
+                        previous: None,
+                        value: held.value,
+                        removal: None,
+                        version: held.version,
+                        audience: Audience::Merged,
+                    }));
+                }
+                false
+            });
+        }
+    }
+}
+
+impl NetworkTables {
+    /// Returns true if no other twin has a newer record under a key of `table`.
+    fn is_newest(&self, table: &Table, key: &Key) -> bool {
+        let newest = || self.merged(table.name()).newest(key.as_str());
+        !table.has_twins() || newest().is_some_and(|(_, twin)| twin.name() == table.name())
+    }
+
+    /// Returns the watchers for which an entry of `table` appears or disappears without a new record.
+    pub(super) fn audience(&self, table: &Table, key: &Key) -> Audience {
+        match self.is_newest(table, key) {
+            true => Audience::All,
+            false => Audience::Twin,
         }
     }
 }
@@ -56,29 +136,35 @@ pub(super) fn notify_all_of(
     owner: &Arc<Owner>,
     removal: Option<Removal>,
     network: &NetworkId,
-    tables: &[Arc<Table>],
+    tables: &NetworkTables,
     io: &mut Io,
 ) {
-    for table in tables {
+    for table in tables.tables() {
+        // Collect first, because the search in the twins locks this table again.
+        let mut entries = Vec::new();
         table.walk(|record| {
-            if !Arc::ptr_eq(record.owner(), owner) {
-                return;
-            }
-            if let Some(value) = record.value_of_owner().map(Bytes::copy_from_slice) {
-                let (previous, value) = match removal {
-                    None => (None, Some(value)),
-                    Some(_) => (Some(value), None),
-                };
-                io.push(Output::Notify(TableChange {
-                    network: network.clone(),
-                    table: table.name().clone(),
-                    key: Key::new(record.key()).expect("written from a key"),
-                    previous,
-                    value,
-                    removal,
-                    version: record.version(),
-                }));
+            if Arc::ptr_eq(record.owner(), owner)
+                && let Some(value) = record.value_of_owner()
+            {
+                let key = Key::new(record.key()).expect("written from a key");
+                entries.push((key, Bytes::copy_from_slice(value), record.version()));
             }
         });
+        for (key, value, version) in entries {
+            let (previous, value) = match removal {
+                None => (None, Some(value)),
+                Some(_) => (Some(value), None),
+            };
+            io.push(Output::Notify(TableChange {
+                network: network.clone(),
+                table: table.name().clone(),
+                audience: tables.audience(&table, &key),
+                key,
+                previous,
+                value,
+                removal,
+                version,
+            }));
+        }
     }
 }

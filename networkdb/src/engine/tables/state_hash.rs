@@ -10,8 +10,7 @@
 
 use sha2::{Digest as _, Sha256};
 
-use super::NetworkTables;
-use super::table::Table;
+use super::{MergedTable, NetworkTables};
 use crate::id::TableName;
 use crate::record::StateHash;
 
@@ -23,27 +22,31 @@ const HASHED_RECORDS_MAX: usize = 50_000;
 const HASHED_BYTES_MAX: usize = 16 << 20;
 
 impl StateHash {
-    /// Hashes a table, unless it is too large.
+    /// Hashes the twins of a name as one table, unless that is too large.
     pub(crate) fn of(network: &NetworkTables, table: &TableName) -> Option<Self> {
-        match network.table(table) {
-            Some(table) => Self::of_table(&table, HASHED_RECORDS_MAX, HASHED_BYTES_MAX),
-            None => Some(Self::of_entries(&[])),
-        }
+        Self::of_table(&network.merged(table), HASHED_RECORDS_MAX, HASHED_BYTES_MAX)
     }
 
-    pub(crate) fn of_table(table: &Table, records_max: usize, bytes_max: usize) -> Option<Self> {
-        if table.len() > records_max {
+    pub(crate) fn of_table(
+        table: &MergedTable<'_>,
+        records_max: usize,
+        bytes_max: usize,
+    ) -> Option<Self> {
+        if table.twins().iter().any(|twin| twin.len() > records_max) {
             return None;
         }
         let mut entries = Vec::new();
         let mut bytes = 0;
-        table.walk(|record| {
-            let Some(value) = record.value() else { return };
-            bytes += record.key().len() + value.len();
-            if bytes <= bytes_max {
-                entries.push((record.key().to_owned(), value.to_vec()));
-            }
-        });
+        table.walk(
+            |_| true,
+            |_, record| {
+                let Some(value) = record.value() else { return };
+                bytes += record.key().len() + value.len();
+                if bytes <= bytes_max {
+                    entries.push((record.key().to_owned(), value.to_vec()));
+                }
+            },
+        );
         if bytes > bytes_max {
             return None;
         }

@@ -158,20 +158,38 @@ impl NetworkTables {
     /// Returns a table, and creates it if necessary.
     pub(super) fn table_or_new(&self, name: &TableName) -> Arc<Table> {
         let mut tables = self.tables.write();
-        Arc::clone(
-            tables
-                .entry(name.clone())
-                .or_insert_with(|| Arc::new(Table::new(name.clone(), &self.memory))),
-        )
+        if let Some(table) = tables.get(name) {
+            return Arc::clone(table);
+        }
+        let table = Arc::new(Table::new(name.clone(), &self.memory));
+        tables.insert(name.clone(), Arc::clone(&table));
+        mark_twins(&tables, name);
+        table
+    }
+
+    /// Returns those of some tables that exist.
+    pub(super) fn tables_named(&self, names: &[TableName]) -> Vec<Arc<Table>> {
+        let tables = self.tables.read();
+        let found = names.iter().filter_map(|name| tables.get(name));
+        found.cloned().collect()
     }
 
     /// Removes tables without records.
     pub(super) fn remove_empty(&self) {
-        self.tables.write().retain(|_, table| {
-            if table.is_empty() {
-                table.retire();
-            }
-            !table.is_retired()
-        });
+        let mut tables = self.tables.write();
+        let empty = tables.values().filter(|table| table.is_empty());
+        for table in empty.cloned().collect::<Vec<_>>() {
+            tables.remove(table.name());
+            table.retire();
+            mark_twins(&tables, table.name());
+        }
+    }
+}
+
+/// Tells the tables of a name whether there are several of them.
+fn mark_twins(tables: &BTreeMap<TableName, Arc<Table>>, name: &TableName) {
+    let twins: Vec<_> = name.twins().filter_map(|it| tables.get(&it)).collect();
+    for twin in &twins {
+        twin.set_has_twins(twins.len() > 1);
     }
 }

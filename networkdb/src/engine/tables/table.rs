@@ -160,6 +160,20 @@ impl RecordRef<'_> {
             .filter(|_| self.slot.owner.standing() != Standing::Over)
     }
 
+    /// Returns the record as readers see it.
+    pub(super) fn lookup(&self) -> Lookup {
+        let slot = self.slot;
+        match (slot.kind, slot.owner.standing()) {
+            (Kind::Value | Kind::Timed, Standing::Live) => Lookup::Visible {
+                value: Bytes::copy_from_slice(slot.value()),
+                version: slot.version(),
+            },
+            (Kind::Value | Kind::Timed, Standing::Hidden) => Lookup::Hidden,
+            (Kind::Deleted | Kind::Expired | Kind::Elapsed, _) => Lookup::Deleted,
+            (Kind::Stub, _) | (Kind::Value | Kind::Timed, Standing::Over) => Lookup::Absent,
+        }
+    }
+
     /// Returns the size of the value, visible or not.
     pub(super) fn value_bytes(&self) -> Option<usize> {
         self.slot.has_value().then(|| self.slot.value().len())
@@ -249,6 +263,8 @@ pub struct Table {
     slots: RwLock<Slots>,
     /// True if the table is no longer part of the store.
     is_retired: AtomicBool,
+    /// True if the network has a table with the same name and other options.
+    has_twins: AtomicBool,
 }
 
 impl Drop for Table {
@@ -266,6 +282,7 @@ impl Table {
             memory: Arc::clone(memory),
             slots: RwLock::new(Slots::new(is_sorted)),
             is_retired: AtomicBool::new(false),
+            has_twins: AtomicBool::new(false),
         }
     }
 
@@ -278,6 +295,14 @@ impl Table {
 
     pub(super) fn retire(&self) {
         self.is_retired.store(true, Ordering::Release);
+    }
+
+    pub(super) fn has_twins(&self) -> bool {
+        self.has_twins.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_has_twins(&self, has_twins: bool) {
+        self.has_twins.store(has_twins, Ordering::Release);
     }
 
     /// Returns the table's name.
@@ -307,19 +332,8 @@ impl Table {
     /// Looks up a key as readers see it.
     #[must_use]
     pub fn lookup(&self, key: &Key) -> Lookup {
-        let slots = self.slots.read();
-        let Some(slot) = slots.find(key_hash(key.as_str()), key.as_str()) else {
-            return Lookup::Absent;
-        };
-        match (slot.kind, slot.owner.standing()) {
-            (Kind::Value | Kind::Timed, Standing::Live) => Lookup::Visible {
-                value: Bytes::copy_from_slice(slot.value()),
-                version: slot.version(),
-            },
-            (Kind::Value | Kind::Timed, Standing::Hidden) => Lookup::Hidden,
-            (Kind::Deleted | Kind::Expired | Kind::Elapsed, _) => Lookup::Deleted,
-            (Kind::Stub, _) | (Kind::Value | Kind::Timed, Standing::Over) => Lookup::Absent,
-        }
+        let found = self.inspect(key.as_str(), |record| record.lookup());
+        found.unwrap_or(Lookup::Absent)
     }
 
     /// Returns true if there is a visible entry under a key.

@@ -1,5 +1,7 @@
 //! The tables by themselves: no peer, no clock, no other part.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::*;

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::limits::ENTRIES;
-use super::table::Expected;
-use super::{Network, Tables};
+use super::table::{Expected, Lookup};
+use super::{Network, Tables, Tenure};
 use crate::engine::context::Io;
 use crate::id::{Key, LamportTime, NameError, NetworkId, Stamp, TableName, Version, VersionTag};
 use crate::record::{Body, Standing, TableRecord, WriteKind, value_hash};
@@ -50,6 +50,8 @@ pub enum WriteAction {
     },
     /// Deletes a visible entry.
     Delete,
+    /// Deletes a visible or a hidden entry.
+    DeleteKept,
     /// Updates a visible entry that has one of these versions, like [`WriteAction::Update`].
     UpdateIf {
         /// The new value.
@@ -62,6 +64,8 @@ pub enum WriteAction {
         /// The versions that may be deleted.
         versions: Vec<VersionTag>,
     },
+    /// Applies an action to the [merged table](super::MergedTable), and ends the key in all twins but one.
+    Merged(Box<Self>, Tenure),
 }
 
 /// A write that was accepted.
@@ -71,6 +75,8 @@ pub struct Accepted {
     pub kind: WriteKind,
     /// The new version of the entry or of its tombstone.
     pub version: Version,
+    /// True if the write went to a stored, cluster-owned table.
+    pub is_lasting: bool,
 }
 
 /// Why a local write has failed. State is unchanged except in the case of [`WriteError::NotStored`].
@@ -145,7 +151,7 @@ pub enum WriteError {
         reason: String,
     },
     /// The write was made and other nodes receive it, but it is not on the disk of this node yet. The node keeps
-    /// retrying. Only writes to stored tables wait for the disk.
+    /// retrying. Only writes that wait for the disk can fail in this way.
     #[error("the entry is written, but not on the disk of this node yet: {reason}")]
     NotStored {
         /// Error of the disk.
@@ -211,6 +217,7 @@ impl Tables {
         };
         let place = (&write.network, &write.table, &write.key);
         let mut lifetime = None;
+        let is_hidden = write.action == WriteAction::DeleteKept && self.is_hidden(place);
         let (kind, body) = match write.action {
             WriteAction::Create(value) => (WriteKind::Create, Body::Value(value)),
             WriteAction::Update(value) => {
@@ -225,7 +232,8 @@ impl Tables {
                 lifetime = Some(limit);
                 (self.kind_of_put(place), Body::Value(value))
             }
-            WriteAction::Delete => (WriteKind::Delete, Body::Tombstone),
+            WriteAction::Delete | WriteAction::DeleteKept => (WriteKind::Delete, Body::Tombstone),
+            WriteAction::Merged(..) => unreachable!("`prepare_merged` has unwrapped the action"),
             WriteAction::UpdateIf { value, versions } => {
                 attached()?;
                 self.check_version(place, &versions)?;
@@ -242,9 +250,12 @@ impl Tables {
         let (stamp, network) = attached()?;
         let expected = match kind {
             WriteKind::Create => Expected::NotVisible,
+            WriteKind::Delete if is_hidden => Expected::Anything,
             WriteKind::Update | WriteKind::Delete => Expected::Visible,
         };
-        self.check_place(network, place, expected, io)?;
+        if !is_hidden {
+            self.check_place(network, place, expected, io)?;
+        }
         self.check_memory(place, &body)?;
         let version = Version {
             time: io.clocks.table.next_after(|| self.time_of(place)),
@@ -256,7 +267,7 @@ impl Tables {
                 Body::Stub | Body::Tombstone => 0,
             },
         };
-        let keep = || self.retention.of_tombstones(&write.table);
+        let keep = || self.retention.of_delete(&write.table, is_hidden);
         let record = TableRecord {
             residual: version.tombstone.then(keep),
             network: write.network,
@@ -303,6 +314,12 @@ impl Tables {
             record.value().is_some().then(|| record.version())
         });
         visible.flatten()
+    }
+
+    /// Returns true if the entry under a key is hidden.
+    fn is_hidden(&self, (network, table, key): (&NetworkId, &TableName, &Key)) -> bool {
+        let table = self.table(network, table);
+        table.is_some_and(|table| table.lookup(key) == Lookup::Hidden)
     }
 
     /// Returns the time of the record under a key, visible or not.

@@ -321,7 +321,7 @@ fn table_beyond_the_size_limits_is_not_hashed() {
     }
     let network = engine.store().network(&network()).expect("joined");
     let name = place("k1").0;
-    let table = network.table(&name).expect("written to");
+    let table = network.merged(&name);
     let hash = StateHash::of(&network, &name);
     assert!(hash.is_some());
     assert_eq!(StateHash::of_table(&table, 2, 20), hash);

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use networkdb::internal::engine::{Engine, Input, Output, StreamId, TableChange};
+use networkdb::internal::engine::{Audience, Engine, Input, Output, StreamId, TableChange};
 use networkdb::internal::id::NodeTag;
 use networkdb::internal::wire::Message;
 use networkdb::internal::wire::frame::FRAME_BYTES_MAX;
@@ -144,6 +144,7 @@ impl Sim {
             Output::OpenStream { stream, to, node } => self.open(number, stream, (to, node)),
             Output::SendFrame { stream, payload } => self.send_frame(number, stream, payload),
             Output::CloseStream { stream } => self.close(number, stream),
+            Output::Notify(change) if change.audience == Audience::Merged => {}
             Output::Notify(change) => self.notify_watcher(number, change),
             Output::Persist => {
                 let node = &mut self.nodes[number];

@@ -1,6 +1,6 @@
 //! Counts the records of a [`super::Table`].
 
-use super::{Kind, Table};
+use super::{Kind, RecordRef, Table};
 use crate::record::Standing;
 
 /// Numbers of records in a table, by what readers see of them.
@@ -18,6 +18,21 @@ pub struct TableStats {
     pub stubs: usize,
 }
 
+impl TableStats {
+    /// Counts a record.
+    pub(crate) fn add(&mut self, record: &RecordRef<'_>) {
+        match (record.slot.kind, record.owner().standing()) {
+            (Kind::Value | Kind::Timed, Standing::Live) => {
+                self.entries += 1;
+                self.value_bytes += record.slot.value().len();
+            }
+            (Kind::Value | Kind::Timed, Standing::Hidden) => self.hidden += 1,
+            (Kind::Deleted | Kind::Expired | Kind::Elapsed, _) => self.tombstones += 1,
+            (Kind::Stub, _) | (Kind::Value | Kind::Timed, Standing::Over) => self.stubs += 1,
+        }
+    }
+}
+
 impl Table {
     /// Returns true if any record has a value, visible or not.
     pub(crate) fn has_values(&self) -> bool {
@@ -28,17 +43,7 @@ impl Table {
     #[must_use]
     pub fn stats(&self) -> TableStats {
         let mut stats = TableStats::default();
-        self.walk(
-            |record| match (record.slot.kind, record.owner().standing()) {
-                (Kind::Value | Kind::Timed, Standing::Live) => {
-                    stats.entries += 1;
-                    stats.value_bytes += record.slot.value().len();
-                }
-                (Kind::Value | Kind::Timed, Standing::Hidden) => stats.hidden += 1,
-                (Kind::Deleted | Kind::Expired | Kind::Elapsed, _) => stats.tombstones += 1,
-                (Kind::Stub, _) | (Kind::Value | Kind::Timed, Standing::Over) => stats.stubs += 1,
-            },
-        );
+        self.walk(|record| stats.add(record));
         stats
     }
 }

@@ -1,0 +1,297 @@
+//! Tables with one name and different options, read and written as one.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
+use super::net::Net;
+use super::rules::{REAP, Rig, dead, live, other, stamp};
+use super::*;
+use crate::id::{Key, TableName, TableOptions};
+use crate::wire::Message;
+
+const OWNED: usize = 0;
+const CLUSTER_OWNED: usize = 2;
+const LASTING: usize = 3;
+
+fn twin(options: usize) -> TableName {
+    place("k").0.twins().nth(options).unwrap()
+}
+
+fn put(value: &str) -> WriteAction {
+    WriteAction::Put(value.to_owned().into())
+}
+
+fn merged(action: WriteAction, tenure: Tenure) -> WriteAction {
+    WriteAction::Merged(Box::new(action), tenure)
+}
+
+fn write(options: usize, key: &str, action: WriteAction) -> Write {
+    Write {
+        network: network(),
+        table: twin(options),
+        key: Key::new(key).unwrap(),
+        action,
+    }
+}
+
+fn text(found: Lookup) -> Option<String> {
+    let Lookup::Visible { value, .. } = found else {
+        return None;
+    };
+    String::from_utf8(value.to_vec()).ok()
+}
+
+/// Returns the value of a key in the merged table.
+fn shown(engine: &Engine, key: &str) -> Option<String> {
+    let tables = engine.store().network(&network()).unwrap();
+    text(tables.merged(&twin(OWNED)).lookup(key).0)
+}
+
+/// Returns the value of the key `k` in one twin.
+fn shown_in(engine: &Engine, options: usize) -> Option<String> {
+    text(
+        engine
+            .store()
+            .lookup(&network(), &twin(options), &place("k").1),
+    )
+}
+
+/// Returns the changes that a watcher of merged tables gets.
+fn merged_changes<'a>(outputs: impl IntoIterator<Item = &'a Output>) -> Vec<TableChange> {
+    let changes = outputs.into_iter().filter_map(|output| {
+        let Output::Notify(change) = output else {
+            return None;
+        };
+        (change.audience != Audience::Twin).then(|| change.clone())
+    });
+    changes.collect()
+}
+
+impl Rig {
+    fn with_peer() -> Self {
+        let mut rig = Self::new();
+        rig.engine.set_watching(true);
+        rig.meet_attached(&other(1));
+        rig
+    }
+
+    fn write(&mut self, options: usize, action: WriteAction) -> Result<Accepted, WriteError> {
+        self.engine.perform(write(options, "k", action), self.now)
+    }
+}
+
+#[test]
+fn write_without_a_choice_keeps_the_twin_of_a_visible_entry() {
+    let mut rig = Rig::new();
+    let unchanged = |value| merged(put(value), Tenure::Unchanged);
+    rig.write(CLUSTER_OWNED, put("10")).unwrap();
+    let accepted = rig.write(OWNED, unchanged("50")).unwrap();
+    assert_eq!(accepted.kind, WriteKind::Update);
+    assert_eq!(shown_in(&rig.engine, CLUSTER_OWNED).unwrap(), "50");
+    assert_eq!(shown_in(&rig.engine, OWNED), None);
+    let delete = merged(WriteAction::DeleteKept, Tenure::Unchanged);
+    rig.write(OWNED, delete).unwrap();
+    assert_eq!(shown_in(&rig.engine, CLUSTER_OWNED), None);
+    let accepted = rig.write(OWNED, unchanged("new")).unwrap();
+    assert_eq!(accepted.kind, WriteKind::Create);
+    assert_eq!(shown_in(&rig.engine, OWNED).unwrap(), "new");
+}
+
+#[test]
+fn conditions_apply_to_the_newest_record() {
+    let mut rig = Rig::new();
+    let old = rig.write(OWNED, put("old")).unwrap().version.tag();
+    let new = rig.write(LASTING, put("new")).unwrap().version.tag();
+    let mut attempt = |action| rig.write(OWNED, merged(action, Tenure::Owned));
+    let created = attempt(WriteAction::Create("v".into()));
+    assert!(matches!(created, Err(WriteError::Exists { .. })));
+    let delete = |version| WriteAction::DeleteIf {
+        versions: vec![version],
+    };
+    let deleted = attempt(delete(old));
+    assert!(matches!(deleted, Err(WriteError::Changed { .. })));
+    attempt(delete(new)).unwrap();
+    let updated = attempt(WriteAction::Update("v".into()));
+    assert!(matches!(updated, Err(WriteError::Missing { .. })));
+    assert_eq!(shown_in(&rig.engine, OWNED), None);
+}
+
+#[test]
+fn conditional_write_keeps_an_expiry() {
+    let mut rig = Rig::new();
+    let timed = WriteAction::PutFor {
+        value: "1".into(),
+        lifetime: REAP,
+    };
+    rig.write(CLUSTER_OWNED, timed).unwrap();
+    let update = merged(WriteAction::Update("2".into()), Tenure::Unchanged);
+    rig.write(OWNED, update).unwrap();
+    rig.engine.end_lifetimes(rig.now + REAP);
+    assert_eq!(shown(&rig.engine, "k"), None);
+}
+
+#[test]
+fn longest_name_has_no_lasting_twin() {
+    let mut rig = Rig::new();
+    let mut attempt = |tenure| {
+        let write = Write {
+            table: TableName::new("x".repeat(255)).unwrap(),
+            ..write(OWNED, "k", merged(put("v"), tenure))
+        };
+        rig.engine.perform(write, rig.now)
+    };
+    assert!(matches!(attempt(Tenure::Lasting), Err(WriteError::Name(_))));
+    assert!(attempt(Tenure::Owned).is_ok());
+}
+
+#[test]
+fn moved_key_is_one_update_on_every_node() {
+    for bytes in [1, 5_000] {
+        let mut net = Net::attached(3, &Config::lan());
+        net.engines.iter_mut().for_each(|it| it.set_watching(true));
+        let tenures = [Tenure::Owned, Tenure::Lasting, Tenure::Lasting];
+        for (step, tenure) in tenures.into_iter().cycle().take(7).enumerate() {
+            let value = step.to_string().repeat(bytes);
+            net.clear_messages();
+            let write = write(OWNED, "k", merged(put(&value), tenure));
+            net.engines[step % 2].perform(write, net.now).unwrap();
+            net.run(4_000);
+            net.assert_equal();
+            let changes = merged_changes(net.notices.iter().map(|it| &it.1));
+            assert_eq!(changes.len(), 3, "step {step} of {bytes}: {changes:?}");
+            for change in changes {
+                assert_eq!(change.previous.is_some(), step > 0);
+                assert_eq!(change.value.unwrap(), value);
+            }
+        }
+    }
+}
+
+#[test]
+fn lasting_value_that_was_overwritten_elsewhere_does_not_return() {
+    // A node that counts its writes takes the very next tick.
+    for ticks in [0, 1, 2, 1_000] {
+        let mut rig = Rig::with_peer();
+        let lasting = rig.write(OWNED, merged(put("old"), Tenure::Lasting));
+        let time = lasting.unwrap().version.time.0 + ticks;
+        rig.receive(&Message::Table(live("z", stamp(1), time, "k", "new")));
+        assert_eq!(shown(&rig.engine, "k").unwrap(), "new", "{ticks}");
+        rig.receive(&Message::Table(dead("z", stamp(1), time + 1, "k")));
+        rig.pass(2 * REAP);
+        assert_eq!(shown(&rig.engine, "k"), None, "{ticks}");
+    }
+}
+
+#[test]
+fn lasting_write_ends_an_entry_that_arrives_later() {
+    let mut rig = Rig::with_peer();
+    rig.write(OWNED, merged(put("new"), Tenure::Lasting))
+        .unwrap();
+    assert_eq!(rig.lookup("k"), Lookup::Deleted);
+    rig.pass(2 * REAP);
+    assert_eq!(rig.lookup("k"), Lookup::Absent);
+    rig.receive(&Message::Table(live("z", stamp(1), 3, "k", "stale")));
+    assert_eq!(rig.lookup("k"), Lookup::Deleted);
+    assert_eq!(shown(&rig.engine, "k").unwrap(), "new");
+}
+
+#[test]
+fn twins_of_the_library_do_not_end_each_other() {
+    let mut rig = Rig::with_peer();
+    rig.write(LASTING, put("first")).unwrap();
+    rig.write(OWNED, put("second")).unwrap();
+    rig.write(OWNED, WriteAction::Delete).unwrap();
+    assert_eq!(shown_in(&rig.engine, LASTING).unwrap(), "first");
+    assert_eq!(shown(&rig.engine, "k"), None);
+    rig.outputs();
+    rig.pass(2 * REAP);
+    assert_eq!(shown(&rig.engine, "k").unwrap(), "first");
+    let changes = merged_changes(&rig.outputs());
+    let values: Vec<_> = changes.into_iter().map(|it| it.value).collect();
+    assert_eq!(values, [Some("first".into())]);
+}
+
+#[test]
+fn deleted_hidden_entry_does_not_return_with_its_owner() {
+    let entry = Message::Table(live("z", stamp(1), 60, "k", "v"));
+    let of_library = WriteAction::DeleteKept;
+    for delete in [of_library.clone(), merged(of_library, Tenure::Unchanged)] {
+        let mut rig = Rig::with_peer();
+        rig.receive(&entry);
+        rig.lose(&other(1));
+        let refused = rig.write(OWNED, WriteAction::Delete);
+        assert!(matches!(refused, Err(WriteError::Missing { .. })));
+        rig.write(OWNED, delete).unwrap();
+        rig.pass(10 * REAP);
+        rig.meet(&other(2));
+        rig.receive(&entry);
+        assert_eq!(rig.lookup("k"), Lookup::Deleted);
+    }
+}
+
+#[test]
+fn walk_meets_each_key_once() {
+    let mut rig = Rig::new();
+    let mut expected = BTreeMap::new();
+    for (options, step) in [(OWNED, 1), (LASTING, 7), (CLUSTER_OWNED, 90)] {
+        for key in (0..900).step_by(step).map(|it| it.to_string()) {
+            let write = write(options, &key, put(&options.to_string()));
+            rig.engine.perform(write, rig.now).unwrap();
+            expected.insert(key, twin(options));
+        }
+    }
+    let tables = rig.engine.store().network(&network()).unwrap();
+    let mut found = Vec::new();
+    let name = TableName::with_options("t", TableOptions::default().stored()).unwrap();
+    tables.merged(&name).walk(
+        |_| true,
+        |twin, record| found.push((record.key().to_owned(), twin.clone())),
+    );
+    found.sort();
+    assert_eq!(found, Vec::from_iter(expected));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    /// Nodes write through the merged table and to the ordinary twin, while datagrams are lost at times.
+    #[test]
+    fn newest_write_wins_and_watchers_follow(
+        steps in prop::collection::vec((0..3_usize, 0..5_u8, any::<bool>(), 0..3_u64), 1..25),
+    ) {
+        let mut net = Net::attached(3, &Config::lan());
+        net.engines.iter_mut().for_each(|it| it.set_watching(true));
+        let mut written = BTreeMap::new();
+        for (step, (node, kind, is_lossy, pause)) in steps.into_iter().enumerate() {
+            let value = step.to_string();
+            let action = match kind {
+                0 => put(&value),
+                1 => merged(put(&value), Tenure::Owned),
+                2 => merged(put(&value), Tenure::Lasting),
+                3 => merged(put(&value), Tenure::Unchanged),
+                _ => merged(WriteAction::DeleteKept, Tenure::Unchanged),
+            };
+            if let Ok(made) = net.engines[node].perform(write(OWNED, "k", action), net.now) {
+                written.insert(made.version, (kind < 4).then_some(value));
+            }
+            net.is_lossy = is_lossy;
+            net.run(pause * 5);
+        }
+        net.is_lossy = false;
+        net.run(10_000);
+        net.assert_equal();
+        let newest = written.pop_last().and_then(|it| it.1);
+        for (number, engine) in net.engines.iter().enumerate() {
+            prop_assert_eq!(&shown(engine, "k"), &newest);
+            let outputs = net.notices.iter().filter(|it| it.0 == number);
+            let mut last: Option<TableChange> = None;
+            for change in merged_changes(outputs.map(|it| &it.1)) {
+                prop_assert_eq!(&change.previous, &last.as_ref().and_then(|it| it.value.clone()));
+                prop_assert!(last.is_none_or(|last| last.version < change.version));
+                last = Some(change);
+            }
+            prop_assert_eq!(last.and_then(|it| it.value), newest.clone().map(Bytes::from));
+        }
+    }
+}
