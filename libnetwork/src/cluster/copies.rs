@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 
 use networkdb::internal::engine::{Lookup, Store};
-use networkdb::{Key, NetworkError, NetworkId, Raw, Table, WriteError};
+use networkdb::{Key, NetworkError, NetworkId, NodeId, Raw, Table, WriteError};
+use overlay_sync::driver::is_idle;
 use tracing::info;
 
 use super::commands::await_creation;
@@ -16,7 +17,7 @@ use crate::definitions::{NetworkSpec, NetworkSpecs};
 use crate::tables::{NETWORKS, cluster, delete};
 
 /// Table in which a network has its own definition.
-pub(super) const COPY_TABLE: &str = "definition";
+pub const COPY_TABLE: &str = "definition";
 
 impl NetworkStore {
     /// Attaches this host to a network. Call it before the host has an endpoint there. From then on the network stays
@@ -67,11 +68,12 @@ impl NetworkStore {
     ///
     /// The `resumed` networks, to which the host was already attached when it started, are not restored. The host may
     /// no longer use them: a host that starts from a backup is attached to networks that it left after the backup was
-    /// made.
+    /// made. Neither are networks in which it is idle.
     ///
     /// A network that this host has set aside was removed long ago. It is restored only for containers.
     pub(super) async fn keep_used(&self, resumed: &BTreeSet<NetworkId>) -> Result<(), WriteError> {
         for network in self.node.networks() {
+            self.leave_if_emptied(&network).await;
             self.keep_encryption(&network).await?;
             let key = network.as_str();
             let copies = self.copies(&network);
@@ -84,7 +86,7 @@ impl NetworkStore {
                 .flatten();
             let is_old = old.is_some();
             match (defined, old.or(copy.map(|it| it.value))) {
-                (None, Some(_)) if resumed.contains(&network) => {}
+                (None, Some(_)) if resumed.contains(&network) || self.is_idle(&network) => {}
                 (None, Some(_))
                     if is_old && container_addresses(&self.node, &network).is_empty() =>
                 {
@@ -106,7 +108,7 @@ impl NetworkStore {
 
 /// Returns the networks that this host is attached to but that are missing from `defined`. The host is about to restore
 /// their definitions.
-pub(super) fn deleted_networks(store: &Store, defined: &NetworkSpecs) -> NetworkSpecs {
+pub(super) fn deleted_networks(store: &Store, me: &NodeId, defined: &NetworkSpecs) -> NetworkSpecs {
     let copies = table_name(COPY_TABLE);
     let copy = |network: NetworkId| {
         let key = Key::new(network.as_str()).ok()?;
@@ -116,6 +118,7 @@ pub(super) fn deleted_networks(store: &Store, defined: &NetworkSpecs) -> Network
         }
     };
     let mut attached = store.networks();
-    attached.retain(|network| defined.find(network.as_str()).is_none());
+    attached
+        .retain(|network| defined.find(network.as_str()).is_none() && !is_idle(store, me, network));
     attached.into_iter().filter_map(copy).collect()
 }

@@ -30,6 +30,7 @@ mod errors;
 mod feed;
 #[doc(hidden)]
 pub mod invitations;
+mod keeping;
 pub mod leases;
 mod merge;
 mod near;
@@ -56,6 +57,7 @@ use self::changes::ChangeLog;
 pub use self::compat::{
     NetworkSettings, NewNetwork, NewService, ServiceSettings, networks, services,
 };
+pub use self::copies::COPY_TABLE;
 pub use self::errors::{ChangeError, CreateError, EncryptionError, Undefined};
 pub(crate) use self::near::NearServices;
 pub(crate) use self::networks::routes;
@@ -144,6 +146,7 @@ impl Definitions {
             records: table(node, NETWORKS),
             decoded,
             log: log.clone(),
+            keeping: Arc::default(),
         };
         let service_store = ServiceStore {
             node: node.clone(),
@@ -346,11 +349,12 @@ impl Definitions {
 async fn set_consent_rules(node: &NetworkDb, decoded: &Decoded) -> Result<(), Closed> {
     let known = decoded.clone();
     let store = Arc::clone(node.store());
+    let me = node.id().clone();
     let rule = move |new: &Entry<Vec<u8>>, others: &[Entry<Vec<u8>>]| {
         let others = known.networks(others.iter().cloned());
         let new = NetworkSpec::decode(&new.key, &new.value);
         decide(new.map(|new| {
-            let used = || copies::deleted_networks(&store, &others).conflict(&new);
+            let used = || copies::deleted_networks(&store, &me, &others).conflict(&new);
             let conflict = others.conflict(&new).or_else(used).map(|it| it.to_string());
             let conflict = conflict.or_else(|| encryption::objection(&store, &new));
             conflict.map_or(Ok(Vec::new()), Err)

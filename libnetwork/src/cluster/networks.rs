@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::slice;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
@@ -33,6 +34,8 @@ pub struct NetworkStore {
     pub(super) records: Table<Raw>,
     pub(super) decoded: Decoded,
     pub(super) log: ChangeLog,
+    /// Held while this host decides whether it stays in a network for lasting entries.
+    pub(super) keeping: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl NetworkStore {

@@ -59,7 +59,7 @@ pub struct Overlay {
     addresses: Addresses,
     path: DataPath,
     /// The networks that this host has joined for its endpoints. The host leaves such a network when its last endpoint
-    /// there is removed.
+    /// there is removed, unless it has to keep lasting entries.
     joined: Table<()>,
     macs: Macs,
     changes: Mutex<(InterfaceWatch, Watch<Disconnected>)>,
@@ -106,7 +106,11 @@ impl Overlay {
                     // then no bridge appears.
                     Err(DataPathError::Query(
                         QueryError::NoDataPath { .. } | QueryError::NotAttached(_),
-                    )) if self.db.is_attached(network) => sleep(BRIDGE_PAUSE).await,
+                    )) if self.db.is_attached(network)
+                        && !self.definitions.network_store.is_idle(network) =>
+                    {
+                        sleep(BRIDGE_PAUSE).await
+                    }
                     found => return found,
                 }
             }
@@ -270,10 +274,12 @@ impl Driver for Overlay {
         if let Some(conflict) = known.attach_conflict(&definition, &[]) {
             return Err(conflict.into());
         }
-        if !self.db.is_attached(&network.id) {
+        let store = &self.definitions.network_store;
+        if !self.db.is_attached(&network.id) || store.is_idle(&network.id) {
             let joined = self.joined.unsynced();
             joined.put(network.id.as_str(), &()).await?;
-            self.definitions.network_store.join(&definition).await?;
+            store.wake(&network.id).await?;
+            store.join(&definition).await?;
             // A timeout is ignored: the balancer reports its own faults, and must not keep containers from starting.
             drop(timeout(BALANCER_WAIT, self.await_balancer(&network.id)).await);
         }
@@ -284,8 +290,7 @@ impl Driver for Overlay {
         self.macs.forget(network).await?;
         let joined = self.joined.get(network.as_str());
         if joined.is_ok_and(|it| it.is_some()) && !self.has_other_containers(network) {
-            // Fails only if this host has left the network or the node has stopped.
-            drop(self.db.leave_network(network).await);
+            self.definitions.network_store.release(network).await?;
             // Delete the entry in `joined` last. If the agent crashes before that, the next start joins the network and
             // leaves it again.
             drop(timeout(BRIDGE_WAIT, self.await_removal(network)).await);

@@ -5,6 +5,7 @@
 //! the kernel keeps its state, so a restart or an upgrade of the daemon loses no packet.
 
 mod hosts;
+mod idle;
 mod interfaces;
 mod isolation;
 pub(crate) mod probes;
@@ -51,6 +52,7 @@ use crate::service::DefinedServices;
 use crate::service::plan::ServiceOp;
 use crate::service::source::{SourceLeases, SourceNeeds};
 
+pub use self::idle::{IDLE_TABLE, is_idle, set_idle};
 pub use self::registration::RegisterError;
 pub use crate::reconcile::services::Balancing;
 

@@ -3,9 +3,10 @@
 //! The thread of the data path registers one endpoint at a time, so that two requests for the same address cannot both
 //! pass the check for conflicts.
 
+use networkdb::internal::node::{Write, WriteAction};
 use networkdb::{Key, NetworkId, WriteError};
 
-use super::{DataPath, DataPathError, Driver, Ended, Request, peers};
+use super::{DataPath, DataPathError, Driver, Ended, Request, peer_table, peers, set_idle};
 use crate::desired::{Claimant, Refusal};
 use crate::kernel::Kernel;
 use crate::reconcile::{QueryError, RecordKey};
@@ -102,7 +103,14 @@ impl DataPath {
             };
             return Err(QueryError::Refused(Refusal::NotHere(endpoint)).into());
         }
-        peers.delete(endpoint.as_str()).await?;
+        // A hidden record belongs to another host, so only a visible one is deleted.
+        let write = Write {
+            network: network.clone(),
+            table: peer_table(),
+            key: endpoint.clone(),
+            action: WriteAction::Delete,
+        };
+        self.db.perform(write).await?;
         Ok(())
     }
 }
@@ -112,6 +120,7 @@ impl<K: Kernel> Driver<K> {
     pub(super) async fn register(&mut self, new: Registration) -> Result<(), RegisterError> {
         let network = new.network;
         let endpoint = new.endpoint;
+        set_idle(&self.db, &network, false).await?;
         let watcher = &mut self.watcher;
         let reconciler = &mut self.reconciler;
         watcher.follow(&network, reconciler).await;

@@ -22,6 +22,7 @@ use crate::network::NetworkConfig;
 use crate::pace::{Pace, Turn, until_beat};
 use crate::reconcile::{Clock, Reconciler, Record, RecordKey};
 use crate::record::{ENDPOINT_TABLE, EndpointRecord, PeerRecord};
+use crate::service::source::is_balancer;
 use crate::service::table::ServiceClaim;
 
 /// Interval between checks for attached networks.
@@ -247,7 +248,10 @@ impl TableWatcher {
         network: &NetworkId,
         reconciler: &mut Reconciler<K>,
     ) {
-        if !self.attached.contains(network) || !self.db.is_attached(network) {
+        if !self.attached.contains(network)
+            || !self.db.is_attached(network)
+            || self.is_idle(network)
+        {
             self.update_attachments(reconciler).await;
         }
     }
@@ -256,7 +260,7 @@ impl TableWatcher {
     async fn update_attachments<K: Kernel>(&mut self, reconciler: &mut Reconciler<K>) {
         let mut networks = self.db.networks();
         let now = self.clock.now();
-        networks.retain(|network| !is_internal(network));
+        networks.retain(|network| !is_internal(network) && !self.is_idle(network));
         if !self.attached.iter().eq(&networks) {
             let attached = networks.iter().cloned().collect();
             self.set_attached(attached, reconciler, now).await;
@@ -276,6 +280,23 @@ impl TableWatcher {
         self.release_complete_networks(reconciler).await;
     }
 
+    fn is_idle(&self, network: &NetworkId) -> bool {
+        super::is_idle(self.db.store(), self.db.id(), network)
+    }
+
+    /// Deletes the records of this host's balancer, which remain if the host stays attached without a data path.
+    async fn withdraw_balancer(&self, network: &NetworkId) {
+        let me = self.db.id();
+        let peers = super::peers(&self.db, network);
+        let own = peers.iter().filter(|it| it.owner == *me);
+        let keys: Vec<Key> = own.map(|it| it.key).collect();
+        for key in keys.iter().filter(|it| is_balancer(me.name(), it.as_str())) {
+            if let Err(error) = peers.delete(key.as_str()).await {
+                debug!(%network, %key, %error, "could not withdraw address of the balancer");
+            }
+        }
+    }
+
     /// Starts and stops the data paths of networks.
     async fn set_attached<K: Kernel>(
         &mut self,
@@ -288,6 +309,7 @@ impl TableWatcher {
             self.unpublished.remove(network);
             self.incomplete.remove(network);
             reconciler.detach(network);
+            self.withdraw_balancer(network).await;
         }
         for network in attached.difference(&known) {
             let leftovers = reconciler.leftovers();
