@@ -126,7 +126,8 @@ async fn await_change<'a>(
             .is_some_and(&is_changed)
         {
             let path = parts.data_path.as_ref().map(|it| &it.path);
-            return Ok(path.filter(|_| parts.db.is_attached(network)));
+            let is_idle = overlay_sync::driver::is_idle(parts.db.store(), parts.db.id(), network);
+            return Ok(path.filter(|_| parts.db.is_attached(network) && !is_idle));
         }
         sleep(PAUSE).await;
     }

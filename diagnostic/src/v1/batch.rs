@@ -10,7 +10,7 @@ use utoipa::{PartialSchema, ToSchema};
 
 use super::extract::{Base64, JsonBody, PathParams, TablePath};
 use super::problem::Problem;
-use super::{Api, Json, networks};
+use super::{Api, Json, networks, writes};
 
 /// Largest number of writes in a request.
 const WRITES_MAX: usize = 10_000;
@@ -36,6 +36,9 @@ struct BatchWrite {
     value: Option<Base64>,
     /// For `update` and `delete`: the version that the entry must have.
     version: Option<Version>,
+    /// True writes a lasting entry, and false one that this node owns. Without it, a visible entry stays what it is, and
+    /// a new one is owned. A `delete` must not have it.
+    lasting: Option<bool>,
 }
 
 /// Operation of a write.
@@ -113,7 +116,10 @@ impl BatchWrite {
             (Op::Put, Some(value), None) => WriteAction::Put(value),
             (Op::Update, Some(value), None) => WriteAction::Update(value),
             (Op::Update, Some(value), Some(versions)) => WriteAction::UpdateIf { value, versions },
-            (Op::Delete, None, None) => WriteAction::Delete,
+            (Op::Delete, _, _) if self.lasting.is_some() => {
+                return Err(Problem::shape("a delete must not have the member lasting"));
+            }
+            (Op::Delete, None, None) => WriteAction::DeleteKept,
             (Op::Delete, None, Some(versions)) => WriteAction::DeleteIf { versions },
             (Op::Create | Op::Put, _, Some(_)) => {
                 return Err(Problem::shape("only update and delete accept a version"));
@@ -155,6 +161,7 @@ impl From<Result<Accepted, Problem>> for Outcome {
 /// Performs several writes in order and returns a result for each.
 ///
 /// A failed write does not stop the others. The batch is not a transaction: writes of other clients may come in between.
+/// A node with a state directory answers when its disk has all of them.
 #[utoipa::path(post, path = "/v1/networks/{network}/tables/{table}/batch", tag = "entries",
     operation_id = "writeBatch", params(TablePath), request_body = Batch, responses(
     (status = 200, description = "The result of each write.", body = Results),
@@ -174,17 +181,21 @@ pub(crate) async fn write(
     }
     networks::check_attached(&api.db, &names.network)?;
     let mut refused = Vec::new();
-    let mut writes = Vec::new();
+    let mut valid = Vec::new();
     for write in batch.writes {
-        let write = write.action().map(|(key, action)| Write {
-            network: names.network.clone(),
-            table: names.table.clone(),
-            key,
-            action,
+        let lasting = write.lasting;
+        let write = write.action().and_then(|(key, action)| {
+            let write = Write {
+                network: names.network.clone(),
+                table: names.table.clone(),
+                key,
+                action,
+            };
+            writes::direct(&api.db, write, lasting)
         });
-        refused.push(write.map(|write| writes.push(write)).err());
+        refused.push(write.map(|write| valid.push(write)).err());
     }
-    let mut written = api.db.write_batch(writes).await?.into_iter();
+    let mut written = writes::perform_all(&api.db, valid).await?.into_iter();
     let outcomes = refused.into_iter().filter_map(|refused| match refused {
         Some(problem) => Some(Outcome::from(Err(problem))),
         None => written.next().map(|it| it.map_err(Problem::from).into()),

@@ -179,7 +179,7 @@ impl From<PeerCheck> for CheckedPeer {
                 (OutcomeName::Differs, None, differences, is_cut)
             }
         };
-        tables.extend(differences.iter().map(|it| it.table.clone()));
+        tables.extend(differences.iter().filter_map(|it| it.table.merged()));
         Self {
             id: check.peer.id.name().clone(),
             addr: check.peer.addr.to_string(),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use networkdb::internal::Version;
 use networkdb::internal::engine::WriteKind;
 use networkdb::internal::node::{Write, WriteAction};
-use networkdb::{Key, NodeName, VersionTag, WriteError};
+use networkdb::{Key, NodeName, VersionTag};
 use serde::{Deserialize, Serialize};
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{KnownFormat, ObjectBuilder, Schema, SchemaFormat, Type};
@@ -18,7 +18,7 @@ use super::extract::{
     Base64, Condition, EntryPath, IfNoneMatch, PathParams, QueryParams, body, parse, tags,
 };
 use super::problem::Problem;
-use super::{Api, Json, networks};
+use super::{Api, Json, networks, writes};
 use crate::upload::media_type;
 
 /// Media type of a raw value.
@@ -29,11 +29,26 @@ const RAW: &str = "application/octet-stream";
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct RawQuery {
-    /// Sends and accepts the raw value instead of JSON; `?raw` without a value is enough. A body of type application/json is
-    /// still parsed as JSON.
+    /// Sends the raw value instead of JSON; `?raw` without a value is enough.
     #[serde(default)]
     #[param(inline)]
     raw: Flag,
+}
+
+/// Options of a write.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct PutQuery {
+    /// Accepts the raw value instead of JSON; `?raw` without a value is enough. A body of type application/json is still
+    /// parsed as JSON.
+    #[serde(default)]
+    #[param(inline)]
+    raw: Flag,
+    /// `true` or no value writes a lasting entry, which only a delete ends. `false` writes an entry that this node owns.
+    /// Without the parameter, a visible entry stays what it is, and a new one is owned.
+    #[param(inline)]
+    lasting: Option<Flag>,
 }
 
 /// A boolean query parameter; its name alone means true.
@@ -89,6 +104,10 @@ pub struct Entry {
     /// The version of the entry. The headers `ETag` and `If-Match` contain this value in quotes.
     #[schema(pattern = "^[0-9a-f]{32}$")]
     pub version: String,
+    /// True if only a delete ends the entry. Otherwise it can end with its owner.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub is_lasting: bool,
 }
 
 /// Result of a successful write.
@@ -98,6 +117,10 @@ pub(crate) struct WriteResult {
     /// The new version of the entry.
     #[schema(pattern = "^[0-9a-f]{32}$")]
     version: String,
+    /// True if only a delete ends the entry.
+    is_lasting: bool,
+    /// True if the entry is on the disk of this node; false if the node has no state directory.
+    is_stored: bool,
 }
 
 /// Value to write.
@@ -108,20 +131,21 @@ pub(crate) struct NewValue {
     value: Base64,
 }
 
-impl RawQuery {
-    fn is_raw(&self) -> bool {
-        !matches!(self.raw, Flag::Off)
+impl Flag {
+    fn is_on(self) -> bool {
+        !matches!(self, Self::Off)
     }
 }
 
 impl Entry {
-    pub(crate) fn new(key: Key, value: Bytes, version: &Version) -> Self {
+    pub(crate) fn new(key: Key, value: Bytes, version: &Version, is_lasting: bool) -> Self {
         Self {
             key,
             value: Base64(value),
             owner: version.owner.name().clone(),
             time: version.time.0,
             version: version.tag().to_string(),
+            is_lasting,
         }
     }
 }
@@ -157,32 +181,33 @@ pub(crate) async fn get(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let known = tags(&headers, &IF_NONE_MATCH)?;
-    networks::check_attached(&api.db, &names.network)?;
-    let found = api.db.lookup(&names.network, &names.table, &names.key);
+    let tables = networks::tables_in(&api.db, &names.network)?;
+    let (found, is_lasting) = tables.merged(&names.table).lookup(names.key.as_str());
     let (value, version) = Problem::read(found)?;
     let tag = version.tag();
     let etag = [(ETAG, etag(tag))];
     if known.is_some_and(|known| known.contains(tag)) {
         return Ok((StatusCode::NOT_MODIFIED, etag).into_response());
     }
-    if query.is_raw() || accepts_raw(&headers) {
+    if query.raw.is_on() || accepts_raw(&headers) {
         let raw = [(CONTENT_TYPE, HeaderValue::from_static(RAW))];
         return Ok((etag, raw, value).into_response());
     }
-    let entry = Entry::new(names.key, value, &version);
+    let entry = Entry::new(names.key, value, &version, is_lasting);
     Ok((etag, Json(entry)).into_response())
 }
 
 /// Creates or updates an entry.
 ///
-/// The other nodes receive the entry by gossip.
+/// A node with a state directory answers when its disk has the entry. The other nodes receive it by gossip. With the
+/// problem `not-stored`, the entry is written nevertheless.
 ///
 /// With `If-Match: "VERSION"` (one or more versions, or `*` for any), the request updates an existing entry that has
 /// one of these versions, keeps its expiry, and never creates an entry. With `If-None-Match: *`, the request creates an entry and never
 /// updates one. If the condition fails, nothing is written and the status is 412.
 #[utoipa::path(put, path = "/v1/networks/{network}/tables/{table}/entries/{key}", tag = "entries",
     operation_id = "putEntry",
-    params(EntryPath, RawQuery),
+    params(EntryPath, PutQuery),
     request_body(content((NewValue = "application/json"), (Raw = "application/octet-stream"))),
     responses(
     (status = 200, description = "The entry was updated.", body = WriteResult,
@@ -196,11 +221,11 @@ pub(crate) async fn get(
 pub(crate) async fn put(
     State(api): State<Api>,
     PathParams(names): PathParams<EntryPath>,
-    QueryParams(query): QueryParams<RawQuery>,
+    QueryParams(query): QueryParams<PutQuery>,
     condition: Condition,
     request: Request,
 ) -> Result<Response, Problem> {
-    let value = read_value(request, query.is_raw()).await?;
+    let value = read_value(request, query.raw.is_on()).await?;
     let is_conditional = condition != Condition::Always;
     let action = match condition {
         Condition::Always => WriteAction::Put(value),
@@ -208,9 +233,8 @@ pub(crate) async fn put(
         Condition::Present => WriteAction::Update(value),
         Condition::Versions(versions) => WriteAction::UpdateIf { value, versions },
     };
-    let accepted = api
-        .db
-        .perform(new_write(names, action))
+    let lasting = query.lasting.map(Flag::is_on);
+    let accepted = writes::perform(&api.db, new_write(names, action), lasting)
         .await
         .map_err(|error| write_problem(error, is_conditional))?;
     let status = match accepted.kind {
@@ -218,11 +242,17 @@ pub(crate) async fn put(
         WriteKind::Update | WriteKind::Delete => StatusCode::OK,
     };
     let tag = accepted.version.tag();
-    let version = tag.to_string();
-    Ok((status, [(ETAG, etag(tag))], Json(WriteResult { version })).into_response())
+    let result = WriteResult {
+        version: tag.to_string(),
+        is_lasting: accepted.is_lasting,
+        is_stored: api.db.keeps_records(),
+    };
+    Ok((status, [(ETAG, etag(tag))], Json(result)).into_response())
 }
 
-/// Deletes an entry, regardless of its owner.
+/// Deletes an entry, regardless of its owner, and also if it is hidden.
+///
+/// A node with a state directory answers when its disk has the delete.
 ///
 /// With `If-Match: "VERSION"` (one or more versions, or `*` for any), the entry is only deleted if it has one of these
 /// versions; otherwise the status is 412.
@@ -232,6 +262,7 @@ pub(crate) async fn put(
     responses(
     (status = 204, description = "The entry was deleted."),
     (status = 404, response = Problem), (status = 409, response = Problem), (status = 412, response = Problem),
+    (status = 507, response = Problem),
 ))]
 pub(crate) async fn delete(
     State(api): State<Api>,
@@ -240,7 +271,8 @@ pub(crate) async fn delete(
 ) -> Result<StatusCode, Problem> {
     let is_conditional = condition != Condition::Always;
     let action = match condition {
-        Condition::Always | Condition::Present => WriteAction::Delete,
+        Condition::Always => WriteAction::DeleteKept,
+        Condition::Present => WriteAction::Delete,
         Condition::Versions(versions) => WriteAction::DeleteIf { versions },
         Condition::Absent => {
             return Err(Problem::bad_request(
@@ -248,14 +280,13 @@ pub(crate) async fn delete(
             ));
         }
     };
-    let deleted = api.db.perform(new_write(names, action)).await;
+    let deleted = writes::perform(&api.db, new_write(names, action), None).await;
     deleted.map_err(|error| write_problem(error, is_conditional))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Converts the error of a conditional or unconditional write.
-fn write_problem(error: WriteError, is_conditional: bool) -> Problem {
-    let problem = Problem::from(error);
+fn write_problem(problem: Problem, is_conditional: bool) -> Problem {
     if is_conditional {
         return problem.conditional();
     }

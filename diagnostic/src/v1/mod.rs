@@ -32,6 +32,7 @@ mod page;
 mod problem;
 mod readiness;
 mod watch;
+mod writes;
 
 use crate::extras::Extras;
 use crate::server::Shutdown;
@@ -39,11 +40,14 @@ pub use consistency::{CheckedPeer, Consistency, HeldVersion, KeyDifference, Outc
 pub use entries::Entry;
 pub(crate) use extract::BodyLimit;
 pub use extract::{Base64, JsonBody, NetworkPath, NoQuery, PathParams, QueryParams};
-pub use networks::{Digest, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables};
+pub use networks::{
+    Digest, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables, check_copied,
+};
 pub use node::{Member, Members, Node, StateName, Stats};
 pub use page::Page;
 pub use problem::Problem;
 pub use readiness::{Readiness, ReadyState};
+pub use writes::is_agent_network;
 
 /// State shared by all handlers.
 #[derive(Clone, Debug)]
@@ -116,7 +120,7 @@ fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(node::leave))
         .routes(routes!(node::stats))
         .routes(routes!(networks::list))
-        .routes(routes!(networks::get, networks::put, networks::delete))
+        .routes(routes!(networks::get, networks::put))
         .routes(routes!(networks::peers))
         .routes(routes!(networks::digest))
         .routes(routes!(readiness::get))
@@ -127,6 +131,7 @@ fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(openapi))
         .route_layer(from_fn(no_query));
     let with_query = OpenApiRouter::with_openapi(document::base())
+        .routes(routes!(networks::delete))
         .routes(routes!(page::list))
         .routes(routes!(consistency::check))
         .routes(routes!(entries::get, entries::put, entries::delete))

@@ -1,15 +1,19 @@
 //! Endpoints for networks: list, attach, detach, peers, tables, digests and sync progress.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use axum::http::StatusCode;
+use networkdb::internal::engine::{MergedTable, NetworkTables};
 use networkdb::internal::node::{JoinProgress, NetworkDb};
 use networkdb::{NetworkError, NetworkId, NodeName, TableName};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{NetworkPath, PathParams, TablePath};
+use super::extract::{NetworkPath, PathParams, QueryParams, TablePath};
 use super::problem::Problem;
-use super::{Api, Json, run_blocking};
+use super::writes::is_definition;
+use super::{Api, Json, is_agent_network, run_blocking};
 use crate::client::Call;
 
 /// The networks that this node is attached to.
@@ -109,6 +113,14 @@ pub struct Table {
     pub table: TableName,
     /// Number of visible entries.
     pub entries: usize,
+    /// Number of visible entries that are lasting.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub lasting: usize,
+    /// Number of visible entries that this node owns. They end when it detaches.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub own: usize,
     /// Total size of the values of visible entries, in bytes.
     pub value_bytes: usize,
     /// Number of entries that are hidden because their owner failed.
@@ -117,6 +129,16 @@ pub struct Table {
     pub tombstones: usize,
     /// Number of stubs: entries whose value was dropped because their owner has left.
     pub stubs: usize,
+}
+
+/// Options of a detach.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct DetachQuery {
+    /// `true` detaches the node even if it has the only copy of lasting entries.
+    #[param(default = false)]
+    force: Option<bool>,
 }
 
 impl Networks {
@@ -200,25 +222,46 @@ pub(crate) fn check_attached(db: &NetworkDb, network: &NetworkId) -> Result<(), 
     Err(Problem::network_not_attached(network))
 }
 
-async fn tables_of(db: &NetworkDb, network: &NetworkId) -> Vec<Table> {
-    let db = db.clone();
-    let network = network.clone();
-    run_blocking(move || {
-        let tables = db.tables(&network).into_iter();
-        let counted = tables.filter_map(|table| {
-            let stats = db.table_stats(&network, &table)?;
-            Some(Table {
-                table,
-                entries: stats.entries,
-                value_bytes: stats.value_bytes,
-                hidden: stats.hidden,
-                tombstones: stats.tombstones,
-                stubs: stats.stubs,
-            })
-        });
-        counted.collect()
-    })
-    .await
+/// Returns the tables of a network, or a problem if this node is not attached to it.
+pub(crate) fn tables_in(
+    db: &NetworkDb,
+    network: &NetworkId,
+) -> Result<Arc<NetworkTables>, Problem> {
+    let tables = db.store().network(network);
+    tables.ok_or_else(|| Problem::network_not_attached(network))
+}
+
+async fn tables_of(db: &NetworkDb, network: &NetworkId) -> Result<Vec<Table>, Problem> {
+    let tables = tables_in(db, network)?;
+    let me = db.id().clone();
+    let count = move |table: &MergedTable<'_>| {
+        let stats = table.stats(&me);
+        Table {
+            table: table.name().clone(),
+            entries: stats.all.entries,
+            lasting: stats.lasting,
+            own: stats.own,
+            value_bytes: stats.all.value_bytes,
+            hidden: stats.all.hidden,
+            tombstones: stats.all.tombstones,
+            stubs: stats.all.stubs,
+        }
+    };
+    Ok(run_blocking(move || tables.merged_tables().iter().map(count).collect()).await)
+}
+
+/// Fails if a detach would discard the only copy of lasting entries or of their deletes.
+pub async fn check_copied(db: &NetworkDb, network: &NetworkId, name: &str) -> Result<(), Problem> {
+    let is_ignored = |table: &TableName, key: &str| is_definition(network, table, key);
+    let what = match db.last_copy(network, is_ignored).await {
+        None => return Ok(()),
+        Some(records) if records.entries == 1 => "1 lasting entry".to_owned(),
+        Some(records) if records.entries > 1 => format!("{} lasting entries", records.entries),
+        Some(_) => "deletes of lasting entries".to_owned(),
+    };
+    Err(Problem::last_copy(format!(
+        "this node has {what} in network {name}, and no node that is up has a full copy"
+    )))
 }
 
 async fn network_of(db: &NetworkDb, network: NetworkId) -> Result<Network, Problem> {
@@ -226,7 +269,7 @@ async fn network_of(db: &NetworkDb, network: NetworkId) -> Result<Network, Probl
     let stats = db.network_stats(&network).await.ok_or_else(missing)?;
     let progress = db.join_progress(&network).await.ok_or_else(missing)?;
     let digest = digest_of(db, &network)?;
-    let tables = tables_of(db, &network).await;
+    let tables = tables_of(db, &network).await?;
     let sum = |count: fn(&Table) -> usize| tables.iter().map(count).sum();
     Ok(Network {
         entries: sum(|table| table.entries),
@@ -266,11 +309,12 @@ pub(crate) async fn get(
 /// Attaches this node to a network.
 ///
 /// Returns when this node has all entries of the attached nodes, or after 5 seconds if entries are still arriving.
+/// A node with a state directory has then stored the attachment.
 #[utoipa::path(put, path = "/v1/networks/{network}", tag = "networks", operation_id = "joinNetwork",
     params(NetworkPath), responses(
     (status = 200, description = "The node was already attached.", body = Network),
     (status = 201, description = "The node is attached.", body = Network),
-    (status = 404, response = Problem), (status = 409, response = Problem),
+    (status = 404, response = Problem), (status = 409, response = Problem), (status = 507, response = Problem),
 ))]
 pub(crate) async fn put(
     State(api): State<Api>,
@@ -281,6 +325,7 @@ pub(crate) async fn put(
         Err(NetworkError::AlreadyAttached { .. }) => StatusCode::OK,
         Err(error) => return Err(error.into()),
     };
+    api.db.flush_to_disk().await?;
     // Returns 404 if another request has detached the node in the meantime.
     let network = network_of(&api.db, names.network).await?;
     Ok((status, Json(network)))
@@ -288,17 +333,25 @@ pub(crate) async fn put(
 
 /// Detaches this node from a network.
 ///
-/// The entries that this node wrote there are removed on all nodes.
+/// The entries that this node owns there are removed on all nodes. Lasting entries stay on the other attached nodes. If
+/// none of those that are up has them all, the request is refused.
 #[utoipa::path(delete, path = "/v1/networks/{network}", tag = "networks", operation_id = "leaveNetwork",
-    params(NetworkPath), responses(
+    params(NetworkPath, DetachQuery), responses(
     (status = 204, description = "The node is detached."), (status = 404, response = Problem),
+    (status = 409, response = Problem), (status = 507, response = Problem),
 ))]
 pub(crate) async fn delete(
     State(api): State<Api>,
     PathParams(names): PathParams<NetworkPath>,
+    QueryParams(query): QueryParams<DetachQuery>,
 ) -> Result<StatusCode, Problem> {
-    check_attached(&api.db, &names.network)?;
-    api.db.leave_network(&names.network).await?;
+    let network = &names.network;
+    check_attached(&api.db, network)?;
+    if query.force != Some(true) && !is_agent_network(network.as_str()) {
+        check_copied(&api.db, network, network.as_str()).await?;
+    }
+    api.db.leave_network(network).await?;
+    api.db.flush_to_disk().await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -347,8 +400,7 @@ pub(crate) async fn tables(
     State(api): State<Api>,
     PathParams(names): PathParams<NetworkPath>,
 ) -> Result<Json<Tables>, Problem> {
-    check_attached(&api.db, &names.network)?;
-    let tables = tables_of(&api.db, &names.network).await;
+    let tables = tables_of(&api.db, &names.network).await?;
     Ok(Json(Tables { tables }))
 }
 
@@ -363,9 +415,8 @@ pub(crate) async fn table_digest(
     State(api): State<Api>,
     PathParams(names): PathParams<TablePath>,
 ) -> Result<Json<Digest>, Problem> {
-    check_attached(&api.db, &names.network)?;
-    let digest = api.db.table_digest(&names.network, &names.table);
-    let digest = format!("{:032x}", digest.unwrap_or_default().0);
+    let tables = tables_in(&api.db, &names.network)?;
+    let digest = format!("{:032x}", tables.merged(&names.table).digest().0);
     Ok(Json(Digest { digest }))
 }
 

@@ -4,12 +4,12 @@
 //! then reads the values of these keys. The cursor is the last key of a page, and the next page starts after it. So
 //! concurrent creates and deletes never make a page skip or repeat an entry that exists throughout.
 
+use std::cell::RefCell;
 use std::collections::BinaryHeap;
 
 use axum::extract::State;
-use networkdb::internal::engine::Lookup;
-use networkdb::internal::node::NetworkDb;
-use networkdb::{Key, NetworkId, TableName};
+use networkdb::Key;
+use networkdb::internal::engine::{MergedTable, RecordRef};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -42,6 +42,9 @@ pub(crate) struct PageQuery {
     /// Returns only keys with this prefix.
     #[param(max_length = 255)]
     prefix: Option<String>,
+    /// `true` lists the entries that are hidden because their owner is down, instead of the visible ones.
+    #[param(default = false)]
+    hidden: Option<bool>,
 }
 
 /// A page of entries, sorted by key.
@@ -92,32 +95,52 @@ struct FirstKeys<'a> {
 }
 
 impl FirstKeys<'_> {
-    fn offer(&mut self, key: &str) {
+    /// Returns true if a key belongs to the page, as far as the keys so far show.
+    fn wants(&self, key: &str) -> bool {
         let is_after = self.after.is_none_or(|after| key.as_bytes() > after);
-        if !is_after || !key.starts_with(self.prefix) {
+        let last = self.keys.peek().filter(|_| self.keys.len() >= self.limit);
+        is_after && key.starts_with(self.prefix) && last.is_none_or(|last| key < &**last)
+    }
+
+    fn offer(&mut self, key: &str) {
+        if !self.wants(key) {
             return;
         }
         if self.keys.len() >= self.limit {
-            if self.keys.peek().is_some_and(|last| key >= &**last) {
-                return;
-            }
             self.keys.pop();
         }
         self.keys.push(key.into());
     }
 }
 
-fn page(db: &NetworkDb, network: &NetworkId, table: &TableName, query: &PageQuery) -> Page {
+impl PageQuery {
+    /// Returns the value of a record if the page lists such records.
+    fn value_of<'a>(&self, record: &'a RecordRef<'_>) -> Option<&'a [u8]> {
+        match self.hidden.unwrap_or(false) {
+            true => record.hidden_value(),
+            false => record.value(),
+        }
+    }
+}
+
+fn page(table: &MergedTable<'_>, query: &PageQuery) -> Page {
     let limit = usize::from(query.limit.unwrap_or(LIMIT));
-    let mut first = FirstKeys {
+    let first = RefCell::new(FirstKeys {
         after: query.cursor.as_ref().map(|cursor| &cursor.0[..]),
         prefix: query.prefix.as_deref().unwrap_or_default(),
         // Collect one extra key to find out whether there is a next page.
         limit: limit + 1,
         keys: BinaryHeap::new(),
-    };
-    db.walk(network, table, |key, _, _| first.offer(key));
-    let mut keys = first.keys.into_sorted_vec();
+    });
+    table.walk(
+        |key| first.borrow().wants(key),
+        |_, record| {
+            if query.value_of(record).is_some() {
+                first.borrow_mut().offer(record.key());
+            }
+        },
+    );
+    let mut keys = first.into_inner().keys.into_sorted_vec();
     let mut has_more = keys.len() > limit;
     keys.truncate(limit);
     let mut entries = Vec::new();
@@ -129,11 +152,15 @@ fn page(db: &NetworkDb, network: &NetworkId, table: &TableName, query: &PageQuer
             break;
         }
         last = Some(name);
-        let key = Key::new(name).expect("copied from a valid key");
+        let entry = table.inspect(name, |twin, record| {
+            let key = Key::new(name).expect("copied from a valid key");
+            let value = query.value_of(record)?.to_vec().into();
+            Some(Entry::new(key, value, &record.version(), twin.is_lasting()))
+        });
         // Skip an entry that was deleted since the walk.
-        if let Lookup::Visible { value, version } = db.lookup(network, table, &key) {
-            bytes += value.len();
-            entries.push(Entry::new(key, value, &version));
+        if let Some(entry) = entry.flatten() {
+            bytes += entry.value.0.len();
+            entries.push(entry);
         }
     }
     let next = last.filter(|_| has_more).map(|key| cursor(key));
@@ -164,8 +191,8 @@ pub(crate) async fn list(
             "prefix is longer than {PREFIX_MAX} characters"
         )));
     }
-    networks::check_attached(&api.db, &names.network)?;
-    let page = run_blocking(move || page(&api.db, &names.network, &names.table, &query)).await;
+    let tables = networks::tables_in(&api.db, &names.network)?;
+    let page = run_blocking(move || page(&tables.merged(&names.table), &query)).await;
     Ok(Json(page))
 }
 

@@ -105,6 +105,10 @@ impl Problem {
         exists, CONFLICT, "exists", "The entry exists";
         /// A configured limit is reached.
         limit, CONFLICT, "limit", "A configured limit is reached";
+        /// Only the agents may change the table.
+        read_only, CONFLICT, "read-only", "The table belongs to the agents";
+        /// This node has the only copy of lasting entries.
+        last_copy, CONFLICT, "last-copy", "Lasting entries would be lost";
         /// Containers use the networks of this host.
         in_use, CONFLICT, "in-use", "Containers use the networks of this host";
         /// Another network or service of the cluster already uses the name, the VNI or the address.

@@ -30,8 +30,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(1);
 pub struct Readiness {
     /// The state of the copy.
     pub state: ReadyState,
-    /// Tables that are stored or cluster-owned. The entry endpoints cannot address these tables, so only a watch of the
-    /// whole network shows their entries.
+    /// Tables all of whose records are stored or cluster-owned.
     #[schema(value_type = Vec<String>)]
     pub tables_with_options: Vec<TableName>,
 }
@@ -47,7 +46,7 @@ pub enum ReadyState {
     Syncing,
     /// This node has just started, and has not found its members yet.
     Searching,
-    /// This node reaches none of the other members.
+    /// This node reaches none of the other members, or all other nodes of the network are down.
     Alone,
 }
 
@@ -92,6 +91,9 @@ async fn state_of(api: &Api, network: &NetworkId) -> Result<ReadyState, Problem>
         (false, false) => return Ok(ReadyState::Syncing),
         (false, true) => {}
     }
+    if db.peer_count(network) == 1 && db.attached_nodes(network).await?.len() > 1 {
+        return Ok(ReadyState::Alone);
+    }
     // `progress.is_done` is also true if no sync has begun yet. A node that has just started therefore compares its
     // copy with the copies of its peers. If no peer confirms an equal copy, this node assumes that a sync will follow.
     if progress.elapsed.is_zero() && uptime < START_TIME {
@@ -119,7 +121,6 @@ pub(crate) async fn get(
     let tables = api.db.tables(&names.network).into_iter();
     let (plain, mut others): (Vec<_>, Vec<_>) =
         tables.partition(|table| table.options() == TableOptions::default());
-    // Omit a table if a table without options has the same name, because the entry endpoints address that other table.
     others.retain(|table| plain.iter().all(|it| it.as_str() != table.as_str()));
     Ok(Json(Readiness {
         state,

@@ -397,6 +397,10 @@ async fn open(
     let slot = api.watches.take().await?;
     let scope = short_hash(path.as_bytes());
     let (from, is_unknown) = last_event(headers, scope)?;
+    let filter = WatchFilter {
+        is_merged: true,
+        ..filter
+    };
     let watch = api.db.watch_from(filter, from).await?;
     let mut events = Events {
         scope,

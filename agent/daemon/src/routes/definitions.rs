@@ -358,6 +358,11 @@ pub(super) fn encryption_problem(error: EncryptionError) -> Problem {
 pub(super) fn change_problem(error: ChangeError) -> Problem {
     match error {
         ChangeError::Undefined(error) => Problem::undefined(error),
+        ChangeError::InUse(error) if error.users.iter().all(|it| it.starts_with("host ")) => {
+            Problem::network_in_use(format!(
+                "{error}. A host without containers stays in it for the entries of `networkdb table`, until `networkdb table detach`"
+            ))
+        }
         ChangeError::InUse(error) => Problem::network_in_use(error),
         ChangeError::Config(error) => Problem::shape(error),
         ChangeError::Service(error @ ServiceConflict::Ports(_)) => Problem::shape(error),

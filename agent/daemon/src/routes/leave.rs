@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
+use diagnostic::api::{
+    OpenApiRouter, PathParams, Problem, QueryParams, check_copied, is_agent_network,
+};
 use libnetwork::membership::life::RemoveError;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::RemovalError;
@@ -24,7 +26,7 @@ use utoipa_axum::routes;
 
 use crate::api::events::EventKind;
 use crate::directory;
-use crate::names::{foreign, shown};
+use crate::names::{argument, foreign, shown};
 use crate::parts::Parts;
 use crate::rpc::Rpc;
 
@@ -43,6 +45,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 #[into_params(parameter_in = Query)]
 pub(crate) struct LeaveQuery {
     /// If true, the node leaves even if containers on this host use its networks. These containers are cut off.
+    /// It then also leaves with the only copy of lasting entries.
     #[serde(default)]
     #[param(required = false)]
     force: bool,
@@ -81,16 +84,19 @@ pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
 /// a new node.
 #[utoipa::path(delete, path = "/v1/node", tag = "node", operation_id = "removeNode", params(LeaveQuery), responses(
     (status = 204, description = "The node has left, and the agent exits."),
-    (status = 409, description = "Containers on this host use its networks.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Containers on this host use its networks, or it has the only copy of lasting entries.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn leave(
     State(Rpc { parts, journal, .. }): State<Rpc>,
     QueryParams(query): QueryParams<LeaveQuery>,
 ) -> Result<StatusCode, Problem> {
-    if parts.data_path.is_some() {
-        if !query.force {
+    if !query.force {
+        if parts.data_path.is_some() {
             await_unused(&parts).await?;
         }
+        check_entries(&parts).await?;
+    }
+    if parts.data_path.is_some() {
         parts.clear().await?;
     }
     info!("leaving the cluster for good");
@@ -114,6 +120,26 @@ async fn leave(
     journal.erase().await;
     parts.db.depart().await;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Fails if this host has the only copy of lasting entries that users have written.
+async fn check_entries(parts: &Parts) -> Result<(), Problem> {
+    let defined = parts.definitions.network_store.known();
+    for network in parts.db.networks() {
+        if is_agent_network(network.as_str()) {
+            continue;
+        }
+        let name = defined
+            .find(network.as_str())
+            .map_or(network.as_str(), |it| it.name.as_str());
+        let name = argument(name);
+        if let Err(problem) = check_copied(&parts.db, &network, &name).await {
+            return Err(Problem::last_copy(format!(
+                "{problem}. To keep them, on another host run `networkdb table ls {name} --attach`; --force discards them"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if containers use the networks. Waits briefly first, because a container that was just removed takes a moment

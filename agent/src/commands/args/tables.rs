@@ -27,16 +27,13 @@ pub(crate) enum TableAction {
     /// per line, with a tab after the key; a key or value that is not printable text is in quotes, with escapes. The records of
     /// endpoint_table and overlay_peer_table are decoded.
     Get(GetArgs),
-    /// Create or replace an entry. It exists until this host leaves the network
+    /// Create or replace an entry. It lasts until it is deleted
     ///
-    /// Attaches this host to the network if necessary. The host becomes the owner of the entry, even if another host owned it.
-    ///
-    /// The entry is removed when this host leaves the network or the cluster, or stops without a state directory. A host that has
-    /// joined a network for its containers leaves it with the last one. While the host is down, the other hosts hide the entry, and
-    /// after 24 h they remove it. A host that has joined with `networkdb init` or `join` keeps its entries over restarts.
+    /// Attaches this host to the network if necessary, and returns when its disk has the entry. The cluster owns the entry, and
+    /// each attached host stores it. An agent without a state directory keeps it only in memory.
     #[command(alias = "set")]
     Put(PutArgs),
-    /// Delete entries, whichever host owns them, and print their number
+    /// Delete entries, also those of hosts that are down, and print their number
     #[command(aliases = ["del", "delete", "remove"])]
     Rm(RmArgs),
     /// Print each change as a line, until Ctrl-C
@@ -44,7 +41,10 @@ pub(crate) enum TableAction {
     /// A line has PUT or DELETE, the table, the key and the value, with tabs between them. An entry whose owner fails counts as deleted.
     /// If the agent restarts or is detached, the command says so on stderr, waits, and then prints what has changed in the meantime.
     Watch(WatchArgs),
-    /// Detach this host from a network after `put` or --attach. Its entries in that network are deleted on all hosts
+    /// Detach this host from a network after `put` or --attach, and say what that discards
+    ///
+    /// Entries that this host owns are deleted on all hosts. Lasting entries stay on the other attached hosts. Refused if none of
+    /// them is up and has all lasting entries.
     Detach(DetachArgs),
 }
 
@@ -121,6 +121,9 @@ pub(crate) struct PutArgs {
     /// The value, at most 64 KiB. Without it, or with -, all bytes of standard input. Put -- before a value that begins with -
     #[arg(allow_negative_numbers = true)]
     pub(crate) value: Option<OsString>,
+    /// Let this host own the entry: it is hidden while the host is down, and ends when the host leaves the network
+    #[arg(long)]
+    pub(crate) owned: bool,
     /// Change a table of the agent itself. This can cut off containers
     #[arg(long)]
     pub(crate) force: bool,
@@ -167,7 +170,7 @@ pub(crate) struct WatchArgs {
 pub(crate) struct DetachArgs {
     /// Name or id of the network
     pub(crate) network: NetworkId,
-    /// Detach although this host has containers or services in the network. They are cut off
+    /// Detach although that cuts off containers or services, or discards the only copy of lasting entries
     #[arg(long)]
     pub(crate) force: bool,
     #[command(flatten)]

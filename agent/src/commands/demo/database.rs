@@ -15,7 +15,7 @@ use daemon::routes::server::ServerSettings;
 use daemon::settings::args::{LogFormat, LogLevel};
 use diagnostic::{Running, Server};
 use networkdb::internal::node::{NetworkDb, NodeConfig};
-use networkdb::{Key, Keyring, NetworkId, NodeName, Raw, Table, TableName};
+use networkdb::{Keyring, NetworkId, NodeName, Raw, Table, TableName};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -189,7 +189,7 @@ impl Demo {
             counts.join(" ")
         };
         let members = counts(&|node| node.cluster_peers().len());
-        let entries = counts(&|node| self.table_of(node).len());
+        let entries = counts(&|node| self.entries(node).len());
         let verdict = if self.is_equal() {
             "all equal"
         } else {
@@ -209,9 +209,19 @@ impl Demo {
     }
 
     /// Returns the keys and values of the table on a node.
-    fn entries(&self, node: &NetworkDb) -> BTreeMap<Key, Vec<u8>> {
-        let entries = self.table_of(node).iter();
-        entries.map(|entry| (entry.key, entry.value)).collect()
+    fn entries(&self, node: &NetworkDb) -> BTreeMap<String, Vec<u8>> {
+        let mut entries = BTreeMap::new();
+        if let Some(tables) = node.store().network(&self.network) {
+            tables.merged(&self.table).walk(
+                |_| true,
+                |_, record| {
+                    if let Some(value) = record.value() {
+                        entries.insert(record.key().to_owned(), value.to_vec());
+                    }
+                },
+            );
+        }
+        entries
     }
 
     /// Makes all nodes leave the cluster concurrently.

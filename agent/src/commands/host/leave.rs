@@ -142,6 +142,7 @@ async fn request(home: &Home, is_forced: bool, clears_docker: bool) -> Result<()
             Err(ClientError::Refused(problem)) if problem.code() == "in-use" => {
                 found.disconnect().await
             }
+            Err(ClientError::Refused(problem)) if problem.code() == "last-copy" => {}
             done => return done,
         }
     }

@@ -162,7 +162,7 @@ impl<'a> Collector<'a> {
                 break;
             };
             for entry in &page.entries {
-                text.push_str(&self.entry_line(entry));
+                text.push_str(&self.entry_line(entry, network));
                 text.push('\n');
             }
             count += page.entries.len();
@@ -186,9 +186,10 @@ impl<'a> Collector<'a> {
     }
 
     /// Returns an entry as JSON. With `redact`, the value is replaced by its length.
-    fn entry_line(&self, entry: &Entry) -> String {
+    fn entry_line(&self, entry: &Entry, network: &str) -> String {
         let mut json = serde_json::to_value(entry).unwrap_or_default();
-        if self.redact
+        // The agents' own tables have keys and other secrets.
+        if (self.redact || diagnostic::api::is_agent_network(network))
             && let Value::Object(fields) = &mut json
         {
             fields.remove("value");

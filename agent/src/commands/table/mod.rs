@@ -23,7 +23,7 @@ use super::args::tables::{KeyArgs, TableAction, TableArgs};
 
 /// Exit code for wrong usage.
 const EXIT_USAGE: u8 = 2;
-/// Exit code if the agent does not answer, or cannot know the answer.
+/// Exit code if the agent does not answer, cannot know the answer, or has made a change that its disk refuses.
 const EXIT_UNKNOWN: u8 = 3;
 
 /// The reason why a command has failed.
@@ -98,7 +98,8 @@ impl Failure {
             Self::Refused(_) | Self::Output(_) => 1,
             Self::Usage(_) => EXIT_USAGE,
             Self::Agent(ClientError::Refused(problem))
-                if problem.status() != 503 && problem.code() != "not-attached" =>
+                if problem.status() != 503
+                    && !["not-attached", "not-stored"].contains(&problem.code()) =>
             {
                 1
             }

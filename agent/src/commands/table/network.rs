@@ -8,8 +8,8 @@ use daemon::names::{argument, line};
 use daemon::process::print_error;
 use diagnostic::api::{self, Networks, Peers, Readiness, ReadyState};
 use diagnostic::{Call, Client, ClientError, Method};
-use networkdb::{NetworkId, TableName};
-use overlay_sync::driver::{CLUSTER_NETWORK, HOST_NETWORK_PREFIX};
+use networkdb::NetworkId;
+use overlay_sync::driver::CLUSTER_NETWORK;
 use tokio::time::{sleep, timeout};
 
 use super::{Failure, code};
@@ -27,7 +27,7 @@ pub(super) struct Network<'a> {
     /// The name as the user gave it, quoted for use in a command.
     pub(super) name: String,
     /// True if this is a network for containers; false if the network has only tables.
-    is_defined: bool,
+    pub(super) is_defined: bool,
 }
 
 /// State of the node's copy of a network.
@@ -35,8 +35,6 @@ pub(super) struct Network<'a> {
 pub(super) struct Replica {
     /// The reason why entries may be missing, if there is one.
     pub(super) doubt: Option<&'static str>,
-    /// The tables that are stored on disk or owned by the cluster.
-    with_options: Vec<TableName>,
 }
 
 impl<'a> Network<'a> {
@@ -104,8 +102,7 @@ impl<'a> Network<'a> {
 
     /// Returns true for a network in which the agents keep their own state.
     pub(super) fn is_internal(&self) -> bool {
-        let id = self.id.as_str();
-        id == CLUSTER_NETWORK || id.starts_with(HOST_NETWORK_PREFIX)
+        api::is_agent_network(self.id.as_str())
     }
 
     /// Returns a request for a path below the network.
@@ -144,13 +141,10 @@ impl<'a> Network<'a> {
         };
         let doubt = match readiness.state {
             ReadyState::Ready => None,
-            ReadyState::Alone => Some("this host reaches no other host"),
+            ReadyState::Alone => Some("this host reaches no other host of the network"),
             ReadyState::Syncing | ReadyState::Searching | _ => return Ok(None),
         };
-        Ok(Some(Replica {
-            doubt,
-            with_options: readiness.tables_with_options,
-        }))
+        Ok(Some(Replica { doubt }))
     }
 
     async fn attach(&self) -> Result<(), Failure> {
@@ -160,7 +154,18 @@ impl<'a> Network<'a> {
                 "only agents attach themselves to network {name}"
             )));
         }
-        let _: api::Network = self.client.call(&self.call(Method::PUT, &[])).await?;
+        match self
+            .client
+            .call(&self.call::<api::Network>(Method::PUT, &[]))
+            .await
+        {
+            Ok(_) => {}
+            // The host is attached. A write that follows reports for itself whether the disk has it.
+            Err(error) if code(&error) == "not-stored" => {
+                print_error(&line(&format!("warning: attaching this host: {error}")));
+            }
+            Err(error) => return Err(error.into()),
+        }
         let peers = self.client.call(&Peers::get(self.id.as_str())).await?.peers;
         // A misspelt name also creates a network, so point out that no other host uses it.
         let remark = match (self.is_defined, peers.len()) {
@@ -183,12 +188,6 @@ impl<'a> Network<'a> {
 }
 
 impl Replica {
-    /// Returns true if a table is stored on disk or owned by the cluster. Only a watch of the whole network shows such
-    /// a table.
-    pub(super) fn has_options(&self, table: &TableName) -> bool {
-        self.with_options.contains(table)
-    }
-
     /// Returns the failure for an entry that this node lacks.
     pub(super) fn missing(&self, text: String) -> Failure {
         match self.doubt {

@@ -26,20 +26,23 @@ const PAGE_ENTRIES: u16 = 1_000;
 const SHOWN_CHARS: usize = 60;
 
 /// A table that can be read, because the node has already waited for the entries of the table's network.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Table<'a> {
     pub(super) network: Network<'a>,
     pub(super) replica: Replica,
     pub(super) name: &'a TableName,
+    /// True if pages have the hidden entries instead of the visible ones.
+    pub(super) reads_hidden: bool,
 }
 
-/// An entry. An entry from a snapshot has no owner and no version.
+/// An entry. An entry from a snapshot has only a key and a value.
 #[derive(Debug)]
 pub(super) struct Row {
     pub(super) key: String,
     value: Bytes,
     pub(super) owner: Option<String>,
     version: Option<String>,
+    pub(super) is_lasting: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -49,6 +52,7 @@ struct JsonRow<'a> {
     value: JsonValue<'a>,
     owner: Option<&'a str>,
     version: Option<&'a str>,
+    lasting: bool,
 }
 
 /// Prints networks, tables or entries.
@@ -62,6 +66,7 @@ pub(super) async fn list(client: &Client, args: &LsArgs) -> Result<(), Failure> 
         return list_tables(&network, args).await;
     };
     let table = Table::open(network, name, args.attach).await?;
+    table.warn_of_hidden().await?;
     if args.common.output == OutputFormat::Json {
         return table.print_json(&keys).await;
     }
@@ -69,6 +74,7 @@ pub(super) async fn list(client: &Client, args: &LsArgs) -> Result<(), Failure> 
     let mut columns = Columns::new(["KEY", "OWNER", "VALUE"], args.quiet);
     let cells = |row: &Row| {
         let owner = row.owner.as_deref().map_or("-", |it| directory.host(it));
+        let owner = if row.is_lasting { "(cluster)" } else { owner };
         let record = show::record(name.as_str(), &row.value);
         let value = record.unwrap_or_else(|| shortened(&row.value));
         [show::text(&row.key), show::text(owner), value]
@@ -86,6 +92,9 @@ pub(super) async fn get(client: &Client, args: &GetArgs) -> Result<(), Failure> 
     let name = args.table.as_str();
     let network = Network::find(client, &args.network).await?;
     let table = Table::open(network, &args.table, args.keys.attach).await?;
+    if let Keys::Prefix(_) = keys {
+        table.warn_of_hidden().await?;
+    }
     let mut out = BufWriter::new(io::stdout());
     match (&keys, args.common.output) {
         (Keys::Prefix(_), OutputFormat::Json) => table.print_json(&keys).await?,
@@ -165,6 +174,7 @@ impl<'a> Table<'a> {
             replica: network.open(may_attach).await?,
             network,
             name,
+            reads_hidden: false,
         })
     }
 
@@ -176,22 +186,15 @@ impl<'a> Table<'a> {
 
     /// Returns an entry, or fails with the reason why there is none.
     pub(super) async fn get(&self, key: &Key) -> Result<Row, Failure> {
-        let reason = if self.replica.has_options(self.name) {
-            match self.snapshot(&Keys::One(key.clone())).await?.pop() {
-                Some(row) => return Ok(row),
-                None => "does not exist",
-            }
-        } else {
-            let call = self.entry::<Entry>(Method::GET, key);
-            match self.network.client.call(&call).await {
-                Ok(entry) => return Ok(entry.into()),
-                Err(error) => match code(&error) {
-                    "unknown-entry" => "does not exist",
-                    "deleted-entry" => "was deleted",
-                    "hidden-entry" => "is hidden, because its owner is down",
-                    _ => return Err(error.into()),
-                },
-            }
+        let call = self.entry::<Entry>(Method::GET, key);
+        let reason = match self.network.client.call(&call).await {
+            Ok(entry) => return Ok(entry.into()),
+            Err(error) => match code(&error) {
+                "unknown-entry" => "does not exist",
+                "deleted-entry" => "was deleted",
+                "hidden-entry" => "is hidden, because its owner is down",
+                _ => return Err(error.into()),
+            },
         };
         let [key, table] = [key.as_str(), self.name.as_str()].map(argument);
         let text = format!("key {key} of table {table} {reason}");
@@ -236,22 +239,21 @@ impl<'a> Table<'a> {
     }
 
     async fn first_page(&self, keys: &Keys) -> Result<(Vec<Row>, Option<String>), Failure> {
-        self.warn_of_hidden().await?;
         let (rows, next) = self.page(keys, None).await?;
         self.replica.check_list(rows.is_empty() && next.is_none())?;
         Ok((rows, next))
     }
 
     /// Returns the entries after a cursor, and the next cursor.
-    async fn page(
+    pub(super) async fn page(
         &self,
         keys: &Keys,
         cursor: Option<String>,
     ) -> Result<(Vec<Row>, Option<String>), Failure> {
-        if self.replica.has_options(self.name) {
-            return Ok((self.snapshot(keys).await?, None));
-        }
         let mut call = Page::get(self.network.id.as_str(), self.name.as_str(), PAGE_ENTRIES);
+        if self.reads_hidden {
+            call = call.with_query("hidden", true);
+        }
         if let Keys::Prefix(start) = keys {
             call = call.with_query("prefix", start);
         }
@@ -262,24 +264,19 @@ impl<'a> Table<'a> {
         Ok((page.entries.into_iter().map(Row::from).collect(), page.next))
     }
 
-    /// Reads entries from the snapshot of a watch. Stored and cluster-owned tables need the watch of the whole network.
+    /// Reads entries from the snapshot of a watch.
     async fn snapshot(&self, keys: &Keys) -> Result<Vec<Row>, Failure> {
-        let path: &[&str] = match self.replica.has_options(self.name) {
-            true => &["watch"],
-            false => &["tables", self.name.as_str(), "watch"],
-        };
+        let path = ["tables", self.name.as_str(), "watch"];
         let call = self
             .network
-            .call(Method::GET, path)
+            .call(Method::GET, &path)
             .with_query("follow", false);
         let mut events = self.network.client.watch(&call).await?;
         let mut entries = BTreeMap::new();
         while let Some(events) = events.next().await? {
             for event in &events {
                 match Step::parse(event)? {
-                    Some(Step::Existing(it) | Step::Changed(it))
-                        if it.table == self.name.as_str() && keys.contains(&it.key) =>
-                    {
+                    Some(Step::Existing(it) | Step::Changed(it)) if keys.contains(&it.key) => {
                         entries.insert(it.key.clone(), it.value().cloned());
                     }
                     Some(Step::Resync) => entries.clear(),
@@ -334,6 +331,7 @@ impl Row {
             value,
             owner: None,
             version: None,
+            is_lasting: false,
         }
     }
 
@@ -343,6 +341,7 @@ impl Row {
             value: JsonValue::new(table, &self.value),
             owner: self.owner.as_deref(),
             version: self.version.as_deref(),
+            lasting: self.is_lasting,
         }
     }
 }
@@ -352,6 +351,7 @@ impl From<Entry> for Row {
         Self {
             owner: Some(entry.owner.into()),
             version: Some(entry.version),
+            is_lasting: entry.is_lasting,
             ..Self::new(entry.key.into(), entry.value.0)
         }
     }

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use daemon::process::print_error;
 use diagnostic::{Client, Method};
-use networkdb::TableName;
 use serde::Serialize;
 use tokio::time::sleep;
 
 use super::fold::{Change, Fold, Step};
-use super::network::{Network, Replica};
+use super::network::Network;
 use super::show::{self, JsonValue};
 use super::{EXIT_UNKNOWN, Failure, Keys};
 use crate::commands::args::OutputFormat;
@@ -102,8 +101,7 @@ impl Watcher<'_> {
     async fn follow(&mut self) -> Result<(), Failure> {
         let replica = self.network.open(self.args.keys.attach).await?;
         replica.check_list(false)?;
-        let table = self.own_stream(&replica).cloned();
-        let call = match &table {
+        let call = match &self.args.table {
             Some(table) => self
                 .network
                 .call(Method::GET, &["tables", table.as_str(), "watch"]),
@@ -118,11 +116,9 @@ impl Watcher<'_> {
             // A node that gets detached from the network reports all entries as deleted, and then stays silent. So
             // check the node's state before printing deletions.
             let removes = |step: &Step| step.change().is_none_or(|it| it.value().is_none());
-            if events.is_empty() || steps.iter().any(removes) {
-                let now = self.network.replica().await?;
-                if now.is_none_or(|now| self.own_stream(&now) != table.as_ref()) {
-                    return Ok(());
-                }
+            let is_suspect = events.is_empty() || steps.iter().any(removes);
+            if is_suspect && self.network.replica().await?.is_none() {
+                return Ok(());
             }
             for step in steps {
                 self.print(step)?;
@@ -132,15 +128,8 @@ impl Watcher<'_> {
         Err(Failure::Unknown("the agent has stopped".to_owned()))
     }
 
-    /// Returns the watched table if the agent offers a stream for that table alone.
-    fn own_stream(&self, replica: &Replica) -> Option<&TableName> {
-        let table = self.args.table.as_ref();
-        table.filter(|table| !replica.has_options(table))
-    }
-
     fn selects(&self, change: &Change) -> bool {
-        let table = self.args.table.as_ref();
-        table.is_none_or(|it| it.as_str() == change.table) && self.keys.contains(&change.key)
+        self.keys.contains(&change.key)
     }
 
     fn print(&mut self, step: Step) -> io::Result<()> {

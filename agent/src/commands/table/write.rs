@@ -7,23 +7,25 @@ use std::os::unix::ffi::OsStrExt as _;
 use daemon::directory;
 use daemon::names::argument;
 use daemon::process::print_error;
-use diagnostic::api::{Base64, Node, Problem};
-use diagnostic::{Client, Method};
+use diagnostic::api::{Base64, Node, Problem, Tables};
+use diagnostic::{Client, ClientError, Method};
+use libnetwork::cluster::COPY_TABLE;
 use networkdb::TableName;
 use networkdb::internal::Config;
-use overlay_sync::driver::CONFIG_TABLE;
+use overlay_sync::driver::{CONFIG_TABLE, IDLE_TABLE};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::network::Network;
 use super::read::{Row, Table};
-use super::{Failure, Keys, show};
+use super::{Failure, Keys, code, show};
 use crate::commands::args::OutputFormat;
 use crate::commands::args::tables::{DetachArgs, PutArgs, RmArgs};
 
 /// Tables that the agent reads in every network.
-const AGENT_TABLES: [&str; 4] = [
+const AGENT_TABLES: [&str; 5] = [
+    IDLE_TABLE,
     PEER_TABLE,
     ENDPOINT_TABLE,
     CONFIG_TABLE,
@@ -33,13 +35,14 @@ const AGENT_TABLES: [&str; 4] = [
 #[derive(Debug, Deserialize)]
 struct Written {
     version: String,
+    is_lasting: bool,
+    is_stored: bool,
 }
 
 /// The answer to a batch.
 #[derive(Debug, Deserialize)]
 struct Results {
     results: Vec<Outcome>,
-    accepted: usize,
 }
 
 #[derive(Debug, Deserialize)]
@@ -51,27 +54,54 @@ struct Outcome {
 pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> {
     let value = Base64(read_value(args.value.as_deref())?.into());
     let network = Network::find(client, &args.network).await?;
+    // The agent reads only the entries of its tables that hosts own.
+    let is_lasting = !args.owned && !belongs_to_agent(&network, &args.table);
     let table = open_for_change(network, &args.table, args.force, true).await?;
     let before = match table.get(&args.entry).await {
-        Ok(row) => row.owner,
+        Ok(row) => Some(row),
         Err(Failure::Refused(_) | Failure::Unknown(_)) => None,
         Err(failure) => return Err(failure),
     };
     let me = client.call(&Node::get()).await?.id;
     let call = table.entry::<Written>(Method::PUT, &args.entry);
+    let call = call.with_query("lasting", is_lasting);
     let written = client
         .call(&call.with_body(&json!({"value": value})))
         .await?;
-    if let Some(owner) = before.filter(|owner| owner != me.as_str()) {
-        let owner = argument(directory::load(client).await.host(&owner));
+    let owner = match before {
+        Some(row) if row.is_lasting => (!is_lasting).then(|| "the cluster".to_owned()),
+        Some(Row {
+            owner: Some(owner), ..
+        }) if owner != me.as_str() => Some(argument(directory::load(client).await.host(&owner))),
+        Some(_) | None => None,
+    };
+    if let Some(owner) = owner {
+        let end = match is_lasting {
+            true => "it is deleted",
+            false => "this host leaves the network",
+        };
         print_error(&format!(
-            "the entry belonged to {owner}; now it exists until this host leaves the network"
+            "the entry belonged to {owner}; now it exists until {end}"
         ));
+    }
+    if !is_lasting && !args.owned {
+        print_error("this host owns the entry, as in all tables of the agent");
+    }
+    if !written.is_stored {
+        print_error(
+            "warning: this agent has no state directory, so it keeps the entry only in memory",
+        );
     }
     if let Some(doubt) = table.replica.doubt {
         print_error(&format!("warning: {doubt}"));
     }
-    let json = json!({"key": args.entry, "owner": me, "version": written.version});
+    let json = json!({
+        "key": args.entry,
+        "owner": me,
+        "version": written.version,
+        "lasting": written.is_lasting,
+        "stored": written.is_stored,
+    });
     print(args.common.output, "OK", &json)
 }
 
@@ -87,12 +117,16 @@ pub(super) async fn remove(client: &Client, args: &RmArgs) -> Result<(), Failure
     let table = open_for_change(network, &args.table, args.force, args.keys.attach).await?;
     let mut deleted = 0;
     if let Keys::One(key) = &keys {
-        table.get(key).await?;
-        client.call(&table.entry::<()>(Method::DELETE, key)).await?;
-        deleted = 1;
+        match client.call(&table.entry::<()>(Method::DELETE, key)).await {
+            Ok(()) => deleted = 1,
+            // A read tells why there is no entry.
+            Err(error) if code(&error) == "unknown-entry" => {
+                return Err(table.get(key).await.err().unwrap_or(error.into()));
+            }
+            Err(error) => return Err(error.into()),
+        }
     } else {
-        let delete = async |rows: &[Row]| delete_all(&table, rows, &mut deleted).await;
-        let done = table.for_each_without_owner(&keys, delete).await;
+        let done = delete_matching(&table, &keys, &mut deleted).await;
         if done.is_err() && deleted > 0 {
             print_error(&format!("not finished; entries deleted so far: {deleted}"));
         }
@@ -120,28 +154,71 @@ pub(super) async fn detach(client: &Client, args: &DetachArgs) -> Result<(), Fai
             "this host has containers or services in network {name}; --force cuts them off"
         )));
     }
-    Ok(client.call(&network.call(Method::DELETE, &[])).await?)
+    let discarded = Discarded::count(&network).await?;
+    let call = network.call::<()>(Method::DELETE, &[]);
+    let is_last_copy = match client.call(&call).await {
+        Ok(()) => false,
+        Err(error) if code(&error) == "last-copy" && args.force => {
+            client.call(&call.with_query("force", true)).await?;
+            true
+        }
+        Err(ClientError::Refused(problem)) if problem.code() == "last-copy" => {
+            return Err(Failure::Refused(format!(
+                "{problem}; attach another host first, or discard them with --force"
+            )));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    print_error(&discarded.describe(name, is_last_copy));
+    Ok(())
+}
+
+/// Numbers of the entries that a detach affects.
+#[derive(Debug, Default)]
+struct Discarded {
+    /// Entries that this host owns.
+    owned: usize,
+    lasting: usize,
+}
+
+impl Discarded {
+    async fn count(network: &Network<'_>) -> Result<Self, Failure> {
+        let call = Tables::get(network.id.as_str());
+        let mut discarded = Self::default();
+        for table in network.client.call(&call).await?.tables {
+            // A network for containers has a lasting copy of its definition.
+            let is_copy = network.is_defined && table.table.as_str() == COPY_TABLE;
+            discarded.lasting += table.lasting.saturating_sub(is_copy.into());
+            if !belongs_to_agent(network, &table.table) {
+                discarded.owned += table.own;
+            }
+        }
+        Ok(discarded)
+    }
+
+    fn describe(&self, network: &str, is_last_copy: bool) -> String {
+        let Self { owned, lasting } = self;
+        let fate = match is_last_copy {
+            true => "discarded, with no full copy on a host that is up",
+            false => "that stay on other hosts",
+        };
+        format!(
+            "detached this host from network {network}; its own entries, deleted on all hosts: {owned}; lasting entries {fate}: {lasting}"
+        )
+    }
 }
 
 /// Returns true if the node owns a record of an endpoint or a balancer.
 async fn has_endpoints(network: &Network<'_>) -> Result<bool, Failure> {
-    let me = network.client.call(&Node::get()).await?.id;
-    let name = TableName::new(PEER_TABLE).expect("a short name");
-    // No wait is needed, because the node always has its own entries.
-    let table = Table {
-        network: network.clone(),
-        replica: Default::default(),
-        name: &name,
-    };
-    let mut is_found = false;
-    let search = async |rows: &[Row]| {
-        is_found |= rows
-            .iter()
-            .any(|it| it.owner.as_deref() == Some(me.as_str()));
-        Ok(())
-    };
-    table.for_each_page(&Keys::prefix(None)?, search).await?;
-    Ok(is_found)
+    let call = Tables::get(network.id.as_str());
+    let tables = network.client.call(&call).await?.tables;
+    Ok(tables
+        .iter()
+        .any(|it| it.table.as_str() == PEER_TABLE && it.own > 0))
+}
+
+fn belongs_to_agent(network: &Network<'_>, table: &TableName) -> bool {
+    network.is_internal() || AGENT_TABLES.contains(&table.as_str())
 }
 
 /// Opens a table, unless the user may not change it.
@@ -156,18 +233,41 @@ async fn open_for_change<'a>(
         argument(name.as_str()),
         network.name
     );
-    if !is_forced && (network.is_internal() || AGENT_TABLES.contains(&name.as_str())) {
+    if !is_forced && belongs_to_agent(&network, name) {
         return Err(Failure::Refused(format!(
             "{shown} belongs to the agent, and a change can cut off containers; use another table, or add --force"
         )));
     }
-    let table = Table::open(network, name, may_attach).await?;
-    if table.replica.has_options(name) {
-        return Err(Failure::Refused(format!(
-            "{shown} is stored or cluster-owned, so only the program that has created it can change it"
-        )));
+    Table::open(network, name, may_attach).await
+}
+
+/// Deletes the hidden and the visible entries with some keys, and counts them.
+async fn delete_matching(
+    table: &Table<'_>,
+    keys: &Keys,
+    deleted: &mut usize,
+) -> Result<(), Failure> {
+    let hidden = Table {
+        reads_hidden: true,
+        ..table.clone()
+    };
+    let mut cursor = None;
+    loop {
+        let (rows, next) = hidden.page(keys, cursor).await?;
+        delete_all(table, &rows, deleted).await?;
+        cursor = next;
+        if cursor.is_none() {
+            break;
+        }
     }
-    Ok(table)
+    let mut visible = table.clone();
+    if *deleted > 0 {
+        // An empty list is no failure after some entries were deleted.
+        visible.replica.check_list(false)?;
+        visible.replica.doubt = None;
+    }
+    let delete = async |rows: &[Row]| delete_all(table, rows, deleted).await;
+    visible.for_each_without_owner(keys, delete).await
 }
 
 /// Deletes entries and counts them. An entry that no longer exists is no failure.
@@ -177,10 +277,15 @@ async fn delete_all(table: &Table<'_>, rows: &[Row], deleted: &mut usize) -> Res
     let path = ["tables", table.name.as_str(), "batch"];
     let call = table.network.call::<Results>(Method::POST, &path);
     let done = table.network.client.call(&call.with_body(&body)).await?;
-    *deleted += done.accepted;
+    let is_made = |it: &&Outcome| {
+        it.problem
+            .as_ref()
+            .is_none_or(|it| it.code() == "not-stored")
+    };
+    *deleted += done.results.iter().filter(is_made).count();
     let mut problems = done.results.into_iter().filter_map(|it| it.problem);
     match problems.find(|problem| problem.code() != "unknown-entry") {
-        Some(problem) => Err(diagnostic::ClientError::Refused(problem.into()).into()),
+        Some(problem) => Err(ClientError::Refused(problem.into()).into()),
         None => Ok(()),
     }
 }

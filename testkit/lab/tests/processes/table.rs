@@ -1,5 +1,7 @@
 //! `networkdb table` with real agents.
 
+mod lasting;
+
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Seek as _, Write as _};
 use std::process::{Command, Stdio};
@@ -92,7 +94,7 @@ fn any_key_and_value_reach_another_node_unchanged() -> Result<()> {
         ("big", &largest),
     ];
     for (key, value) in entries {
-        ensure!(run_with(one, &format!("put n t {key} -"), value)?.text()? == "OK\n");
+        ensure!(run_with(one, &format!("put n t {key} - --owned"), value)?.text()? == "OK\n");
     }
     run(two, "get n t big")?.fails(3, "add --attach")?;
     for (key, value) in entries {
@@ -152,7 +154,7 @@ fn tables_of_the_agent_are_decoded_and_protected() -> Result<()> {
     run(&agent, "detach app")?.fails(1, "containers")?;
     run(&agent, "detach _cluster --force")?.fails(1, "needs")?;
 
-    // The definitions are in a stored table, which the paths of entries do not reach.
+    // The definitions are in a stored table, which only the agents write.
     assert_eq!(
         run(&agent, "ls _cluster networks -q")?.text()?,
         format!("{id}\n")
@@ -269,7 +271,7 @@ fn watch_prints_only_the_difference_after_a_restart_and_a_detach() -> Result<()>
 fn node_without_its_members_does_not_call_a_table_empty() -> Result<()> {
     let agents = Agent::start_chain(2, &["--preset", "fast"])?;
     let (one, two) = (&agents[0], &agents[1]);
-    run(one, "put n t theirs 1")?.text()?;
+    run(one, "put n t theirs 1 --owned")?.text()?;
     run(two, "put n t ours 2")?.text()?;
     one.process.signal(Signal::KILL)?;
     until("the failure", SOON, || Ok(two.members()? == ["n2"]))?;

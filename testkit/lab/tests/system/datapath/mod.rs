@@ -6,6 +6,7 @@ mod access;
 mod attach;
 mod crashes;
 mod definitions;
+mod lasting;
 mod life;
 mod mistakes;
 mod names;
