@@ -6,15 +6,18 @@
 use std::collections::BTreeSet;
 
 use networkdb::internal::engine::{Lookup, Store};
-use networkdb::{Key, NetworkError, NetworkId, Raw, Table, WriteError};
+use networkdb::{Key, NetworkError, NetworkId, NodeId, Raw, Table, WriteError};
+use overlay_sync::driver::is_idle;
 use tracing::info;
 
 use super::commands::await_creation;
+use super::leases::container_addresses;
 use super::{ChangeError, NetworkStore, table_name};
 use crate::definitions::{NetworkSpec, NetworkSpecs};
+use crate::tables::{NETWORKS, cluster, delete};
 
 /// Table in which a network has its own definition.
-pub(super) const COPY_TABLE: &str = "definition";
+pub const COPY_TABLE: &str = "definition";
 
 impl NetworkStore {
     /// Attaches this host to a network. Call it before the host has an endpoint there. From then on the network stays
@@ -54,28 +57,46 @@ impl NetworkStore {
         self.node.typed_table(network, &table_name(COPY_TABLE))
     }
 
+    fn set_aside_record(&self, id: &str) -> Option<Vec<u8>> {
+        let mut all = self.node.set_aside(&cluster()).into_iter();
+        let found = all.find(|it| it.table.as_str() == NETWORKS && it.key.as_str() == id);
+        found.map(|it| it.value.to_vec())
+    }
+
     /// Updates the copies of the networks that this host is attached to, and restores the definitions that were
     /// removed.
     ///
     /// The `resumed` networks, to which the host was already attached when it started, are not restored. The host may
     /// no longer use them: a host that starts from a backup is attached to networks that it left after the backup was
-    /// made.
+    /// made. Neither are networks in which it is idle.
+    ///
+    /// A network that this host has set aside was removed long ago. It is restored only for containers.
     pub(super) async fn keep_used(&self, resumed: &BTreeSet<NetworkId>) -> Result<(), WriteError> {
         for network in self.node.networks() {
+            self.leave_if_emptied(&network).await;
             self.keep_encryption(&network).await?;
             let key = network.as_str();
             let copies = self.copies(&network);
             let (Ok(defined), Ok(copy)) = (self.records.get(key), copies.get(key)) else {
                 continue;
             };
-            match (defined, copy) {
-                (None, Some(copy)) if !resumed.contains(&network) => {
-                    info!(%network, "network defined again, because this host uses it");
-                    self.records.put(key, &copy.value).await?;
-                }
-                (Some(defined), copy)
-                    if copy.as_ref().map(|copy| &copy.value) != Some(&defined.value) =>
+            let old = defined
+                .is_none()
+                .then(|| self.set_aside_record(key))
+                .flatten();
+            let is_old = old.is_some();
+            match (defined, old.or(copy.map(|it| it.value))) {
+                (None, Some(_)) if resumed.contains(&network) || self.is_idle(&network) => {}
+                (None, Some(_))
+                    if is_old && container_addresses(&self.node, &network).is_empty() =>
                 {
+                    delete(&copies, key).await?;
+                }
+                (None, Some(copy)) => {
+                    info!(%network, "network defined again, because this host uses it");
+                    self.records.put(key, &copy).await?;
+                }
+                (Some(defined), copy) if copy.as_ref() != Some(&defined.value) => {
                     copies.put(key, &defined.value).await?;
                 }
                 (Some(_) | None, _) => {}
@@ -87,7 +108,7 @@ impl NetworkStore {
 
 /// Returns the networks that this host is attached to but that are missing from `defined`. The host is about to restore
 /// their definitions.
-pub(super) fn deleted_networks(store: &Store, defined: &NetworkSpecs) -> NetworkSpecs {
+pub(super) fn deleted_networks(store: &Store, me: &NodeId, defined: &NetworkSpecs) -> NetworkSpecs {
     let copies = table_name(COPY_TABLE);
     let copy = |network: NetworkId| {
         let key = Key::new(network.as_str()).ok()?;
@@ -97,6 +118,7 @@ pub(super) fn deleted_networks(store: &Store, defined: &NetworkSpecs) -> Network
         }
     };
     let mut attached = store.networks();
-    attached.retain(|network| defined.find(network.as_str()).is_none());
+    attached
+        .retain(|network| defined.find(network.as_str()).is_none() && !is_idle(store, me, network));
     attached.into_iter().filter_map(copy).collect()
 }

@@ -10,12 +10,14 @@
 //! |---|---|---|
 //! | `NetworkStore` | `networks`, `encryption`, `copies` | reads, creates and changes networks |
 //! | `ServiceStore` | `services`, `vips` | does the same for services |
-//! | `ChangeLog` | `commands`, `changes` | writes a command once it has passed `check`, and merges concurrent ones |
+//! | `ChangeLog` | `commands`, `changes`, `merge` | writes a command once it has passed `check`, and merges concurrent ones |
 //! | `Backends` | `backends`, `service_records` | knows the containers of services, and their health |
 //! | `Feed` | `feed`, `balancer`, `near` | passes networks and services to the data path |
 //!
-//! `upkeep` is the background task, and `compat` has the methods that adapt the stores to definitions.
+//! `upkeep` is the background task, `aside` handles what this host has set aside, and `compat` has the methods that
+//! adapt the stores to definitions.
 
+mod aside;
 mod backends;
 mod balancer;
 mod changes;
@@ -28,7 +30,9 @@ mod errors;
 mod feed;
 #[doc(hidden)]
 pub mod invitations;
+mod keeping;
 pub mod leases;
+mod merge;
 mod near;
 mod networks;
 #[doc(hidden)]
@@ -53,6 +57,7 @@ use self::changes::ChangeLog;
 pub use self::compat::{
     NetworkSettings, NewNetwork, NewService, ServiceSettings, networks, services,
 };
+pub use self::copies::COPY_TABLE;
 pub use self::errors::{ChangeError, CreateError, EncryptionError, Undefined};
 pub(crate) use self::near::NearServices;
 pub(crate) use self::networks::routes;
@@ -61,6 +66,7 @@ pub use self::services::VipRequest;
 pub(crate) use self::services::services_of;
 #[doc(hidden)]
 pub use self::{
+    aside::{Aside, AsideKind, set_aside},
     backends::Backends,
     check::{check_network, check_service},
     commands::Run,
@@ -140,6 +146,7 @@ impl Definitions {
             records: table(node, NETWORKS),
             decoded,
             log: log.clone(),
+            keeping: Arc::default(),
         };
         let service_store = ServiceStore {
             node: node.clone(),
@@ -342,11 +349,12 @@ impl Definitions {
 async fn set_consent_rules(node: &NetworkDb, decoded: &Decoded) -> Result<(), Closed> {
     let known = decoded.clone();
     let store = Arc::clone(node.store());
+    let me = node.id().clone();
     let rule = move |new: &Entry<Vec<u8>>, others: &[Entry<Vec<u8>>]| {
         let others = known.networks(others.iter().cloned());
         let new = NetworkSpec::decode(&new.key, &new.value);
         decide(new.map(|new| {
-            let used = || copies::deleted_networks(&store, &others).conflict(&new);
+            let used = || copies::deleted_networks(&store, &me, &others).conflict(&new);
             let conflict = others.conflict(&new).or_else(used).map(|it| it.to_string());
             let conflict = conflict.or_else(|| encryption::objection(&store, &new));
             conflict.map_or(Ok(Vec::new()), Err)

@@ -56,6 +56,14 @@ pub(crate) fn network_in(entry: &Entry<Vec<u8>>) -> Option<NetworkSpec> {
     NetworkSpec::decode(&entry.key, &entry.value).ok()
 }
 
+/// Lets a command go on after a write that is made, but not on the disk. The command must wait for the disk at its end.
+pub(crate) fn made(written: Result<(), WriteError>) -> Result<(), WriteError> {
+    match written {
+        Err(WriteError::NotStored { .. }) => Ok(()),
+        written => written,
+    }
+}
+
 /// Deletes an entry if there is one.
 pub(crate) async fn delete<C: Codec>(table: &Table<C>, key: &str) -> Result<(), WriteError> {
     match table.get(key) {
@@ -84,8 +92,7 @@ pub(crate) async fn delete_hidden(
     let entries = db.typed_table::<Raw>(&cluster(), table);
     let mut deleted = 0;
     for key in hidden {
-        // The entries of a failed host are hidden, and only a visible entry can be deleted. So first overwrite the
-        // entry, which makes this node its owner and the entry visible.
+        // Overwrite the entry first, because that fails if its host has returned in the meantime.
         match entries.unsynced().create(&key, &Vec::new()).await {
             Ok(_) => {}
             Err(WriteError::Exists { .. }) => continue,

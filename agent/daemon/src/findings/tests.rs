@@ -64,6 +64,7 @@ pub(super) fn facts() -> Facts {
             uptime: Duration::ZERO,
             refused: Vec::new(),
             silent: Vec::new(),
+            unready: Vec::new(),
             store_error: None,
             refusal: None,
         },
