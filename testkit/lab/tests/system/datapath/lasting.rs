@@ -1,7 +1,7 @@
 //! Lasting entries in a network for containers.
 
-use agent::api::definitions::NetworkDefinition;
-use agent::api::endpoints::detach;
+use daemon::api::definitions::NetworkDefinition;
+use daemon::api::endpoints::detach;
 use diagnostic::api::Networks;
 
 use super::attach::up_with_network;
