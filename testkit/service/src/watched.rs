@@ -78,7 +78,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use networkdb::internal::engine::{Removal, TableChange};
+    use networkdb::internal::engine::{Audience, Removal, TableChange};
     use networkdb::internal::{LamportTime, NodeTag, Stamp, Version};
     use networkdb::{NetworkId, NodeId, NodeName};
 
@@ -92,6 +92,7 @@ mod tests {
             previous: None,
             value: value.map(Bytes::from_static),
             removal: value.is_none().then_some(Removal::Deleted),
+            audience: Audience::All,
             version: Version {
                 time: LamportTime(1),
                 owner: NodeId::new(NodeName::new("n").unwrap(), NodeTag(1)),

@@ -25,7 +25,8 @@ fn until_status(agent: &Agent, text: &str, is_expected: bool) -> Result<()> {
         command.args(["status", "--agent", &agent.diagnostic.to_string()]);
         let status = String::from_utf8(command.output()?.stdout)?;
         Ok(!status.is_empty() && status.contains(text) == is_expected)
-    })
+    })?;
+    Ok(())
 }
 
 #[test]
@@ -44,7 +45,8 @@ fn idle_agent_writes_its_database_again() -> Result<()> {
     })?;
     agent.process.signal(Signal::TERM)?;
     ensure!(agent.process.exit_code()? == Some(0));
-    start(dir.path(), &[])?.wait_for_entries(TABLE, &[("key", "value")])
+    start(dir.path(), &[])?.wait_for_entries(TABLE, &[("key", "value")])?;
+    Ok(())
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn node_that_cannot_become_ready_is_reported_on_both_sides_until_it_is() {
     net.create(0, "t", "k", b"v");
     await_seen(&mut net, None, 1_000);
     net.run(20_000);
-    assert_eq!(seen(&net), Some(&Ok(())));
+    assert!(matches!(seen(&net), Some(Ok(_))));
     assert_eq!(
         net.engines[0].silent_nodes(net.now),
         [net.engines[1].id().clone()]
