@@ -1,7 +1,7 @@
 //! Lasting entries in a network for containers.
 
-use daemon::api::definitions::NetworkDefinition;
 use daemon::api::endpoints::detach;
+use daemon::api::networks::NetworkDetails;
 use diagnostic::api::Networks;
 
 use super::attach::up_with_network;
@@ -21,7 +21,7 @@ fn host_keeps_entries_without_a_data_path_until_they_are_deleted() -> Result<()>
     let Some(mut bed) = up_with_network("lasting", 2, 171)? else {
         return Ok(());
     };
-    let id = bed.call(1, &NetworkDefinition::get("app"))?.id;
+    let id = bed.call(1, &NetworkDetails::get("app"))?.definition.id;
     let web = bed.attached_container(1, "app", "web")?;
     let namespace = bed.namespace(1, id.as_str())?;
     table(&bed, 1, "put app config color blue")?;
@@ -33,7 +33,7 @@ fn host_keeps_entries_without_a_data_path_until_they_are_deleted() -> Result<()>
     ensure!(table(&bed, 1, "get app config color")? == "blue");
     ensure!(table(&bed, 1, "ls app overlay_peer_table -q")?.is_empty());
     ensure!(!namespace.exists() && !bed.get(1, "/v1/status")?.contains(id.as_str()));
-    let refused = bed.call(2, &NetworkDefinition::remove("app"));
+    let refused = bed.call(2, &NetworkDetails::remove("app"));
     let refused = format!("{:#}", refused.err().context("a network with entries")?);
     ensure!(refused.contains("table detach"), "{refused}");
 
@@ -54,7 +54,7 @@ fn host_keeps_entries_without_a_data_path_until_they_are_deleted() -> Result<()>
         })?;
     }
     until("the network to be unused", SOON, || {
-        Ok(bed.call(1, &NetworkDefinition::remove("app")).is_ok())
+        Ok(bed.call(1, &NetworkDetails::remove("app")).is_ok())
     })?;
     Ok(())
 }
