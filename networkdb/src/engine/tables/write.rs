@@ -253,9 +253,7 @@ impl Tables {
             WriteKind::Delete if is_hidden => Expected::Anything,
             WriteKind::Update | WriteKind::Delete => Expected::Visible,
         };
-        if !is_hidden {
-            self.check_place(network, place, expected, io)?;
-        }
+        self.check_place(network, place, expected, io)?;
         self.check_memory(place, &body)?;
         let version = Version {
             time: io.clocks.table.next_after(|| self.time_of(place)),
@@ -354,7 +352,7 @@ impl Tables {
         let (_, table, key) = place;
         let latest = network.latest.as_ref();
         let has_table = latest.is_some_and(|latest| latest.table.name() == table);
-        if has_table && expected == Expected::Visible {
+        if expected == Expected::Anything || has_table && expected == Expected::Visible {
             return Ok(());
         }
         let room = match expected {
