@@ -290,3 +290,18 @@ async fn host_is_silent_until_the_cause_ends() -> Result<()> {
     assert_eq!(c.names().await?, ["app", "web"]);
     Ok(())
 }
+
+/// A veto is a tombstone that is older than the last change of its record, and has no list of changes.
+#[tokio::test(start_paused = true)]
+async fn change_whose_veto_is_late_defines_nothing() -> Result<()> {
+    let cluster = Cluster::new(1);
+    let [a, b] = pair(&cluster).await?;
+    let key = a.all.service("app", "web").await?.key();
+    a.table("services")?.delete(&key).await?;
+    let changes = a.table("service-changes")?;
+    let change = changes.iter().next().context("the creation")?;
+    changes.update_if(&change, &change.value).await?;
+    sleep(SETTLED).await;
+    assert_eq!(b.names().await?, ["app"]);
+    Ok(())
+}
