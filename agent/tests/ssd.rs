@@ -113,7 +113,7 @@ fn status(findings: &[Value]) -> Value {
 }
 
 fn finding() -> Value {
-    json!({"kind": "kernel", "text": "services differ", "remedy": "run: ssd --repair"})
+    json!({"kind": "kernel", "code": "services-differ", "text": "services differ", "remedy": "run: ssd --repair"})
 }
 
 fn right() -> Value {

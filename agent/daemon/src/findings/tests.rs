@@ -249,7 +249,7 @@ fn differences_between_hosts_are_found_on_both_sides() {
 
 /// Returns the causes in the report of a network, which lacks the members that are always there.
 fn found_in(report: serde_json::Value) -> Vec<String> {
-    let mut all = json!({"network": "ov", "state": "synced", "segments": [], "conflicts": [], "rejected": [],
+    let mut all = json!({"network": "ov", "state": "synced", "segments": [], "conflicts": [], "rejected": [], "faults": [],
         "counts": {"drift": {"fdb": 0, "neighbours": 0, "devices": 0, "learned": 0}, "failures": 0, "failed_syncs": 0}});
     let members = report.as_object().cloned().unwrap_or_default();
     all.as_object_mut().unwrap().extend(members);

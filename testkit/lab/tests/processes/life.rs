@@ -443,7 +443,7 @@ fn demo_of_the_database_replicates_entries_and_stops_on_interrupt() -> Result<()
     ensure!(example(1)? == "OK\n");
     demo.line("members 3 3 3, entries 4 4 4: all equal", 1)?;
     ensure!(example(2)? == "hi");
-    ensure!(example(3)?.contains("you    node1  hi\n"));
+    ensure!(example(3)?.contains("you    (cluster)  hi\n"));
     ensure!(example(4)? == "1\n");
 
     let start = now();
