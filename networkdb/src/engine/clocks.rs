@@ -214,7 +214,8 @@ impl Clocks {
         let passed = running.saturating_sub(self.advanced);
         self.advanced += passed;
         if self.has_floor {
-            self.table.follow(LamportTime(self.table.now + passed));
+            self.table
+                .follow(LamportTime(self.table.now.saturating_add(passed)));
         }
     }
 

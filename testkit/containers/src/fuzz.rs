@@ -25,9 +25,12 @@ use tokio::net::TcpStream;
 
 const KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 
-/// The cluster in the hello of a new host, and the purpose of its signature.
+/// The cluster in the hello of a new host, and the purposes of its signature and of the issuer's.
 const CLUSTER: &str = "\0guest";
-const PURPOSE: &str = "invitation";
+const PURPOSE: &str = "\0invitation request";
+const ANSWER: &str = "\0invitation answer";
+/// Length of the hash of the request, with the number of the invitation, that precedes a signed response.
+const CONTEXT_BYTES: usize = 40;
 
 /// Largest number of connections of a script; the rest is ignored.
 const CONNECTIONS_MAX: usize = 8;
@@ -61,7 +64,7 @@ struct Issuer {
 /// | 2 | sent after the proof of the secret |
 /// | 3 | the request, in a valid frame |
 /// | 4 | XORed onto a valid request |
-/// | 5 to 7 | the statement of a valid request, each by another host |
+/// | 5 to 7 | the name in a valid request, each by another host |
 ///
 /// Panics if a task of the issuer does, if it admits a host that it must not, or if it admits no host afterwards.
 pub fn new_host(bytes: &[u8]) -> usize {
@@ -163,7 +166,12 @@ impl Issuer {
         let Ok(response) = guest.request(&self.addr().to_string(), body).await else {
             return false;
         };
-        let response = serde_json::from_slice::<serde_json::Value>(&response);
+        let signed = Attestation::decode(&response, ANSWER);
+        let response = match &signed {
+            Some(signed) => &signed.statement()[CONTEXT_BYTES..],
+            None => &response[..],
+        };
+        let response = serde_json::from_slice::<serde_json::Value>(response);
         response.expect("a response is JSON").get("Ok").is_some()
     }
 
@@ -224,8 +232,9 @@ fn keyring() -> Keyring {
 }
 
 /// Returns the signed request of the host with a number.
-fn request(host: u8, statement: &[u8]) -> Vec<u8> {
-    NodeKey::from_secret([host; 32]).attest(PURPOSE, None, statement)
+fn request(host: u8, name: &[u8]) -> Vec<u8> {
+    let statement = serde_json::json!({"name": String::from_utf8_lossy(name)}).to_string();
+    NodeKey::from_secret([host; 32]).attest(PURPOSE, None, statement.as_bytes())
 }
 
 /// Changes valid bytes by a mask. The rest of a longer mask is appended.

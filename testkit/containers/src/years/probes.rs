@@ -37,7 +37,7 @@ impl Probes {
         has_containers: bool,
     ) -> Self {
         let drift = json!({"fdb": 0, "neighbours": 0, "devices": 0, "learned": 0});
-        let report = json!({"network": APP, "state": "synced", "segments": [], "conflicts": [], "rejected": [],
+        let report = json!({"network": APP, "state": "synced", "segments": [], "conflicts": [], "rejected": [], "faults": [],
             "counts": {"drift": drift, "failures": 0, "failed_syncs": 0}});
         Self {
             db: db.clone(),

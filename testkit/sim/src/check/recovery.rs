@@ -189,7 +189,9 @@ impl World {
         for network in 0..self.networks.len() {
             for node in self.attached(network) {
                 let tables = &self.held[node][&network].tables;
-                let (held, visible) = (tables.len(), count_visible(tables));
+                // Count only what nodes share. A node also keeps two times for each writer of lasting entries.
+                let held: usize = tables.tables().iter().map(|table| table.len()).sum();
+                let visible = count_visible(tables);
                 if held != visible {
                     let dead = held - visible;
                     let first = first_dead(tables);

@@ -577,9 +577,8 @@ fn node_without_state_is_another_node() {
 /// n0 loses its state, and writes with low times while it is alone.
 #[test]
 fn write_that_loses_to_an_earlier_run_of_its_node_is_repeated() {
-    let broken = needs(
-        Rule::Restore,
-        "n0 update net0 k0 2
+    let scenario = "
+         n0 update net0 k0 2
          n0 update net0 k0 3
          n0 update net0 k0 4
          run 500
@@ -589,8 +588,13 @@ fn write_that_loses_to_an_earlier_run_of_its_node_is_repeated() {
          n0 attach net0
          n0 create net0 k0 5
          run 500
-         heal",
-    );
+         heal";
+    holds(scenario);
+    // The floor alone would prevent the fault, but not with a wrong clock.
+    for seed in 0..5 {
+        play(scenario, &[Rule::ClockFloor], seed).expect("every invariant holds");
+    }
+    let broken = breaks(&[Rule::ClockFloor, Rule::Restore], scenario);
     assert!(broken.contains(&3), "{broken:?}");
 }
 
@@ -709,10 +713,12 @@ fn resumed_node_writes_with_higher_times_than_before() {
          n0 crash kept
          n0 start
          n0 create net0 k0 4";
+    // The floor alone would prevent the fault, but not with a wrong clock.
+    let others = [Rule::RecordsOnDisk, Rule::ClockFloor];
     for seed in 0..5 {
-        play(scenario, &[Rule::RecordsOnDisk], seed).expect("every invariant holds");
+        play(scenario, &others, seed).expect("every invariant holds");
     }
-    let broken = breaks(&[Rule::RecordsOnDisk, Rule::StoredCeilings], scenario);
+    let broken = breaks(&[&others[..], &[Rule::StoredCeilings]].concat(), scenario);
     assert!(broken.contains(&3), "{broken:?}");
 }
 
