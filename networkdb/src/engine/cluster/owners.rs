@@ -61,10 +61,12 @@ impl ClusterState {
     fn end_expires(&self, network: &NetworkId, node: &NodeId, stamp: Stamp) -> Option<u64> {
         let attachment = self.attachments.get(network, node);
         let attachment = attachment.filter(|known| known.stamp == stamp)?;
-        // Ignore the expiry time of a removed node, whose record is kept only briefly. The node may still return, so
-        // its entries must be kept for as long as the entries of a failed node.
+        // Ignore the expiry time of a node that was removed or has left, because its record is kept only briefly. Its
+        // entries are hidden, not dead, so they must be kept for as long as the entries of a failed node. With less time
+        // they would fade at once, and still beat the older records that other nodes exchange.
         let node = self.nodes.get(node);
-        let gone = || node.filter(|node| node.status != Status::Removed)?.expires;
+        let node = node.filter(|node| !matches!(node.status, Status::Removed | Status::Left));
+        let gone = || node?.expires;
         attachment.expires.or_else(gone)
     }
 

@@ -6,6 +6,7 @@ mod documented {
     #[allow(unused, clippy::all, clippy::restriction, reason = "excerpts")]
     mod blocks;
     mod cache_invalidation;
+    #[allow(clippy::let_underscore_must_use, reason = "it only names the types")]
     mod drivers_and_engines;
     mod feature_flags;
     mod presence;
