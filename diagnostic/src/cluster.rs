@@ -2,12 +2,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use networkdb::NetworkError;
 use networkdb::internal::node::NetworkDb;
+use networkdb::{NetworkError, NetworkId};
 
 use crate::failure::Failure;
 use crate::params::Params;
 use crate::reply::Reply;
+use crate::v1::{Problem, check_all_copied, check_copied};
 
 /// Usage of `/join`.
 pub(crate) const MEMBERS: &str = "members=ip1,ip2,...";
@@ -49,6 +50,7 @@ pub(crate) async fn leave(db: NetworkDb, params: Params) -> Result<Reply, Failur
             )));
         }
     }
+    let _leaving = check_all_copied(&db).await.map_err(|it| last_copy(&it))?;
     db.leave()
         .await
         .map(|()| Reply::done())
@@ -65,10 +67,19 @@ pub(crate) async fn join_network(db: NetworkDb, params: Params) -> Result<Reply,
 
 /// Handles `/leavenetwork`.
 pub(crate) async fn leave_network(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
-    db.leave_network(&params.name("nid")?)
+    let network: NetworkId = params.name("nid")?;
+    let checked = check_copied(&db, &network, network.as_str()).await;
+    let _leaving = checked.map_err(|it| last_copy(&it))?;
+    db.leave_network(&network)
         .await
         .map(|()| Reply::done())
         .map_err(|error| Failure::network(&error))
+}
+
+fn last_copy(problem: &Problem) -> Failure {
+    Failure::new(format!(
+        "{problem}; attach another node first, or discard them with `networkdb table detach --force`"
+    ))
 }
 
 /// Handles `/clusterpeers`.

@@ -40,6 +40,7 @@ pub use consistency::{CheckedPeer, Consistency, HeldVersion, KeyDifference, Outc
 pub use entries::Entry;
 pub(crate) use extract::BodyLimit;
 pub use extract::{Base64, JsonBody, NetworkPath, NoQuery, PathParams, QueryParams};
+pub(crate) use networks::check_all_copied;
 pub use networks::{
     Digest, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables, check_copied,
 };
@@ -117,7 +118,6 @@ fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(node::node))
         .routes(routes!(node::members))
         .routes(routes!(node::join))
-        .routes(routes!(node::leave))
         .routes(routes!(node::stats))
         .routes(routes!(networks::list))
         .routes(routes!(networks::get, networks::put))
@@ -131,6 +131,7 @@ fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(openapi))
         .route_layer(from_fn(no_query));
     let with_query = OpenApiRouter::with_openapi(document::base())
+        .routes(routes!(node::leave))
         .routes(routes!(networks::delete))
         .routes(routes!(page::list))
         .routes(routes!(consistency::check))

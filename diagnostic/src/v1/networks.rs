@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::StatusCode;
 use networkdb::internal::engine::{MergedTable, NetworkTables};
-use networkdb::internal::node::{JoinProgress, NetworkDb};
+use networkdb::internal::node::{JoinProgress, Leaving, NetworkDb};
 use networkdb::{NetworkError, NetworkId, NodeName, TableName};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -138,7 +138,7 @@ pub struct Table {
 pub(crate) struct DetachQuery {
     /// `true` detaches the node even if it has the only copy of lasting entries.
     #[param(default = false)]
-    force: Option<bool>,
+    pub(super) force: Option<bool>,
 }
 
 impl Networks {
@@ -250,18 +250,35 @@ async fn tables_of(db: &NetworkDb, network: &NetworkId) -> Result<Vec<Table>, Pr
     Ok(run_blocking(move || tables.merged_tables().iter().map(count).collect()).await)
 }
 
-/// Fails if a detach would discard the only copy of lasting entries or of their deletes.
-pub async fn check_copied(db: &NetworkDb, network: &NetworkId, name: &str) -> Result<(), Problem> {
+/// Fails if a detach would discard the only copy of lasting entries or of their deletes. `name` is for the message.
+/// Hold the result until the node has detached.
+pub async fn check_copied(
+    db: &NetworkDb,
+    network: &NetworkId,
+    name: &str,
+) -> Result<Option<Leaving>, Problem> {
+    if is_agent_network(network.as_str()) {
+        return Ok(None);
+    }
     let is_ignored = |table: &TableName, key: &str| is_definition(network, table, key);
-    let what = match db.last_copy(network, is_ignored).await {
-        None => return Ok(()),
-        Some(records) if records.entries == 1 => "1 lasting entry".to_owned(),
-        Some(records) if records.entries > 1 => format!("{} lasting entries", records.entries),
-        Some(_) => "deletes of lasting entries".to_owned(),
+    let what = match db.prepare_leave(network, is_ignored).await {
+        Ok(leaving) => return Ok(Some(leaving)),
+        Err(records) if records.entries == 1 => "1 lasting entry".to_owned(),
+        Err(records) if records.entries > 1 => format!("{} lasting entries", records.entries),
+        Err(_) => "deletes of lasting entries".to_owned(),
     };
     Err(Problem::last_copy(format!(
-        "this node has {what} in network {name}, and no node that is up has a full copy"
+        "this node has {what} in network {name}, and no node that is up and stays has a full copy"
     )))
+}
+
+/// Works like [`check_copied`] for all networks of the node.
+pub(crate) async fn check_all_copied(db: &NetworkDb) -> Result<Vec<Leaving>, Problem> {
+    let mut leaving = Vec::new();
+    for network in db.networks() {
+        leaving.extend(check_copied(db, &network, network.as_str()).await?);
+    }
+    Ok(leaving)
 }
 
 async fn network_of(db: &NetworkDb, network: NetworkId) -> Result<Network, Problem> {
@@ -347,9 +364,10 @@ pub(crate) async fn delete(
 ) -> Result<StatusCode, Problem> {
     let network = &names.network;
     check_attached(&api.db, network)?;
-    if query.force != Some(true) && !is_agent_network(network.as_str()) {
-        check_copied(&api.db, network, network.as_str()).await?;
-    }
+    let _leaving = match query.force {
+        Some(true) => None,
+        Some(false) | None => check_copied(&api.db, network, network.as_str()).await?,
+    };
     api.db.leave_network(network).await?;
     api.db.flush_to_disk().await?;
     Ok(StatusCode::NO_CONTENT)

@@ -10,7 +10,8 @@ use networkdb::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::json;
+use super::extract::{QueryParams, json};
+use super::networks::{DetachQuery, check_all_copied};
 use super::problem::Problem;
 use super::{Api, Json};
 use crate::client::Call;
@@ -239,11 +240,19 @@ pub(crate) async fn join(State(api): State<Api>, request: Request) -> Result<Sta
 
 /// Removes this node from the cluster.
 ///
-/// Also detaches the node from all networks. The process keeps running and can join again.
-#[utoipa::path(post, path = "/v1/leave", tag = "node", operation_id = "leave", responses(
-    (status = 204, description = "The node has left.")
+/// Also detaches the node from all networks, so it is refused while the node has the only copy of lasting entries. The
+/// process keeps running and can join again.
+#[utoipa::path(post, path = "/v1/leave", tag = "node", operation_id = "leave", params(DetachQuery), responses(
+    (status = 204, description = "The node has left."), (status = 409, response = Problem),
 ))]
-pub(crate) async fn leave(State(api): State<Api>) -> Result<StatusCode, Problem> {
+pub(crate) async fn leave(
+    State(api): State<Api>,
+    QueryParams(query): QueryParams<DetachQuery>,
+) -> Result<StatusCode, Problem> {
+    let _leaving = match query.force {
+        Some(true) => Vec::new(),
+        Some(false) | None => check_all_copied(&api.db).await?,
+    };
     api.db.leave().await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -1,10 +1,12 @@
 //! Answers whether writes are safe: on this node's disk, and on another node.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::driver::now;
 use super::{CheckOutcome, NetworkDb, PeerCheck};
-use crate::engine::WriteError;
+use crate::engine::{NetworkTables, WriteError};
 use crate::id::{NetworkId, TableName};
 
 /// Time limit for each answer of a peer.
@@ -23,6 +25,31 @@ impl LastingRecords {
     /// Returns true if nothing is lost when this copy is dropped.
     fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+}
+
+/// Keeps other nodes from counting on this node's copy of a network. Hold it until the node has detached.
+///
+/// Each node takes it before it asks the others. So of two nodes that detach at the same time, at least one gets no
+/// answer from the other.
+#[derive(Debug)]
+#[must_use = "other nodes count on this copy again when this is dropped"]
+pub struct Leaving(Option<Arc<NetworkTables>>);
+
+impl Leaving {
+    fn begin(tables: Option<Arc<NetworkTables>>) -> Self {
+        if let Some(tables) = &tables {
+            tables.leaving.fetch_add(1, Ordering::SeqCst);
+        }
+        Self(tables)
+    }
+}
+
+impl Drop for Leaving {
+    fn drop(&mut self) {
+        if let Some(tables) = &self.0 {
+            tables.leaving.fetch_sub(1, Ordering::SeqCst);
+        }
     }
 }
 
@@ -63,22 +90,23 @@ impl NetworkDb {
         })
     }
 
-    /// Returns the lasting records of a network, unless there are none, or a live peer proves that it has all of them.
-    /// `is_ignored` gets table and key of each record.
-    pub async fn last_copy(
+    /// Prepares a detach. Fails with the lasting records of the network, unless there are none, or a live peer proves
+    /// that it has all of them. `is_ignored` gets table and key of each record.
+    pub async fn prepare_leave(
         &self,
         network: &NetworkId,
         is_ignored: impl Fn(&TableName, &str) -> bool,
-    ) -> Option<LastingRecords> {
+    ) -> Result<Leaving, LastingRecords> {
+        let leaving = Leaving::begin(self.store.network(network));
         let attached = self.attached_nodes(network).await;
         let are_all_up = attached.is_ok_and(|it| it.len() <= self.peer_count(network));
         let records = self.count_lasting(network, are_all_up, &is_ignored);
         if records.is_empty() {
-            return None;
+            return Ok(leaving);
         }
         let checks = self.check(network, None, ANSWER_TIME).await;
         let is_copied = checks.is_ok_and(|checks| checks.iter().any(has_lasting_records));
-        (!is_copied).then_some(records)
+        is_copied.then_some(leaving).ok_or(records)
     }
 
     fn count_lasting(

@@ -78,7 +78,7 @@ pub use copy::renew_identity;
 pub use guest::{Guest, GuestError, GuestRequest};
 pub use history::{HISTORY_BYTES, HISTORY_EVENTS, Position, PositionError};
 pub use inspect::{NodeStatus, Timings};
-pub use lasting::LastingRecords;
+pub use lasting::{LastingRecords, Leaving};
 pub use refusals::RefusedNode;
 pub use start::StartError;
 pub use state_dir::StateDirError;

@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use diagnostic::api::{
-    OpenApiRouter, PathParams, Problem, QueryParams, check_copied, is_agent_network,
-};
+use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams, check_copied};
 use libnetwork::membership::life::RemoveError;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::RemovalError;
 use networkdb::internal::input::abridged;
+use networkdb::internal::node::Leaving;
 use networkdb::{Key, NodeName, TableName};
 use overlay_sync::DataPath;
 use overlay_sync::record::PEER_TABLE;
@@ -90,12 +89,13 @@ async fn leave(
     State(Rpc { parts, journal, .. }): State<Rpc>,
     QueryParams(query): QueryParams<LeaveQuery>,
 ) -> Result<StatusCode, Problem> {
-    if !query.force {
-        if parts.data_path.is_some() {
-            await_unused(&parts).await?;
-        }
-        check_entries(&parts).await?;
+    if !query.force && parts.data_path.is_some() {
+        await_unused(&parts).await?;
     }
+    let _leaving = match query.force {
+        true => Vec::new(),
+        false => check_entries(&parts).await?,
+    };
     if parts.data_path.is_some() {
         parts.clear().await?;
     }
@@ -123,23 +123,22 @@ async fn leave(
 }
 
 /// Fails if this host has the only copy of lasting entries that users have written.
-async fn check_entries(parts: &Parts) -> Result<(), Problem> {
+async fn check_entries(parts: &Parts) -> Result<Vec<Leaving>, Problem> {
     let defined = parts.definitions.network_store.known();
+    let mut leaving = Vec::new();
     for network in parts.db.networks() {
-        if is_agent_network(network.as_str()) {
-            continue;
-        }
         let name = defined
             .find(network.as_str())
             .map_or(network.as_str(), |it| it.name.as_str());
         let name = argument(name);
-        if let Err(problem) = check_copied(&parts.db, &network, &name).await {
-            return Err(Problem::last_copy(format!(
+        let checked = check_copied(&parts.db, &network, &name).await;
+        leaving.extend(checked.map_err(|problem| {
+            Problem::last_copy(format!(
                 "{problem}. To keep them, on another host run `networkdb table ls {name} --attach`; --force discards them"
-            )));
-        }
+            ))
+        })?);
     }
-    Ok(())
+    Ok(leaving)
 }
 
 /// Fails if containers use the networks. Waits briefly first, because a container that was just removed takes a moment

@@ -62,12 +62,19 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
         Err(Failure::Refused(_) | Failure::Unknown(_)) => None,
         Err(failure) => return Err(failure),
     };
-    let me = client.call(&Node::get()).await?.id;
+    let Node {
+        id: me, version, ..
+    } = client.call(&Node::get()).await?;
     let call = table.entry::<Written>(Method::PUT, &args.entry);
     let call = call.with_query("lasting", is_lasting);
-    let written = client
-        .call(&call.with_body(&json!({"value": value})))
-        .await?;
+    let written = match client.call(&call.with_body(&json!({"value": value}))).await {
+        Err(error) if code(&error) == "bad-request" && version != env!("CARGO_PKG_VERSION") => {
+            return Err(Failure::Refused(format!(
+                "nothing was written, because the agent runs release {version}, and does not understand this command; upgrade and restart it"
+            )));
+        }
+        written => written?,
+    };
     let owner = match before {
         Some(row) if row.is_lasting => (!is_lasting).then(|| "the cluster".to_owned()),
         Some(Row {

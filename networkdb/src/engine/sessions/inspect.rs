@@ -9,8 +9,8 @@
 //! Nothing changes on either side, with one exception. If readers of the two nodes see different entries of the
 //! requested table although the table's digests are equal, a sync of the whole table follows.
 //!
-//! A node answers only requesters that are attached to the network. Implements `docs/internals/protocol.md`, section
-//! "Anti-entropy".
+//! A node answers only requesters that are attached to the network, and only while it is not about to detach. Implements
+//! `docs/internals/protocol.md`, section "Anti-entropy".
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -328,7 +328,8 @@ impl Sessions {
             network,
             hash_table,
         } = question;
-        let is_entitled = view.tables.is_open(&network) && view.cluster.is_attached(&network, node);
+        let is_entitled =
+            view.tables.is_staying(&network) && view.cluster.is_attached(&network, node);
         let stream = self.streams.get_mut(id).filter(|stream| {
             let is_new = matches!(stream.purpose, Purpose::Unknown);
             is_new && matches!(id, StreamId::Incoming(_))

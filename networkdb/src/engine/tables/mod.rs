@@ -218,6 +218,12 @@ impl Tables {
         self.networks.contains_key(network)
     }
 
+    /// Returns true if this node is attached to a network, and is not about to detach.
+    pub(crate) fn is_staying(&self, network: &NetworkId) -> bool {
+        let network = self.networks.get(network);
+        network.is_some_and(|it| it.tables.leaving.load(std::sync::atomic::Ordering::SeqCst) == 0)
+    }
+
     /// Lists the networks that this node is attached to.
     pub(crate) fn networks(&self) -> impl Iterator<Item = &NetworkId> {
         self.networks.keys()

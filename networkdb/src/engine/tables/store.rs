@@ -70,6 +70,8 @@ pub struct NetworkTables {
     pub(super) memory: Arc<Memory>,
     /// Number of owners whose entries are hidden.
     hidden_owners: AtomicUsize,
+    /// Number of callers that are about to detach this node. No other node may then count on this copy.
+    pub(crate) leaving: AtomicUsize,
 }
 
 impl NetworkTables {
@@ -124,6 +126,7 @@ impl NetworkTables {
             tables: RwLock::default(),
             memory: Arc::new(memory),
             hidden_owners: AtomicUsize::new(0),
+            leaving: AtomicUsize::new(0),
         }
     }
 

@@ -1,5 +1,7 @@
 //! Entries that only a delete ends, and confirmations that are true.
 
+use std::sync::Barrier;
+
 use lab::e2e::http::Connection;
 
 use super::*;
@@ -74,6 +76,12 @@ fn entry_outlives_its_writer_and_the_last_copy_is_not_dropped() -> Result<()> {
     run(one, "put n t owned 2 --owned")?.text()?;
     run(one, "detach n")?.fails(1, "1 lasting entry")?;
     ensure!(request(one, "DELETE", "", &Value::Null)?.0 == 409);
+    let send = |method, target| Connection::open(one.diagnostic)?.send(method, target, "");
+    ensure!(send("POST", "/v1/leave")?.status == 409);
+    for target in ["/leave", "/leavenetwork?nid=n"] {
+        let said = send("GET", target)?.body;
+        ensure!(said.contains("1 lasting entry"), "{said}");
+    }
     wait_for(two, "get n t --attach", "lasting\t1\nowned\t2\n")?;
     let said = run(one, "detach n")?.stderr;
     let expected = "deleted on all hosts: 1; lasting entries that stay on other hosts: 1";
@@ -96,6 +104,28 @@ fn entry_outlives_its_writer_and_the_last_copy_is_not_dropped() -> Result<()> {
     ensure!(said.contains("2 lasting entries in network n"), "{said}");
     let said = run(two, "detach n --force")?.stderr;
     ensure!(said.contains("lasting entries discarded"), "{said}");
+    Ok(())
+}
+
+#[test]
+fn hosts_that_detach_together_keep_a_copy() -> Result<()> {
+    let agents = Agent::start_chain(2, &["--preset", "fast"])?;
+    for round in 0..10 {
+        run(&agents[0], &format!("put n{round} t k v"))?.text()?;
+        wait_for(&agents[1], &format!("get n{round} t --attach"), "k\tv\n")?;
+        let (target, start) = (format!("/v1/networks/n{round}"), Barrier::new(2));
+        let detach = |addr| {
+            let connection = Connection::open(addr);
+            start.wait();
+            anyhow::Ok(connection?.send("DELETE", &target, "")?.status)
+        };
+        let statuses = std::thread::scope(|scope| {
+            let other = agents[1].diagnostic;
+            let other = scope.spawn(move || detach(other));
+            anyhow::Ok([detach(agents[0].diagnostic)?, other.join().unwrap()?])
+        })?;
+        ensure!(statuses.contains(&409), "round {round}: {statuses:?}");
+    }
     Ok(())
 }
 
