@@ -131,7 +131,7 @@ async fn network_waits_while_entries_arrive() {
         let hash =
             |at: u64| networkdb::internal::engine::short_hash(&(key << 32 | at).to_le_bytes());
         let value: Vec<u8> = (0..4_000).flat_map(|at| hash(at).to_le_bytes()).collect();
-        table.put(&key.to_string(), &value.into()).await.unwrap();
+        table.put(&key.to_string(), &value).await.unwrap();
     }
     let second = cluster.start("b").await;
     let latency = Duration::from_millis(60);
