@@ -1,10 +1,10 @@
 //! The record of a service, as all releases store it and gossip it. No other code knows its fields.
 //!
 //! The record has the five fields of release 86a5d80, and further fields for later settings. Two settings are each
-//! stored in two fields, because earlier releases would misread the new values:
+//! stored in two fields:
 //!
-//! * Ports with an address and long ranges are in `port_rules`. Releases before 0.1.3 keep that field, and open none of its ports.
-//! * The scheduler `near` is a flag of its own. Release 0.1.3 would drop a `scheduler` that it does not know.
+//! * Ports with an address and long ranges are in `port_rules`, and the others in `ports`.
+//! * The scheduler `near` is a flag of its own, beside `scheduler`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

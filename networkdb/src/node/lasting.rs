@@ -30,7 +30,7 @@ impl LastingRecords {
 
 /// Keeps other nodes from counting on this node's copy of a network. Hold it until the node has detached.
 ///
-/// Each node takes it before it asks the others. So of two nodes that detach at the same time, at least one gets no
+/// Each node takes it before it queries the others. So of two nodes that detach at the same time, at least one gets no
 /// answer from the other.
 #[derive(Debug)]
 #[must_use = "other nodes count on this copy again when this is dropped"]

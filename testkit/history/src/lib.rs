@@ -1,4 +1,4 @@
-//! Checks what the clients of a cluster were told against the guarantees of the manual.
+//! Checks the answers to the clients of a cluster against the guarantees of the manual.
 //!
 //! A [`History`] has the writes of the clients with their times, and what readers and watches have shown. It has no versions, so
 //! its rules do not depend on the order that the engine chooses. [`Guarantee`] lists the rules. [`simulated`] records the history

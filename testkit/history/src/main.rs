@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use simulate::seeds::{self, Seeds, Simulator};
 
-/// Simulates clusters with random faults, and checks what their clients were told against the guarantees of the manual.
+/// Simulates clusters with random faults, and checks the answers to their clients against the guarantees of the manual.
 #[derive(Debug, Parser)]
 struct Args {
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! What the clients of a cluster have done and seen.
+//! The requests of the clients of a cluster, and the answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -78,7 +78,7 @@ pub struct History {
     pub(crate) has_ended: Vec<bool>,
     /// The number of writes that had begun when a holder first showed a write.
     pub(crate) first_shown: BTreeMap<(WriteId, Holder), usize>,
-    /// What the readers show at the end.
+    /// The entries that the readers show at the end.
     pub(crate) finals: BTreeMap<Place, Vec<(Reader, Option<WriteId>)>>,
     last_shown: BTreeMap<(Holder, Place), WriteId>,
 }

@@ -28,7 +28,7 @@ pub enum Guarantee {
 pub struct Violation {
     /// The guarantee.
     pub of: Guarantee,
-    /// What has happened.
+    /// Description of the violation.
     pub what: String,
 }
 

@@ -126,7 +126,7 @@ pub(super) async fn remove(client: &Client, args: &RmArgs) -> Result<(), Failure
     if let Keys::One(key) = &keys {
         match client.call(&table.entry::<()>(Method::DELETE, key)).await {
             Ok(()) => deleted = 1,
-            // A read tells why there is no entry.
+            // A read shows why there is no entry.
             Err(error) if code(&error) == "unknown-entry" => {
                 return Err(table.get(key).await.err().unwrap_or(error.into()));
             }

@@ -8,7 +8,7 @@
 //! *vetoed*: the node writes a tombstone with the very version of the value. That tombstone beats no other write. Each
 //! node that holds the value keeps a copy of it, from which the user can restore it.
 //!
-//! * What a node wrote while it was away is later than all its values that the others have seen, so it spreads as usual.
+//! * A node's writes during its absence are later than all its values that the others have seen, so they spread as usual.
 //! * Tombstones fade only while a node runs, so a cluster that was off as a whole vetoes nothing.
 //! * A node has times only for the values that it has held since it attached. So a new node vetoes nothing that it is
 //!   about to receive.

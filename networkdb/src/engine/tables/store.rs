@@ -189,7 +189,7 @@ impl NetworkTables {
     }
 }
 
-/// Tells the tables of a name whether there are several of them.
+/// Notes in the tables of a name whether there are several of them.
 fn mark_twins(tables: &BTreeMap<TableName, Arc<Table>>, name: &TableName) {
     let twins: Vec<_> = name.twins().filter_map(|it| tables.get(&it)).collect();
     for twin in &twins {

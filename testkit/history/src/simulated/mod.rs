@@ -35,7 +35,7 @@ const CLOCK_ERRORS: [i64; 6] = [-2, 1, 3, 8 * 3_600, -1_800_000_000, 3_200_000_0
 pub struct Outcome {
     /// The broken guarantees.
     pub violations: Vec<Violation>,
-    /// What was done, one line for each step.
+    /// The steps, one line for each.
     pub steps: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! The program on one simulated node: it writes, reads and watches, and records what it is told.
+//! The program on one simulated node: it writes, reads and watches, and records the answers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
