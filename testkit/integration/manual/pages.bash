@@ -63,7 +63,8 @@ split_page() {
 }
 
 # Prints a file without what differs between runs: invitations, versions, ids, times, addresses that the agent chooses, the order of
-# containers, and the widths of columns. The pages show a kernel with WireGuard, so the notes on `wireguard-go` are left out: comparable FILE
+# containers, and the widths of columns. The pages show a kernel with WireGuard, so the notes on `wireguard-go` are left out. So is
+# the echo `^@`, which the terminal of sudo can make of the end of the input of `script`: comparable FILE
 comparable() {
     sed -E 's/networkdb join [^ ]+/networkdb join INVITATION/
         s/\b[0-9]+\.[0-9]+\.[0-9]+ \([^)]+\)/VERSION/
@@ -73,6 +74,7 @@ comparable() {
         s/\b(10\.[0-9]+\.[0-9]+|240\.[0-9]+\.[0-9]+|203\.0\.113)\.[0-9]+\b/ADDRESS/g
         s/down for [0-9]+ (s|min)/down for TIME/
         s/(VNI:|free:) +[0-9]+/\1 NUMBER/
+        s/^\^@//
         s/[ \t\r]+/ /g
         s/ $//
         /wireguard-go encrypts/d
