@@ -4,7 +4,7 @@
 //! says so any more. So each node remembers, for each writer, the time of the latest value that it has seen replaced
 //! (*ended*). When a tombstone fades, these times become *forgotten*, up to the time of the tombstone.
 //!
-//! A value that arrives for a key without a record, and that is not later than its writer's forgotten time, is
+//! A value that arrives for a key without a value, and that is not later than its writer's forgotten time, is
 //! *vetoed*: the node writes a tombstone with the very version of the value. That tombstone beats no other write. Each
 //! node that holds the value keeps a copy of it, from which the user can restore it.
 //!
@@ -38,7 +38,13 @@ impl Tables {
         }
         let times = self.table(&record.network, &TableName::of_times(FORGOTTEN))?;
         let forgotten = times.inspect(writer_key(&record.version).as_str(), |it| it.time())?;
-        let is_back = record.version.time <= forgotten && !self.is_held(record);
+        // An older tombstone may be the veto of an earlier value, which has returned first.
+        let is_vacant = || {
+            let table = self.table(&record.network, &record.table);
+            let held = table.and_then(|it| it.inspect(record.key.as_str(), |it| it.version()));
+            held.is_none_or(|held| held.tombstone && held < record.version)
+        };
+        let is_back = record.version.time <= forgotten && is_vacant();
         is_back.then(|| self.tombstone_at(record, record.table.clone()))
     }
 
