@@ -4,7 +4,7 @@
 //! stored in two fields:
 //!
 //! * Ports with an address and long ranges are in `port_rules`, and the others in `ports`.
-//! * The scheduler `near` is a flag of its own, beside `scheduler`.
+//! * The scheduler `near` is a flag of its own, in addition to `scheduler`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Returns three members, of which the second one has been paused and is not ready.
+/// Returns three members. The second one has been paused and is not ready.
 fn with_unready_node() -> Net {
     let mut net = with_rule(3);
     net.engines[1].sessions.reset_ready();
