@@ -76,8 +76,8 @@ pub struct History {
     pub(crate) readers: Vec<(String, Holder, Vec<WriteId>)>,
     /// For each holder, true if it has detached, left the cluster or lost its state.
     pub(crate) has_ended: Vec<bool>,
-    /// The number of writes that had begun when a holder first showed a write.
-    pub(crate) first_shown: BTreeMap<(WriteId, Holder), usize>,
+    /// For each write, the number of writes that had begun when a holder first showed it.
+    pub(crate) first_shown: Vec<BTreeMap<Holder, usize>>,
     /// The entries that the readers show at the end.
     pub(crate) finals: BTreeMap<Place, Vec<(Reader, Option<WriteId>)>>,
     last_shown: BTreeMap<(Holder, Place), WriteId>,
@@ -118,6 +118,7 @@ impl History {
             began: times[0],
             ended: times[1],
         });
+        self.first_shown.push(BTreeMap::new());
         self.show(by, self.writes.len() - 1);
     }
 
@@ -126,7 +127,7 @@ impl History {
         let (_, holder, shown) = &mut self.readers[by.0];
         shown.push(value);
         let begun = self.writes.len();
-        self.first_shown.entry((value, *holder)).or_insert(begun);
+        self.first_shown[value].entry(*holder).or_insert(begun);
         let place = self.writes[value].place.clone();
         let last = self.last_shown.entry((*holder, place)).or_insert(value);
         *last = value.max(*last);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 
 use crate::record::{Action, History, Holder, Place, WriteId};
 
@@ -35,6 +36,8 @@ pub struct Violation {
 /// The writes of one key.
 struct Writes<'a> {
     history: &'a History,
+    /// The result of [`History::spans`].
+    spans: &'a [Range<usize>],
     ids: Vec<WriteId>,
 }
 
@@ -58,10 +61,12 @@ impl History {
     /// Returns the guarantees that the history breaks.
     #[must_use]
     pub fn violations(&self) -> Vec<Violation> {
+        let spans = self.spans();
         let mut places: BTreeMap<&Place, Writes<'_>> = BTreeMap::new();
         for (id, write) in self.writes.iter().enumerate() {
             let new = || Writes {
                 history: self,
+                spans: &spans,
                 ids: Vec::new(),
             };
             places.entry(&write.place).or_insert_with(new).ids.push(id);
@@ -117,20 +122,31 @@ impl History {
         None
     }
 
-    /// Returns true if the manual promises that `later` wins over `earlier`.
-    fn is_before(&self, earlier: WriteId, later: WriteId) -> bool {
-        let known = std::iter::successors(self.writes[later].after, |id| self.writes[*id].after);
-        self.writes[earlier].ended + self.skew < self.writes[later].began
-            || known
-                .take_while(|id| *id >= earlier)
-                .any(|id| id == earlier)
+    /// Returns a range for each write. It holds the ranges of all writes that were made in the knowledge of that write.
+    ///
+    /// Each write names the one that it has followed, so they form trees. A walk along a burst for each comparison would take hours.
+    fn spans(&self) -> Vec<Range<usize>> {
+        let mut sizes = vec![1; self.writes.len()];
+        for (id, write) in self.writes.iter().enumerate().rev() {
+            if let Some(after) = write.after {
+                sizes[after] += sizes[id];
+            }
+        }
+        let (mut spans, mut next_root, mut next_child) = (Vec::new(), 0, Vec::new());
+        for (write, size) in self.writes.iter().zip(sizes) {
+            let next = write.after.map_or(&mut next_root, |it| &mut next_child[it]);
+            let start = *next;
+            *next += size;
+            spans.push(start..start + size);
+            next_child.push(start + 1);
+        }
+        spans
     }
 
     /// Returns the holders that have shown a write, each with the number of writes that had begun by then.
     fn holders_of(&self, id: WriteId) -> impl Iterator<Item = (Holder, usize)> {
-        let all = self.first_shown.iter();
-        all.filter(move |((of, _), _)| *of == id)
-            .map(|((_, holder), begun)| (*holder, *begun))
+        let holders = self.first_shown[id].iter();
+        holders.map(|(holder, begun)| (*holder, *begun))
     }
 
     fn show_write(&self, id: WriteId) -> String {
@@ -146,14 +162,11 @@ impl Writes<'_> {
     /// Checks the value that all nodes show at the end.
     fn judge_final(&self, value: Option<WriteId>) -> Option<Violation> {
         let history = self.history;
-        let mut kept = self
-            .ids
-            .iter()
-            .rev()
-            .copied()
-            .filter(|id| self.is_kept(*id));
+        let latest_first = self.ids.iter().rev().copied();
+        let kept: Vec<WriteId> = latest_first.filter(|id| self.is_kept(*id)).collect();
+        let mut kept = kept.into_iter();
         let Some(value) = value else {
-            let is_last = |id| !kept.clone().any(|later| history.is_before(id, later));
+            let is_last = |id| !kept.as_slice().iter().any(|it| self.is_before(id, *it));
             let is_explained = self
                 .ids
                 .iter()
@@ -177,6 +190,13 @@ impl Writes<'_> {
         )))
     }
 
+    /// Returns true if the manual promises that `later` wins over `earlier`.
+    fn is_before(&self, earlier: WriteId, later: WriteId) -> bool {
+        let History { writes, skew, .. } = self.history;
+        writes[earlier].ended + *skew < writes[later].began
+            || earlier != later && self.spans[earlier].contains(&self.spans[later].start)
+    }
+
     /// Returns true if a write cannot have ended together with the nodes that held it.
     ///
     /// Every node that has shown a lasting entry stores it. An ordinary entry is stored only by its owner, and only until another
@@ -186,7 +206,7 @@ impl Writes<'_> {
         if history.writes[id].place.is_lasting {
             return history.holders_of(id).any(|(it, _)| !history.has_ended(it));
         }
-        let mut rivals = self.ids.iter().filter(|it| !history.is_before(**it, id));
+        let mut rivals = self.ids.iter().filter(|it| !self.is_before(**it, id));
         !rivals.any(|it| history.has_ended(history.writes[*it].holder))
     }
 
@@ -203,7 +223,7 @@ impl Writes<'_> {
         // Only a delete that is forgotten can be the reason to set an older entry aside.
         let may_be_deleted = || {
             let mut others = history.writes.iter().enumerate();
-            others.any(|(other, it)| it.action == Action::Delete && !history.is_before(other, id))
+            others.any(|(other, it)| it.action == Action::Delete && !self.is_before(other, id))
         };
         history.writes[id].action == Action::Delete
             || self.has_run_out(id)
@@ -216,14 +236,14 @@ impl Writes<'_> {
     /// spreads as usual.
     fn is_replaced_by(&self, id: WriteId, later: WriteId) -> bool {
         let history = self.history;
-        if id >= later || !history.is_before(id, later) {
+        if id >= later || !self.is_before(id, later) {
             return false;
         }
         let is_delete = |it: WriteId| history.writes[it].action == Action::Delete;
         let may_be_forgotten = || {
             self.ids
                 .iter()
-                .any(|it| is_delete(*it) && !history.is_before(*it, later))
+                .any(|it| is_delete(*it) && !self.is_before(*it, later))
         };
         let deleter = history.writes[later].holder;
         let was_known = || {
