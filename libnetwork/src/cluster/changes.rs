@@ -160,8 +160,8 @@ impl ChangeLog {
         version.tombstone.then(|| version.tag().to_string())
     }
 
-    /// Returns the record for an edit that the agent makes by itself. The record lists the changes that it includes, so
-    /// a merge applies the commands that this host has not seen.
+    /// Returns the record for an edit that the agent makes by itself, with [`Table::amend`]. The record lists the changes
+    /// that it includes, so a merge applies the commands that this host has not seen.
     pub(super) fn edited_record<T: Stored>(&self, mut definition: T) -> Vec<u8> {
         if definition.included().is_none() {
             *definition.included() = Some(self.held::<T>(&definition.record_key()).included);

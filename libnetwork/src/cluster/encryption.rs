@@ -129,8 +129,8 @@ impl NetworkStore {
         while let Some((record, mut network)) = find() {
             network.encrypt(&hosts);
             let edited = self.log.edited_record(network.clone());
-            match self.records.update_if(&record, &edited).await {
-                Ok(_) => {
+            match self.records.amend(&record, &edited).await {
+                Ok(()) => {
                     warn!(network = %network.name, "a host that was cut off has created a plain network; it is now encrypted")
                 }
                 Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {
@@ -156,9 +156,9 @@ impl NetworkStore {
             network.recorded_mtu = copy.default_mtu();
             network.options.encrypted = true;
             let edited = self.log.edited_record(network);
-            match self.records.update_if(&record, &edited).await {
+            match self.records.amend(&record, &edited).await {
                 // The change of the record causes another call.
-                Ok(_) | Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
+                Ok(()) | Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
                 Err(error) => return Err(error),
             }
         }

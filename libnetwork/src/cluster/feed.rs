@@ -312,7 +312,7 @@ impl Feed {
             {
                 network.recorded_mtu = fitting;
                 let edited = store.log.edited_record(network);
-                store.records.update_if(&record, &edited).await?;
+                store.records.amend(&record, &edited).await?;
             }
         }
         Ok(())

@@ -134,7 +134,7 @@ impl ChangeLog {
     /// Writes a definition with all known changes. Returns false if its record has changed since it was read.
     async fn write_merged<T: Stored>(&self, held: &Held<T>) -> Result<bool, WriteError> {
         let mut merged = held.merged();
-        // An agent's own edit of a network can beat the tombstone of a removal. Only a host that uses it may keep it.
+        // The own edit of an agent of 0.1.6 can beat the tombstone of a removal. Only a host that uses it may keep it.
         if let Some(network) = merged.as_ref().and_then(T::restored_by)
             && held.changes.has_missed_removal(&held.included)
         {

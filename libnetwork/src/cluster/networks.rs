@@ -215,9 +215,9 @@ impl NetworkStore {
                 swarm.add_id(id);
             }
             let edited = self.log.edited_record(network);
-            match self.records.update_if(&record, &edited).await {
+            match self.records.amend(&record, &edited).await {
                 Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
-                written => return Ok(written.map(drop)?),
+                written => return Ok(written?),
             }
         }
     }

@@ -173,7 +173,7 @@ impl ServiceStore {
             ..service.clone()
         };
         let moved = self.log.edited_record(moved);
-        self.records.update_if(&record, &moved).await?;
+        self.records.amend(&record, &moved).await?;
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use libnetwork::cluster::{
     CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
     set_aside,
 };
-use libnetwork::services::parse_ports;
+use libnetwork::services::{ServiceSpec, parse_ports};
 use networkdb::internal::{Config, NetworkDb, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{Raw, Table, TableName, TableOptions};
@@ -253,7 +253,7 @@ async fn cluster_that_was_off_loses_nothing() -> Result<()> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn agents_own_edit_does_not_undo_an_earlier_removal() -> Result<()> {
+async fn own_edit_of_the_last_release_does_not_undo_an_earlier_removal() -> Result<()> {
     let cluster = Cluster::new(1);
     let [a, b] = pair(&cluster).await?;
     a.create_network("old").await?;
@@ -269,6 +269,40 @@ async fn agents_own_edit_does_not_undo_an_earlier_removal() -> Result<()> {
     sleep(SETTLED).await;
     for host in [&a, &b] {
         assert_eq!(host.names().await?, ["app", "web"]);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn moved_vip_does_not_bring_back_a_removed_service() -> Result<()> {
+    for absence in [SETTLED, LONG] {
+        let cluster = Cluster::new(1);
+        let [a, b] = pair(&cluster).await?;
+        cluster.cut("a", "b");
+        a.all.remove_service("app", "web").await?;
+        sleep(SETTLED).await;
+        // A second service with the same VIP, which the first one has to give up.
+        let web = b.all.service("app", "web").await?;
+        let rival = ServiceSpec {
+            name: name("db"),
+            ports: Vec::new(),
+            ..web.clone()
+        };
+        b.table("services")?
+            .put(&rival.key(), &rival.encode())
+            .await?;
+        sleep(absence).await;
+        assert_ne!(b.all.service("app", "web").await?.vip, web.vip);
+        cluster.heal("a", "b");
+        sleep(2 * SETTLED).await;
+        for host in [&a, &b] {
+            assert_eq!(host.names().await?, ["app", "db"]);
+        }
+        let is_forgotten = absence == LONG;
+        assert_eq!(
+            b.aside(),
+            Vec::from_iter(is_forgotten.then_some("service/app/web"))
+        );
     }
     Ok(())
 }

@@ -370,6 +370,19 @@ impl<C: Codec> Table<C> {
         self.inner.write(read.key.clone(), action).await
     }
 
+    /// Works like [`Table::update_if`], but the entry keeps its place among the writes of its key. So a correction that
+    /// a program makes by itself never undoes a write or a delete that it has not seen. Only for the cluster-owned tables
+    /// of `libnetwork`, like [`internal`](crate::internal).
+    #[doc(hidden)]
+    pub async fn amend(&self, read: &Entry<C::Value>, value: &C::Value) -> Result<(), WriteError> {
+        assert!(self.inner.name.options().is_cluster_owned);
+        let action = WriteAction::Amend {
+            value: encode::<C>(value)?,
+            version: read.full_version(),
+        };
+        self.inner.write(read.key.clone(), action).await.map(drop)
+    }
+
     /// Deletes an entry that was read before. Fails if this node knows a later version, like [`Table::update_if`].
     pub async fn delete_if(&self, read: &Entry<C::Value>) -> Result<Written, WriteError> {
         let versions = vec![read.version()];

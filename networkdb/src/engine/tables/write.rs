@@ -59,6 +59,14 @@ pub enum WriteAction {
         /// The versions that may be replaced.
         versions: Vec<VersionTag>,
     },
+    /// Replaces the value of a visible entry that has this version, and keeps its time and its writer. So the result loses
+    /// to every write that the entry loses to. Only for cluster-owned tables, whose entries no writer refutes.
+    Amend {
+        /// The new value.
+        value: Bytes,
+        /// The version that may be replaced.
+        version: Version,
+    },
     /// Deletes a visible entry that has one of these versions.
     DeleteIf {
         /// The versions that may be deleted.
@@ -210,13 +218,12 @@ impl Tables {
         io: &Io,
     ) -> Result<Prepared, WriteError> {
         let network = self.networks.get(&write.network);
-        let attached = || {
-            stamp.zip(network).ok_or_else(|| WriteError::NotAttached {
-                network: write.network.clone(),
-            })
+        let Some((stamp, network)) = stamp.zip(network) else {
+            let network = write.network;
+            return Err(WriteError::NotAttached { network });
         };
         let place = (&write.network, &write.table, &write.key);
-        let mut lifetime = None;
+        let (mut lifetime, mut amended) = (None, None);
         let is_hidden = write.action == WriteAction::DeleteKept && self.is_hidden(place);
         let (kind, body) = match write.action {
             WriteAction::Create(value) => (WriteKind::Create, Body::Value(value)),
@@ -235,19 +242,21 @@ impl Tables {
             WriteAction::Delete | WriteAction::DeleteKept => (WriteKind::Delete, Body::Tombstone),
             WriteAction::Merged(..) => unreachable!("`prepare_merged` has unwrapped the action"),
             WriteAction::UpdateIf { value, versions } => {
-                attached()?;
                 self.check_version(place, &versions)?;
                 lifetime = self.lifetime_left(place, now);
                 (WriteKind::Update, Body::Value(value))
             }
+            WriteAction::Amend { value, version } => {
+                self.check_version(place, &[version.tag()])?;
+                (lifetime, amended) = (self.lifetime_left(place, now), Some(version));
+                (WriteKind::Update, Body::Value(value))
+            }
             WriteAction::DeleteIf { versions } => {
-                attached()?;
                 self.check_version(place, &versions)?;
                 (WriteKind::Delete, Body::Tombstone)
             }
         };
         self.check_value(&body)?;
-        let (stamp, network) = attached()?;
         let expected = match kind {
             WriteKind::Create => Expected::NotVisible,
             WriteKind::Delete if is_hidden => Expected::Anything,
@@ -255,16 +264,7 @@ impl Tables {
         };
         self.check_place(network, place, expected, io)?;
         self.check_memory(place, &body)?;
-        let version = Version {
-            time: io.clocks.table.next_after(|| self.time_of(place)),
-            owner: io.me.clone(),
-            stamp,
-            tombstone: body == Body::Tombstone,
-            value_hash: match &body {
-                Body::Value(value) => value_hash(b"", value),
-                Body::Stub | Body::Tombstone => 0,
-            },
-        };
+        let version = self.next_version((place, &body), stamp, amended, io);
         let keep = || self.retention.of_delete(&write.table, is_hidden);
         let record = TableRecord {
             residual: version.tombstone.then(keep),
@@ -278,6 +278,33 @@ impl Tables {
             body,
         };
         Ok(Prepared { record, expected })
+    }
+
+    /// Returns the version of a write. An amendment follows the version that it amends directly.
+    fn next_version(
+        &self,
+        (place, body): ((&NetworkId, &TableName, &Key), &Body),
+        stamp: Stamp,
+        amended: Option<Version>,
+        io: &Io,
+    ) -> Version {
+        let (time, owner, stamp) = match amended {
+            Some(old) => (old.time, old.owner, Stamp(old.stamp.0.next())),
+            None => {
+                let time = io.clocks.table.next_after(|| self.time_of(place));
+                (time, io.me.clone(), stamp)
+            }
+        };
+        Version {
+            time,
+            owner,
+            stamp,
+            tombstone: *body == Body::Tombstone,
+            value_hash: match body {
+                Body::Value(value) => value_hash(b"", value),
+                Body::Stub | Body::Tombstone => 0,
+            },
+        }
     }
 
     fn kind_of_put(&self, place: (&NetworkId, &TableName, &Key)) -> WriteKind {
