@@ -69,9 +69,9 @@ COPY --from=programs /programs/networkdb /usr/local/bin/networkdb
 WORKDIR /var/run
 ENTRYPOINT ["networkdb", "support"]
 
-# The agent for --data-path on. Runs as root; load balancing needs nft.
+# The agent for --data-path on. Runs as root. Load balancing needs nft, and a kernel without WireGuard needs wireguard-go.
 FROM ${SUPPORT_IMAGE} AS datapath
-RUN apt-get update && apt-get install -y --no-install-recommends nftables \
+RUN apt-get update && apt-get install -y --no-install-recommends nftables wireguard-go \
     && rm -rf /var/lib/apt/lists/*
 COPY --from=programs /programs/networkdb /usr/local/bin/networkdb
 VOLUME /var/lib/networkdb

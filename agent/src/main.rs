@@ -51,10 +51,8 @@ fn main() -> ExitCode {
 
 /// Runs the selected command.
 fn dispatch(args: Args) -> Result<ExitCode> {
-    match &args.command {
-        Some(Command::Apply(apply)) => commands::root::prepare_change(Some(apply))?,
-        Some(command) if command.is_change() => commands::root::prepare_change(None)?,
-        _ => {}
+    if let Some(command) = args.command.as_ref().filter(|it| it.needs_agent()) {
+        commands::root::reach_agent(command)?;
     }
     match args.command {
         None => demo::run(&args.demo)?,
@@ -97,6 +95,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         }
         Some(Command::Ps(args)) => return block_on(cluster::containers(&args)),
         Some(Command::Events(args)) => return block_on(commands::events::run(&args)),
+        Some(Command::Ui(args)) => return block_on(commands::ui::run(&args)),
         Some(Command::Check(args)) => return block_on(commands::check::run(&args)),
         Some(Command::Support(args)) => return block_on(support::run(&args)),
         Some(Command::Datapath(args)) => return block_on(commands::datapath::run(&args.action)),

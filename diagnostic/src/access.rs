@@ -37,6 +37,9 @@ const TOKEN_CHARS_MIN: usize = 16;
 /// request.
 const REASON_BYTES_MAX: usize = 1_024;
 
+/// The paths that Prometheus and health checks read.
+const MONITORING: [&str; 3] = ["/metrics", "/v1/prometheus/targets", "/ready"];
+
 /// Access rules of one server.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
@@ -45,6 +48,7 @@ pub struct Access {
     tokens: Option<Tokens>,
     read_tokens: Option<Tokens>,
     is_read_only: bool,
+    trusts_the_network: bool,
     guard: Option<Guard>,
 }
 
@@ -146,10 +150,19 @@ impl Access {
         self
     }
 
-    /// Requires a token like [`Self::require`], and accepts these tokens only for requests that change nothing.
+    /// Requires a token like [`Self::require`], and accepts these tokens only for requests that change nothing. From
+    /// another machine and without TLS, they read only the metrics, because anyone on the path can copy them.
     #[must_use]
     pub fn allow_reading(mut self, tokens: Tokens) -> Self {
         self.read_tokens = Some(tokens);
+        self
+    }
+
+    /// Lets a token of [`Self::allow_reading`] read everything, also from another machine and without TLS.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trust_the_network(mut self) -> Self {
+        self.trusts_the_network = true;
         self
     }
 
@@ -209,6 +222,13 @@ impl Access {
                 reason: "a token is required in the header \"Authorization: Bearer TOKEN\"".into(),
                 advice: String::new(),
             });
+        }
+        let is_reader = has_token && !self.tokens.iter().any(|it| it.accept(&head.headers));
+        let is_exposed = !self.trusts_the_network && remote.is_in_clear_text();
+        if needs_token && is_reader && is_exposed && !MONITORING.contains(&head.uri.path()) {
+            return Err(AccessDenied::forbidden(
+                "without TLS, this token reads only the metrics from another machine: set --diagnostic-tls-cert and --diagnostic-tls-key".into(),
+            ));
         }
         Ok(())
     }
@@ -279,6 +299,13 @@ impl Access {
             || is_named("localhost")
             || self.hosts.iter().any(|host| is_named(host))
             || is_address()
+    }
+}
+
+impl Remote {
+    /// Returns true if the requests of this client cross a network without encryption.
+    fn is_in_clear_text(&self) -> bool {
+        matches!(self, Self::Tcp { addr, local, is_tls: false, .. } if addr.ip() != local.ip() && !addr.ip().to_canonical().is_loopback())
     }
 }
 
@@ -382,7 +409,7 @@ impl Tokens {
     }
 
     /// Returns true if the request has a valid token. Compares hashes, so that the timing reveals nothing about a token.
-    fn accept(&self, headers: &HeaderMap) -> bool {
+    pub(crate) fn accept(&self, headers: &HeaderMap) -> bool {
         let value = headers
             .get(AUTHORIZATION)
             .map_or(&b""[..], |value| value.as_bytes());

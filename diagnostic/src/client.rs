@@ -4,6 +4,7 @@
 //! has its own connection unless connections are kept alive.
 
 mod events;
+mod page;
 
 use std::marker::PhantomData;
 use std::net::SocketAddr;
@@ -513,6 +514,9 @@ impl ClientError {
         match (reason.kind(), addr) {
             (io::ErrorKind::PermissionDenied, ServerAddr::Unix(_)) => Some(format!(
                 "run the command as root or as a member of the group {GROUP}"
+            )),
+            (io::ErrorKind::ConnectionRefused, ServerAddr::Tcp(_, port)) => Some(format!(
+                "start the agent with `networkdb up`, and open its port with `networkdb config set network-diagnostic-port {port}`"
             )),
             (io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound, _) => Some(
                 "start the agent with `networkdb up`, or name the address of one with --agent"

@@ -17,16 +17,13 @@ pub use crate::secrets::refuse_secrets;
 use crate::unix::find_agent;
 use crate::{Client, ClientFileError, ClientFiles};
 
-/// Port of the diagnostic server in Docker's guides and ours.
-const PORT: u16 = 2000;
-
 /// Heading of these flags in `--help`.
 const HEADING: &str = "Connection options";
 
 /// Address and credentials for an agent.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ServerArgs {
-    /// Address or Unix socket of the agent [default: the Unix socket of an agent on this host, else 127.0.0.1:2000]
+    /// Address or Unix socket of the agent [default: the Unix socket of an agent on this host]
     #[arg(long, value_name = "IP:PORT|PATH", help_heading = HEADING)]
     pub agent: Option<crate::ServerAddr>,
     /// Token file of the agent (--diagnostic-token-file); its first token is sent with every request
@@ -60,7 +57,8 @@ impl ServerArgs {
 
     /// Returns the address of the agent. If no address was given, looks for an agent on this host.
     pub(crate) fn server(&self) -> crate::ServerAddr {
-        self.agent.clone().unwrap_or_else(|| find_agent(PORT))
+        let named = self.agent.clone();
+        named.unwrap_or_else(|| crate::ServerAddr::Unix(find_agent()))
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io;
-use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::{
     DirBuilderExt as _, FileTypeExt as _, OpenOptionsExt as _, PermissionsExt as _, chown,
 };
@@ -13,7 +12,6 @@ use nix::unistd::{Gid, Group, getegid, geteuid};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::client::ServerAddr;
 use crate::restart;
 use crate::server::BACKLOG;
 
@@ -163,29 +161,18 @@ pub fn default_socket() -> Option<PathBuf> {
     dir.is_absolute().then(|| dir.join("networkdb.sock"))
 }
 
-/// Finds an agent on this host. Tries the socket of this user's agent, then the socket of root's agent, then the TCP
-/// port.
-pub(crate) fn find_agent(port: u16) -> ServerAddr {
-    let mut denied = None;
+/// Finds the socket of an agent on this host: that of this user's agent, else that of root's agent. No TCP port is
+/// tried, because any account can listen on one.
+pub(crate) fn find_agent() -> PathBuf {
     let mut restarting = None;
     for path in default_socket().into_iter().chain([SYSTEM_SOCKET.into()]) {
         match StdStream::connect(&path) {
-            Ok(_) => return ServerAddr::Unix(path),
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => denied = Some(path),
+            Ok(_) => return path,
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             Err(error) => restarting = restarting.or(is_restarting(&path, &error).then_some(path)),
         }
     }
-    if let Some(path) = restarting {
-        return ServerAddr::Unix(path);
-    }
-    match denied {
-        // A socket exists, but this user may not access it. If TCP fails too, return that socket anyway. The request
-        // then fails with an error that tells the user which group has access.
-        Some(path) if TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() => {
-            ServerAddr::Unix(path)
-        }
-        Some(_) | None => ServerAddr::tcp("127.0.0.1", port),
-    }
+    restarting.unwrap_or_else(|| SYSTEM_SOCKET.into())
 }
 
 /// Returns true if a socket has not answered because its agent is restarting. If the agent seems to have crashed, first

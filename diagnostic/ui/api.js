@@ -54,6 +54,19 @@ export const token = {
   isValid: (text) => /^[\x21-\x7e]+$/.test(text),
 };
 
+/** Moves the secret of `networkdb ui` from the address into the storage. Returns true if the address had one. */
+function takeSecret() {
+  const secret = /^#token=(\w+)$/.exec(location.hash)?.[1];
+  if (!secret) return false;
+  token.set(secret);
+  history.replaceState(null, "", location.pathname);
+  return true;
+}
+
+takeSecret();
+// A browser does not load the page again if only the secret has changed.
+addEventListener("hashchange", () => takeSecret() && location.reload());
+
 /** Builds a path from names. Browsers resolve `.` and `..` even if they are escaped, so these names are not possible. */
 export function path(...parts) {
   const encoded = parts.map((part) => {

@@ -19,7 +19,7 @@ use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::input::abridged;
 use serde::{Deserialize, Serialize};
 
-use crate::encryption_default::Bootstrap;
+use crate::encryption_default::{Bootstrap, Trial};
 
 /// Version of a host without a current record.
 pub(crate) const UNKNOWN_VERSION: &str = "unknown";
@@ -67,6 +67,9 @@ pub(crate) struct HostRecord {
     /// True if the host's tables say that new networks are encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) encrypts: bool,
+    /// The test of the host's tunnels, while nobody has chosen whether new networks are encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) trial: Option<Trial>,
     /// Downtime in seconds after which the other hosts remove this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) expires_after: Option<u64>,
@@ -163,6 +166,7 @@ impl HostRecord {
             bootstrap: None,
             wants_encryption: false,
             encrypts: false,
+            trial: None,
             expires_after: None,
         }
     }

@@ -25,6 +25,7 @@ use tracing::{info, warn};
 
 use crate::parts::DataPathParts;
 use crate::settings::args::{AgentArgs, Compat, LoadBalancer, Preset, Switch};
+use crate::settings::upgrade;
 use crate::shim::Supervisor;
 
 /// Default UDP port of VXLAN (RFC 7348, section 5).
@@ -117,10 +118,14 @@ impl DataPathSettings {
                 .unwrap_or_else(|| netns::DIR.into()),
             probes: args.data_path_probe != Some(Switch::Off),
             has_fast_path: args.fast_path.unwrap_or(false),
-            expects_encryption: args.print_token == Some(false),
-            image_labels: match args.image_labels {
-                Some(true) | None => ImageLabels::Applied,
-                Some(false) => ImageLabels::Ignored,
+            expects_encryption: args.key_file.is_some() && args.encrypted != Some(false),
+            image_labels: match (
+                args.image_labels,
+                args.state_dir.as_deref().and_then(upgrade::time),
+            ) {
+                (Some(true), _) => ImageLabels::Applied,
+                (None, Some(upgrade)) => ImageLabels::AppliedBefore(upgrade),
+                (Some(false), _) | (None, None) => ImageLabels::Ignored,
             },
             load_balancer: args.load_balancer.unwrap_or_default(),
             configs,

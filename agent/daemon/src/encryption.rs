@@ -1,10 +1,13 @@
-//! Runs the WireGuard device of this host, and reports to other hosts whether it encrypts or isolates a network.
+//! Runs and tests the WireGuard device of this host, and reports to other hosts whether it encrypts or isolates a network.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use libnetwork::cluster::Definitions;
 use libnetwork::definitions::NetworkSpec;
+use libnetwork::fault::foreign;
+use libnetwork::hosts::Host;
 use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use overlay_sync::kernel::firewall::isolation_obstacle;
@@ -14,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::warn;
 
+use crate::keys::FIRST_KEY;
 use crate::parts::Parts;
 use crate::settings::args::AgentArgs;
 use crate::settings::request;
@@ -30,7 +34,12 @@ const LOOKS: u32 = 250;
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Question {
+    /// The question of 0.1.6 in place of the next two.
     CanEncrypt,
+    /// Asks if the host has its WireGuard device, which it creates for a test.
+    HasDevice,
+    /// Asks if the host reaches the hosts with these ids through WireGuard.
+    Reaches(Vec<String>),
     /// Asks if the host has the encrypted definition of the network and, if it is attached, encrypts the packets.
     Encrypts(NetworkId),
     CanIsolate,
@@ -38,21 +47,50 @@ pub(crate) enum Question {
     Isolates(NetworkId, Isolation),
 }
 
-/// If a command has requested encryption, makes this host refuse unencrypted networks from the moment the agent starts.
-pub(crate) fn note_request(
-    definitions: &Definitions,
+/// The settings of a host that decide whether new networks are encrypted.
+#[derive(Clone, Debug)]
+pub(crate) struct EncryptionChoice {
+    /// The value of `--encrypted`.
     new_networks: Option<bool>,
-    flags: &AgentArgs,
-) {
-    let mark = flags.config.as_deref().map(request::encryption_mark);
-    if new_networks == Some(true) && mark.is_some_and(|it| it.exists()) {
-        definitions.membership.first_sync().choose_encryption(true);
+    /// The file that this value may come from.
+    config: Option<PathBuf>,
+    has_key: bool,
+    /// True if all hosts were given the same key and peers, so that this one may be among the founders.
+    is_prepared: bool,
+    /// True if `init` of an earlier release has set up the cluster. Only its operator can have turned encryption off.
+    has_chosen: bool,
+}
+
+impl EncryptionChoice {
+    pub(crate) fn read(args: &AgentArgs) -> Self {
+        let first_key = args.state_dir.as_ref().map(|it| it.join(FIRST_KEY));
+        Self {
+            new_networks: args.encrypted,
+            config: args.config.clone(),
+            has_key: args.key_file.is_some(),
+            is_prepared: first_key.is_some_and(|it| it.exists()),
+            has_chosen: args.print_token == Some(false),
+        }
+    }
+
+    fn is_default(&self) -> bool {
+        self.new_networks.is_none() && self.has_key
+    }
+
+    /// Keeps this host from creating a plain network between the start of its agent and [`run`].
+    pub(crate) fn announce(&self, definitions: &Definitions) {
+        let first_sync = definitions.membership.first_sync();
+        let mark = self.config.as_deref().map(request::encryption_mark);
+        if self.is_default() {
+            first_sync.found_encrypted(self.is_prepared);
+        } else if self.new_networks == Some(true) && mark.is_some_and(|it| it.exists()) {
+            first_sync.choose_encryption(true);
+        }
     }
 }
 
-/// Maintains the WireGuard device until the node stops, and applies `--encrypted` to the cluster. `new_networks` is the
-/// value of that setting, which may come from the file `config`.
-pub(crate) async fn run(parts: Parts, new_networks: Option<bool>, config: Option<PathBuf>) {
+/// Maintains the WireGuard device until the node stops, and applies `--encrypted` or its default to the cluster.
+pub(crate) async fn run(parts: Parts, choice: EncryptionChoice) {
     let definitions = &parts.definitions;
     let data_path = parts.data_path.as_ref();
     let keep_device = async {
@@ -61,13 +99,19 @@ pub(crate) async fn run(parts: Parts, new_networks: Option<bool>, config: Option
         }
     };
     let set_default = async {
-        while let Some(is_on) = new_networks
+        if choice.is_default() {
+            let test = |hosts| test_tunnels(&parts, hosts);
+            return definitions
+                .encrypt_by_default(choice.has_chosen, test)
+                .await;
+        }
+        while let Some(is_on) = choice.new_networks
             && let Err(error) = definitions.encrypt_new_networks(is_on).await
         {
             warn!(%error, "--encrypted has no effect yet; trying again");
             sleep(RETRY_PAUSE).await;
         }
-        if let Some(config) = config
+        if let Some(config) = choice.config.clone()
             && let Err(error) = tasks::blocking(move || request::end_encryption(&config)).await
         {
             warn!(
@@ -79,11 +123,60 @@ pub(crate) async fn run(parts: Parts, new_networks: Option<bool>, config: Option
     tokio::join!(keep_device, set_default);
 }
 
+/// Creates the WireGuard device of this host for a test.
+async fn start_device(parts: &Parts) -> Result<(), String> {
+    let Some(data_path) = &parts.data_path else {
+        return Ok(());
+    };
+    let available = tasks::blocking(wireguard::available).await;
+    available.map_err(|it| it.to_string())?;
+    parts.definitions.membership.first_sync().begin_test();
+    let device = data_path.wireguard.await_device(true).await;
+    let device = device.ok_or("its WireGuard device has not started")?;
+    device.map(drop).map_err(|it| it.to_string())
+}
+
+/// Tests the tunnels from this host to those of some hosts that have a data path. The error names the first that fails.
+async fn test_tunnels(parts: &Parts, hosts: Vec<Host>) -> Result<(), String> {
+    let Some(data_path) = &parts.data_path else {
+        return Ok(());
+    };
+    start_device(parts).await?;
+    let address = |host: &Host| host.underlay.as_ref()?.address;
+    let others = hosts.iter().filter(|it| it.id != *parts.db.id());
+    let peers: BTreeSet<_> = others.filter_map(address).collect();
+    let silent = data_path.wireguard.silent_peers(peers).await;
+    let silent = silent.map_err(|error| format!("cannot send through WireGuard: {error}"))?;
+    let Some(ip) = silent.first() else {
+        return Ok(());
+    };
+    let host = hosts.iter().find(|it| address(it) == Some(*ip));
+    let name = host.and_then(|it| it.name.as_deref()).unwrap_or_default();
+    let host = format!("{} at {ip}", foreign(name));
+    let own = data_path.wireguard_port;
+    Err(match data_path.wireguard.state().peers.get(ip) {
+        None => format!("{host} has published no WireGuard key"),
+        Some(peer) if peer.port == own => format!("UDP port {own} is closed between it and {host}"),
+        Some(peer) => format!(
+            "its UDP port {own} is closed, or port {} of {host}",
+            peer.port
+        ),
+    })
+}
+
 impl Question {
     pub(crate) async fn answer(self, parts: &Parts) -> Result<(), String> {
         let obstacle = match self {
             Self::CanEncrypt => || wireguard::available().err().map(|it| it.to_string()),
             Self::CanIsolate => isolation_obstacle,
+            Self::HasDevice => return start_device(parts).await,
+            Self::Reaches(ids) => {
+                let hosts = parts.definitions.hosts().await;
+                let hosts = hosts.map_err(|it| it.to_string())?;
+                let is_asked = |it: &&Host| ids.iter().any(|id| id == it.id.as_str());
+                let asked = hosts.iter().filter(is_asked).cloned().collect();
+                return test_tunnels(parts, asked).await;
+            }
             Self::Encrypts(network) => {
                 if await_change(parts, &network, |it| it.options.encrypted)
                     .await?

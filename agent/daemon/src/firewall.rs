@@ -57,6 +57,7 @@ pub(crate) async fn run(parts: Parts) {
 async fn follow(definitions: &Definitions, data_path: &DataPathParts) -> Result<(), Closed> {
     let mut networks = definitions.watch_networks().await?;
     let mut hosts = definitions.membership.watch();
+    let mut tests = definitions.membership.first_sync().tests();
     let mut members = Members::default();
     let mut start = pin!(sleep(START_TIME));
     let mut has_waited = false;
@@ -71,6 +72,7 @@ async fn follow(definitions: &Definitions, data_path: &DataPathParts) -> Result<
                 changed?;
                 set_networks(&mut members, definitions, data_path);
             }
+            Ok(()) = tests.changed() => set_networks(&mut members, definitions, data_path),
         }
     }
 }
@@ -99,8 +101,14 @@ fn set_networks(members: &mut Members, definitions: &Definitions, data_path: &Da
         .map(|segment| (data_path.port, segment.vni))
         .collect();
     let has_encrypted = networks.iter().any(|it| it.options.encrypted);
-    members.wireguard =
-        has_encrypted.then(|| (data_path.path.local(), data_path.wireguard_port).into());
+    let was_tested = definitions
+        .membership
+        .first_sync()
+        .tests()
+        .borrow()
+        .is_some();
+    members.wireguard = (has_encrypted || was_tested)
+        .then(|| (data_path.path.local(), data_path.wireguard_port).into());
     // Collect the subnets of encrypted networks, but leave out a network that is marked as overlapping a route of a
     // host. Containers of other networks may need that route to reach addresses in the subnet.
     let encrypted = networks

@@ -21,6 +21,9 @@ use crate::private_file::{read_secret, write_private_with};
 /// Name of the file with the invitations, in the state directory.
 pub const LEDGER: &str = "invitations.json";
 
+/// Name of the file that remembers the key of `init --key-file`.
+pub const FIRST_KEY: &str = "first-key.sha256";
+
 #[derive(Debug, derive_more::Display)]
 #[display("{}", _0.display())]
 struct File(PathBuf);

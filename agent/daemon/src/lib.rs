@@ -72,6 +72,10 @@ use tokio::time::sleep;
 #[doc(hidden)]
 pub const SHARED_SOCKET: &str = "/var/run/docker/netns/networkdb.sock";
 
+/// The directory in which `networkdb init` and `join` keep the settings, the keys and the state of the agent.
+#[doc(hidden)]
+pub const HOME: &str = "/var/lib/networkdb";
+
 /// The advice that is printed on a host without settings.
 #[doc(hidden)]
 pub const NO_CLUSTER: &str = "this host is in no cluster. To join one, run `networkdb invite` on one of its hosts, and paste the printed command \
@@ -110,10 +114,9 @@ pub async fn call<T: DeserializeOwned>(client: &Client, call: &Call<T>) -> Resul
 pub fn describe(client: &Client, error: &anyhow::Error) -> String {
     let text = format!("agent at {}: {error:#}", client.addr());
     let advice = error.downcast_ref().and_then(ClientError::advice);
-    // On a host without settings, do not advise `up`, which would create a cluster without the safe defaults.
-    let is_new = matches!(std::fs::exists("/var/lib/networkdb/agent.json"), Ok(false));
-    // A port other than the default belongs to an agent that was started by hand.
-    let is_named = matches!(client.addr(), diagnostic::ServerAddr::Tcp(_, port) if *port != 2_000);
+    // On a host without settings, do not advise `up`, which would create a second cluster.
+    let is_new = matches!(std::fs::exists(format!("{HOME}/agent.json")), Ok(false));
+    let is_named = matches!(client.addr(), diagnostic::ServerAddr::Tcp(..));
     match advice {
         Some(advice) if is_new && !is_named && advice.contains("`networkdb up`") => {
             format!(

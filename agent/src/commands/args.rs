@@ -65,10 +65,9 @@ pub(crate) enum Command {
     /// all other changes require a restart. A layout that would cut off running containers is refused. A second SIGTERM or
     /// Ctrl-C exits immediately.
     Agent(Box<AgentArgs>),
-    /// Create a cluster with the safe settings, and print the command that adds a host
+    /// Create a cluster, and print the command that adds a host
     ///
-    /// It is `networkdb up --encrypted --diagnostic-changes socket --image-labels=false`, but prints an invitation in place of a token.
-    /// Hosts that join inherit the settings. The command calls sudo itself.
+    /// Starts the agent as `networkdb up` does. The cluster encrypts its networks. The command calls sudo itself.
     ///
     /// Exit codes: 0 done; 1 failed, or this host is in a cluster already; 2 wrong usage.
     Init(InitArgs),
@@ -89,7 +88,7 @@ pub(crate) enum Command {
     /// Start the agent of this host, or apply flags to it
     ///
     /// Starts the agent as a service that survives a reboot, or as a background process where systemd does not run. Returns when
-    /// containers can be attached. On a new host it creates a cluster without the safe settings, so use `networkdb init` there.
+    /// containers can be attached. On a new host it does what `networkdb init` does, and with --join what `networkdb join` does.
     ///
     /// Exit codes: 0 this host is in the cluster; 1 it is not; 2 wrong usage.
     Up(UpArgs),
@@ -111,7 +110,7 @@ pub(crate) enum Command {
     },
     /// Install this program on other hosts over SSH, and add them to the cluster
     ///
-    /// Runs `networkdb up` on this host first if necessary. Needs root on the other hosts, or sudo without a password.
+    /// Creates the cluster first, if this host is in none. Needs root on the other hosts, or sudo without a password.
     ///
     /// Exit codes: 0 all hosts are in the cluster; 1 some are not; 2 wrong usage.
     Add(AddArgs),
@@ -221,10 +220,14 @@ pub(crate) enum Command {
     /// Asks all hosts, and warns of those that do not answer or keep no events. Times are local. Exit codes: 0 listed; 1
     /// the output cannot be written; 2 wrong usage; 3 agent not reachable.
     Events(EventsArgs),
+    /// Serve the web page of the cluster until Ctrl-C
+    ///
+    /// Prints an address on 127.0.0.1. It contains a secret, without which other accounts read nothing. The page changes nothing.
+    Ui(UiArgs),
     /// Find out why a container does not reach another one or a service, or why a published port does not answer
     ///
     /// Works on any host. Tests the path with real packets, and prints one line for each step. The first failed step shows the
-    /// cause, the host and the remedy. Run it with sudo. Exit codes: 0 it works; 1 it does not; 2 wrong usage; 3 it
+    /// cause, the host and the remedy. Exit codes: 0 it works; 1 it does not; 2 wrong usage; 3 it
     /// could not be checked.
     Check(CheckArgs),
     /// Collect diagnostic data in one archive and report problems
@@ -258,29 +261,48 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns true for a command that the agent accepts only from root, and that this program may therefore run again
-    /// through sudo.
-    ///
-    /// Returns false for `run`, `attach` and `table`, although they change something. Through sudo, the user's program
-    /// would get root's rights, or a table value would appear in sudo's log.
-    pub(crate) fn is_change(&self) -> bool {
-        use {NetworkAction as N, ServiceAction as S};
+    /// Returns true if the command talks to the agent, and may call sudo for that. `run` may not, because its program
+    /// would then run as root.
+    pub(crate) fn needs_agent(&self) -> bool {
         matches!(
             self,
-            Self::Network(NetworkArgs {
-                action: N::Create(_) | N::Update(_) | N::Rm(_)
-            }) | Self::Service(ServiceArgs {
-                action: S::Create(_) | S::Update(_) | S::Rm(_)
-            }) | Self::Node(NodeArgs {
-                action: NodeAction::Rm(_) | NodeAction::Prune(_)
-            }) | Self::Apply(_)
+            Self::Network(_)
+                | Self::Service(_)
+                | Self::Export(_)
+                | Self::Apply(_)
+                | Self::Table(_)
                 | Self::Aside(_)
-                | Self::Check(_)
-                | Self::Key(_)
+                | Self::Attach(_)
+                | Self::Detach(_)
                 | Self::Expose(_)
                 | Self::Unexpose(_)
+                | Self::Engine(_)
+                | Self::Key(_)
+                | Self::Leave(_)
+                | Self::Status(_)
+                | Self::Node(_)
+                | Self::Ps(_)
+                | Self::Events(_)
+                | Self::Ui(_)
+                | Self::Check(_)
+                | Self::Support(_)
+                | Self::Datapath(_)
         )
     }
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct UiArgs {
+    /// Port on 127.0.0.1 [default: a free one]
+    #[arg(
+        long,
+        value_name = "PORT",
+        default_value_t = 0,
+        hide_default_value = true
+    )]
+    pub(crate) port: u16,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]

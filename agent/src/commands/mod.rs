@@ -25,4 +25,5 @@ pub(crate) mod service;
 pub(crate) mod status;
 pub(crate) mod support;
 pub(crate) mod table;
+pub(crate) mod ui;
 mod user;

@@ -2,7 +2,8 @@
 //! that change this host take turns.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, IsTerminal as _, stderr, stdin};
+use std::io::{ErrorKind, IsTerminal as _, Seek as _, Write as _, stderr, stdin};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -14,9 +15,11 @@ use daemon::names::argument;
 use daemon::process::print_error;
 use daemon::turn::Turn;
 use diagnostic::default_socket;
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::geteuid;
 
-use super::args::ApplyArgs;
+use super::args::tables::TableAction;
+use super::args::{self, ApplyArgs};
 
 /// The socket of an agent that runs as a service.
 const SOCKET: &str = "/run/networkdb/networkdb.sock";
@@ -55,7 +58,7 @@ pub(super) fn require_for(args: &[String]) -> Result<()> {
     if geteuid().is_root() {
         return Ok(());
     }
-    run_again(args, true, Stdio::inherit())?;
+    run_again(args, Stdio::inherit())?;
     // Print the full path, because sudo's `PATH` may lack the directory of this program.
     let program = env::current_exe().unwrap_or_else(|_| "networkdb".into());
     let program = argument(&program.to_string_lossy());
@@ -63,34 +66,44 @@ pub(super) fn require_for(args: &[String]) -> Result<()> {
     bail!("this needs root: run `sudo {program} {words}`")
 }
 
-/// For a command that changes something: runs the command again as root if the agent of this host would refuse the
-/// current user. If sudo cannot be used, the command continues, and the agent reports the refusal.
-pub(crate) fn prepare_change(apply: Option<&ApplyArgs>) -> Result<()> {
+/// Runs the command again as root if the agent of this host would refuse the current user. If sudo cannot be used, the
+/// command continues, and reports the refusal.
+pub(crate) fn reach_agent(command: &args::Command) -> Result<()> {
     let mut args = own_arguments();
-    let is_named = |it: &String| it.starts_with("--agent") || it.starts_with("--token-file");
-    let has_own = default_socket().is_some_and(|it| UnixStream::connect(it).is_ok());
+    let is_named = |it: &String| it == "--agent" || it.starts_with("--agent=");
+    let has_own = || default_socket().is_some_and(|it| UnixStream::connect(it).is_ok());
     let is_denied =
-        UnixStream::connect(SOCKET).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied);
-    if !is_denied || has_own || geteuid().is_root() || args.iter().any(is_named) {
+        || UnixStream::connect(SOCKET).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied);
+    if geteuid().is_root() || args.iter().any(is_named) || !is_denied() || has_own() {
         return Ok(());
     }
-    // Do not prompt for a password for a dry run, which any user may make.
-    let may_ask = apply.is_none_or(|it| !it.dry_run);
+    let mut input = Stdio::inherit();
     // sudo closes the descriptor of `<(…)`, so pass such a file on stdin.
-    let is_descriptor = |it: &&Path| it.starts_with("/dev/fd") || it.starts_with("/proc/self");
-    let Some(file) = apply.map(|it| it.file.as_path()).filter(is_descriptor) else {
-        return run_again(&args, may_ask, Stdio::inherit());
-    };
-    let input = File::open(file).with_context(|| file.display().to_string())?;
-    let named = args.iter_mut().filter(|it| file == Path::new(it));
-    named.for_each(|it| "-".clone_into(it));
-    run_again(&args, may_ask, input.into())
+    if let args::Command::Apply(ApplyArgs { file, .. }) = command
+        && (file.starts_with("/dev/fd") || file.starts_with("/proc/self"))
+    {
+        let opened = File::open(file).with_context(|| file.display().to_string())?;
+        input = opened.into();
+        let named = args.iter_mut().filter(|it| file == Path::new(it));
+        named.for_each(|it| "-".clone_into(it));
+    }
+    // sudo logs its arguments, so pass a value on stdin.
+    if let args::Command::Table(table) = command
+        && let TableAction::Put(put) = &table.action
+        && let Some(value) = put.value.as_ref().filter(|it| *it != "-")
+    {
+        let mut file = File::from(memfd_create("value", MemfdFlags::CLOEXEC)?);
+        file.write_all(value.as_bytes())?;
+        file.rewind()?;
+        (args, input) = (put.words_without_value(), file.into());
+    }
+    run_again(&args, input)
 }
 
 /// Replaces this process by the command under sudo. Returns `Ok` if sudo is missing, or needs a password and cannot
 /// prompt for it.
-fn run_again(args: &[String], may_ask: bool, input: Stdio) -> Result<()> {
-    let can_ask = may_ask && stdin().is_terminal() && stderr().is_terminal();
+fn run_again(args: &[String], input: Stdio) -> Result<()> {
+    let can_ask = stdin().is_terminal() && stderr().is_terminal();
     let mut test = Command::new("sudo");
     test.args(["-n", "--"])
         .arg(env::current_exe()?)

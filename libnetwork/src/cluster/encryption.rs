@@ -12,7 +12,7 @@ use super::commands::await_creation;
 use super::{EncryptionError, NetworkStore, SECURITY, each_record, network_in, table, table_name};
 use crate::definitions::NetworkSpec;
 use crate::encryption_default::Exemptions;
-use crate::membership::bootstrap::{DEFAULT, encrypts_new_networks, setting};
+use crate::membership::bootstrap::{CHOSEN, DEFAULT, encrypts_new_networks, is_chosen, setting};
 
 /// Value of the entry that turns encryption on for new networks.
 ///
@@ -31,7 +31,8 @@ impl NetworkStore {
         let is_known = encrypts_new_networks(&self.node)
             || !can_encrypt
             || self.membership.await_tables().await?;
-        let is_on = encrypts_new_networks(&self.node);
+        let is_due = self.membership.first_sync().is_encryption_due();
+        let is_on = is_due || encrypts_new_networks(&self.node);
         Ok((is_known || is_on).then_some(is_on))
     }
 
@@ -57,9 +58,21 @@ impl NetworkStore {
         }
         self.membership.first_sync().choose_encryption(is_on);
         self.write_setting().await?;
+        if !is_on {
+            self.note_choice().await?;
+        }
         let status = self.node.status().await?;
         self.membership.publish_host(&status).await?;
         Ok(self.node.flush_to_disk().await?)
+    }
+
+    /// Stores that the setting has been chosen, so that the agents leave it as it is.
+    pub(super) async fn note_choice(&self) -> Result<(), WriteError> {
+        if !is_chosen(self.node.store()) {
+            let entries = table(&self.node, SECURITY).unsynced();
+            entries.put(CHOSEN, &Vec::new()).await?;
+        }
+        Ok(())
     }
 
     /// Writes the entry that turns encryption on for new networks, if the operator has requested that. Does nothing

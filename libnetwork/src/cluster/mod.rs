@@ -39,6 +39,7 @@ mod networks;
 pub mod rotation;
 mod service_records;
 mod services;
+mod trial;
 mod upkeep;
 mod vips;
 

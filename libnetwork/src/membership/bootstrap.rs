@@ -7,20 +7,27 @@ use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Store;
+use networkdb::internal::tasks::now;
 use networkdb::{Closed, NodeId};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Membership;
 use super::decoded::DecodedHosts;
 use super::life::PROFILES;
-use crate::encryption_default::{Bootstrap, View};
-use crate::hosts::HostRecord;
+use crate::encryption_default::{Bootstrap, Trial, View};
+use crate::hosts::{Host, HostRecord};
 use crate::tables::{NETWORKS, SECURITY, cluster, each_record, table_name};
 
 /// Key of the entry that exists while new networks are encrypted.
 pub(crate) const DEFAULT: &str = "encrypted";
+
+/// Key of the entry that exists once an operator or the agents have chosen whether new networks are encrypted.
+pub(crate) const CHOSEN: &str = "chosen";
+
+/// Time for which a host keeps its WireGuard device after it has needed it for a test.
+const TEST_TIME: Duration = Duration::from_secs(60);
 
 /// Polling interval while the tables arrive.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -34,6 +41,8 @@ pub struct FirstSync {
     pub(super) known: Mutex<Knowledge>,
     /// Wakes the membership task, which publishes the choice of encryption in the record of this host.
     wake: Arc<Notify>,
+    /// The time at which this host has last needed its WireGuard device for a test.
+    tested: watch::Sender<Option<Instant>>,
 }
 
 /// This host's knowledge of its cluster.
@@ -42,6 +51,11 @@ pub(super) struct Knowledge {
     pub(super) bootstrap: Bootstrap,
     /// The operator has turned encryption on, and the entry is not written yet.
     pub(super) wants_encryption: bool,
+    /// A cluster that this host founds encrypts its networks.
+    founds_encrypted: bool,
+    /// No operator has chosen `wants_encryption`, so it ends if this host finds an existing cluster.
+    is_presumed: bool,
+    pub(super) trial: Option<Trial>,
     /// The host has had the tables of the cluster in this run.
     pub(super) has_tables: bool,
     /// This host is new, and reaches only hosts that lack the tables too.
@@ -68,9 +82,16 @@ impl Knowledge {
         Self {
             wants_encryption: own.as_ref().is_some_and(|it| it.wants_encryption),
             bootstrap: own.and_then(|it| it.bootstrap).unwrap_or(first),
+            founds_encrypted: false,
+            is_presumed: false,
+            trial: None,
             has_tables: false,
             is_among_new: false,
         }
+    }
+
+    fn is_new(&self) -> bool {
+        matches!(self.bootstrap, Bootstrap::Found | Bootstrap::Searching)
     }
 
     fn learn(&mut self) {
@@ -85,6 +106,7 @@ impl FirstSync {
         Self {
             known: Mutex::new(Knowledge::resume(node)),
             wake: Arc::clone(wake),
+            tested: watch::Sender::new(None),
         }
     }
 
@@ -104,10 +126,7 @@ impl FirstSync {
     /// Returns true if this host has never had the tables of a cluster.
     #[must_use]
     pub fn is_new(&self) -> bool {
-        matches!(
-            self.known.lock().bootstrap,
-            Bootstrap::Found | Bootstrap::Searching
-        )
+        self.known.lock().is_new()
     }
 
     /// Returns true if this host is new, and has not found the members that it was given.
@@ -123,7 +142,44 @@ impl FirstSync {
             known.learn();
         }
         known.wants_encryption = is_on;
+        known.is_presumed = false;
         self.wake.notify_one();
+    }
+
+    /// Makes a cluster that this host founds encrypt its networks. With `is_presumed`, a new host expects to be a
+    /// founder, and creates encrypted networks while it waits for its peers.
+    #[doc(hidden)]
+    pub fn found_encrypted(&self, is_presumed: bool) {
+        let mut known = self.known.lock();
+        known.founds_encrypted = true;
+        known.is_presumed = is_presumed && known.is_new();
+        known.wants_encryption |= known.is_presumed;
+    }
+
+    /// Publishes the result of the test of this host's tunnels.
+    pub(crate) fn set_trial(&self, trial: Option<Trial>) {
+        if std::mem::replace(&mut self.known.lock().trial, trial.clone()) != trial {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Makes this host have its WireGuard device for a while, although no network may need it.
+    #[doc(hidden)]
+    pub fn begin_test(&self) {
+        self.tested.send_replace(Some(now()));
+        self.wake.notify_one();
+    }
+
+    /// Returns the time of the last [`Self::begin_test`], now and after each change.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tests(&self) -> watch::Receiver<Option<Instant>> {
+        self.tested.subscribe()
+    }
+
+    pub(super) fn is_testing(&self) -> bool {
+        let tested = *self.tested.borrow();
+        tested.is_some_and(|it| now() < it + TEST_TIME)
     }
 
     /// Returns true if the operator has turned encryption on, and this host can write that into the tables of its cluster.
@@ -204,9 +260,14 @@ impl Membership {
         // This host lacks the tables if a member's host record says that the cluster encrypts, but the entry for that
         // setting is missing here. This can be so even after a finished sync: the record can arrive before the entry,
         // and the first sync may have been with another new host.
-        let encrypts = |id| id != node.id() && records.get(id).is_some_and(|it| it.encrypts);
+        // A new host also waits for the entry that a founder is about to write.
+        let is_new = self.0.first_sync.is_new();
+        let is_due = |it: &HostRecord| it.wants_encryption && it.bootstrap == Some(Bootstrap::Done);
+        let has_setting = |it: &Arc<HostRecord>| it.encrypts || is_new && is_due(it);
+        let encrypts = |id| id != node.id() && records.get(id).is_some_and(has_setting);
         let lacks_setting =
             setting(node.store()).is_none() && members.iter().any(|it| encrypts(&it.id));
+        let is_empty = is_new && self.known_networks().iter().next().is_none();
         let mut known = self.0.first_sync.known.lock();
         known.bootstrap = match known.bootstrap {
             Bootstrap::Found | Bootstrap::Searching if has_found_seeds => Bootstrap::Found,
@@ -232,9 +293,26 @@ impl Membership {
         };
         known.is_among_new = view.is_among_new();
         if view.has_tables() {
+            let is_founder = known.is_new() && !view.live.contains(&Bootstrap::Done);
+            if std::mem::take(&mut known.is_presumed) {
+                known.wants_encryption = is_founder;
+            }
+            // The hosts of 0.1.2 look new after their upgrade, but have networks.
+            known.wants_encryption |= known.founds_encrypted && is_founder && is_empty;
             known.learn();
         }
         Ok(known.has_tables)
+    }
+
+    /// Returns each host with the trial in its current record.
+    pub(crate) async fn trials(&self) -> Result<Vec<(Host, Option<Trial>)>, Closed> {
+        let hosts = self.hosts().await?;
+        let records = self.0.decoded.lock().records(&self.0.node);
+        let trial = |host: &Host| {
+            let current = records.get(&host.id).filter(|_| host.name.is_some());
+            current?.trial.clone()
+        };
+        Ok(hosts.iter().map(|it| (it.clone(), trial(it))).collect())
     }
 
     /// Same as [`encrypts_new_networks`], without decoding the records again.
@@ -260,17 +338,28 @@ pub(super) fn encrypts_among<'a>(
     mut records: impl Iterator<Item = (&'a NodeId, &'a HostRecord)>,
 ) -> bool {
     // Ignore the wish for encryption of another host that has the tables, because that host writes the entry itself.
+    // In a cluster that has chosen, ignore that of a new host too, which may only presume it.
     let counts = |(host, record): (&NodeId, &HostRecord)| {
-        record.wants_encryption && (host == node.id() || record.bootstrap != Some(Bootstrap::Done))
+        let is_open = || record.bootstrap != Some(Bootstrap::Done) && !is_chosen(node.store());
+        record.wants_encryption && (host == node.id() || is_open())
     };
     setting(node.store()).is_some() || records.any(counts)
 }
 
 /// Returns the value of the entry [`DEFAULT`].
 pub(crate) fn setting(store: &Store) -> Option<Vec<u8>> {
+    entry(store, DEFAULT)
+}
+
+/// Returns true if the entry [`CHOSEN`] exists.
+pub(crate) fn is_chosen(store: &Store) -> bool {
+    entry(store, CHOSEN).is_some()
+}
+
+fn entry(store: &Store, key: &str) -> Option<Vec<u8>> {
     let mut found = None;
-    each_record(store, &table_name(SECURITY), DEFAULT, |record, value| {
-        if record.key() == DEFAULT {
+    each_record(store, &table_name(SECURITY), key, |record, value| {
+        if record.key() == key {
             found = Some(value.to_vec());
         }
     });

@@ -232,6 +232,12 @@ impl Revocations {
         Self(all)
     }
 
+    /// Returns true if no host is revoked.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns true if a node is revoked.
     #[must_use]
     pub fn contains(&self, node: &NodeId) -> bool {

@@ -298,7 +298,7 @@ impl Membership {
         self.0.has_synced.fetch_and(is_attached, Ordering::Relaxed) && is_attached
     }
 
-    fn device(&self) -> Option<&dyn Device> {
+    pub(crate) fn device(&self) -> Option<&dyn Device> {
         Some(&*self.0.tunnels.get()?.device)
     }
 

@@ -92,6 +92,7 @@ impl Membership {
         let known = self.0.first_sync.known.lock();
         record.bootstrap = Some(known.bootstrap);
         record.wants_encryption = known.wants_encryption;
+        record.trial.clone_from(&known.trial);
         record.encrypts =
             known.bootstrap == Bootstrap::Done && bootstrap::setting(self.0.node.store()).is_some();
         let stored = records(&self.0.node).get(&key(me)).ok().flatten();

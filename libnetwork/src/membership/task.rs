@@ -75,6 +75,7 @@ pub(super) struct Task {
 struct Configured {
     map: Arc<HostMap>,
     encrypts: bool,
+    is_testing: bool,
     answered: BTreeMap<IpAddr, IpAddr>,
 }
 
@@ -377,8 +378,11 @@ impl Task {
             return tunnels.device.configure(Err(WireGuardError::NoGossipKey));
         }
         let answered = self.planner.joining.answered();
+        let is_testing = shared.first_sync.is_testing();
         let is_known = |it: &Configured| {
-            it.map.has_peers_of(map) && it.encrypts == encrypts && it.answered == answered
+            it.map.has_peers_of(map)
+                && (it.encrypts, it.is_testing) == (encrypts, is_testing)
+                && it.answered == answered
         };
         if self.configured.as_ref().is_some_and(is_known) {
             return;
@@ -386,7 +390,7 @@ impl Task {
         let facts = DeviceFacts {
             key: self.membership.wireguard_key(),
             local: tunnels.endpoint,
-            encrypts,
+            encrypts: encrypts || is_testing,
             answered: &answered,
         };
         let Some(plan) = plan_device(map, &facts) else {
@@ -399,6 +403,7 @@ impl Task {
             self.configured = Some(Configured {
                 map,
                 encrypts,
+                is_testing,
                 answered,
             });
         }

@@ -4,6 +4,7 @@
 //! therefore taken to come from the image.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +29,8 @@ pub enum ImageLabels {
     Applied,
     /// The labels of an image have no effect.
     Ignored,
+    /// They count only for the containers that were created before this Unix time.
+    AppliedBefore(Duration),
 }
 
 /// The service labels that a container has inherited from its image.
@@ -42,13 +45,23 @@ pub struct Inherited {
 }
 
 impl ImageLabels {
+    /// Returns the setting for a container that was created at a Unix time, if that is known.
+    #[must_use]
+    pub fn for_container(self, created: Option<Duration>) -> Self {
+        match self {
+            Self::AppliedBefore(end) if created.is_some_and(|it| it < end) => Self::Applied,
+            Self::Applied => Self::Applied,
+            Self::AppliedBefore(_) | Self::Ignored => Self::Ignored,
+        }
+    }
+
     /// Returns true if the labels of a container's image are needed, either by [`ImageLabels::apply`] or to determine
     /// the container's identity in isolated networks.
     #[must_use]
     pub fn needs_image(self, labels: &Labels) -> bool {
         let counts =
             |key: &String| key.starts_with(LABEL_PREFIX) || OF_ENGINES.contains(&key.as_str());
-        labels.keys().any(counts) || self == Self::Ignored && labels.contains_key(SWARM_SERVICE)
+        labels.keys().any(counts) || self != Self::Applied && labels.contains_key(SWARM_SERVICE)
     }
 
     /// Returns true if this label of an image is read by [`ImageLabels::apply`], or to determine a container's
@@ -66,7 +79,7 @@ impl ImageLabels {
         image: &str,
         of_image: Result<&Labels, &str>,
     ) -> Option<Inherited> {
-        let is_ignored = self == Self::Ignored;
+        let is_ignored = self != Self::Applied;
         let is_own = |key: &str| {
             labels
                 .get(key)

@@ -73,6 +73,10 @@ pub struct Image {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub labels: Option<BTreeMap<String, String>>,
+    /// The time at which the container was created from the image (RFC 3339).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub used_since: Option<String>,
 }
 
 /// The endpoints that the plugin of an engine has requested.

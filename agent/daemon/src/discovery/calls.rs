@@ -23,6 +23,7 @@ use super::describe::{self, Network};
 use super::events::{Containers, Listed, now};
 use super::filters::Filters;
 use super::parameters::Parameters;
+use crate::engines::parse_time;
 
 /// The Docker API version that clients negotiate. The responses are valid in all versions.
 const VERSION: &str = "1.44";
@@ -221,7 +222,7 @@ impl Api {
         let [before, since] = ["before", "since"].map(|it| filters.take(it));
         let listed = self.known().await?;
         let withheld = filters.take_withheld(&listed.prefixes);
-        let created = |it: &Listing| describe::time(&it.created);
+        let created = |it: &Listing| parse_time(&it.created);
         let limits = |names: Vec<String>| {
             names
                 .iter()
@@ -283,7 +284,7 @@ impl Api {
         // Refuse the request only if the client would evidently miss events.
         let lacks_events = |since: Duration| {
             let has_started = |it: &Arc<Listing>| {
-                let start = describe::time(&it.started).or(describe::time(&it.created));
+                let start = parse_time(&it.started).or(parse_time(&it.created));
                 start.is_some_and(|it| (since..listed.since).contains(&it))
                     && filters.accept_event("start", it)
             };

@@ -1,7 +1,7 @@
 //! Describes containers as Docker's API does. If a container's record lacks a value, the JSON member is omitted or
 //! null; values are never made up.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use ipnet::IpNet;
 use libnetwork::definitions::NetworkSpec;
@@ -9,6 +9,7 @@ use libnetwork::discovery::Listing;
 use serde_json::{Map, Value, json};
 
 use super::events::{Event, now};
+use crate::engines::parse_time;
 
 /// The network that a discovery socket serves. These fields never change.
 #[derive(Debug)]
@@ -98,7 +99,7 @@ pub(super) fn listed(container: &Listing, network: &Network) -> Value {
         Some(json!({"PrivatePort": number.parse::<u16>().ok()?, "Type": protocol}))
     });
     let uptime =
-        time(&container.started).map(|it| format!(" {}", rounded(now().saturating_sub(it))));
+        parse_time(&container.started).map(|it| format!(" {}", rounded(now().saturating_sub(it))));
     let health = match container.health.as_deref() {
         _ if container.is_paused => " (Paused)".to_owned(),
         None => String::new(),
@@ -110,7 +111,7 @@ pub(super) fn listed(container: &Listing, network: &Network) -> Value {
         "Names": [format!("/{}", container.name)],
         "Image": container.image,
         "ImageID": known(&container.image_id),
-        "Created": time(&container.created).map(|it| it.as_secs()),
+        "Created": parse_time(&container.created).map(|it| it.as_secs()),
         "State": state(container),
         "Status": format!("Up{}{health}", uptime.unwrap_or_default()),
         "Labels": container.labels,
@@ -232,25 +233,6 @@ fn rounded(duration: Duration) -> String {
     }
 }
 
-/// Returns the Unix time of a text such as `2026-01-02T03:04:05.6+02:00`. Podman uses the local time zone.
-pub(super) fn time(text: &str) -> Option<Duration> {
-    let (local, zone) = match text.strip_suffix('Z') {
-        Some(local) => (local, "+00:00"),
-        None => text.split_at_checked(text.len().checked_sub(6)?)?,
-    };
-    let local = humantime::parse_rfc3339_weak(local)
-        .ok()?
-        .duration_since(UNIX_EPOCH)
-        .ok()?;
-    let (hours, minutes) = zone.get(1..)?.split_once(':')?;
-    let offset =
-        Duration::from_secs(hours.parse::<u64>().ok()? * 3_600 + minutes.parse::<u64>().ok()? * 60);
-    match zone.starts_with('-') {
-        true => local.checked_add(offset),
-        false => local.checked_sub(offset),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -263,9 +245,9 @@ mod tests {
             "2001-09-09T07:16:40.5+05:30",
             "2001-09-08T22:16:40-03:30",
         ] {
-            assert_eq!(time(text).unwrap().as_secs(), 1_000_000_000, "{text}");
+            assert_eq!(parse_time(text).unwrap().as_secs(), 1_000_000_000, "{text}");
         }
-        assert!(time("2001-09-09T01:46:40.2Z") > time("2001-09-09T01:46:40.19Z"));
-        assert_eq!(time("üüüü"), None);
+        assert!(parse_time("2001-09-09T01:46:40.2Z") > parse_time("2001-09-09T01:46:40.19Z"));
+        assert_eq!(parse_time("üüüü"), None);
     }
 }

@@ -84,10 +84,11 @@ libnetwork::codes! {
         INVITE.when("").on("{host}"),
         PASTE.on(HERE),
         tell("restore the key file from a backup").when("only if no rotation has happened").on("{host}").run("networkdb down && networkdb up");
-    member_key_outdated(host: Phrase) in "refused":
+    member_key_outdated(host: Phrase, is_stranger: Flag) in "refused":
         "messages of {host} are refused: it has missed a rotation of the gossip key, and still accepts earlier tokens",
-        INVITE.when("unless that host is lost or stolen"),
-        PASTE;
+        INVITE.when("unless that host is lost or stolen").unless("is_stranger"),
+        PASTE.unless("is_stranger"),
+        tell("do not invite it: no member has that address, so it may be a host that was locked out. If the machine is yours, follow the advice that it gives there").only("is_stranger");
     not_joined(members: Phrase, request: Command) in "alone" after 10:
         "this host is alone: no host answers at {members}",
         tell("open its gossip port for TCP and UDP in its firewall and its security group").when("if an agent runs there"),

@@ -31,7 +31,7 @@ pub fn needs_sudo() -> bool {
                 .is_some_and(|it| it.ends_with("/networkdb"))
         }),
         // Only the system's agent needs root. Any other agent belongs to the user.
-        false => Path::new("/var/lib/networkdb").exists(),
+        false => Path::new(crate::HOME).exists(),
     }
 }
 

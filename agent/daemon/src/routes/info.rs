@@ -140,7 +140,7 @@ impl PublicSettings {
                 diagnostic_tls_key: args.diagnostic_tls_key.clone(),
                 diagnostic_tls_client_ca: args.diagnostic_tls_client_ca.clone(),
                 diagnostic_host: args.diagnostic_host.clone(),
-                diagnostic_changes: args.diagnostic_changes.unwrap_or_default(),
+                diagnostic_changes: args.diagnostic_changes(),
                 diagnostic_read_only: args.diagnostic_read_only.unwrap_or(false),
                 diagnostic_insecure: args.diagnostic_insecure.unwrap_or(false),
             },

@@ -9,7 +9,7 @@ use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryP
 use libnetwork::cluster::Run;
 use libnetwork::definitions::{NetworkSpec, OptionsError};
 use libnetwork::hosts::Hosts;
-use networkdb::NetworkId;
+use networkdb::{NetworkId, NodeId};
 use utoipa_axum::routes;
 
 use super::definitions::{NetworkPath, change_problem, with_warnings};
@@ -83,7 +83,7 @@ async fn edit_network(
     (status = 200, description = "The encrypted network.", body = NetworkDetails),
     (status = 400, description = "The query is invalid.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Nothing has changed: members run an old version, gossip has no key, or an attached host is down or cannot encrypt.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Nothing has changed: members run an old version, gossip has no key, an attached host is down or cannot encrypt, or a tunnel does not work.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn encrypt_network(
     State(rpc): State<Rpc>,
@@ -140,7 +140,7 @@ async fn ask_hosts(
 ) -> Result<(), Problem> {
     let name = &before.name;
     let becomes_encrypted = after.options.encrypted && !before.options.encrypted;
-    if becomes_encrypted && let Some(hosts) = refusals(rpc, id, Question::CanEncrypt).await? {
+    if becomes_encrypted && let Some(hosts) = tunnel_failures(rpc, id).await? {
         return Err(Problem::no_data_path(format!(
             "network {name} stays as it is, because its containers on these hosts would be cut off: {hosts}"
         )));
@@ -152,6 +152,25 @@ async fn ask_hosts(
         )));
     }
     Ok(())
+}
+
+/// Tests the tunnels between all hosts that can encrypt, because each of them can attach to the network later. The hosts
+/// of the network must be among them. Returns a text that lists the hosts on which the test fails.
+async fn tunnel_failures(rpc: &Rpc, network: &NetworkId) -> Result<Option<String>, Problem> {
+    let attached = rpc.parts.db.attached_nodes(network).await?;
+    let hosts = rpc.parts.definitions.hosts().await?;
+    let asked = hosts
+        .iter()
+        .filter(|it| it.is_up || attached.contains(&it.id));
+    let mut able = Vec::from_iter(asked.map(|it| &it.id));
+    let mut failed = ask(rpc, &able, &Question::HasDevice).await;
+    able.retain(|id| failed.iter().all(|it| it.0 != *id));
+    failed.retain(|it| attached.contains(it.0));
+    if failed.is_empty() {
+        let ids = able.iter().map(|it| it.as_str().to_owned()).collect();
+        failed = ask(rpc, &able, &Question::Reaches(ids)).await;
+    }
+    Ok(list_hosts(&failed))
 }
 
 /// Waits until all hosts of a network have applied the encryption and the isolation of a change. The error names the
@@ -191,10 +210,18 @@ async fn refusals(
     // Ask only current hosts. The attached nodes also include revoked nodes, and the former node of a host that has
     // lost its state.
     let asked = hosts.iter().filter(|it| attached.contains(&it.id));
-    let requests = asked.map(|it| (&it.id, Request::Encryption(question.clone())));
-    let answers = rpc.ask_each::<()>(requests.collect()).await;
-    let failed = answers
-        .into_iter()
-        .filter_map(|(node, answer)| Some((node, answer.err()?)));
-    Ok(list_hosts(&failed.collect::<Vec<_>>()))
+    let asked = Vec::from_iter(asked.map(|it| &it.id));
+    Ok(list_hosts(&ask(rpc, &asked, &question).await))
+}
+
+/// Returns the hosts that refuse a question or do not answer, each with the reason.
+async fn ask<'a>(
+    rpc: &Rpc,
+    hosts: &[&'a NodeId],
+    question: &Question,
+) -> Vec<(&'a NodeId, String)> {
+    let request = |id: &&'a NodeId| (*id, Request::Encryption(question.clone()));
+    let answers = rpc.ask_each::<()>(hosts.iter().map(request).collect());
+    let answers = answers.await.into_iter();
+    answers.filter_map(|it| Some((it.0, it.1.err()?))).collect()
 }

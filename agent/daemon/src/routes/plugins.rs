@@ -115,11 +115,12 @@ async fn plug(
             .as_ref()
             .ok_or("its runtime does not describe it");
         request.claimed = Some(Claimed::take(&mut request.labels, of_image));
-        request.plug.inherited =
-            parts
-                .plugged()?
-                .image_labels
-                .apply(&mut request.labels, &image.name, of_image);
+        let created = image
+            .used_since
+            .as_deref()
+            .and_then(crate::engines::parse_time);
+        let setting = parts.plugged()?.image_labels.for_container(created);
+        request.plug.inherited = setting.apply(&mut request.labels, &image.name, of_image);
     }
     request.mac = new
         .mac

@@ -91,7 +91,7 @@ impl ServerSettings {
         Self {
             addr,
             access: Access::local(),
-            changes: DiagnosticChanges::default(),
+            changes: DiagnosticChanges::Root,
             tls: None,
             is_open: false,
         }
@@ -126,6 +126,9 @@ impl ServerSettings {
         if args.diagnostic_read_only.unwrap_or(false) {
             access = access.read_only();
         }
+        if args.diagnostic_insecure.unwrap_or(false) {
+            access = access.trust_the_network();
+        }
         let tls = tls_files(args)?;
         let is_protected = has_tokens
             || tls
@@ -143,7 +146,7 @@ impl ServerSettings {
         Ok(Some(Self {
             addr,
             access,
-            changes: args.diagnostic_changes.unwrap_or_default(),
+            changes: args.diagnostic_changes(),
             tls: tls.as_ref().map(Tls::load).transpose()?,
             is_open,
         }))

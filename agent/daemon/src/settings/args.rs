@@ -19,6 +19,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::memory::MemoryMax;
 use super::values::{TimeSpan, lenient};
 
+/// Port of the diagnostic server if only its other settings are given.
+const DIAGNOSTIC_PORT: u16 = 2_000;
+
 /// Flags of `networkdb agent`. All except `config` are also keys of its config file.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
@@ -86,7 +89,7 @@ pub struct AgentArgs {
     /// $XDG_RUNTIME_DIR/networkdb.sock]
     #[arg(long, value_name = "PATH")]
     pub diagnostic_socket: Option<PathBuf>,
-    /// Port of the diagnostic server; 0 selects a free port [default: none, only the Unix socket]
+    /// Port of the diagnostic server; 0 selects a free port [default: 2000 if its address, tokens or TLS are set, else closed]
     #[arg(long, value_name = "PORT")]
     #[serde(deserialize_with = "lenient")]
     pub network_diagnostic_port: Option<u16>,
@@ -110,7 +113,7 @@ pub struct AgentArgs {
     #[serde(deserialize_with = "text_list")]
     pub(crate) diagnostic_host: Vec<String>,
     /// Clients that may change data at the diagnostic port without a token or client certificate. `root`: root on loopback, including
-    /// containers on the host network. `socket`: none, so use the Unix socket [default: root]
+    /// containers on the host network. `socket`: none, so use the Unix socket [default: socket, or root without a data path]
     #[arg(long, value_name = "WHO")]
     #[serde(deserialize_with = "lenient")]
     pub(crate) diagnostic_changes: Option<DiagnosticChanges>,
@@ -138,7 +141,7 @@ pub struct AgentArgs {
     #[arg(long, value_name = "PORT")]
     #[serde(deserialize_with = "lenient")]
     pub(crate) wireguard_port: Option<NonZeroU16>,
-    /// Make every new network of the cluster encrypted, as soon as all hosts can encrypt; false turns that off [default: no change]
+    /// Make every new network of the cluster encrypted, at once; false turns that off, and the cluster stores that choice [default: as the cluster has chosen, else encrypted]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) encrypted: Option<bool>,
@@ -152,14 +155,14 @@ pub struct AgentArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) fast_path: Option<bool>,
-    /// With false, networkdb.* labels inherited from an image are ignored [default: true]
+    /// Obey the networkdb.* labels of images, with which an image can open ports and join services [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) image_labels: Option<bool>,
-    /// With false, `networkdb up` prints no token, and a new host expects an encrypted cluster [default: true]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    /// `init` before 0.1.7 has stored false. The agent then takes plain networks for the operator's choice
+    #[arg(long, hide = true, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
-    pub print_token: Option<bool>,
+    pub(crate) print_token: Option<bool>,
     /// Probe the other hosts through the tunnels; needs CAP_NET_RAW [default: on]
     #[arg(long)]
     #[serde(deserialize_with = "lenient")]
@@ -220,10 +223,9 @@ pub(crate) enum Switch {
 }
 
 /// Clients without credentials that may change data.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum DiagnosticChanges {
-    #[default]
     Root,
     Socket,
 }
@@ -349,20 +351,35 @@ impl AgentArgs {
             .or_else(diagnostic::default_socket)
     }
 
-    /// Returns the address of the web page, or `None` if the diagnostic server has no fixed port.
-    pub fn page(&self) -> Option<String> {
-        let mut at = self.diagnostic_addr().filter(|it| it.port() > 0)?;
-        if at.ip().is_unspecified() {
-            at.set_ip(Ipv4Addr::LOCALHOST.into());
-        }
-        let tls = self.diagnostic_tls_cert.as_ref().map_or("", |_| "s");
-        Some(format!("http{tls}://{at}/ui"))
+    /// Returns the clients that may change data at the diagnostic port without credentials.
+    #[must_use]
+    pub fn diagnostic_changes(&self) -> DiagnosticChanges {
+        self.diagnostic_changes
+            .unwrap_or(match self.data_path.unwrap_or_default() {
+                Switch::On => DiagnosticChanges::Socket,
+                Switch::Off => DiagnosticChanges::Root,
+            })
+    }
+
+    /// Returns true if a setting is given that makes sense only with a diagnostic port.
+    pub(crate) fn implies_diagnostic_port(&self) -> bool {
+        let files = [
+            &self.diagnostic_token_file,
+            &self.diagnostic_read_token_file,
+            &self.diagnostic_tls_cert,
+            &self.diagnostic_tls_key,
+            &self.diagnostic_tls_client_ca,
+        ];
+        self.diagnostic_addr.is_some() || files.iter().any(|it| it.is_some())
     }
 
     /// Returns the address of the diagnostic server, or `None` if it is off.
-    pub(crate) fn diagnostic_addr(&self) -> Option<std::net::SocketAddr> {
+    #[must_use]
+    pub fn diagnostic_addr(&self) -> Option<std::net::SocketAddr> {
         let ip = self.diagnostic_addr.unwrap_or(Ipv4Addr::LOCALHOST.into());
-        self.network_diagnostic_port.map(|port| (ip, port).into())
+        let implied = self.implies_diagnostic_port().then_some(DIAGNOSTIC_PORT);
+        let port = self.network_diagnostic_port.or(implied)?;
+        Some((ip, port).into())
     }
 }
 

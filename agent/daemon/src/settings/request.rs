@@ -5,10 +5,9 @@
 //! differs from the settings of a running agent. If the command is interrupted between the two steps, the next agent or
 //! command [finishes](resume) the change.
 //!
-//! Encryption is a setting of the cluster, not of one host. A command turns it on by adding the entry `encrypted` to
-//! the config file, because every release with encryption applies that entry at each start. The command also creates a
-//! marker file next to the config file. The marker means that the entry is temporary, and must be removed once the
-//! cluster has the setting.
+//! Encryption is a setting of the cluster, not of one host. A command changes it by adding the entry `encrypted` to
+//! the config file, which the agent applies at each start. The command also creates a marker file next to the config
+//! file. The marker means that the entry is temporary, and must be removed once the cluster has the setting.
 //!
 //! Both commands and the agent change these files, so each change takes a [`Turn`].
 
@@ -64,13 +63,13 @@ pub fn write(config: &Path, text: &str) -> Result<()> {
 }
 
 fn write_in(_turn: &Turn, config: &Path, text: &str) -> Result<()> {
-    let encrypts = parse_config(text).is_ok_and(|it| it.encrypted == Some(true));
-    if encrypts && !read_config(config).is_ok_and(|it| it.encrypted == Some(true)) {
+    let encrypted = parse_config(text).ok().and_then(|it| it.encrypted);
+    if encrypted.is_some() && !read_config(config).is_ok_and(|it| it.encrypted == encrypted) {
         write_private(&encryption_mark(config), "")?;
     }
     write_private(&backup(config), text)?;
     write_private(config, text)?;
-    if !encrypts {
+    if encrypted.is_none() {
         remove_file(&encryption_mark(config))?;
     }
     remove_file(&requested(config))
@@ -99,7 +98,7 @@ pub fn resume(config: &Path) -> Result<()> {
 }
 
 /// Removes the key `encrypted` that a command has added, once the agent has stored the setting. If the key stayed, a
-/// later start would undo `--encrypted=false`.
+/// later start would undo the next change of the setting.
 pub fn end_encryption(config: &Path) -> Result<()> {
     let path = encryption_mark(config);
     // Look before the turn too, because the directory of the config file may be read-only.

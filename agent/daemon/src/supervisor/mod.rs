@@ -13,7 +13,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use futures_util::FutureExt as _;
 use libnetwork::cluster::Definitions;
 use libnetwork::cluster::invitations::Invitations;
@@ -50,7 +50,7 @@ use crate::routes::info::AgentInfo;
 use crate::routes::server::{DiagnosticServer, ServerSettings};
 use crate::rpc::Rpc;
 use crate::settings::args::AgentArgs;
-use crate::settings::request;
+use crate::settings::{request, upgrade};
 use crate::survey::Survey;
 use crate::{address, encryption, firewall, keys, membership, routes};
 
@@ -98,6 +98,7 @@ enum End {
 pub fn run(flags: &AgentArgs, version: &str) -> Result<()> {
     set_agent_limits();
     flags.config.as_deref().map_or(Ok(()), request::resume)?;
+    upgrade::finish(flags);
     let identity = duplicate::Identity::read(flags);
     match block_on(supervise(flags, version)) {
         Ok(End::Stopped) => return Ok(()),
@@ -147,7 +148,7 @@ async fn run_parts(flags: &AgentArgs, version: &str) -> Result<End> {
     duplicate::or_stopped(&db, address.move_records(&db, tunnel).await)?;
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
     let known = open_definitions(&db, has_lost_state, settings.expiry, version).await?;
-    encryption::note_request(&known, settings.encrypted, flags);
+    settings.encryption.announce(&known);
     let loaded = loading.end();
     let (started, receiver) = watch::channel(Started::default());
     let keys = Keys::new(&known, settings.key_file.map(keys::file));
@@ -172,7 +173,7 @@ async fn run_parts(flags: &AgentArgs, version: &str) -> Result<End> {
     let serving = join_and_serve(parts.clone(), joining, path, started);
     running.spawn(named("start", serving));
     running.spawn(named("hosts", hosts));
-    spawn_parts(&mut running, &parts, settings.encrypted, flags);
+    spawn_parts(&mut running, &parts, settings.encryption);
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
     let monitor = start_findings(&parts, join, &address, System::new(&parts, &losses, file));
@@ -207,7 +208,9 @@ async fn bind_diagnostics(
 }
 
 async fn start_node(config: NodeConfig) -> Result<NetworkDb> {
+    let new_dir = config.state_dir.clone().filter(|it| !upgrade::has_node(it));
     let db = NetworkDb::start(config).await.map_err(name_flags)?;
+    new_dir.as_deref().map_or(Ok(()), upgrade::skip)?;
     print_line(&format!("gossip listening on {}", db.gossip_addr()));
     overlay_sync::pace::set_phase(&db);
     Ok(db)
@@ -229,18 +232,10 @@ fn start_findings(
     })
 }
 
-/// Starts the tasks that need nothing but `parts`. `encrypted` is the value of `--encrypted`.
-fn spawn_parts(
-    running: &mut JoinSet<()>,
-    parts: &Parts,
-    encrypted: Option<bool>,
-    flags: &AgentArgs,
-) {
+/// Starts the tasks that need nothing but `parts`.
+fn spawn_parts(running: &mut JoinSet<()>, parts: &Parts, choice: encryption::EncryptionChoice) {
     running.spawn(named("firewall", firewall::run(parts.clone())));
-    running.spawn(named(
-        "encryption",
-        encryption::run(parts.clone(), encrypted, flags.config.clone()),
-    ));
+    running.spawn(named("encryption", encryption::run(parts.clone(), choice)));
     running.spawn(named("invitations", parts.invitations.clone().serve()));
 }
 
@@ -253,6 +248,10 @@ fn reserve_host(settings: &Settings) -> Result<Option<diagnostic::Server<PathBuf
     let socket = settings.socket.bind()?;
     if let Some(path) = &settings.data_path {
         path.check()?;
+        ensure!(
+            settings.node.keyring.is_some() || settings.node.insecure_gossip,
+            "--data-path on needs --key-file FILE, or each account of this host could join and change its networks; --insecure-gossip allows that"
+        );
     }
     Ok(socket)
 }

@@ -17,6 +17,7 @@ use overlay_sync::kernel::firewall::can_rewrite_headers;
 use serde_json::Value;
 
 use crate::datapath::DataPathSettings;
+use crate::encryption::EncryptionChoice;
 use crate::names::shown;
 use crate::private_file::read_secret;
 use crate::process::print_error;
@@ -38,8 +39,7 @@ pub(super) struct Settings {
     pub(super) address: AddressSettings,
     pub(super) networks: Vec<NetworkId>,
     pub(super) key_file: Option<PathBuf>,
-    /// True if new networks of the cluster must be encrypted; `None` to change nothing.
-    pub(super) encrypted: Option<bool>,
+    pub(super) encryption: EncryptionChoice,
     /// The value of `--relay`.
     pub(super) relay: Option<bool>,
     /// Downtime after which the other hosts remove this host.
@@ -105,6 +105,7 @@ impl Settings {
         Ok(Self {
             expiry,
             shown: PublicSettings::of(&args),
+            encryption: EncryptionChoice::read(&args),
             data_path,
             diagnostic: ServerSettings::read(&args)?,
             socket: SocketSettings::read(&args),
@@ -125,7 +126,6 @@ impl Settings {
             },
             networks: args.network,
             key_file: args.key_file,
-            encrypted: args.encrypted,
             relay: if can_relay { args.relay } else { Some(false) },
             log_level: args.log_level.unwrap_or_default(),
             log_format: args.log_format.unwrap_or_default(),

@@ -21,7 +21,7 @@ pub(crate) struct UpArgs {
     /// Run it without sudo, which would log the token. The command calls sudo itself
     #[arg(long, value_name = "TOKEN")]
     pub(crate) join: Option<String>,
-    /// Gossip key from `networkdb keygen`, the same on all hosts. It never replaces a key that was rotated. No token is printed
+    /// Gossip key from `networkdb keygen`, the same on all hosts. It never replaces a key that was rotated. No invitation is printed
     #[arg(long, value_name = "FILE", conflicts_with = "join")]
     pub(crate) key_file: Option<PathBuf>,
     /// Host to connect to. Give the same list on all hosts; it may include this host and hosts that are not up yet. Needs --key-file, unless
@@ -72,13 +72,17 @@ pub(crate) struct HostFlags {
     /// address [default: unchanged; on a new host, the source address of the route to the cluster]
     #[arg(long, value_name = "IP|NAME|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
-    /// Clients that may change the cluster without a token. Hosts that join later inherit it [default: root; socket for init]
+    /// Serve the HTTP API at this port of 127.0.0.1. Without tokens, each account of the host can then read the cluster [default: closed]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) network_diagnostic_port: Option<NonZeroU16>,
+    /// Clients that may change the cluster at a diagnostic port without a token. Hosts that join later inherit it [default: socket]
     #[arg(long, value_name = "WHO")]
     pub(crate) diagnostic_changes: Option<DiagnosticChanges>,
     /// UDP port of VXLAN, the same on all hosts. Hosts that join later inherit it [default: 4789]
     #[arg(long, value_name = "PORT")]
     pub(crate) data_path_port: Option<NonZeroU16>,
-    /// Encrypt the traffic between hosts of every new network of the cluster; false turns that off. Existing networks stay as they are
+    /// Encrypt the traffic between hosts of every new network of the cluster; false turns that off. The cluster stores the choice, and
+    /// existing networks stay as they are [default: unchanged; true in a new cluster]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) encrypted: Option<bool>,
     /// UDP port of WireGuard, which carries the encrypted networks. Hosts that join later inherit it [default: 4788 if it is free]
@@ -95,8 +99,8 @@ pub(crate) struct HostFlags {
     /// rule does not cut open connections. Hosts that join later inherit it
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) fast_path: Option<bool>,
-    /// With false, networkdb.* labels inherited from an image are ignored, so an image cannot open ports or join
-    /// services. Hosts that join later inherit it [default: true; false for init]
+    /// Obey the networkdb.* labels of images, with which an image can open ports and join services. Hosts that join later
+    /// inherit it [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) image_labels: Option<bool>,
     /// Run the agent in the foreground, for example as a container's main process
@@ -150,8 +154,8 @@ pub(crate) struct AddArgs {
     #[arg(long, value_name = "IP|NAME|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
     /// As for `networkdb up` on this host
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
-    pub(crate) encrypted: bool,
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) encrypted: Option<bool>,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -265,6 +269,8 @@ impl HostFlags {
             .and_then(|it| it.to_possible_value());
         let flags = [
             address.map(|it| format!("--advertise-addr={it}")),
+            self.network_diagnostic_port
+                .map(|it| format!("--network-diagnostic-port={it}")),
             changes.map(|it| format!("--diagnostic-changes={}", it.get_name())),
             self.data_path_port
                 .map(|it| format!("--data-path-port={it}")),

@@ -17,7 +17,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     (
         "Common",
         &[
-            "init", "join", "invite", "status", "network", "service", "ps", "events", "check",
+            "init", "join", "invite", "status", "network", "service", "ps", "events", "check", "ui",
         ],
     ),
     (

@@ -176,3 +176,22 @@ pub(crate) struct DetachArgs {
     #[command(flatten)]
     pub(crate) server: ServerArgs,
 }
+
+impl PutArgs {
+    /// Returns the arguments of the same command with its value on standard input, for the agent of this host.
+    pub(crate) fn words_without_value(&self) -> Vec<String> {
+        let flags = [
+            ("--owned", self.owned),
+            ("--force", self.force),
+            ("--output=json", self.common.output == OutputFormat::Json),
+        ];
+        let flags = flags.into_iter().filter(|it| it.1).map(|it| it.0);
+        let place = [
+            self.network.as_str(),
+            self.table.as_str(),
+            self.entry.as_str(),
+        ];
+        let words = ["table", "put"].into_iter().chain(flags).chain(["--"]);
+        words.chain(place).chain(["-"]).map(str::to_owned).collect()
+    }
+}

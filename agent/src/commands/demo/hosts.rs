@@ -181,28 +181,24 @@ async fn show(hosts: &[Host]) -> Result<()> {
     show_service(first, others, no_nft.is_none()).await
 }
 
-/// Forms the cluster, with `init` and `join` if this machine can encrypt.
+/// Forms the cluster, which is encrypted if this machine can do that.
 async fn show_cluster(first: &Host, others: &[Host]) -> Result<()> {
-    let (found, admit, join) = match check_encryption() {
-        Ok(()) => ("init", "invite", &["join"][..]),
-        Err(reason) => {
-            print_line(&format!(
-                "The demo uses `up` in place of `init` and `join`, because this machine cannot encrypt: {reason}.\n"
-            ));
-            ("up", "token", &["up", "--join"][..])
-        }
-    };
-    print_line("Some hosts, simulated on this machine, and the commands that run on them:\n");
-    first.show(&format!("networkdb {found}"));
-    first.run(&[found]).await?;
-    for host in others {
-        let printed = first.run(&[admit]).await?;
-        let secret = printed.split_whitespace().last().unwrap_or_default();
-        host.show(&format!(
-            "networkdb {} {secret:.TOKEN_SHOWN$}...",
-            join.join(" ")
+    let mut init = vec!["init"];
+    if let Err(reason) = check_encryption() {
+        print_line(&format!(
+            "The demo does not encrypt, because this machine cannot: {reason}.\n"
         ));
-        host.run(&[join, &[secret]].concat()).await?;
+        init.push("--encrypted=false");
+    }
+    print_line("Some hosts, simulated on this machine, and the commands that run on them:\n");
+    first.show(&format!("networkdb {}", init.join(" ")));
+    let port = format!("--network-diagnostic-port={DIAGNOSTIC_PORT}");
+    first.run(&[&init[..], &[&port]].concat()).await?;
+    for host in others {
+        let printed = first.run(&["invite"]).await?;
+        let secret = printed.split_whitespace().last().unwrap_or_default();
+        host.show(&format!("networkdb join {secret:.TOKEN_SHOWN$}..."));
+        host.run(&["join", secret]).await?;
     }
     Ok(())
 }

@@ -86,30 +86,26 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
         let own = UpArgs {
             flags: HostFlags {
                 advertise_addr: args.advertise_addr.clone().filter(|_| is_new && !is_ip),
-                encrypted: args.encrypted.then_some(true),
+                encrypted: args.encrypted,
                 ..HostFlags::default()
             },
             ..UpArgs::default()
         };
         let future: Vec<IpAddr> = args.hosts.iter().filter_map(|it| resolve(it)).collect();
-        let founds = !home.has_node();
         super::start::start(&home, &own, None, &future).await?;
         print_line(&format!(
             "This host is up. {}",
             address::describe_address(&home).await?
         ));
-        if founds && let Some(line) = super::forms::describe_new_cluster(&home) {
-            print_line(&line);
-        }
         up::connect_engines(&home)
             .await
             .iter()
             .for_each(|it| print_line(it));
     }
     check_membership(&home).await?;
-    if args.encrypted {
+    if args.encrypted.is_some() {
         let mut lines = Vec::new();
-        encryption::set_up(&home, Some(true), &mut lines).await?;
+        encryption::set_up(&home, args.encrypted, &mut lines).await?;
         lines.iter().for_each(|it| print_line(it));
     }
     drop(turn);

@@ -45,6 +45,7 @@ pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
     }
     if is_change && args.config.is_none() {
         resume(&Home::default()).await?;
+        Home::default().finish_upgrade()?;
     }
     let (before, after) = match &args.action {
         ConfigAction::Get { key, stored } => {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use anyhow::{Result, bail};
 use clap::{Arg, Args as _, Command};
 use daemon::settings::args::AgentArgs;
-use daemon::settings::canonical;
+use daemon::settings::{canonical, parse_config};
 use diagnostic::api::Node;
 use serde_json::{Value, json};
 
@@ -20,6 +20,15 @@ pub(super) async fn all(stored: Config, home: Option<&Home>) -> Result<Config> {
         if let Some(default) = flag(key).and_then(|it| fixed_default(key, &it)) {
             *value = default;
         }
+    }
+    // These two defaults depend on other settings. An invalid file has none.
+    if let Ok(args) = parse_config(&json!(stored).to_string()) {
+        let port = args.diagnostic_addr().map(|it| it.port());
+        all.insert("network-diagnostic-port".to_owned(), json!(port));
+        all.insert(
+            "diagnostic-changes".to_owned(),
+            json!(args.diagnostic_changes()),
+        );
     }
     let Some(home) = home else {
         all.extend(stored);
@@ -82,7 +91,7 @@ fn fixed_default(key: &str, flag: &Arg) -> Option<Value> {
     let text = match default_of(flag) {
         Some(text) => text,
         // `relay` has no fixed default: it depends on the release that has created the cluster.
-        None if is_switch && key != "relay" => "false".to_owned(),
+        None if is_switch && key != "relay" && !flag.is_hide_set() => "false".to_owned(),
         None => return None,
     };
     canonical(key, &json!(text))
@@ -107,8 +116,8 @@ mod tests {
             "node-id",
             "encrypted",
         ];
-        let expected = json!([7947, 4788, true, false, "default", null, null]);
+        let expected = json!([7947, 4788, false, false, "default", null, null]);
         assert_eq!(json!(keys.map(|it| &all[it])), expected);
-        daemon::settings::parse_config(&json!(all).to_string()).unwrap();
+        parse_config(&json!(all).to_string()).unwrap();
     }
 }

@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use daemon::HOME;
 use daemon::address::stored_path;
 use daemon::datapath::WIREGUARD_PORT;
 use daemon::keys::{self, fresh_key};
@@ -13,7 +14,7 @@ use daemon::private_file::{sync_parent, write_private};
 use daemon::process::print_error;
 use daemon::process::sudo::for_reader;
 use daemon::settings::args::AgentArgs;
-use daemon::settings::{self, request};
+use daemon::settings::{self, request, upgrade};
 use diagnostic::{Client, ServerAddr, default_socket};
 use libnetwork::cluster::rotation::{Ring, TokenFit};
 use networkdb::internal::input::{SmallFile, shell_word};
@@ -23,17 +24,15 @@ use super::prepared::PreparedKey;
 use super::service;
 use super::token::JoinToken;
 
-const HOME: &str = "/var/lib/networkdb";
-
 /// First port that is tried for gossip.
 pub(super) const GOSSIP_PORT: u16 = 7_947;
-/// First port that is tried for the diagnostic server.
+/// First port that is tried for the diagnostic server of an observer.
 const DIAGNOSTIC_PORT: u16 = 2_000;
 /// Number of further ports that are tried if the first is in use.
 const PORTS_MAX: u16 = 100;
 
 /// Keys of the config file that should be equal on all hosts. A token passes them on.
-const SHARED: [&str; 10] = [
+const SHARED: [&str; 9] = [
     "cluster",
     "preset",
     "memory-max",
@@ -43,7 +42,6 @@ const SHARED: [&str; 10] = [
     "diagnostic-changes",
     "fast-path",
     "image-labels",
-    "print-token",
 ];
 
 /// Content of the config file.
@@ -74,7 +72,7 @@ impl Home {
 
     /// Returns true if an agent has kept its state here.
     pub(super) fn has_node(&self) -> bool {
-        self.0.join("node.json").exists()
+        upgrade::has_node(&self.0)
     }
 
     pub(super) fn log(&self) -> PathBuf {
@@ -236,7 +234,7 @@ impl Home {
             && keys.is_ok_and(|it| it.is_some_and(|it| it.exists()))
     }
 
-    /// Restores a lost config file, because the defaults would undo the safe settings of `init`.
+    /// Restores a lost config file, because the defaults would undo the operator's settings.
     pub(super) fn restore_config(&self) -> Result<()> {
         if !self.can_restore_config() {
             return Ok(());
@@ -250,6 +248,12 @@ impl Home {
             backup.display()
         ));
         Ok(())
+    }
+
+    /// Call this before a command sets the diagnostic port, or the first start of an upgraded agent would close it.
+    pub(super) fn finish_upgrade(&self) -> Result<()> {
+        let config = self.config();
+        upgrade::finish_in(&self.0, config.exists().then_some(&config))
     }
 
     /// Returns the settings of a new member. The member takes the gossip port of the cluster if that port is free.
@@ -267,14 +271,14 @@ impl Home {
             ("state-dir", json!(self.0)),
             ("key-file", json!(self.own_keys())),
             ("bind-port", free_port(port, Ipv4Addr::UNSPECIFIED)?.into()),
-            (
-                "network-diagnostic-port",
-                free_port(DIAGNOSTIC_PORT, Ipv4Addr::LOCALHOST)?.into(),
-            ),
             ("data-path", json!(if is_observer() { "off" } else { "on" })),
             ("join", json!([])),
         ];
         let mut config = Config::from_iter(settings.map(|(key, value)| (key.to_owned(), value)));
+        if is_observer() {
+            let port = free_port(DIAGNOSTIC_PORT, Ipv4Addr::LOCALHOST)?;
+            config.insert("network-diagnostic-port".to_owned(), port.into());
+        }
         // Search downwards from the WireGuard port, because the next higher port is the VXLAN port.
         let mut ports = (WIREGUARD_PORT - PORTS_MAX..=WIREGUARD_PORT).rev();
         let free = ports.find(|port| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port)).is_ok());
@@ -315,6 +319,7 @@ impl Home {
             self.claim(),
             self.0.join(keys::LEDGER),
             self.0.join(daemon::events::FILE),
+            self.0.join(upgrade::FILE),
             stored_path(&self.0),
             PreparedKey::mark(self),
             self.0.join("lock"),

@@ -69,7 +69,9 @@ pub(crate) async fn token(is_forced: bool) -> Result<ExitCode> {
     if !is_forced {
         check_membership(&home).await?;
     }
-    print_token(&home).await?;
+    // The command has no `sudo`, because sudo would log the token.
+    let token = current_token(&home).await?;
+    print_line(&format!("networkdb up --join {token}"));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -157,12 +159,5 @@ async fn check_key(home: &Home) -> Result<()> {
         "the gossip key of this host is outdated, so it is cut off and cannot add a host; `networkdb status` shows a host that can. \
          If the hosts all refer to each other, run on any of them: networkdb token --force"
     );
-    Ok(())
-}
-
-/// Prints the command that joins the next host. The command has no `sudo`, because sudo would log the token.
-async fn print_token(home: &Home) -> Result<()> {
-    let token = current_token(home).await?;
-    print_line(&format!("networkdb up --join {token}"));
     Ok(())
 }

@@ -43,7 +43,7 @@ impl PreparedKey {
 
     /// Returns the path of the file that remembers the key with which this host was set up.
     pub(super) fn mark(home: &Home) -> PathBuf {
-        home.dir().join("first-key.sha256")
+        home.dir().join(keys::FIRST_KEY)
     }
 
     fn hash(&self) -> String {

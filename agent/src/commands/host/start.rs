@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use daemon::address::{read_stored, write_stored};
 use daemon::api::endpoints::AttachedEndpoints;
-use daemon::process::{print_error, print_line};
+use daemon::process::print_error;
 use daemon::settings::{canonical, request};
 use diagnostic::ClientError;
 use diagnostic::api::Members;
@@ -24,7 +24,7 @@ use super::joining::has_member;
 use super::prepared::{self, PreparedKey};
 use super::service::{self, Started};
 use super::token::JoinToken;
-use super::{Name, address, forms, has_finding};
+use super::{Name, address, has_finding};
 use crate::commands::args::{Form, HostFlags, UpArgs};
 
 /// Longest wait for the agent to start.
@@ -112,8 +112,11 @@ pub(super) async fn start(
     let earlier = before.clone().filter(|it| is_running && *it != config);
     // Put `encrypted` into the file only if the agent will be started. An agent that keeps running gets the setting in
     // an API request.
-    if starts && args.flags.encrypted == Some(true) && !home::is_observer() {
-        config.insert("encrypted".to_owned(), json!(true));
+    // With `false`, an agent would not wait for the tables of the members that it has yet to reach.
+    let is_alone = config.get("join").is_none_or(|it| *it == json!([]));
+    let encrypted = args.flags.encrypted.filter(|is_on| *is_on || is_alone);
+    if starts && encrypted.is_some() && !home::is_observer() {
+        config.insert("encrypted".to_owned(), json!(encrypted));
     }
     let is_changed = before.as_ref() != Some(&config);
     if is_changed {
@@ -133,7 +136,7 @@ pub(super) async fn start(
     }
     service::remove_file(&home.claim())?;
     if args.flags.foreground {
-        return Err(become_agent(home, &args.flags, token));
+        return Err(become_agent(home, &args.flags));
     }
     if !starts {
         return Ok(false);
@@ -160,10 +163,7 @@ fn first_config(home: &Home, args: &UpArgs, token: Option<&JoinToken>) -> Result
 }
 
 /// Replaces this process by the agent. Returns only if that fails.
-fn become_agent(home: &Home, flags: &HostFlags, token: Option<&JoinToken>) -> anyhow::Error {
-    if !home.has_node() && token.is_none() {
-        forms::describe_new_cluster(home).inspect(|it| print_line(it));
-    }
+fn become_agent(home: &Home, flags: &HostFlags) -> anyhow::Error {
     let encrypted = flags.encrypted.map(|it| format!("--encrypted={it}"));
     anyhow::Error::from(service::agent(home).args(encrypted).exec())
         .context("cannot start the agent")
@@ -241,6 +241,10 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
         ("wireguard-port", json!(args.flags.wireguard_port)),
         ("relay", json!(args.flags.relay)),
         ("ephemeral", json!(args.flags.ephemeral)),
+        (
+            "network-diagnostic-port",
+            json!(args.flags.network_diagnostic_port),
+        ),
         ("diagnostic-changes", json!(args.flags.diagnostic_changes)),
         ("fast-path", json!(args.flags.fast_path)),
         ("image-labels", json!(args.flags.image_labels)),
@@ -254,10 +258,6 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
     {
         config.remove("encrypted");
     }
-    if args.form == Form::Init {
-        config.insert("print-token".to_owned(), json!(false));
-    }
-
     config
 }
 

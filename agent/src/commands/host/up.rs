@@ -48,6 +48,9 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     let home = Home::default();
     resume(&home).await?;
     home.restore_config()?;
+    if args.flags.network_diagnostic_port.is_some() {
+        home.finish_upgrade()?;
+    }
     if args.form == Form::Init && args.key_file.is_none() {
         forms::check_founder(&home)?;
     }
@@ -100,12 +103,10 @@ async fn up_with(home: Home, args: &UpArgs, token: Option<JoinToken>) -> Result<
         // the host is alone.
         report.findings.retain(|it| it.kind != Kind::Alone);
     }
-    if is_new && token.is_none() {
-        let line = forms::describe_new_cluster(&home);
-        match args.flags.is_json() {
-            true => line.iter().for_each(|it| print_error(it)),
-            false => report.lines.extend(line),
-        }
+    let has_founded = is_new && token.is_none();
+    if has_founded && args.form == Form::Up && args.key_file.is_none() && !home::is_observer() {
+        let line = "This host has created a new cluster. To join one that exists instead, run `networkdb leave` first.";
+        report.lines.push(line.to_owned());
     }
     if !has_joined && token.is_none() {
         let line = "No other peer has answered yet. The agent keeps trying.";
@@ -141,7 +142,8 @@ async fn up_with(home: Home, args: &UpArgs, token: Option<JoinToken>) -> Result<
     if args.flags.is_json() {
         print_json(&report)?;
     } else if !home::is_observer() && args.key_file.is_none() {
-        forms::print_next_step(&home, args.form).await?;
+        let form = if has_founded { Form::Init } else { args.form };
+        forms::print_next_step(&home, form).await?;
     }
     Ok(ExitCode::SUCCESS)
 }

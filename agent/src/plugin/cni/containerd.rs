@@ -39,6 +39,8 @@ pub(super) struct Described {
     pub(super) labels: BTreeMap<String, String>,
     #[serde(default, rename = "Image")]
     image_name: String,
+    #[serde(rename = "CreatedAt")]
+    created: Option<String>,
     /// The container's image, if the container may have inherited service labels from it.
     #[serde(skip)]
     pub(super) image: Option<Image>,
@@ -79,6 +81,7 @@ async fn find(id: &str) -> Result<Described> {
             let mut image = Image::default();
             image.labels = labels_of(&id[..at], &found.image_name).await;
             image.name.clone_from(&found.image_name);
+            image.used_since = found.created.take();
             found.image = Some(image);
         }
         found.name = found.labels.remove(NAME).or(found.name);

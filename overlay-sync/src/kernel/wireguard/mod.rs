@@ -9,7 +9,7 @@
 //!
 //! `plan` compares the configuration with the device, and `device` maintains the link. `netlink` talks to the kernel's
 //! WireGuard, and `userspace` to `wireguard-go`. `restarts` repeats failed handshakes. `paths`, `pings` and `relay` are
-//! the I/O of [`crate::relay`].
+//! the I/O of [`crate::relay`]. `trial` tests the tunnels before a network depends on them.
 
 mod device;
 mod netlink;
@@ -18,6 +18,7 @@ mod pings;
 mod plan;
 mod relay;
 mod restarts;
+mod trial;
 mod userspace;
 
 use std::collections::{BTreeMap, BTreeSet};

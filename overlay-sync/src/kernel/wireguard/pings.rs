@@ -53,6 +53,12 @@ impl Pinger {
         })
     }
 
+    /// Makes this socket and the one that chooses the paths ignore each other's replies.
+    pub(super) fn apart(mut self) -> Self {
+        self.mark = self.mark.map(|it| !it);
+        self
+    }
+
     /// Sends a request.
     pub(super) fn send(&self, to: IpAddr, now: Instant) -> io::Result<usize> {
         let micros = u64::try_from((now - self.opened).as_micros()).unwrap_or(u64::MAX);

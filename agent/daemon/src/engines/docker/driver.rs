@@ -238,7 +238,7 @@ impl Docker {
         let image = [found.image_id, found.image].map(Option::unwrap_or_default);
         let (claimed, _) = daemon
             .images
-            .separate(&mut labels, (&image[0], &image[1]))
+            .separate(&mut labels, (&image[0], &image[1]), None)
             .await?;
         Ok(self
             .reconciler

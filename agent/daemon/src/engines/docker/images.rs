@@ -4,6 +4,7 @@
 //! containers use the old image.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bollard::errors::Error;
 use libnetwork::services::access::Claimed;
@@ -40,6 +41,7 @@ impl Images {
         &self,
         labels: &mut Labels,
         (id, name): (&str, &str),
+        created: Option<Duration>,
     ) -> Result<(Claimed, Option<Inherited>), Error> {
         if !self.setting.needs_image(labels) {
             return Ok(Default::default());
@@ -53,7 +55,9 @@ impl Images {
         let of_image = of_image.as_ref().map_err(String::as_str);
         Ok((
             Claimed::take(labels, of_image),
-            self.setting.apply(labels, name, of_image),
+            self.setting
+                .for_container(created)
+                .apply(labels, name, of_image),
         ))
     }
 

@@ -354,7 +354,12 @@ impl Observer {
                 let mut labels = config.labels.take().into_iter().flatten().collect();
                 let image =
                     [&found.image, &config.image].map(|it| it.as_deref().unwrap_or_default());
-                let (claimed, inherited) = self.images.separate(&mut labels, image.into()).await?;
+                let created = found
+                    .created
+                    .as_deref()
+                    .and_then(crate::engines::parse_time);
+                let separated = self.images.separate(&mut labels, image.into(), created);
+                let (claimed, inherited) = separated.await?;
                 config.labels = Some(labels.into_iter().collect());
                 let is_stopped = |started: &str| {
                     self.state

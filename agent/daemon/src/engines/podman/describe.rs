@@ -36,6 +36,7 @@ pub(super) struct Listed {
     pub(super) labels: BTreeMap<String, String>,
     #[serde(deserialize_with = "or_default")]
     ports: Vec<PortMapping>,
+    pub(super) created: String,
     pub(super) image: String,
     #[serde(rename = "ImageID")]
     pub(super) image_id: String,

@@ -162,6 +162,7 @@ impl Reading {
         container: &mut Listed,
         setting: ImageLabels,
     ) -> Result<(), EngineError> {
+        let setting = setting.for_container(crate::engines::parse_time(&container.created));
         let id = &container.image_id;
         // A container with `--rootfs` has no image.
         if Name::try_from(id.clone()).is_err() || !setting.needs_image(&container.labels) {

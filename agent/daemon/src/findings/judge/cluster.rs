@@ -190,7 +190,8 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
         let is_back = || facts.others_at(node.addr).any(|it| !is_silent(it));
         let cause = match facts.mismatches.contains_key(&node.addr) {
             true => {
-                let cause = codes::member_key_outdated(facts.host(node.addr));
+                let is_stranger = !is_member(node.addr) && !revoked.is_empty();
+                let cause = codes::member_key_outdated(facts.host(node.addr), is_stranger);
                 causes.push(Cause::new(node.addr, cause).about(Some(node.addr), &[]));
                 count += 1;
                 continue;
