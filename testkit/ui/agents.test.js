@@ -1,11 +1,14 @@
 // The page of real agents that are killed, restarted, protected by a token, or large.
 
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { createInterface } from "node:readline";
 import { test } from "node:test";
-import { Agent, untilLive, useAgentPages } from "./agents.js";
+import { Agent, PROGRAM, untilLive, useAgentPages } from "./agents.js";
 import { assertFewElements, until, untilShown, untilTexts } from "./browser.js";
 
 const withPage = useAgentPages();
@@ -21,6 +24,22 @@ test("the page loads at both of its addresses, and only from its node", async (t
       await untilShown(page, "#entries", "value1");
     });
   }
+});
+
+test("the page of `networkdb ui` takes its secret from the address, and follows changes", async (t) => {
+  const [agent] = await Agent.startChain(t, 1);
+  const command = spawn(PROGRAM, ["ui", "--agent", new URL(agent.origin).host], { stdio: ["ignore", "pipe", "inherit"] });
+  t.after(() => command.kill());
+  const [line] = await once(createInterface({ input: command.stdout }), "line");
+  const { origin, pathname, hash } = new URL(line);
+  await withPage({ origin }, pathname + hash, async (page) => {
+    await page.locator(".host .head .pill").waitFor();
+    assert.equal(new URL(page.url()).hash, "");
+    await page.goto(origin + TABLES);
+    await untilLive(page);
+    await agent.put("net1", "table1", [["key1", "value1"]]);
+    await untilShown(page, "#entries", "value1");
+  });
 });
 
 test("both tabs show a killed node as down, and the page announces it", async (t) => {

@@ -72,7 +72,7 @@ fn create_networks(host: &Engine, address: Ipv4Addr) -> Result<()> {
     host.run("docker network create local")?;
     host.run(&format!("docker swarm init --advertise-addr {address}"))?;
     host.run("docker network create --driver overlay --attachable swarmed")?;
-    host.run("networkdb up")?;
+    host.run("networkdb init --encrypted=false")?;
     host.run("networkdb network create ours --subnet 10.60.0.0/24")?;
     host.run("networkdb network create internal --internal --subnet 10.61.0.0/24")?;
     host.wait_for("docker network inspect internal")?;

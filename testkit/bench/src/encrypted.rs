@@ -202,7 +202,13 @@ impl Bed {
         let first = enter_file(&client, || Command::new("sleep").arg("1d").spawn())??;
         fs::write(group.join("cgroup.procs"), first.id().to_string())?;
         for (host, groups) in [(1, 1), (2, 0)] {
-            self.fleet.run(host, &["up", "--fast-path"])?;
+            let settings = [
+                "config",
+                "set",
+                "fast-path=true",
+                "network-diagnostic-port=2000",
+            ];
+            self.fleet.run(host, &settings)?;
             until("the fast path", SOON, || {
                 let state = self.fast_path(host)?;
                 Ok(state.addresses == 2 && state.control_groups >= groups)

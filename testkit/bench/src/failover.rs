@@ -113,7 +113,7 @@ fn measure(balancer: &str, rounds: u32, report: Report) -> Result<()> {
 /// Forms the cluster, and returns the VIP of its service.
 fn create_service(engines: &[Engine], balancer: &str) -> Result<Ipv4Addr> {
     let first = &engines[0];
-    first.run("networkdb up")?;
+    first.run("networkdb init --encrypted=false")?;
     let join = first.run("networkdb token")?;
     for engine in &engines[1..] {
         engine.run(&join)?;

@@ -145,7 +145,7 @@ fn within_host(engine: &Engine, options: &str) -> Result<Way> {
 
 /// Returns the ways through our network.
 fn cluster(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<[(&'static str, Way); 3]> {
-    first.run("networkdb up")?;
+    first.run("networkdb init --encrypted=false")?;
     second.run(&first.run("networkdb token")?)?;
     first.run("networkdb network create ours --subnet 10.60.0.0/24")?;
     let create = "networkdb service create --network ours --publish";
@@ -206,6 +206,7 @@ fn wait_for_port(hosts: &Hosts, host: usize, port: u16) -> Result<()> {
 }
 
 fn state(engine: &Engine) -> Result<FastPathReport> {
-    let text = engine.run("busybox wget -qO- http://127.0.0.1:2000/v1/fast-path")?;
+    let text =
+        engine.run("curl -s --unix-socket /run/networkdb/networkdb.sock localhost/v1/fast-path")?;
     Ok(serde_json::from_str(&text)?)
 }

@@ -61,7 +61,8 @@ impl Fleet {
             join: Vec::new(),
             members: 1,
         };
-        fleet.run(1, &[&["up"], flags].concat())?;
+        let plain = (!flags.contains(&"--encrypted")).then_some("--encrypted=false");
+        fleet.run(1, &[&["up"], plain.as_slice(), flags].concat())?;
         fleet.run(1, &["network", "create", "app", "--subnet", "10.50.0.0/16"])?;
         fleet.run(1, &["service", "create", "--network", "app", "web"])?;
         let join = fleet.run(1, &["token"])?;

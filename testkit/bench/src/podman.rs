@@ -39,7 +39,7 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         files: tempfile::tempdir()?,
     };
     fs::copy(binary()?, host.files.path().join("networkdb"))?;
-    host.call("start_podman 1; copy_program 1; in_system 1 networkdb up")?;
+    host.call("start_podman 1; copy_program 1; in_system 1 networkdb init --encrypted=false")?;
     host.time("networkdb network create ours")?;
     host.time("podman network create local")?;
     let start = |name: &str, network: &str| {

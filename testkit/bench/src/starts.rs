@@ -85,7 +85,7 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
 impl Host {
     fn start(hosts: &Hosts, host: usize, program: PathBuf, mode: Mode) -> Result<Self> {
         let engine = Engine::start_with(hosts, host, program)?;
-        engine.run("networkdb up")?;
+        engine.run("networkdb init --encrypted=false")?;
         for network in ["used", "unused"] {
             engine.run(&format!("networkdb network create {network}"))?;
             engine.wait_for(&format!("docker network inspect {network}"))?;

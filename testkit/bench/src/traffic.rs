@@ -173,7 +173,7 @@ fn connect(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<Vec<Way>> {
     let token = first.run("docker swarm join-token --quiet worker")?;
     second.run(&format!("docker swarm join --token {token} {address}"))?;
     first.run("docker network create --driver overlay --attachable swarmed")?;
-    first.run("networkdb up")?;
+    first.run("networkdb init --encrypted=false")?;
     second.run(&first.run("networkdb token")?)?;
     first.run("networkdb network create ours --subnet 10.60.0.0/24")?;
     let create =

@@ -62,7 +62,7 @@ lists() {
 
     fails_with 'changes nothing' at 3 docker -H unix://$SOCKET stop sick
     fails_with 'ermission denied' at 2 setpriv --reuid 65534 --regid 65534 --clear-groups docker -H unix://$SOCKET ps
-    at 2 curl -sS "localhost:2000/gettable?nid=$(at 2 networkdb network create app)&tname=discovery" >"$BATS_TEST_TMPDIR/table"
+    at 2 curl -sS --unix-socket "$AGENT_SOCKET" "localhost/gettable?nid=$(at 2 networkdb network create app)&tname=discovery" >"$BATS_TEST_TMPDIR/table"
     grep 'total entries: 3' "$BATS_TEST_TMPDIR/table"
     prints_no password sh -c "grep -o 'v:\`[^\`]*' $BATS_TEST_TMPDIR/table | cut -c 4- | base64 -d | strings"
     [ "$(at 3 curl -s -o /dev/null -w '%{http_code}' --unix-socket $SOCKET "http://docker/_ping?$(printf '%020000d' 0)")" = 431 ]

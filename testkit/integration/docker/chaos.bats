@@ -46,7 +46,7 @@ is_well() {
             addresses+=("$(in_system $host docker inspect -f '{{.NetworkSettings.Networks.app.IPAddress}}' $name$host)")
             in_system $((3 - host)) docker exec "fixed$((3 - host))" ping -c 1 -W 1 $name$host || return 1
         done
-        [ "$(in_system $host curl -s localhost:2000/v1/endpoints | grep -o '"name":' | wc -l)" = 2 ] || return 1
+        [ "$(in_system $host curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/endpoints | grep -o '"name":' | wc -l)" = 2 ] || return 1
         prints_no '^dk' in_system "$host" ip -br link show type veth || return 1
     done
     [ "$(printf '%s\n' "${addresses[@]}" | sort -u | wc -l)" = 4 ] || return 1
@@ -84,7 +84,7 @@ disturb() {
         eventually is_well || {
             for host in 1 2; do
                 in_system $host docker ps -a
-                in_system $host curl -s localhost:2000/v1/endpoints
+                in_system $host curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/endpoints
                 in_system $host ip -br link show type veth
                 in_system $host journalctl -u networkdb --no-pager | grep -v audit | tail -n 30
             done

@@ -66,7 +66,7 @@ finds() {
     eventually finds 2 client first
     answers() { [ "$(at 2 docker exec client sh -c "nc $1 80 </dev/null")" = "$2" ]; }
     at 1 docker rename blue web
-    eventually at 1 sh -c "curl -s localhost:2000/v1/endpoints | grep '\"web\"'"
+    eventually at 1 sh -c "curl -s --unix-socket $AGENT_SOCKET localhost/v1/endpoints | grep '\"web\"'"
     eventually answers web blue
     at 1 sh -c 'docker rename web old && docker rename green web'
     eventually answers web green
@@ -111,7 +111,7 @@ finds() {
         start_docker 1
         eventually finds 2 db web
     done
-    [ "$(at 1 curl -s localhost:2000/v1/endpoints | grep -o '"name":' | wc -l)" = 1 ]
+    [ "$(at 1 curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/endpoints | grep -o '"name":' | wc -l)" = 1 ]
 }
 
 @test "Docker starts and stops while the agent hangs, and its containers return with the agent" {
@@ -235,7 +235,7 @@ serves() {
     serve_in 1 web
     for network in app "$(at 1 docker network inspect -f '{{.Id}}' app)"; do
         at 1 diagnosticClient -net "$network" -t sd
-        [[ $(at 1 curl -s "localhost:2000/networkpeers?nid=$network") == *"total entries: 1"* ]]
+        [[ $(at 1 curl -s --unix-socket "$AGENT_SOCKET" "localhost/networkpeers?nid=$network") == *"total entries: 1"* ]]
         at 1 ssd "$network"
     done
 }

@@ -232,7 +232,7 @@ start_pair() {
 
 # Succeeds if `db` has its address, names and traffic, and shares them with no new container.
 db_is_taken_back() {
-    eventually at 2 sh -c "curl -s localhost:2000/v1/endpoints | grep '\"db\"'"
+    eventually at 2 sh -c "curl -s --unix-socket $AGENT_SOCKET localhost/v1/endpoints | grep '\"db\"'"
     everywhere app
     launch 2 new app
     [ "$(address_of 2 new)" != "$address" ]

@@ -86,7 +86,7 @@ needs_names() {
     are_gone mail_
     at 2 networkdb network create other --subnet "$four"
     at 2 ip route add "$six" dev eth0
-    eventually at 1 sh -c "curl -s localhost:2000/v1/hosts | grep -F $six"
+    eventually at 1 sh -c "curl -s --unix-socket $AGENT_SOCKET localhost/v1/hosts | grep -F $six"
     project 1 mail up -d db
     subnets | grep '^mail_back 10\..*,fd'
     prints_no "mail_.*($four|$six)" subnets

@@ -42,7 +42,7 @@ gets_clear_frame() {
     on 3 networkdb down
     fails_with 'stays as it is' on 1 networkdb network update app --encrypted
     on 3 networkdb up
-    eventually on 1 curl -sf --unix-socket "$AGENT_SOCKET" -X POST 'localhost:2000/v1/definitions/networks/app/encrypt?dry_run=true'
+    eventually on 1 curl -sf --unix-socket "$AGENT_SOCKET" -X POST 'localhost/v1/definitions/networks/app/encrypt?dry_run=true'
     run -0 on 1 networkdb network update app --encrypted
     [[ $output == *'MTU becomes 1390'*'has confirmed'* ]]
     capture
@@ -90,7 +90,7 @@ gets_clear_frame() {
     wireguard=$(in_tunnel 1 "wg show \$DEV private-key")
     # shellcheck disable=SC2016 # The shell of the host expands it.
     on 1 sh -c 'cd "$0"; networkdb support; tar -xzOf networkdb-support-*.tar.gz
-        curl -s localhost:2000/config localhost:2000/logs; cat /var/lib/networkdb/agent.log; ps axeww' "$BATS_TEST_TMPDIR" >"$BATS_TEST_TMPDIR/shown"
+        curl -s --unix-socket /run/networkdb/networkdb.sock localhost/config localhost/logs; cat /var/lib/networkdb/agent.log; ps axeww' "$BATS_TEST_TMPDIR" >"$BATS_TEST_TMPDIR/shown"
     grep -aq 'namespaces/\|_wireguard' "$BATS_TEST_TMPDIR/shown"
     for key in "$wireguard" "$(on 1 grep -v '^#' /var/lib/networkdb/gossip.key)"; do
         run -1 grep -ac -e "$key" -e "$(base64 -d <<<"$key" | od -An -tx1 | tr -d ' \n')" "$BATS_TEST_TMPDIR/shown"

@@ -99,7 +99,7 @@ def on_host(n: int) -> Iterator[Probe]:
     listed = "docker -H unix:///run/networkdb/discovery/app/docker.sock ps --format '{{.Names}}' | grep -E '^(web|pod|site)'"
     yield Probe("discovery", n, "", listed, f"{WEB} {SITE}")
     yield Probe("table", n, "", "for m in 1 2 3; do networkdb table get notes hosts key$m; echo; done", "value1 value2 value3")
-    changes = "curl -s 'localhost:2000/joinnetwork?nid=x' | grep -q OK && echo open || echo closed"
+    changes = "curl -s localhost:2000/ready >/dev/null && echo open || echo closed"
     yield Probe("closed: port 2000", n, "", changes, "closed")
     yield Probe("fast path", n, "", "networkdb config get fast-path | grep -cx true", "1" if n == 1 else "0")
     if n == 2:

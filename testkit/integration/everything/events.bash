@@ -269,7 +269,7 @@ tells_story() {
     # It joins with its own address, and moves to an inner one a moment later. The others may or may not see the first.
     [[ $2 != 3 || $kinds != *host-joined* ]] || rare=${rare/host-address/}
     for number in 1 2 3; do
-        host $number "curl -sS 'localhost:2000/v1/events?since_ms=${BEGAN}000'" | python3 -c 'import json, sys
+        host $number "curl -sS --unix-socket $AGENT_SOCKET 'localhost/v1/events?since_ms=${BEGAN}000'" | python3 -c 'import json, sys
 answer, wanted, rare = json.load(sys.stdin), set(sys.argv[1].split()), set(sys.argv[2].split())
 kinds = {it["kind"] for it in answer["events"]}
 faults = {"missing": wanted - kinds, "invented": kinds & rare - wanted, "still open": [it["text"] for it in answer["ongoing"]]}

@@ -49,7 +49,7 @@ still_talk() {
 
 # Prints a metric of the fast path, without the start of its name: metric HOST NAME
 metric() {
-    on "$1" curl -s localhost:2000/metrics | awk -v name="networkdb_fast_path_$2" '$1 == name { print $2 }' | grep .
+    on "$1" curl -s --unix-socket "$AGENT_SOCKET" localhost/metrics | awk -v name="networkdb_fast_path_$2" '$1 == name { print $2 }' | grep .
 }
 
 fast_packets() {
@@ -70,7 +70,7 @@ are_fast() {
 
 # Succeeds if the report of a host's fast path has a member with a value: shows HOST MEMBER VALUE
 shows() {
-    on "$1" curl -s localhost:2000/v1/fast-path | grep -E "\"$2\": *$3[,}]"
+    on "$1" curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/fast-path | grep -E "\"$2\": *$3[,}]"
 }
 
 # Prints the filters and links of the fast path on a host: hooks HOST

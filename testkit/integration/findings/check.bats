@@ -124,11 +124,12 @@ listening() {
     run -2 on 3 networkdb check client@host9 web
     run -1 on 3 networkdb check client $'<b>\e[31m\n.'
     [[ $output == *'"<b>\u{1b}[31m\u{a}"'* ]]
+    on 3 networkdb config set network-diagnostic-port 2000 3>&-
     run -0 on 3 setpriv --reuid 65534 --regid 65534 --clear-groups curl -s -o /dev/null -w '%{http_code}' localhost:2000/v1/check \
         -H 'content-type: application/json' -d '{"from": "client", "to": "web"}'
     [ "$output" = 403 ]
     install -m 755 "$(command -v networkdb)" "/tmp/$HOSTS-networkdb"
-    run ! on 3 setpriv --reuid 65534 --regid 65534 --clear-groups "/tmp/$HOSTS-networkdb" check client web
+    run ! on 3 setpriv --reuid 65534 --regid 65534 --clear-groups "/tmp/$HOSTS-networkdb" check client web --agent "$AGENT"
     rm "/tmp/$HOSTS-networkdb"
     [[ $output == *'run the command with sudo'* ]]
 }

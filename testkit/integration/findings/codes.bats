@@ -9,7 +9,7 @@ load ../lib/cluster
 # Succeeds if the findings of a host have exactly some codes: has_codes HOST [CODE...]
 has_codes() {
     local found
-    found=$(on "$1" curl -s localhost:2000/v1/status | grep -oP '"code": *"\K[^"]+' | sort -u | xargs)
+    found=$(on "$1" curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/status | grep -oP '"code": *"\K[^"]+' | sort -u | xargs)
     echo "codes: $found"
     [ "$found" = "${*:2}" ]
 }
@@ -19,7 +19,7 @@ has_codes() {
     in_network 2 'nft "add table inet own; add chain inet own input { type filter hook input priority 0; }; add rule inet own input udp dport 4788 drop"'
     eventually has_codes 2 firewall-closes-port wireguard-blocked
     eventually has_codes 1 wireguard-blocked
-    on 2 curl -s localhost:2000/metrics | grep -x 'networkdb_faults{code="firewall-closes-port"} 1'
+    on 2 curl -s --unix-socket "$AGENT_SOCKET" localhost/metrics | grep -x 'networkdb_faults{code="firewall-closes-port"} 1'
     run on 2 networkdb status -o json
     [[ $output == *'"code": "firewall-closes-port"'* ]]
     run on 1 networkdb status --all -o json
@@ -30,5 +30,5 @@ has_codes() {
     eventually has_codes 2
     eventually has_codes 1
     echo "# the findings have ended after $((SECONDS - opened)) s" >&3
-    on 2 curl -s localhost:2000/metrics | prints_no '^networkdb_faults' cat
+    on 2 curl -s --unix-socket "$AGENT_SOCKET" localhost/metrics | prints_no '^networkdb_faults' cat
 }

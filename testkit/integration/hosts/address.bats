@@ -176,8 +176,7 @@ load ../lib/cluster
     join 2
     on 2 networkdb invite | on 3 networkdb join -
     containers 1 2 3
-    on 3 curl -s localhost:2000/v1/node | grep -F 10.77.0.4:7000
-    [ "$(on 3 curl -s -o /dev/null -w '%{http_code}' -X DELETE localhost:2000/v1/node)" = 403 ]
+    on 3 curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/node | grep -F 10.77.0.4:7000
 }
 
 @test "up keeps the key, and names a damaged one" {

@@ -26,7 +26,7 @@ stays_good() {
 # Succeeds if host 1 sees that host 2 has refuted some suspicions. Otherwise interrupts their link for a moment: refutes COUNT
 refutes() {
     local members
-    members=$(on 1 curl -sf localhost:2000/v1/members) || return
+    members=$(on 1 curl -sf --unix-socket "$AGENT_SOCKET" localhost/v1/members) || return
     grep -E "\"incarnation\": *[$1-9]" <<<"$members" && return
     on_switch "ip link set p2 nomaster; sleep 0.7; ip link set p2 master br0"
     # The suspicion ends in this time.

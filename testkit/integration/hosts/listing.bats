@@ -71,7 +71,7 @@ assert [it["containers"] for it in hosts] == [1, 1, 0] and hosts[0]["round_trip_
     on_switch "nft 'add table bridge fault; add chain bridge fault pass { type filter hook forward priority 0; }
         add rule bridge fault pass ip daddr 10.77.0.3 udp dport 4789 drop'"
     eventually has_one_cause '^bad: host1, host3: tunnel: network "(app|other)": the containers of "host2" .*also in 1 other network'
-    on 3 curl -s localhost:2000/v1/cluster | grep -F '"state":"unreachable"'
+    on 3 curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/cluster | grep -F '"state":"unreachable"'
     on_switch 'nft delete table bridge fault'
 
     pid=$(agent_on 2)

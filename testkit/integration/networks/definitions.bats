@@ -108,7 +108,7 @@ EOF
 }
 
 @test "a dry run fails without a key for encryption, without room for a VIP, and with large labels" {
-    on 1 networkdb agent --insecure-gossip --network-diagnostic-port 2000 --data-path on >/dev/null 2>&1 3>&- &
+    on 1 networkdb agent --insecure-gossip --network-diagnostic-port 2000 --diagnostic-changes root --data-path on >/dev/null 2>&1 3>&- &
     eventually on 1 networkdb network ls --agent "$AGENT"
     fails_with 'needs a gossip key' apply 'networks: [{name: a}, {name: b, encrypted: true}]' --dry-run --agent "$AGENT"
     small="{networks: [{name: a, subnets: [10.9.0.0/28]}], services: [$(printf '{name: s%s, network: a},' {1..13})"

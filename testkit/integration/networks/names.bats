@@ -60,7 +60,7 @@ shim_of() {
 
 # Succeeds if a metric of host 2 has a value that matches a pattern: has_metric NAME PATTERN
 has_metric() {
-    at 2 curl -s localhost:2000/metrics | grep -E "^networkdb_$1 $2\$"
+    at 2 curl -s --unix-socket "$AGENT_SOCKET" localhost/metrics | grep -E "^networkdb_$1 $2\$"
 }
 
 @test "names of other hosts, of Docker and of the outside resolve over UDP and TCP" {

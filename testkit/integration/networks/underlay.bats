@@ -150,7 +150,7 @@ subnet() {
 @test "the MTU of the route to a member counts, and that of a path that only probes find" {
     on 2 ip route add "$(on 1 getent ahostsv4 host1 | awk '{ print $1; exit }')" dev eth0 mtu 1480
     cluster on 2
-    eventually sh -c "testkit hosts exec $HOSTS 1 -- curl -s localhost:2000/v1/hosts | grep '\"mtu\": *1430'"
+    eventually sh -c "testkit hosts exec $HOSTS 1 -- curl -s --unix-socket $AGENT_SOCKET localhost/v1/hosts | grep '\"mtu\": *1430'"
     on 1 networkdb network create app
     one=$(attach 1 app one)
     attach 2 app two
@@ -182,7 +182,7 @@ subnet() {
     said() { on 2 grep 'not well.*cannot read its own addresses and routes' /var/lib/networkdb/agent.log; }
     eventually --within 60 said
     prlimit --pid "$agent" --nofile=$((files)):
-    eventually sh -c "testkit hosts exec $HOSTS 1 -- curl -s localhost:2000/v1/hosts | grep '\"mtu\": *1350'"
+    eventually sh -c "testkit hosts exec $HOSTS 1 -- curl -s --unix-socket $AGENT_SOCKET localhost/v1/hosts | grep '\"mtu\": *1350'"
     eventually on 2 networkdb status
 }
 
@@ -252,7 +252,7 @@ subnet() {
     fails_with 'run: networkdb network update app --mtu 1300' on 1 networkdb network create app --mtu 1300
     fails_with 'exists with other settings' on 1 networkdb network create app --label a=2
     fails_with 'MTU 5 is not between' on 1 networkdb network create app --mtu 5
-    fails_with 'has the driver overlay' on 1 curl -s --unix-socket "$AGENT_SOCKET" --fail-with-body -H Content-Type:application/json -d '{"name": "b", "driver": ""}' localhost:2000/v1/definitions/check-network
+    fails_with 'has the driver overlay' on 1 curl -s --unix-socket "$AGENT_SOCKET" --fail-with-body -H Content-Type:application/json -d '{"name": "b", "driver": ""}' localhost/v1/definitions/check-network
     fails_with 'is not internal' on 1 networkdb network create app --internal
     on 1 networkdb network update app --mtu 1300
     [ "$(on 1 networkdb network create app --label a=1 --mtu 1300)" = "$id" ]

@@ -277,7 +277,7 @@ docker_is_healthy() {
     install_deb
     join_with_containers
     root networkdb config set preset WAN
-    root curl -s localhost:2000/config | grep '"preset": "wan"'
+    root curl -s --unix-socket "$AGENT_SOCKET" localhost/config | grep '"preset": "wan"'
     fails_with 'the agent runs again' root networkdb config set bind-addr 192.0.2.99
     fails_with 'not set' root networkdb config get --stored bind-addr
     fails_with 'would cut off the containers' root networkdb config set data-path-dir /run/other
@@ -291,10 +291,10 @@ docker_is_healthy() {
     fails_with 'Job for networkdb.service failed' root systemctl reload networkdb
     root sed -i s/loglevel/log-level/ /var/lib/networkdb/agent.json
     root systemctl reload networkdb
-    eventually root sh -c 'curl -s localhost:2000/config | grep "log-level.*debug"'
+    eventually root sh -c 'curl -s --unix-socket /run/networkdb/networkdb.sock localhost/config | grep "log-level.*debug"'
     eventually root networkdb status
     root networkdb config unset log-level
-    eventually root sh -c 'curl -s localhost:2000/config | grep "log-level.*info"'
+    eventually root sh -c 'curl -s --unix-socket /run/networkdb/networkdb.sock localhost/config | grep "log-level.*info"'
     root sed -i '1a ,' /var/lib/networkdb/agent.json
     install_deb
 }

@@ -18,15 +18,15 @@ setup() {
 runs_this() {
     local version
     version=$(networkdb --version) || return
-    on "$1" curl -sf localhost:2000/v1/hosts | jq -e --arg node "$(id_of "$1")" --arg version "${version#networkdb }" \
+    on "$1" curl -sf --unix-socket "$AGENT_SOCKET" localhost/v1/hosts | jq -e --arg node "$(id_of "$1")" --arg version "${version#networkdb }" \
         '.hosts[] | select(.node | startswith($node)) | .version == $version'
 }
 
 # Succeeds if a host balances the services of the network `app` in some way: uses nftables|ipvs HOST
 uses() {
     local id
-    id=$(on "$2" curl -sf localhost:2000/v1/definitions/networks/app | jq -r .id)
-    on "$2" curl -sf "localhost:2000/v1/services/$id" | grep "\"balancer\": *\"$1\""
+    id=$(on "$2" curl -sf --unix-socket "$AGENT_SOCKET" localhost/v1/definitions/networks/app | jq -r .id)
+    on "$2" curl -sf --unix-socket "$AGENT_SOCKET" "localhost/v1/services/$id" | grep "\"balancer\": *\"$1\""
 }
 
 # Requests the service again and again, and writes one line for each answer: send_requests NAME ADDRESS/PORT on HOST, or ... inside NAME

@@ -39,7 +39,7 @@ mend() {
 @test "a node has left through Docker's call" {
     init_cluster on 1
     join 2
-    on 2 curl -s --unix-socket "$AGENT_SOCKET" 'localhost:2000/leave?members=10.77.0.3'
+    on 2 curl -s --unix-socket "$AGENT_SOCKET" 'localhost/leave?members=10.77.0.3'
     follow 'controller-left' on 2
     api 2 POST leave
     follow 'node-left' on 2
@@ -50,6 +50,6 @@ mend() {
 @test "a record is invalid" {
     cluster
     network=$(on 1 networkdb network create app --subnet 10.50.0.0/24)
-    on 1 curl -s --unix-socket "$AGENT_SOCKET" "localhost:2000/createentry?nid=$network&tname=overlay_peer_table&key=it%27s%20bad&value=eA=="
+    on 1 curl -s --unix-socket "$AGENT_SOCKET" "localhost/createentry?nid=$network&tname=overlay_peer_table&key=it%27s%20bad&value=eA=="
     mend 'record-invalid' 1
 }

@@ -99,7 +99,7 @@ teardown() {
     at 1 networkdb network create app
     everywhere app
     launch 2 db app
-    at 1 curl -sS --unix-socket "$AGENT_SOCKET" --fail-with-body -X PUT --json '{"internal": true}' localhost:2000/v1/definitions/networks/app
+    at 1 curl -sS --unix-socket "$AGENT_SOCKET" --fail-with-body -X PUT --json '{"internal": true}' localhost/v1/definitions/networks/app
     eventually has_finding 2 'reach the outside' 'remove its containers on this host, and create them again'
     at 2 docker rm -f db
     is_internal() { [ "$(at 2 docker network inspect -f '{{.Internal}}' app)" = true ]; }

@@ -59,7 +59,7 @@ sends_no_more() {
 
 # Prints a member of the report of a tunnel: tunnel FROM TO MEMBER
 tunnel() {
-    on "$1" curl -sf localhost:2000/v1/datapath | python3 -c '
+    on "$1" curl -sf --unix-socket "$AGENT_SOCKET" localhost/v1/datapath | python3 -c '
 import json, sys
 tunnels = json.load(sys.stdin)["networks"][0]["tunnels"]
 print(*[it[sys.argv[2]] for it in tunnels if it["host"] == sys.argv[1]])' "10.77.0.$(($2 + 1))" "$3"
@@ -76,7 +76,7 @@ has_sent() {
 }
 
 has_members() {
-    [ "$(on 1 curl -sf localhost:2000/v1/members | grep -o '"alive"' | wc -l)" = "$1" ]
+    [ "$(on 1 curl -sf --unix-socket "$AGENT_SOCKET" localhost/v1/members | grep -o '"alive"' | wc -l)" = "$1" ]
 }
 
 has_note() {

@@ -10,7 +10,7 @@ teardown() {
 
 # Prints a counter of a host: counter HOST NAME
 counter() {
-    on "$1" curl -sf localhost:2000/metrics | awk -v name="networkdb_$2_total" '$1 == name { print $2 }' | grep .
+    on "$1" curl -sf --unix-socket "$AGENT_SOCKET" localhost/metrics | awk -v name="networkdb_$2_total" '$1 == name { print $2 }' | grep .
 }
 
 @test "a new host announces itself a few times, and not once for each member" {

@@ -66,6 +66,9 @@ status_is() {
     gives 'sudo -- /run/bin/networkdb up --encrypted --diagnostic-changes socket' "${as_account[@]}" up --encrypted --diagnostic-changes socket
     gives 'sudo -- /run/bin/networkdb network create app' "${as_account[@]}" network create app
     gives 'sudo -- /run/bin/networkdb apply -' "${as_account[@]}" apply /dev/fd/0 </dev/null
+    gives 'sudo -- /run/bin/networkdb status' "${as_account[@]}" status
+    # sudo would log the value.
+    gives 'sudo -- /run/bin/networkdb table put --output=json -- a t k -' "${as_account[@]}" table put a t k json -o json
     at 1 rm /run/bin/sudo
     fails_with 'sudo /run/bin/networkdb add --encrypted host2' "${as_account[@]}" add --encrypted host2
 }
@@ -76,8 +79,8 @@ status_is() {
 }
 
 @test "metrics have no control characters" {
-    at 1 curl -sS --unix-socket "$AGENT_SOCKET" 'localhost:2000/joinnetwork?nid=red%1B%5B31m%07%C2%9B'
-    gives '*red\\\\u{1b}*' at 1 curl -sS localhost:2000/metrics
-    prints_no '[[:cntrl:]]' at 1 curl -sS localhost:2000/metrics
-    at 1 curl -sS --unix-socket "$AGENT_SOCKET" 'localhost:2000/leavenetwork?nid=red%1B%5B31m%07%C2%9B'
+    at 1 curl -sS --unix-socket "$AGENT_SOCKET" 'localhost/joinnetwork?nid=red%1B%5B31m%07%C2%9B'
+    gives '*red\\\\u{1b}*' at 1 curl -sS --unix-socket "$AGENT_SOCKET" localhost/metrics
+    prints_no '[[:cntrl:]]' at 1 curl -sS --unix-socket "$AGENT_SOCKET" localhost/metrics
+    at 1 curl -sS --unix-socket "$AGENT_SOCKET" 'localhost/leavenetwork?nid=red%1B%5B31m%07%C2%9B'
 }

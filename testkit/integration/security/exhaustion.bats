@@ -50,7 +50,7 @@ attach() {
     peak=$(awk '/^VmHWM/ { peak = $2 } /^RssFile/ { print peak - $2 }' "/proc/$shim/status")
     echo "the shim has had at most $peak kB of data"
     ((peak < 40000))
-    on 3 curl -s localhost:2000/metrics | grep 'overloaded"} [1-9]'
+    on 3 curl -s --unix-socket "$AGENT_SOCKET" localhost/metrics | grep 'overloaded"} [1-9]'
     nsenter --mount -t "$shim" umount /etc/resolv.conf
 }
 

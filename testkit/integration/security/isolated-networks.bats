@@ -49,7 +49,7 @@ END
     api 2 PUT endpoints/edge/blog/access --json '{"identity": "blog/web", "allow": "project,edge/proxy:80"}'
     eventually on 1 networkdb check proxy blog:80
     prints_no edge/proxy on 1 networkdb network refused edge
-    on 1 curl -s localhost:2000/metrics | grep '^networkdb_isolation_enforced{.*} 1$'
+    on 1 curl -s --unix-socket "$AGENT_SOCKET" localhost/metrics | grep '^networkdb_isolation_enforced{.*} 1$'
 
     # A file without the key leaves the network as it is.
     on 1 networkdb export -o yaml | grep -x '.*isolated: true'

@@ -9,8 +9,7 @@ CONFIG=/var/lib/networkdb/agent.json
 setup_file() {
     export HOSTS
     testkit hosts up "$HOSTS" --hosts 1 >/dev/null
-    # Unlike `init`, it lets root change the cluster through port 2000.
-    on 1 networkdb up 3>&-
+    on 1 networkdb init --network-diagnostic-port 2000 --diagnostic-changes root 3>&-
     on 1 networkdb network create app
 }
 

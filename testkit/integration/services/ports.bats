@@ -35,7 +35,7 @@ recovers() {
 
 # Prints the names of the containers to which a host sends new connections: answers_through HOST
 answers_through() {
-    on "$1" curl -s localhost:2000/v1/services | python3 -c 'import json, sys
+    on "$1" curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/services | python3 -c 'import json, sys
 service = next(it for network in json.load(sys.stdin)["networks"] for it in network["services"] if it["name"] == "web")
 targets = next(it["targets"] for it in service["frontends"] if it["frontend"] == "0.0.0.0:8080/tcp")
 print(*sorted(it["name"] for it in service["members"] if targets.get(it["address"] + ":80")), "")'
@@ -132,7 +132,7 @@ stop_server() {
     on 1 networkdb service create --network app -p 8204:81 wrong
     on 1 networkdb service create --network app -p 8205:80 --check tcp:81 sick
     on 2 networkdb status | grep '^note: service web of network app has no running container'
-    eventually on 2 sh -c 'curl -s localhost:2000/metrics | grep -x "networkdb_service_containers{.*service=\"web\".*state=\"ready\"} 0"'
+    eventually on 2 sh -c 'curl -s --unix-socket /run/networkdb/networkdb.sock localhost/metrics | grep -x "networkdb_service_containers{.*service=\"web\".*state=\"ready\"} 0"'
     fails_with 'has no running container' on 1 networkdb check "${ADDRESS[2]}:8080"
     fails_with 'no service publishes port 81/udp' on 1 networkdb check "${ADDRESS[2]}:81/udp"
     fails_with 'is no HOST:PORT' on 1 networkdb check web
@@ -188,7 +188,7 @@ stop_server() {
     for port in 50000 60000; do eventually gives "m[12] $FAR" far ask udp "$FAR" "${ADDRESS[1]}" $port; done
     gives 'refused*' far ask udp "$FAR" "${ADDRESS[1]}" 60001
     (($(on 1 nft list ruleset | wc -c) < 50000))
-    on 1 curl -s localhost:2000/v1/services | grep -qF 0.0.0.0:55555/udp
+    on 1 curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/services | grep -qF 0.0.0.0:55555/udp
     for host in 2 3; do patiently gives "$(far ask tcp "$FAR" "${ADDRESS[1]}" 8081)" far ask tcp "$FAR" "${ADDRESS[$host]}" 8081; done
     on 1 networkdb export >"$BATS_TEST_TMPDIR/file"
     on 1 networkdb service update --publish-rm 50000/udp --scheduler rr media

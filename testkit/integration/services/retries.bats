@@ -70,7 +70,7 @@ meets() {
 }
 
 has_ipvs() {
-    on 1 curl -s "localhost:2000/v1/services/$(network_id edge)" | grep -q '"balancer": *"ipvs"'
+    on 1 curl -s --unix-socket "$AGENT_SOCKET" "localhost/v1/services/$(network_id edge)" | grep -q '"balancer": *"ipvs"'
 }
 
 # Succeeds if 500 connections a second reach the replicas a and b, and some have needed another attempt. Only IPVS may need a third.

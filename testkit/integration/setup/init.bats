@@ -27,14 +27,13 @@ changes() {
     on "$2" networkdb init "${PREPARED[@]}" -o json 3>&- | tee /dev/stderr | grep "\"changed\": $1"
 }
 
-# Succeeds if all hosts form a cluster with the safe settings and the encrypted network `app`, which `init` does not change.
+# Succeeds if all hosts form a cluster with closed diagnostic ports and the encrypted network `app`, which `init` does not change.
 are_safe() {
     local host files
     patiently on 1 sh -c 'networkdb status --all | grep "good: all 3 hosts"'
     for host in 1 2 3; do
         patiently on $host sh -c 'networkdb network ls | grep " app .* yes"'
-        on $host curl -s 'localhost:2000/joinnetwork?nid=a' | grep 403
-        on $host curl -s localhost:2000/config | grep '"image-labels": false'
+        fails_with "connect to" on $host curl -sS "$AGENT/ready"
         files=$(agent_on $host; on $host cat $DIR/agent.json)
         changes false $host
         [ "$(agent_on $host; on $host cat $DIR/agent.json)" = "$files" ]
@@ -59,7 +58,7 @@ are_safe() {
     [[ $output == *--key-file* ]]
     changes true 3
     on 3 networkdb network create app
-    on 1 networkdb up "${PREPARED[@]}" 3>&- | grep 'safe way .*networkdb init'
+    on 1 networkdb up "${PREPARED[@]}" 3>&- | grep 'is encrypted'
     changes true 2
     changes true 1
     patiently on 2 networkdb key rotate
@@ -70,7 +69,7 @@ are_safe() {
 
 # bats test_tags=push
 @test "up says when it creates a cluster, and config set cuts off no host" {
-    on 1 networkdb up 3>&- | grep 'created a new cluster.*networkdb init'
+    on 1 networkdb up 3>&- | tr '\n' ' ' | grep 'is encrypted.*created a new cluster.*networkdb join '
     prints_no 'new cluster' on 1 sh -c 'networkdb down && networkdb up' 3>&-
     prints_no 'new cluster' on 2 sh -c "$(on 1 networkdb token) 2>&1" 3>&-
     prints_no 'new cluster' on 3 networkdb init 3>&-
@@ -104,8 +103,8 @@ admit() {
 # Prints all that a host shows to an account or to support: shown HOST
 shown() {
     local path
-    for path in config logs metrics clusterpeers $(on "$1" curl -s localhost:2000/v1/openapi.json | grep -o '"/v1/[a-z/-]*"' | tr -d '"' | grep -v watch); do
-        on "$1" curl -s --max-time 20 "localhost:2000/${path#/}"
+    for path in config logs metrics clusterpeers $(on "$1" curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/openapi.json | grep -o '"/v1/[a-z/-]*"' | tr -d '"' | grep -v watch); do
+        on "$1" curl -s --unix-socket "$AGENT_SOCKET" --max-time 20 "localhost/${path#/}"
     done
     on "$1" sh -c "networkdb status --all; networkdb config get; cat $DIR/agent.log; networkdb support --config $DIR/agent.json -o - | tar -xzO" 2>&1
 }
@@ -144,7 +143,7 @@ shown() {
     on 1 networkdb down
     configure 1 "$(jq -n --arg it "$token" '{join: ["host1:7947", $it], cluster: $it, hostname: $it[:60], "diagnostic-host": [$it]}')"
     on 1 networkdb up 3>&-
-    prints_no "${token:20:12}" on 1 curl -s localhost:2000/metrics
+    prints_no "${token:20:12}" on 1 curl -s --unix-socket "$AGENT_SOCKET" localhost/metrics
     follow 'secret-in-settings' on 1
     prints_no "${token:20:12}" shown 1
     on 1 networkdb config get join | grep host1

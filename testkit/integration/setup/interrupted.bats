@@ -60,11 +60,11 @@ start_plainly() {
     patiently on "$1" networkdb network ls
 }
 
-# Succeeds if the running agent has the settings of init, and encrypts a new network: is_safe HOST
+# Succeeds if the running agent has no diagnostic port, and encrypts a new network: is_safe HOST
 is_safe() {
     on "$1" networkdb network create probe
     on "$1" networkdb network ls | grep 'probe .* yes'
-    on "$1" curl -s localhost:2000/config | tr -d '\n' | grep '"image-labels": false.*"print-token": false.*"diagnostic-changes": "socket"'
+    on "$1" curl -s --unix-socket "$AGENT_SOCKET" localhost/config | grep '"diagnostic-addr": null'
     on "$1" networkdb network rm probe
 }
 
@@ -126,16 +126,16 @@ join_ends() {
 change_ends() {
     killed_at 1 "$1" "$2" "${STRICTER[@]}" || IS_LAST=1
     local strict='"image-labels": false.*"diagnostic-changes": "socket"' shown
-    if shown=$(on 1 curl -sf localhost:2000/config) && ! on 1 test -e $DIR/agent.json.requested; then
+    if shown=$(on 1 curl -sf --unix-socket "$AGENT_SOCKET" localhost/config) && ! on 1 test -e $DIR/agent.json.requested; then
         [[ $shown =~ $strict ]] || prints_no socket on 1 cat $DIR/agent.json
     else
         # The next start: by this program in turn with systemd's way.
         if (($2 % 2)); then on 1 networkdb up 3>&-; else on 1 networkdb down && start_plainly 1; fi
-        [[ $(on 1 curl -sf localhost:2000/config) =~ $strict ]]
+        [[ $(on 1 curl -sf --unix-socket "$AGENT_SOCKET" localhost/config) =~ $strict ]]
         [ "${STRICTER[0]}" = config ] || on 1 sh -c 'networkdb network create probe && networkdb network ls | grep "probe .* yes" && networkdb network rm probe'
     fi
     on 1 networkdb "${STRICTER[@]}" 3>&-
-    [[ $(on 1 curl -sf localhost:2000/config) =~ $strict ]]
+    [[ $(on 1 curl -sf --unix-socket "$AGENT_SOCKET" localhost/config) =~ $strict ]]
     on 1 networkdb up --encrypted=false --image-labels=true --diagnostic-changes root >/dev/null 3>&-
 }
 

@@ -43,7 +43,7 @@ print(base64.urlsafe_b64decode(sys.argv[1].split()[-1][1:] + "==")[1:9][::-1].he
     prints_no '--join' named 3 "$(on 2 networkdb token)"
     for host in 1 2 3; do
         prints_no '--join' on $host networkdb up
-        prints 'diagnostic-changes": "socket.*image-labels": false' on $host networkdb config get --stored
+        on $host networkdb config set network-diagnostic-port 2000 3>&-
         prints 403 on $host curl -s --json '{"seconds": 9, "uses": 1}' localhost:2000/v1/invitations
     done
     on 1 python3 -c 'import base64, sys

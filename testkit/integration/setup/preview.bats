@@ -55,7 +55,7 @@ services: [{name: web, network: app, ports: ["8022:80"]}]' >"$file"
 }
 
 @test "an invitation may be wrapped" {
-    init_cluster on 1 | grep -x 'Its web page is http://127.0.0.1:2000/ui'
+    init_cluster on 1 | grep 'run: networkdb ui$'
     read -ra words < <(on 1 networkdb invite | sed -E 's/(.{80})/\1 /; s/ -/- /')
     on 2 "${words[@]}" 3>&-
     containers 1 2

@@ -97,7 +97,8 @@ paste_remedy() {
     typed 'networkdb invite; networkdb config get; networkdb network create more; networkdb network rm more'
     in_system 1 install -m 600 /dev/stdin /etc/read.token <<<0123456789abcdef
     typed 'cd /etc; sudo networkdb config set diagnostic-read-token-file read.token'
-    fails_with 'with sudo' typed 'networkdb status'
+    typed 'networkdb status'
+    fails_with 'with sudo' typed "networkdb status --agent $AGENT"
 }
 
 @test "the settings of init outlast a config file that is moved away" {

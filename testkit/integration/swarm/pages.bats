@@ -25,6 +25,7 @@ setup_file() {
         start_docker $host --config-file "$BATS_FILE_TMPDIR/daemon$host.json"
     done
     start_agents
+    at 1 networkdb config set network-diagnostic-port=2000 diagnostic-changes=root 3>&-
     at 1 networkdb network create --swarm net1
     await_swarm_network net1 1 2 3
     at 1 docker network create -d overlay --attachable ov2

@@ -71,7 +71,7 @@ start_client() {
         at $host docker run --rm --network app box wget -qO- http://web | grep '^web[12] 10.60.0.'
     done
     at 3 networkdb check client3 web:80
-    at 3 curl -s "localhost:2000/gettable?nid=$(at 1 docker network inspect -f '{{.Id}}' app)&tname=endpoint_table" | grep 'entries: 5'
+    at 3 curl -s --unix-socket "$AGENT_SOCKET" "localhost/gettable?nid=$(at 1 docker network inspect -f '{{.Id}}' app)&tname=endpoint_table" | grep 'entries: 5'
 }
 
 @test "a node that joins later takes tasks, after its containers have left the name" {

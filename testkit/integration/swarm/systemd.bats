@@ -57,7 +57,7 @@ all_is_well() {
     [ "$(at 2 networkdb ps | grep -c '^web\.')" = 2 ] || return
     for host in 1 2; do
         outside_gets "host1 $OUTSIDE,host2 $OUTSIDE" tcp 10.77.0.$((host + 1)) 8080 || return
-        [ "$(at $host curl -s localhost:2000/v1/services | grep -o ':80": *1' | wc -l)" = 2 ] || return
+        [ "$(at $host curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/services | grep -o ':80": *1' | wc -l)" = 2 ] || return
         at $host networkdb status || return
     done
 }

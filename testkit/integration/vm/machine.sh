@@ -28,6 +28,7 @@ eventually() {
 start_agent() {
     gossip=${KEY:+--key-file=$KEY}
     nsenter --net="/run/netns/h$1" /networkdb agent --node-id "n$1" "${gossip:---insecure-gossip}" --preset wan --network-diagnostic-port 2000 \
+        --diagnostic-changes root \
         --data-path on --load-balancer "$balancer" --state-dir "/tmp/state$1" --data-path-dir "/tmp/netns$1" \
         --advertise-addr "10.77.0.$1" --join 10.77.0.1 ${FLAG:+"$FLAG"} >>"/tmp/agent$1.log" 2>&1 &
     echo $! >"/tmp/pid$1"

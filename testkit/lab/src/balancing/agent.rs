@@ -107,6 +107,7 @@ impl Agent {
         command.args(["--node-id", "n1", "--insecure-gossip", "--bind-addr", HOST]);
         command.args(["--bind-port", &(port + 5_000).to_string()]);
         command.args(["--network", "ov1", "--data-path", "on"]);
+        command.args(["--diagnostic-changes", "root"]);
         command.args(["--network-diagnostic-port", &port.to_string()]);
         command.args(["--drain-time", "60"]);
         command.args(["--data-path-hold", "1", "--data-path-dir"]);

@@ -137,6 +137,7 @@ impl Overlay {
         command.args(["--node-id", &format!("n{host}"), "--insecure-gossip"]);
         command.args(["--network-diagnostic-port", &PORT.to_string()]);
         command
+            .args(["--diagnostic-changes", "root"])
             .args(["--data-path", "on", "--state-dir"])
             .arg(state);
         command.arg("--data-path-dir").arg(namespaces);

@@ -107,9 +107,12 @@ fn as_root_demo_shows_init_where_it_can_encrypt_and_ends_well() -> Result<()> {
         await_good_verdict(&demo)?;
         let commands = [demo.line("host1$ ", 1)?, demo.line("host2$ ", 1)?];
         if (user, mode) == (NOBODY, "600") && wireguard::available()? != Implementation::Kernel {
-            let reason = demo.line("The demo uses `up` in place of `init` and `join`", 1)?;
+            let reason = demo.line("The demo does not encrypt", 1)?;
             ensure!(reason.contains("cannot open /dev/net/tun"), "{reason}");
-            ensure!(commands[0] == "networkdb up", "{commands:?}");
+            ensure!(
+                commands[0] == "networkdb init --encrypted=false",
+                "{commands:?}"
+            );
         } else {
             ensure!(commands[0] == "networkdb init", "{commands:?}");
             ensure!(commands[1].starts_with("networkdb join "), "{commands:?}");

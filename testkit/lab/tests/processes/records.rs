@@ -37,7 +37,7 @@ const TABLES: [&str; 4] = ["networks", "network-changes", "services", "service-c
 /// The values of the tables with definitions, by table and key.
 pub(crate) type Records = BTreeMap<(&'static str, String), String>;
 
-/// An agent with a gossip key, which encrypted networks need.
+/// An agent with a gossip key, which encrypted networks need. Its networks are plain unless they ask.
 pub(crate) struct Host {
     pub(crate) agent: Agent,
     pub(crate) dir: TempDir,
@@ -48,7 +48,10 @@ impl Host {
         let dir = tempfile::tempdir()?;
         let key = dir.path().join("key");
         lab::e2e::process::write_key_file(&key)?;
-        let agent = Agent::start("n1", &["--key-file", &key.to_string_lossy()])?;
+        let agent = Agent::start(
+            "n1",
+            &["--key-file", &key.to_string_lossy(), "--encrypted=false"],
+        )?;
         Ok(Self { agent, dir })
     }
 
