@@ -51,6 +51,8 @@ pub fn configure(name: &str, wanted: &[IpNet]) -> Result<(), KernelError> {
         if !link.is_up || !wanted.iter().all(|net| held.contains(&(link.index, *net))) {
             reconcile_forwarding()?;
             host.configure(name, wanted, &[], Vec::new())?;
+            // Some rules name the addresses of the interface.
+            reconcile_forwarding()?;
         }
         let routes = wanted
             .iter()

@@ -1,8 +1,11 @@
 //! The tables `networkdb-exposed`, which guard the interfaces that the host itself has in networks (*exposed*
 //! networks).
 //!
-//! Only programs of this host may use such an interface, and only they may open a connection through it. The table on
-//! the host tracks connections. A second table, in the namespace of each network, survives a flush of the host's rules.
+//! Only programs of this host may use such an interface or its addresses, and only they may open a connection through
+//! it. The table on the host tracks connections. A second table, in the namespace of each network, survives a flush of
+//! the host's rules.
+
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_route::link::InfoKind;
@@ -11,8 +14,8 @@ use super::{LARGEST_HOP_LIMIT, can_rewrite_headers};
 pub use crate::kernel::host::link_names::PREFIX;
 use crate::kernel::nft::netlink::{BRIDGE, INET};
 use crate::kernel::nft::table::{self, Table, header};
-use crate::kernel::sys::links;
 use crate::kernel::sys::socket::{RequestError, Socket};
+use crate::kernel::sys::{addresses, links};
 
 const TABLE: &str = "networkdb-exposed";
 
@@ -22,10 +25,28 @@ pub(super) const FROM_HOST: &str = "6e64:0";
 
 /// Sets the table while the host has an interface in any network, and removes the table otherwise.
 pub(super) fn reconcile(socket: &mut Socket) -> Result<(), RequestError> {
-    let links = links::list(socket, InfoKind::Veth)?;
-    if !links.iter().any(|it| it.name.starts_with(PREFIX)) {
+    let mut links = links::list(socket, InfoKind::Veth)?;
+    links.retain(|it| it.name.starts_with(PREFIX));
+    if links.is_empty() {
         return table::remove(INET, TABLE);
     }
+    // Linux accepts a packet for a local address at any interface. These rules run before the translation of published
+    // ports, which are open on all local addresses.
+    let mut strays = Vec::new();
+    for link in &links {
+        for (_, net) in addresses::list(socket, Some(link.index))? {
+            let ip = net.addr();
+            if !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()) {
+                let name = &link.name;
+                let header = header(ip);
+                strays.push(format!(
+                    "{header} daddr {ip} iifname != \"{name}\" jump stray"
+                ));
+            }
+        }
+    }
+    // A reply arrives at another interface if the host itself has connected to a published port at that address.
+    let stray = ["iifname \"lo\" accept", "ct direction reply accept", "drop"];
     let link = format!("\"{PREFIX}*\"");
     let begin = [
         "ct state established,related accept",
@@ -44,6 +65,8 @@ pub(super) fn reconcile(socket: &mut Socket) -> Result<(), RequestError> {
         .into_iter()
         .filter(|_| can_rewrite_headers());
     Table::new(INET, TABLE, searching)
+        .chain("stray", "", stray)
+        .base_chain("filter hook prerouting priority mangle", strays)
         .chain("begin", "", begin)
         .base_chain(
             "filter hook input priority filter",

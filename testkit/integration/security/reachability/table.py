@@ -148,6 +148,9 @@ def add_targets(trial: Trial, source: str, column: int, host: int, me: Container
     if me and me.network == "shown":
         for address in EXPOSED[1] + EXPOSED[2]:
             trial.add_address(source, "host", INSIDE, address)
+    elif column != ACCOUNT:
+        for address in EXPOSED[host]:
+            trial.add_address(source, "host", side("shown"), address)
     # After a flush, Docker's containers reach their own service only by its name.
     if me is None or me.gateway and me.name != f"plain{host}":
         add_ports(trial, source, side("plain"), host, me is None or len(addresses(me.gateway)) > 1)
