@@ -384,9 +384,12 @@ pub(crate) struct SupportArgs {
     /// Archive to create, or - for stdout [default: networkdb-support-HOST-TIME.tar.gz in the current directory]
     #[arg(short, long, value_name = "FILE.tar.gz")]
     pub(crate) output: Option<PathBuf>,
-    /// Omit all table values, the events, and the addresses that the summary takes from them
+    /// Also omit the agent's own records of containers, the definitions, the events, and the addresses that the summary takes from them
     #[arg(long)]
     pub(crate) redact: bool,
+    /// Include what users have written: the keys and values of their tables, labels and driver options
+    #[arg(long, conflicts_with = "redact")]
+    pub(crate) user_data: bool,
     /// Config file of the agent, to include its settings; files named in it are not read
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,

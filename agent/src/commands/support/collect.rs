@@ -10,7 +10,7 @@ use daemon::api::{self, CodedStatus, Report, Services};
 use daemon::names;
 use daemon::routes::info::{CONFIG, LOGS};
 use diagnostic::api::{
-    Consistency, Digest, Entry, Members, Network, Networks, Node, Page, Peers, Stats, Syncs, Tables,
+    Consistency, Digest, Members, Network, Networks, Node, Page, Peers, Stats, Syncs, Tables,
 };
 use diagnostic::{Answer, Call, Client, UNRESERVED};
 use overlay_sync::reconcile::report::State;
@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use super::archive::{Archive, Piece};
 use super::now;
 use super::summary::{Facts, NetworkFacts};
+use super::user_data::{self, Detail, OMITTED};
 
 /// Largest number of entries of a table in the archive.
 const ENTRIES_MAX: usize = 100_000;
@@ -44,8 +45,7 @@ pub(super) struct Collector<'a> {
     client: &'a Client,
     archive: &'a mut Archive,
     facts: &'a mut Facts,
-    /// True to omit the values of entries.
-    redact: bool,
+    detail: Detail,
     /// True once the agent no longer responds.
     is_gone: bool,
     start: Instant,
@@ -56,13 +56,13 @@ impl<'a> Collector<'a> {
         client: &'a Client,
         archive: &'a mut Archive,
         facts: &'a mut Facts,
-        redact: bool,
+        detail: Detail,
     ) -> Self {
         Self {
             client,
             archive,
             facts,
-            redact,
+            detail,
             is_gone: false,
             start: now(),
         }
@@ -94,7 +94,7 @@ impl<'a> Collector<'a> {
         ] {
             self.text(file, target).await?;
         }
-        if !self.redact {
+        if self.detail != Detail::Redacted {
             let networks = NetworkList::get();
             let services = ServiceList::get();
             self.optional("definitions/networks", &networks).await?;
@@ -162,7 +162,7 @@ impl<'a> Collector<'a> {
                 break;
             };
             for entry in &page.entries {
-                text.push_str(&self.entry_line(entry, network));
+                text += &user_data::entry(entry, (network, table), self.detail).to_string();
                 text.push('\n');
             }
             count += page.entries.len();
@@ -183,19 +183,6 @@ impl<'a> Collector<'a> {
             text,
             taken: start.elapsed(),
         })
-    }
-
-    /// Returns an entry as JSON. With `redact`, the value is replaced by its length.
-    fn entry_line(&self, entry: &Entry, network: &str) -> String {
-        let mut json = serde_json::to_value(entry).unwrap_or_default();
-        // The agents' own tables have keys and other secrets.
-        if (self.redact || diagnostic::api::is_agent_network(network))
-            && let Value::Object(fields) = &mut json
-        {
-            fields.remove("value");
-            fields.insert("value_bytes".into(), entry.value.0.len().into());
-        }
-        json.to_string()
     }
 
     /// Stores the state of the data path and of the services, if the agent has a data path.
@@ -242,11 +229,20 @@ impl<'a> Collector<'a> {
             return Ok(None);
         };
         let json = serde_json::from_slice(&answer.body).unwrap_or_default();
-        self.add_json(file, call.target(), &json, start)?;
+        self.add_json(file, call.target(), json, start)?;
         Ok(Some(resource))
     }
 
-    fn add_json(&mut self, file: &str, target: &str, json: &Value, start: Instant) -> Result<()> {
+    fn add_json(
+        &mut self,
+        file: &str,
+        target: &str,
+        mut json: Value,
+        start: Instant,
+    ) -> Result<()> {
+        if self.detail != Detail::UserData {
+            user_data::clean_json(&mut json);
+        }
         self.archive.add(&Piece {
             path: format!("agent/{file}.json"),
             source: self.source(target),
@@ -255,21 +251,27 @@ impl<'a> Collector<'a> {
         })
     }
 
-    /// Stores the findings of the agent. With `redact`, addresses from the values of entries are omitted.
+    /// Stores the findings of the agent. A redacted archive lacks the addresses from the values of entries.
     async fn status(&mut self) -> Result<()> {
         let start = now();
         let call = CodedStatus::get();
-        let Some((_, status)) = self.get(&call).await else {
+        let Some((_, mut status)) = self.get(&call).await else {
             return Ok(());
         };
         let mut json = json!({"node": status.node, "members": status.members});
+        for it in &mut status.findings {
+            if self.detail != Detail::UserData && user_data::quotes_user(&it.code) {
+                it.finding.text = format!("{} {OMITTED}", it.code);
+                "`networkdb status` prints the details".clone_into(&mut it.finding.remedy);
+            }
+        }
         let mut findings = status.into_findings();
         self.facts.findings.clone_from(&findings);
-        if self.redact {
+        if self.detail == Detail::Redacted {
             findings.iter_mut().for_each(|it| it.value = None);
         }
         json["findings"] = json!(findings);
-        self.add_json("status", call.target(), &json, start)
+        self.add_json("status", call.target(), json, start)
     }
 
     /// Stores a resource that does not exist without a data path.
@@ -334,6 +336,8 @@ impl<'a> Collector<'a> {
     }
 
     fn miss(&mut self, target: &str, reason: &str) {
+        // The cursor of a page contains a key.
+        let target = target.split("&cursor=").next().unwrap_or(target);
         let missed = (self.source(target), reason.to_owned());
         self.facts.unanswered.push(missed);
     }

@@ -13,16 +13,18 @@ use serde_json::Value;
 
 use super::archive::Archive;
 use super::summary::Facts;
+use super::user_data::{Detail, clean_json};
 use super::{piece, progress};
 
 /// Adds Docker's networks and the check of its overlays to the archive. Does nothing on a host without Docker.
-pub(super) async fn add(archive: &mut Archive, facts: &mut Facts, redact: bool) -> Result<()> {
+pub(super) async fn add(archive: &mut Archive, facts: &mut Facts, detail: Detail) -> Result<()> {
+    let redact = detail == Detail::Redacted;
     if UnixStream::connect(SOCKET).is_err() {
         return Ok(());
     }
     progress(&format!("reading Docker at {SOCKET}"));
-    store("version", "/version", archive, facts).await?;
-    let Some(networks) = store("networks", "/networks", archive, facts).await? else {
+    store("version", "/version", archive, facts, detail).await?;
+    let Some(networks) = store("networks", "/networks", archive, facts, detail).await? else {
         return Ok(());
     };
     for network in networks.as_array().into_iter().flatten() {
@@ -33,7 +35,7 @@ pub(super) async fn add(archive: &mut Archive, facts: &mut Facts, redact: bool) 
             utf8_percent_encode(id, UNRESERVED),
             !redact
         );
-        store(&file, &target, archive, facts).await?;
+        store(&file, &target, archive, facts, detail).await?;
     }
     if let Err(error) = check_overlays(archive, facts, redact).await {
         facts
@@ -50,12 +52,16 @@ async fn store(
     target: &str,
     archive: &mut Archive,
     facts: &mut Facts,
+    detail: Detail,
 ) -> Result<Option<Value>> {
     let client = Client::new(ServerAddr::Unix(SOCKET.into()));
     let source = format!("Docker {target}");
     let answer = client.get(target).await.map_err(anyhow::Error::from);
     match answer.and_then(|it| Ok(serde_json::from_slice::<Value>(&it.body)?)) {
-        Ok(value) => {
+        Ok(mut value) => {
+            if detail != Detail::UserData {
+                clean_json(&mut value);
+            }
             archive.add(&piece(
                 &format!("docker/{file}.json"),
                 &source,

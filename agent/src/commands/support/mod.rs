@@ -1,7 +1,8 @@
 //! `networkdb support`: collects diagnostic data of the agent and of this host in one archive, and prints a summary.
 //!
 //! `collect` stores the responses of the agent, `host` lists the commands for the kernel state, and `command` runs them.
-//! `docker` adds the networks of Docker. `scrub` removes keys from every text. `summary` prints the findings of the agent.
+//! `docker` adds the networks of Docker. `scrub` removes keys from every text, and `user_data` what users have
+//! written. `summary` prints the findings of the agent.
 
 mod archive;
 mod collect;
@@ -10,6 +11,7 @@ mod docker;
 mod host;
 mod scrub;
 mod summary;
+mod user_data;
 
 use std::io::Write;
 use std::path::Path;
@@ -31,6 +33,7 @@ use networkdb::internal::tasks::now;
 use scrub::Scrubber;
 use summary::Facts;
 use time::OffsetDateTime;
+use user_data::Detail;
 
 use crate::commands::args::SupportArgs;
 
@@ -63,13 +66,13 @@ async fn collect(args: &SupportArgs) -> Result<ExitCode> {
     let mut facts = Facts::default();
 
     progress(&format!("reading the agent at {}", client.addr()));
-    Collector::new(&client, &mut archive, &mut facts, args.redact)
+    Collector::new(&client, &mut archive, &mut facts, detail(args))
         .run()
         .await?;
     if let Some(path) = &args.config {
         add_config(path, &mut archive, &mut facts)?;
     }
-    docker::add(&mut archive, &mut facts, args.redact).await?;
+    docker::add(&mut archive, &mut facts, detail(args)).await?;
     add_host(&mut archive, &mut facts).await?;
     if archive.omitted() > 0 {
         let count = archive.omitted();
@@ -84,7 +87,7 @@ async fn collect(args: &SupportArgs) -> Result<ExitCode> {
         names::shown(&host),
         client.addr()
     );
-    let text = summary::render(&head, &facts, args.redact);
+    let text = summary::render(&head, &facts, detail(args));
     archive.add(&piece("summary.txt", "networkdb support", text.clone()))?;
     let files = archive.finish()?;
     let end = format!("{files} files in {}", output.display());
@@ -98,9 +101,18 @@ async fn collect(args: &SupportArgs) -> Result<ExitCode> {
     Ok(ExitCode::from(summary::exit_code(&facts)))
 }
 
+fn detail(args: &SupportArgs) -> Detail {
+    match (args.redact, args.user_data) {
+        (true, _) => Detail::Redacted,
+        (false, false) => Detail::Own,
+        (false, true) => Detail::UserData,
+    }
+}
+
 /// Creates the scrubber, which also removes the tokens of the token file.
 fn scrubber(args: &SupportArgs) -> Result<Scrubber> {
     let mut scrubber = Scrubber::default();
+    scrubber.detail = detail(args);
     if let Some(path) = &args.server.token_file {
         let text = SmallFile::open(path)
             .and_then(SmallFile::text_lossy)

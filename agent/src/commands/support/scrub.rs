@@ -1,10 +1,12 @@
-//! Removes keys from every text of the archive.
+//! Removes keys from every text of the archive, and what users have written unless the archive is to have it.
 //!
 //! The kernel and its tools print keys of IPsec and TCP Fast Open, and the secrets of stable IPv6 addresses.
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use networkdb::internal::input::hide_secrets;
+
+use super::user_data::{Detail, clean_line};
 
 /// The text that replaces each secret.
 const REMOVED: &str = "<removed>";
@@ -21,6 +23,7 @@ const KEY_WORDS: [&str; 5] = ["auth", "auth-trunc", "enc", "aead", "comp"];
 pub(super) struct Scrubber {
     /// Known secrets in all encodings.
     known: Vec<String>,
+    pub(super) detail: Detail,
 }
 
 impl Scrubber {
@@ -48,7 +51,12 @@ impl Scrubber {
             // Detect the output of `ip xfrm`, which may or may not start with the command line.
             let is_command = line.starts_with("$ ") && line.contains("xfrm");
             is_xfrm = is_xfrm || is_command || line.trim_start().starts_with("proto esp");
-            push_clean(&mut clean, line, is_xfrm);
+            match self.detail {
+                Detail::UserData => push_clean(&mut clean, line, is_xfrm),
+                Detail::Own | Detail::Redacted => {
+                    push_clean(&mut clean, &clean_line(line), is_xfrm)
+                }
+            }
         }
         for secret in &self.known {
             if clean.contains(secret) {

@@ -8,6 +8,8 @@ use diagnostic::api::{
     CheckedPeer, Consistency, Member, Network, Node, OutcomeName, Peers, StateName, Table,
 };
 
+use super::user_data::Detail;
+
 /// Largest number of findings, and of remarks, that the summary lists. Further items are only counted.
 const LINES_MAX: usize = 100;
 
@@ -57,7 +59,7 @@ pub(super) struct HostFacts {
 }
 
 /// Returns remarks for the reader of the archive: missing parts, and the results of comparisons with other nodes.
-pub(super) fn remarks(facts: &Facts) -> Vec<String> {
+fn remarks(facts: &Facts, detail: Detail) -> Vec<String> {
     let mut remarks = Vec::new();
     if let Some(reason) = &facts.unreachable {
         remarks.push(format!(
@@ -77,7 +79,7 @@ pub(super) fn remarks(facts: &Facts) -> Vec<String> {
             OutcomeName::Differs => {
                 remarks.push(format!(
                     "{node} holds different records{}",
-                    differences(peer)
+                    differences(peer, detail)
                 ));
             }
             OutcomeName::Failed => {
@@ -110,11 +112,16 @@ impl Facts {
     }
 }
 
-fn differences(peer: &CheckedPeer) -> String {
-    let keys = peer.differences.iter().take(NAMES_MAX);
-    let keys: Vec<_> = keys
-        .map(|it| format!("{}/{}", shown(it.table.as_str()), shown(it.key.as_str())))
-        .collect();
+fn differences(peer: &CheckedPeer, detail: Detail) -> String {
+    let keys = peer.differences.iter().take(NAMES_MAX).map(|it| {
+        let table = shown(it.table.as_str());
+        match detail {
+            Detail::UserData => format!("{table}/{}", shown(it.key.as_str())),
+            Detail::Own | Detail::Redacted => format!("in {table}"),
+        }
+    });
+    let mut keys = Vec::from_iter(keys);
+    keys.dedup();
     let count = peer.differences.len();
     let more = if peer.is_cut { " or more" } else { "" };
     match count {
@@ -138,11 +145,11 @@ pub(super) fn exit_code(facts: &Facts) -> u8 {
 }
 
 /// Formats the summary below the given first line.
-pub(super) fn render(head: &str, facts: &Facts, redact: bool) -> String {
+pub(super) fn render(head: &str, facts: &Facts, detail: Detail) -> String {
     let mut lines = vec![head.to_owned()];
     lines.extend(overview(facts));
     for finding in facts.findings.iter().take(LINES_MAX) {
-        let value = finding.value.clone().filter(|_| !redact);
+        let value = finding.value.clone().filter(|_| detail != Detail::Redacted);
         let finding = Finding {
             value,
             ..finding.clone()
@@ -151,7 +158,7 @@ pub(super) fn render(head: &str, facts: &Facts, redact: bool) -> String {
     }
     let of_docker = facts.of_docker.iter().take(LINES_MAX);
     lines.extend(of_docker.map(|it| format!("FLAG {}", line(it))));
-    let remarks = remarks(facts);
+    let remarks = remarks(facts, detail);
     for remark in remarks.iter().take(LINES_MAX) {
         lines.push(format!("INFO {remark}"));
     }
@@ -223,7 +230,7 @@ mod tests {
     use super::*;
 
     fn lines(facts: &Facts) -> Vec<String> {
-        let text = render("", facts, false);
+        let text = render("", facts, Detail::UserData);
         let flags = text.lines().filter(|line| line.starts_with("INFO"));
         flags.map(str::to_owned).collect()
     }
@@ -248,7 +255,7 @@ mod tests {
         let facts = Facts::default();
         assert!(lines(&facts).is_empty());
         assert_eq!(exit_code(&facts), 0);
-        assert!(render("", &facts, false).ends_with("\n0 findings\n"));
+        assert!(render("", &facts, Detail::Own).ends_with("\n0 findings\n"));
     }
 
     #[test]
@@ -287,9 +294,9 @@ mod tests {
             ..Facts::default()
         };
         let flag = "FLAG address: two keys have one address 10.0.0.1; delete one\n";
-        assert!(render("", &facts, false).contains(flag));
-        assert!(!render("", &facts, true).contains("10.0.0.1"));
-        assert!(render("", &facts, false).ends_with("INFO and 50 more\n150 findings\n"));
+        assert!(render("", &facts, Detail::Own).contains(flag));
+        assert!(!render("", &facts, Detail::Redacted).contains("10.0.0.1"));
+        assert!(render("", &facts, Detail::Own).ends_with("INFO and 50 more\n150 findings\n"));
         assert_eq!(exit_code(&facts), 1);
         facts.unreachable = Some("refused".into());
         assert_eq!(exit_code(&facts), 3);

@@ -67,6 +67,38 @@ fn archive_flags_an_overlap_and_redacts_values() -> Result<()> {
 }
 
 #[test]
+fn archive_has_what_users_have_written_only_on_request() -> Result<()> {
+    let agent = Agent::start::<&str>("n1", &[])?;
+    agent.join_network("shop")?;
+    let [key, value] = ["key-of-a-user", "value-of-a-user"];
+    // A user can also write to a table that has the name of one of the agent's.
+    for table in ["config", "definition", "discovery"] {
+        agent.create(("shop", table), key, value)?;
+    }
+    agent.get(&format!("/v1/networks/shop/tables/config/entries/{key}"))?;
+    agent.get(&format!(
+        "/v1/networks/shop/tables/config/entries?prefix={key}"
+    ))?;
+    let dir = tempfile::tempdir()?;
+    let archive = |name: &str, flags: &[&str]| {
+        let path = dir.path().join(format!("{name}.tar.gz"));
+        support(agent.diagnostic, &path, flags)?;
+        unpack(&path, name)
+    };
+    let entries = "agent/networks/shop/tables/config.jsonl";
+    let secrets = [key, value].map(|it| encodings(it.as_bytes())).concat();
+    for files in [archive("plain", &[])?, archive("redacted", &["--redact"])?] {
+        contains_none(&files, &secrets)?;
+        ensure!(text(&files, entries)?.contains("\"value_bytes\":15"));
+        ensure!(text(&files, "agent/log.txt")?.contains("/tables/config/entries/<omitted>"));
+    }
+    let files = archive("all", &["--user-data"])?;
+    ensure!(text(&files, entries)?.contains(&STANDARD.encode(value)));
+    ensure!(text(&files, "agent/log.txt")?.contains(key));
+    Ok(())
+}
+
+#[test]
 fn host_is_collected_without_an_agent() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("case.tar.gz");
