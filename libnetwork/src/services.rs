@@ -24,7 +24,7 @@ pub use self::check::{Check, CheckError};
 pub use self::compat::ServiceOptions;
 #[doc(hidden)]
 pub use self::member::{LABEL_PREFIX, is_for_containers, is_own_label};
-pub(crate) use self::member::{Labels, Member, read_labels};
+pub(crate) use self::member::{Labels, Member, UNPUBLISHED, read_labels};
 pub(crate) use self::ports::{HostPort, host_port, host_port_text, port_owners};
 pub use self::ports::{PortsError, checked_ports, parse_ports, ports_text};
 pub use self::record::ServiceDefinition;

@@ -178,6 +178,12 @@ impl Access {
         })
     }
 
+    /// Returns true if the container accepts every connection, as in a network without isolation.
+    #[must_use]
+    pub fn admits_all(&self) -> bool {
+        self.grants().contains(&(ALL.to_owned(), None))
+    }
+
     /// Describes the entries of the label that have no effect.
     #[must_use]
     pub fn errors(&self) -> Vec<String> {

@@ -62,19 +62,17 @@ async fn connect(
         // Check that the service exists first, so that nothing is attached if it is missing.
         daemon::call(client, &ServiceDetails::get(network, service.as_str())).await?;
     }
+    let mut access = EndpointAccess::default();
+    access.identity.clone_from(&args.identity);
+    access.allow = Some(args.allow.join(",")).filter(|it| !it.is_empty());
     let new = NewAttachedEndpoint {
         netns,
         ip: args.ip,
         aliases: args.aliases.clone(),
         ports: args.publish.iter().flat_map(PortRange::ports).collect(),
+        access: Some(access).filter(|it| it.identity.is_some() || it.allow.is_some()),
     };
     let endpoint = daemon::call(client, &new.attach(network, name)).await?;
-    if args.identity.is_some() || !args.allow.is_empty() {
-        let mut access = EndpointAccess::default();
-        access.identity.clone_from(&args.identity);
-        access.allow = Some(args.allow.join(",")).filter(|it| !it.is_empty());
-        daemon::call(client, &access.put(network, name)).await?;
-    }
     if let Some(service) = args.service.clone() {
         daemon::call(client, &join(network, name, service)).await?;
     }

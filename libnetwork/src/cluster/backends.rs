@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use networkdb::internal::{NetworkDb, NodeTag};
 use networkdb::{Closed, NetworkId, Raw, Table, TableName, WriteError};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, Protocol};
+use overlay_sync::service::PortLimits;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -64,6 +65,8 @@ pub(crate) struct Replica {
     pub(crate) is_ready: bool,
     /// The service settings that the container's labels request.
     pub(crate) labels: Labels,
+    /// The limits for the published ports that lead to the container.
+    pub(crate) limits: Option<PortLimits>,
     /// The user who runs the container without root.
     pub(crate) user: Option<String>,
 }
@@ -77,6 +80,7 @@ impl From<ServiceRecord> for Replica {
             address: record.endpoint_ip,
             is_visible: found.is_visible,
             is_ready: !record.is_service_disabled,
+            limits: PortLimits::of_record(&record.ingress_ports),
             labels: Labels::of_record(record.ingress_ports),
             user: found.user,
         }
@@ -98,7 +102,16 @@ pub(crate) fn obstacle(
         let trouble = trouble.filter(|it| it.ports.as_ref().is_none_or(is_closed));
         let unready = (!replica.is_ready)
             .then_some("is not ready: it is starting, stopping, paused or unhealthy");
-        let cause = trouble.map(|it| it.cause.as_str()).or(unready)?;
+        let is_narrower = |(port, limits): (&Port, &PortLimits)| {
+            let subnets = port.addresses.into_iter().collect();
+            let admit = |is_v6| limits.admit((&port.config, None), &subnets, is_v6);
+            !admit(false) && !admit(true)
+        };
+        let narrower = port.zip(replica.limits.as_ref()).is_some_and(is_narrower);
+        let narrower = narrower.then_some("has a label networkdb.publish that excludes this port");
+        let cause = narrower
+            .or(trouble.map(|it| it.cause.as_str()))
+            .or(unready)?;
         Some(format!("container {} {cause}", replica.name))
     });
     causes.collect::<Option<BTreeSet<String>>>()?.pop_first()

@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use super::{CreateError, EncryptionError};
-use crate::definitions::{Gains, NetworkSpec, NetworkSpecs};
+use crate::definitions::{Gains, NetworkSpec, NetworkSpecs, OptionsError};
 use crate::hosts::Hosts;
-use crate::services::{Ports, PortsError, ServiceConflict, ServiceSpec};
+use crate::services::access::resembles;
+use crate::services::{LABEL_PREFIX, Ports, PortsError, ServiceConflict, ServiceSpec, excerpt};
 
 /// Checks the state in which a command would leave a network. `before` is `None` for a new network.
 #[doc(hidden)]
@@ -28,6 +29,11 @@ pub fn check_network(
     }
     after.options.check(after.subnets)?;
     after.config()?;
+    let mut labels = after.labels.keys();
+    let is_new = |key: &str| before.is_none_or(|it| !it.labels.contains_key(key));
+    if let Some(key) = labels.find(|it| looks_restricting(it) && is_new(it)) {
+        return Err(OptionsError::RestrictingLabel(excerpt(key)).into());
+    }
     let bare = NetworkSpec::new(name.clone(), after.vni, after.subnets);
     let gains = before.unwrap_or(&bare).gains(after);
     // A partition can leave two networks in conflict, and their other settings must remain changeable. So conflicts are
@@ -53,6 +59,13 @@ pub fn check_network(
         }
         Some(_) | None => Ok(gains),
     }
+}
+
+/// Returns true for the key of a network's label that seems meant to restrict access.
+fn looks_restricting(key: &str) -> bool {
+    let words = ["allow", "deny", "isolat", "encrypt", "internal"];
+    let mut keys = words.into_iter().map(|it| format!("{LABEL_PREFIX}{it}"));
+    keys.any(|it| resembles(key, &it))
 }
 
 /// Returns a description of the first immutable setting in which `after` differs from `before`.

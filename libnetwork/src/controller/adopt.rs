@@ -1,7 +1,7 @@
 //! Endpoints whose interface a container engine moves into the container.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
 use networkdb::Key;
@@ -56,6 +56,18 @@ impl Controller {
         self.change_endpoint(&endpoint.id, change).await
     }
 
+    /// Refuses access labels that would have no effect if the container with a namespace joined a network, which is
+    /// given by id or name.
+    #[doc(hidden)]
+    pub async fn check_access(
+        &self,
+        network: &str,
+        namespace: &Path,
+        claimed: &Claimed,
+    ) -> Result<(), AttachError> {
+        self.0.check_access(network, namespace, claimed).await
+    }
+
     /// Changes an endpoint. Does nothing if it was removed.
     pub(crate) async fn change_endpoint(
         &self,
@@ -90,6 +102,29 @@ impl Controller {
 }
 
 impl ControllerState {
+    pub(super) async fn check_access(
+        &self,
+        network: &str,
+        namespace: &Path,
+        claimed: &Claimed,
+    ) -> Result<(), AttachError> {
+        if claimed.ignored(false).is_none() {
+            return Ok(());
+        }
+        let (network, driver) = self.drivers.network(network).await?;
+        let mut is_isolated = driver.is_isolated(&network.id);
+        let container = self.namespaces.open(namespace)?;
+        for other in self.endpoints.filter(|it| it.is_in(&container)) {
+            // The label must also count in that network, where the endpoint has one of its own.
+            let has_label = other.claimed.is_some_and(|it| it.allow().is_some());
+            let (_, driver) = self.drivers.network_with_id(&other.network).await?;
+            is_isolated |= has_label && driver.is_isolated(&other.network);
+        }
+        let refusal = claimed.ignored(is_isolated);
+        let refusal = refusal.map(|it| AttachError::Request(it.refusal(network.name.as_str())));
+        refusal.map_or(Ok(()), Err)
+    }
+
     async fn change_endpoint(
         &self,
         id: &Key,

@@ -124,7 +124,9 @@ impl ControllerState {
     async fn plug(&self, network: &str, mut request: PlugRequest) -> Result<Endpoint, AttachError> {
         let (network, _) = self.drivers.network(network).await?;
         let own = Claimed::take(&mut request.labels, Ok(&BTreeMap::new()));
-        let claimed = Some(request.claimed.take().unwrap_or(own));
+        let claimed = request.claimed.take().unwrap_or(own);
+        self.check_access(network.id.as_str(), &request.namespace, &claimed)
+            .await?;
         let member = member_of(&request.labels)?;
         if self
             .namespaces
@@ -161,7 +163,7 @@ impl ControllerState {
             interface: request.interface,
             other_names,
             member,
-            claimed: claimed.filter(|it| *it != Claimed::default()),
+            claimed: Some(claimed).filter(|it| *it != Claimed::default()),
         };
         let endpoint = self.attach_plugged(&network, new, plugged).await?;
         if let Some(ip) = request.ips.iter().find(|ip| !endpoint.has_address(**ip)) {

@@ -107,6 +107,11 @@ pub enum OptionsError {
     /// The network would have both multicast and isolation.
     #[error("an isolated network drops multicast and broadcast, so a network cannot have both")]
     IsolatedMulticast,
+    /// A label of the network looks like a restriction.
+    #[error(
+        "the label {0:?} would restrict nothing on a network; use --isolated, --encrypted or --internal, and give networkdb.allow to containers"
+    )]
+    RestrictingLabel(String),
 }
 
 impl NetworkOptions {

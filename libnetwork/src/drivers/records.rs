@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use networkdb::{Key, Raw, Table, WriteError};
 use overlay_sync::record::{EndpointRecord, FURTHER, Rootless};
+use overlay_sync::service::PortLimits;
 
 use crate::cluster::Definitions;
 use crate::dns;
@@ -101,11 +102,14 @@ fn record_of(
     };
     record.task_aliases.retain(|name| !is_of_service(name));
     if let Some(service) = service {
+        let limits = labels.and_then(|it| it.limits(service.is_from_labels));
         // A service that is defined by labels takes its ports from these records. So for such a service, the record
         // carries the ports from the container's labels.
         let labels = labels.filter(|_| service.is_from_labels);
         record.ingress_ports =
             labels.map_or_else(|| service.ports.plain.clone(), Labels::for_record);
+        let limits = limits.iter().flat_map(PortLimits::for_record);
+        record.ingress_ports.extend(limits);
         record.service_name = service.name.to_string();
         record.service_id = service.key();
         record.virtual_ip = service.vip;

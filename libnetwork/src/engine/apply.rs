@@ -73,7 +73,7 @@ impl Reconciler {
             Action::List(id, listing) => controller.set_listing(&id, listing.as_deref()).await?,
             Action::RemoveEndpoint(endpoint) => {
                 controller.delete_endpoint(&endpoint).await?;
-                info!(engine = name, endpoint = %endpoint.name, "container has ended, its endpoint is removed");
+                info!(engine = name, endpoint = %endpoint.name, "container has ended or is refused, its endpoint is removed");
             }
             Action::Start(container) => {
                 engine.start_container(&container).await?;

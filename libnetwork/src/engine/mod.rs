@@ -24,6 +24,7 @@ mod notes;
 mod plan;
 mod reconciler;
 mod requests;
+mod restrictions;
 mod snapshot;
 
 use std::fmt;

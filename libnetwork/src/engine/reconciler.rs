@@ -187,6 +187,9 @@ impl Reconciler {
             .get_or_insert((self.now(), "no answer".to_owned()));
         self.report();
         let observed = self.0.engine.observe(refresh).await;
+        if let Ok(Some(snapshot)) = &observed {
+            self.read_exempt(snapshot).await;
+        }
         let mut state = self.state();
         state.running.retain(|_| !refresh);
         match observed {

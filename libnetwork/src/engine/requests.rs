@@ -24,7 +24,6 @@ use crate::controller::{AttachError, DetachError, Endpoint, EndpointChange, Plug
 use crate::definitions::{Conflict, Name, NetworkSpec, OptionsError};
 use crate::dns::View;
 use crate::endpoint::Phase;
-use crate::services::access::Claimed;
 
 /// Longest wait after the agent's start until the running containers have their addresses back. The wait must be
 /// limited, because Docker does not describe its containers while it starts.
@@ -313,13 +312,6 @@ impl Reconciler {
             .controller
             .change_endpoint(&endpoint.id, change)
             .await?)
-    }
-
-    /// Sets the access of a reserved endpoint in an isolated network. Doing so before the container starts lets the
-    /// container's first connection pass.
-    #[doc(hidden)]
-    pub async fn claim(&self, endpoint: &Endpoint, claimed: Claimed) -> Result<(), RequestError> {
-        Ok(self.0.controller.claim(endpoint, claimed).await?)
     }
 
     /// Assigns a reserved endpoint to the namespace of its container, so that the first process there can resolve

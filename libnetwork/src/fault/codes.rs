@@ -131,6 +131,10 @@ crate::codes! {
     access_label_unused(container: Text, network: Word) in "service" after 3:
         "the label networkdb.allow or networkdb.identity of container {container} has no effect, because it is in no isolated network",
         run("networkdb network update {network} --isolated=watch").when("to see what isolation would refuse").on(ANY);
+    access_label_refused(container: Text, network: Word) in "service" after 1:
+        "container {container} is cut off from the networks of the cluster, because it has the label networkdb.allow, and none of them is isolated",
+        run("networkdb network update {network} --isolated=watch").when("to connect it, and to see what isolation would refuse").on(ANY),
+        tell("or create it again without that label");
     access_not_announced(container: Text, error: Text) in "endpoint" after 1:
         "the isolated network of container {container} refuses its connections: {error}", RETRIED;
     image_labels_applied(container: Text, image: Word, labels: Word) in "note":

@@ -19,7 +19,7 @@ pub use self::range::{PortError, PortRange};
 pub struct PublishedPort {
     /// Transport protocol.
     pub protocol: Protocol,
-    /// Address of the host; `None` for all.
+    /// Address of the host; `None` for all. As in Docker, `0.0.0.0` and `::` stand for all addresses of one IP version.
     pub host_ip: Option<IpAddr>,
     /// Port of the host. With 0, the controller chooses a free one.
     pub host_port: u16,
@@ -50,8 +50,10 @@ impl fmt::Display for PublishedPort {
 impl PublishedPort {
     /// Returns true if two containers cannot have these ports at the same time.
     pub(crate) fn excludes(&self, other: &Self) -> bool {
-        let ips = [self, other].map(|port| port.host_ip.filter(|ip| !ip.is_unspecified()));
-        let is_same_ip = ips.contains(&None) || ips[0] == ips[1];
+        let is_same_ip = self.host_ip.zip(other.host_ip).is_none_or(|(own, other)| {
+            let is_any = own.is_unspecified() || other.is_unspecified();
+            own == other || is_any && own.is_ipv4() == other.is_ipv4()
+        });
         is_same_ip && (self.protocol, self.host_port) == (other.protocol, other.host_port)
     }
 
@@ -70,24 +72,23 @@ impl PublishedPort {
     /// Returns the forwarding rules for this port, one for each suitable address of a container. If the container has
     /// no IPv6 address, an IPv6 address of the host is forwarded to the container's IPv4 address.
     pub(crate) fn forwarded(self, addresses: &[IpNet]) -> Vec<ForwardedPort> {
-        let to = |host_ip, ip: IpAddr| ForwardedPort {
+        let ips = addresses.iter().map(IpNet::addr);
+        let has_v6 = ips.clone().any(|ip| ip.is_ipv6());
+        let fits = |ip: &IpAddr| match self.host_ip {
+            Some(IpAddr::V4(_)) => ip.is_ipv4(),
+            Some(IpAddr::V6(_)) => ip.is_ipv6() || !has_v6,
+            None => true,
+        };
+        let to = |ip: IpAddr| ForwardedPort {
             protocol: self.protocol,
-            host_ip,
+            // Without an address, a port is open on all addresses that have the IP version of its target.
+            host_ip: self
+                .host_ip
+                .filter(|host| !host.is_unspecified() || host.is_ipv4() != ip.is_ipv4()),
             host_port: self.host_port,
             to: (ip, self.port).into(),
         };
-        let ips = || addresses.iter().map(IpNet::addr);
-        let has_v6 = ips().any(|ip| ip.is_ipv6());
-        let is_any = self.host_ip.is_none_or(|host| host.is_unspecified());
-        let fits = |ip: &IpAddr| match self.host_ip {
-            Some(host @ IpAddr::V4(_)) => !host.is_unspecified() && ip.is_ipv4(),
-            Some(IpAddr::V6(_)) => !has_v6 || !is_any && ip.is_ipv6(),
-            None => false,
-        };
-        let of_any = ips().filter(|_| is_any).map(|ip| to(None, ip));
-        of_any
-            .chain(ips().filter(fits).map(|ip| to(self.host_ip, ip)))
-            .collect()
+        ips.filter(fits).map(to).collect()
     }
 }
 
@@ -106,7 +107,7 @@ mod tests {
             ("53:5353/udp", "53:5353/udp"),
             ("127.0.0.1:8080:80", "127.0.0.1:8080:80/tcp"),
             ("80", "0:80/tcp"),
-            ("0.0.0.0:8080:80", "8080:80/tcp"),
+            ("0.0.0.0:8080:80", "0.0.0.0:8080:80/tcp"),
             ("[::1]:8080:80/tcp", "[::1]:8080:80/tcp"),
         ];
         for (text, expected) in cases {
@@ -121,6 +122,9 @@ mod tests {
         let all = port("8080:80");
         assert!(all.excludes(&port("127.0.0.1:8080:81")));
         assert!(!all.excludes(&port("8080:80/udp")));
+        let v4 = port("0.0.0.0:8080:80");
+        assert!(v4.excludes(&all) && v4.excludes(&port("127.0.0.1:8080:80")));
+        assert!(!v4.excludes(&port("[::]:8080:80")));
         assert!(!port("127.0.0.1:8080:80").excludes(&port("127.0.0.2:8080:80")));
     }
 
@@ -138,11 +142,9 @@ mod tests {
         let both = &addresses[..];
         let v4 = &addresses[..1];
         assert_eq!(forwarded("1:80", both), "None 10.0.0.2, None fd00::2");
-        assert_eq!(forwarded("[::]:1:80", both), "None 10.0.0.2, None fd00::2");
-        assert_eq!(
-            forwarded("[::]:1:80", v4),
-            "None 10.0.0.2, Some(::) 10.0.0.2"
-        );
+        assert_eq!(forwarded("0.0.0.0:1:80", both), "None 10.0.0.2");
+        assert_eq!(forwarded("[::]:1:80", both), "None fd00::2");
+        assert_eq!(forwarded("[::]:1:80", v4), "Some(::) 10.0.0.2");
         assert_eq!(
             forwarded("127.0.0.1:1:80", both),
             "Some(127.0.0.1) 10.0.0.2"

@@ -132,8 +132,7 @@ fn parse_ip(text: &str) -> Result<Option<IpAddr>, &'static str> {
         None => text.parse().map(IpAddr::V4),
     };
     let ip = ip.map_err(|_| "expected an address as in 127.0.0.1:8080:80 or [::1]:8080:80")?;
-    // `0.0.0.0` becomes `None`. But `[::]` is kept, because it requests IPv6 even if the container has no IPv6 address.
-    Ok(Some(ip.to_canonical()).filter(|ip| ip.is_ipv6() || !ip.is_unspecified()))
+    Ok(Some(ip.to_canonical()))
 }
 
 fn parse_range(text: &str) -> Result<RangeInclusive<u16>, &'static str> {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::excerpt;
 use super::image::{SWARM_SERVICE, SWARM_TASK};
-use super::member::unquoted;
+use super::member::{LABEL_PREFIX, unquoted};
 use crate::definitions::Name;
 
 pub(super) const ALLOW: &str = "networkdb.allow";
@@ -42,6 +42,38 @@ pub struct Claimed {
     errors: Vec<String>,
     /// True if the container has the label `networkdb.allow` or `networkdb.identity`.
     pub(crate) has_labels: bool,
+    /// The label that should turn clients away.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restriction: Option<Restriction>,
+}
+
+/// A label that should turn clients away. Its text says why the label would have no effect.
+#[derive(
+    Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, derive_more::Display,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum Restriction {
+    /// The label `networkdb.allow`, which needs an isolated or watched network.
+    #[display(
+        "the label {ALLOW} would have no effect, because no network of the container is isolated"
+    )]
+    Allow,
+    /// The key of a label that looks like `networkdb.allow`.
+    #[display("the label {_0:?} would have no effect; write {ALLOW}")]
+    Mistyped(String),
+}
+
+impl Restriction {
+    /// Returns the error for a container that is refused in a network.
+    #[must_use]
+    pub fn refusal(&self, network: &str) -> String {
+        match self {
+            Self::Allow => format!(
+                "{self}; leave it out, or set it empty if the image has it, or first run: networkdb network update {network} --isolated=watch"
+            ),
+            Self::Mistyped(_) => self.to_string(),
+        }
+    }
 }
 
 impl Claimed {
@@ -64,6 +96,15 @@ impl Claimed {
             }
             Some(own(key).map(|_| value))
         });
+        // The label of an image counts too, because the user may have given the same value.
+        let given = allow.and(labels.get(ALLOW));
+        let restricts = given.is_some_and(|it| !Access::new("", Some(unquoted(it))).admits_all());
+        let is_inherited = |key: &str| of_image.is_ok() && own(key).is_none();
+        let mistyped = labels
+            .iter()
+            .find(|(key, it)| is_mistyped(key) && !it.is_empty() && !is_inherited(key));
+        let mistyped = mistyped.map(|(key, _)| Restriction::Mistyped(excerpt(key)));
+        claimed.restriction = mistyped.or(restricts.then_some(Restriction::Allow));
         // Keep one character more than the limit, so that a later check still sees that the label is too long.
         let cut = |it: &str| it.chars().take(ALLOW_MAX + 1).collect();
         claimed.allow = allow.map(|it| cut(it.unwrap_or("none")));
@@ -118,6 +159,20 @@ impl Claimed {
         self.allow = (!lists.is_empty()).then(|| lists.join(","));
         self.errors.extend(other.errors.iter().cloned());
         self.has_labels |= other.has_labels;
+        self.restriction = self.restriction.take().max(other.restriction.clone());
+    }
+
+    /// Returns the label that the container's networks would ignore. `is_isolated` is true if one of them is isolated
+    /// or watched.
+    #[must_use]
+    pub fn ignored(&self, is_isolated: bool) -> Option<&Restriction> {
+        let restriction = self.restriction.as_ref();
+        restriction.filter(|it| !(is_isolated && **it == Restriction::Allow))
+    }
+
+    /// Returns the value of the label `networkdb.allow`.
+    pub(crate) fn allow(&self) -> Option<&str> {
+        self.allow.as_deref()
     }
 
     /// Gives the container the identity `/NAME`, unless it already has an identity.
@@ -150,6 +205,19 @@ impl Claimed {
     }
 }
 
+/// Returns true if a word begins with `meant`, or differs from it by one typing error. Case does not matter.
+#[must_use]
+pub fn resembles(word: &str, meant: &str) -> bool {
+    let word = excerpt(word.trim()).to_ascii_lowercase();
+    word.starts_with(meant) || strsim::osa_distance(&word, meant) <= 1
+}
+
+/// Returns true for the key of a label that is not `networkdb.allow`, but seems to have its purpose.
+fn is_mistyped(key: &str) -> bool {
+    let others = ["deny", "isolat"].map(|it| format!("{LABEL_PREFIX}{it}"));
+    key != ALLOW && (resembles(key, ALLOW) || others.iter().any(|it| resembles(key, it)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -158,14 +226,13 @@ mod tests {
 
     const BUILT: Pairs<'_> = &[(PROJECT, "shop"), (SERVICE, "web")];
 
+    fn map(all: Pairs<'_>) -> Labels {
+        let owned = |(key, it): &(&str, &str)| ((*key).to_owned(), (*it).to_owned());
+        all.iter().map(owned).collect()
+    }
+
     /// Returns identity, label and number of errors of the container `c`, whose labels the engine has merged with those of its image.
     fn read(image: Pairs<'_>, own: Pairs<'_>) -> (String, Option<String>, usize) {
-        let map = |all: Pairs<'_>| {
-            Labels::from_iter(
-                all.iter()
-                    .map(|(key, it)| ((*key).to_owned(), (*it).to_owned())),
-            )
-        };
         let mut labels = map(&[image, own].concat());
         let claimed = Claimed::take(&mut labels, Ok(&map(image)));
         assert!(!labels.contains_key(ALLOW) && !labels.contains_key(IDENTITY));
@@ -201,6 +268,34 @@ mod tests {
                 (identity.to_owned(), None, errors),
                 "{image:?} {own:?}"
             );
+        }
+    }
+
+    #[test]
+    fn label_that_turns_clients_away_needs_isolation_and_its_exact_key() {
+        let none: Pairs<'_> = &[(ALLOW, "none")];
+        // True if the label is ignored without isolation, and with it.
+        for (image, own, expected) in [
+            (&[][..], &[(IDENTITY, "a/b")][..], [false, false]),
+            (&[], none, [true, false]),
+            (&[], &[(ALLOW, "all:80")], [true, false]),
+            (&[], &[(ALLOW, "all but web")], [true, false]),
+            (&[], &[(ALLOW, "")], [true, false]),
+            (&[], &[(ALLOW, "'web,*'")], [false, false]),
+            (none, &[], [true, false]),
+            (none, &[(ALLOW, "")], [false, false]),
+            (&[], &[("networkdb.alow", "web")], [true, true]),
+            (&[], &[("NetworkDB.Allow", "web")], [true, true]),
+            (&[], &[("networkdb_allow", "web")], [true, true]),
+            (&[], &[("networkdb.allow.db", "web")], [true, true]),
+            (&[], &[("networkdb.deny", "web"), none[0]], [true, true]),
+            (&[("networkdb.alow", "web")], &[], [false, false]),
+            (&[], &[("network.allow", "web")], [false, false]),
+            (&[], &[("networkdb.services", "web")], [false, false]),
+        ] {
+            let claimed = Claimed::take(&mut map(&[image, own].concat()), Ok(&map(image)));
+            let is_ignored = [false, true].map(|it| claimed.ignored(it).is_some());
+            assert_eq!(is_ignored, expected, "{image:?} {own:?}");
         }
     }
 

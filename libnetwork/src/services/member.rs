@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use overlay_sync::record::{PortConfig, Protocol};
-
+use overlay_sync::service::PortLimits;
 use serde::{Deserialize, Serialize};
 
-use super::access::{ALLOW, IDENTITY};
-use super::{Check, PortRule, Ports, Selection, excerpt};
+use super::access::{ALLOW, IDENTITY, resembles};
+use super::{Check, PortRule, Ports, Selection, excerpt, rules};
 use crate::definitions::Name;
 
 /// Prefix of the container labels that networkdb reads.
@@ -18,6 +18,10 @@ const SERVICES_MAX: usize = 16;
 
 /// Prefix of a port name that encodes a setting; see [`Labels::for_record`]. No DNS name starts with this character.
 const SETTING: char = '=';
+
+/// Replaces `publish` in the label of a container that may not open ports. The label then only limits the ports that
+/// lead to the container.
+pub(crate) const UNPUBLISHED: &str = "=publish";
 
 /// A container's membership in a service.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -51,6 +55,10 @@ pub(crate) struct Labels {
     pub(crate) port_rules: Vec<PortRule>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scheduler: Option<Selection>,
+    /// The ports of a label that opens none here, but still limits the ports that lead to the container. The list is
+    /// empty if the label cannot be read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unpublished: Option<Vec<PortRule>>,
     /// The container's other services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) further: Vec<(Name, Self)>,
@@ -89,10 +97,28 @@ impl Labels {
         self.port_rules = ports.rules;
     }
 
+    /// Keeps the label from opening its ports.
+    pub(crate) fn unpublish(&mut self) {
+        let rules = Some(self.all_ports().to_rules()).filter(|it| !it.is_empty());
+        self.unpublished = self.unpublished.take().or(rules);
+        self.set_ports(Ports::default());
+    }
+
+    /// Returns the limits for the published ports that lead to the container, or `None` if all do. The ports of a
+    /// service that a command has defined are limited only by a label with an address.
+    pub(crate) fn limits(&self, is_from_labels: bool) -> Option<PortLimits> {
+        let own = || Some(self.all_ports().to_rules()).filter(|it| !it.is_empty());
+        let rules = self.unpublished.clone().or_else(own)?;
+        let is_limit =
+            is_from_labels || rules.is_empty() || rules.iter().any(PortRule::has_address);
+        is_limit.then(|| rules::limits(rules))
+    }
+
     /// Returns the ports and the scheduler for the record of an endpoint. Docker's format has only ports, so port rules
     /// and the scheduler are encoded as the names of unpublished ports.
     pub(crate) fn for_record(&self) -> Vec<PortConfig> {
-        let rules = self.port_rules.iter().map(|it| format!("{SETTING}{it}"));
+        let rules = self.port_rules.iter();
+        let rules = rules.map(|it| format!("{SETTING}{}", it.stored()));
         let settings = rules.chain(self.scheduler.map(|it| format!("{SETTING}{}", it.name())));
         let settings = settings.map(|name| PortConfig {
             name,
@@ -131,27 +157,35 @@ pub(crate) fn read_labels(all: &BTreeMap<String, String>) -> (Option<(Name, Labe
     let valid = names.iter().flatten().flatten();
     let mut services: Vec<(Name, Labels)> =
         valid.map(|it| (it.clone(), Labels::default())).collect();
+    let mut failed = Vec::new();
     let errors = own.filter_map(|(key, value)| {
         let error = match (key, &names) {
             ("service", Some(Err(error))) => error.clone(),
             ("service", _) => return None,
             _ => read_label((key, value), names.is_some(), &mut services).err()?,
         };
+        failed.push((key, value));
         Some(format!(
             "label {:?} has no effect: {error}",
             excerpt(&format!("{LABEL_PREFIX}{key}"))
         ))
     });
-    let misspelled = all
-        .keys()
-        .filter(|it| is_own_label(it) && !it.starts_with(LABEL_PREFIX));
-    let misspelled = misspelled.map(|it| {
-        format!(
-            "label {:?} has no effect: write it in lower case",
-            excerpt(it)
-        )
-    });
-    let errors = errors.chain(misspelled).collect();
+    let mut errors = Vec::from_iter(errors);
+    for (key, value) in all {
+        if is_own_label(key) && !key.starts_with(LABEL_PREFIX) {
+            failed.push((&key[LABEL_PREFIX.len()..], value));
+            let key = excerpt(key);
+            errors.push(format!(
+                "label {key:?} has no effect: write it in lower case"
+            ));
+        }
+    }
+    if !services.is_empty() && failed.into_iter().any(could_limit_ports) {
+        errors.push("so no published port leads to it".to_owned());
+        for (_, labels) in &mut services {
+            labels.unpublished = Some(Vec::new());
+        }
+    }
     let mut services = services.into_iter();
     let first = services.next().map(|(name, labels)| {
         (
@@ -163,6 +197,12 @@ pub(crate) fn read_labels(all: &BTreeMap<String, String>) -> (Option<(Name, Labe
         )
     });
     (first, errors)
+}
+
+/// Returns true if a label without effect may have been meant to keep a port private. `key` lacks our prefix.
+fn could_limit_ports((key, value): (&str, &str)) -> bool {
+    let is_for_ports = ["publish", UNPUBLISHED, "port"].map(|it| resembles(key, it));
+    is_for_ports.contains(&true) && value.contains([':', '.', '='])
 }
 
 /// Returns true if a label has our prefix, in upper or lower case.
@@ -225,7 +265,7 @@ fn read_label(
         "publish" | "check" | "scheduler" if !has_service => {
             return Err(format!("it needs the label {LABEL_PREFIX}service"));
         }
-        "publish" => new.set_ports(
+        "publish" | UNPUBLISHED => new.set_ports(
             value
                 .parse()
                 .map_err(|it: super::PortsError| it.to_string())?,
@@ -245,7 +285,7 @@ fn read_label(
         }
     }
     let is_meant = |at: usize, own: &Name| {
-        name.map_or(at == 0 || setting != "publish", |it| {
+        name.map_or(at == 0 || !setting.ends_with("publish"), |it| {
             it.eq_ignore_ascii_case(own.as_str())
         })
     };
@@ -260,6 +300,11 @@ fn read_label(
             Ports::of_rules([held.to_rules(), added.to_rules()].concat())
                 .map_err(|it| it.to_string())?,
         );
+        if setting == UNPUBLISHED {
+            let earlier = labels.unpublished.take().unwrap_or_default();
+            labels.unpublished = Some([earlier, added.to_rules()].concat());
+            labels.set_ports(held);
+        }
         labels.check = new.check.clone().or(labels.check.take());
         labels.scheduler = new.scheduler.or(labels.scheduler);
     }
@@ -302,6 +347,31 @@ mod tests {
         );
         assert_eq!(api.scheduler, Some(Selection::SourceHash));
         assert_eq!(Labels::of_record(api.for_record()), *api);
+    }
+
+    #[test]
+    fn label_that_opens_nothing_still_limits_the_ports() {
+        // The number of limits in a service of labels, and in one of a command.
+        for (label, expected) in [
+            (("other", ""), [None, None]),
+            (("networkdb.publish", "1:1,2:2,4:4"), [Some(2), None]),
+            (("networkdb.publish", "1:1,0.0.0.0:2:2"), [Some(2); 2]),
+            (("networkdb.=publish", "127.0.0.1:1:1"), [Some(1); 2]),
+            (("networkdb.publish", "eighty"), [None, None]),
+            (("networkdb.publish", "localhost:1:1"), [Some(0); 2]),
+            (("networkdb.publish.db", "127.0.0.1:1:1"), [Some(0); 2]),
+            (("networkdb.pubilsh", "127.0.0.1:1:1"), [Some(0); 2]),
+            (("NetworkDB.ports", "127.0.0.1:1:1"), [Some(0); 2]),
+            (("networkdb.check", "udp:1"), [None, None]),
+        ] {
+            let (_, mut labels) = read(&[("networkdb.service", "web"), label]).0.unwrap();
+            let count = |it: &Labels| [true, false].map(|of| Some(it.limits(of)?.0.len()));
+            assert_eq!(count(&labels), expected, "{label:?}");
+            assert!(label.0 == "networkdb.publish" || labels.all_ports().is_empty());
+            labels.unpublish();
+            assert!(labels.all_ports().is_empty());
+            assert_eq!(count(&labels), expected, "{label:?}");
+        }
     }
 
     #[test]

@@ -122,7 +122,7 @@ mod tests {
         for (text, expected) in [
             ("8080:80", "8080:80/tcp"),
             (" 53:53/UDP, 53:53 53:53/tcp", "53:53/udp,53:53/tcp"),
-            ("0.0.0.0:80-81:90-91", "80:90/tcp,81:91/tcp"),
+            ("80-81:90-91", "80:90/tcp,81:91/tcp"),
             ("target=80,published=8080,protocol=udp", "8080:80/udp"),
         ] {
             assert_eq!(ports_text(&parse_ports(text).unwrap()), expected);
@@ -132,6 +132,7 @@ mod tests {
             ("target=80", "needs one port of the hosts"),
             ("", "has no port"),
             ("127.0.0.1:80:80", "has an address"),
+            ("0.0.0.0:80:80", "has an address"),
             ("80:80,80:81", "port 80/tcp has two targets"),
             ("1-300:1-300", "at most 256"),
             ("published=80,target=80,mode=host", "other fields"),

@@ -11,6 +11,7 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 use overlay_sync::record::{PortConfig, Protocol};
+use overlay_sync::service::{PortLimit, PortLimits};
 use serde::{Deserialize, Serialize};
 
 use super::ports::{PORTS_MAX, PortsError, shorten};
@@ -24,6 +25,7 @@ const EXPANDED_MAX: usize = 20_000;
 const ON_DEMAND: u16 = 4;
 
 /// A port or a range of ports, written as `[ADDRESS:]HOST_PORT:PORT[/PROTOCOL]`. The address can be a subnet.
+/// As in Docker, `0.0.0.0` and `[::]` stand for all addresses of one IP version.
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PortRule {
@@ -99,6 +101,36 @@ impl PortRule {
         format!("{ports}/{}", self.first.config.protocol.name())
     }
 
+    /// Returns the text for records and for other hosts. It has `0.0.0.0/0` and `[::/0]`, because agents of the last
+    /// release take the short forms for both IP versions.
+    pub(super) fn stored(&self) -> String {
+        self.text(|net| net.prefix_len() == net.max_prefix_len())
+    }
+
+    /// Returns the rule as text. A subnet for which `is_short` returns true has no prefix length.
+    fn text(&self, is_short: fn(&IpNet) -> bool) -> String {
+        let address = self.first.addresses.map(|net| {
+            let text = match is_short(&net) {
+                true => net.addr().to_string(),
+                false => net.to_string(),
+            };
+            match net {
+                IpNet::V4(_) => format!("{text}:"),
+                IpNet::V6(_) => format!("[{text}]:"),
+            }
+        });
+        let address = address.unwrap_or_default();
+        let config = &self.first.config;
+        let [published, target] =
+            [config.published_port, config.target_port].map(|it| self.range(it));
+        format!("{address}{published}:{target}/{}", config.protocol.name())
+    }
+
+    /// Returns true if the port is open only on some addresses.
+    pub(super) fn has_address(&self) -> bool {
+        self.first.addresses.is_some()
+    }
+
     fn range(&self, first: u16) -> String {
         match self.count - 1 {
             0 => first.to_string(),
@@ -133,6 +165,37 @@ fn ranges(given: impl Iterator<Item = PortRule>) -> Vec<PortRule> {
     }
     rules.sort_by_key(|it| (it.first.addresses, host_port(&it.first.config)));
     rules
+}
+
+/// Replaces each pair of rules for all IPv4 and for all IPv6 addresses by a rule without an address, which also suits a
+/// network with one IP version.
+fn join_versions(mut rules: Vec<PortRule>) -> Vec<PortRule> {
+    let is_for_all = |it: &PortRule| it.first.addresses.is_some_and(|it| it.prefix_len() == 0);
+    let ports = |it: &PortRule| (it.first.config.clone(), it.count);
+    let of_version = |is_v6| {
+        let all = rules.iter().filter(|it| is_for_all(it));
+        let all = all.filter(|it| matches!(it.first.addresses, Some(IpNet::V6(_))) == is_v6);
+        BTreeSet::from_iter(all.map(ports))
+    };
+    let both = &of_version(false) & &of_version(true);
+    for rule in &mut rules {
+        if is_for_all(rule) && both.contains(&ports(rule)) {
+            rule.first.addresses = None;
+        }
+    }
+    rules
+}
+
+/// Returns the limits that the rules of a container's label set.
+pub(super) fn limits(rules: Vec<PortRule>) -> PortLimits {
+    let limit = |it: PortRule| PortLimit {
+        protocol: it.first.config.protocol,
+        published: it.first.config.published_port,
+        target: it.first.target(),
+        count: it.count,
+        addresses: it.first.addresses,
+    };
+    PortLimits(ranges(rules.into_iter()).into_iter().map(limit).collect())
 }
 
 /// Refuses a host port that has two targets, or that is given both with and without an address.
@@ -177,6 +240,7 @@ impl Ports {
     pub fn of_rules(given: Vec<PortRule>) -> Result<Self, PortsError> {
         let count =
             |rules: &[PortRule]| rules.iter().map(|it| usize::from(it.count)).sum::<usize>();
+        let given = join_versions(given);
         let all = ranges(given.iter().cloned());
         check_meanings(&all)?;
         if count(&all) > EXPANDED_MAX {
@@ -372,33 +436,32 @@ fn parse_addresses(text: &str) -> Result<Option<IpNet>, &'static str> {
         Some(net) if net == IpNet::from(IpAddr::from(Ipv6Addr::LOCALHOST)) => {
             Err("has the address ::1, which Linux cannot forward; use 127.0.0.1")
         }
-        Some(net) if net.addr().is_unspecified() && !bare.contains('/') => Ok(None),
+        Some(net) if net.addr().is_unspecified() && !bare.contains('/') => {
+            Ok(Some(IpNet::new_assert(net.addr(), 0)))
+        }
         Some(net) => Ok(Some(net.trunc())),
     }
 }
 
 impl fmt::Display for PortRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(net) = self.first.addresses {
-            let is_single = net.prefix_len() == net.max_prefix_len();
-            let text = if is_single {
-                net.addr().to_string()
-            } else {
-                net.to_string()
-            };
-            match net {
-                IpNet::V4(_) => write!(f, "{text}:")?,
-                IpNet::V6(_) => write!(f, "[{text}]:")?,
-            }
-        }
-        let config = &self.first.config;
-        let [published, target] =
-            [config.published_port, config.target_port].map(|it| self.range(it));
-        write!(f, "{published}:{target}/{}", config.protocol.name())
+        f.write_str(&self.text(|net| [0, net.max_prefix_len()].contains(&net.prefix_len())))
     }
 }
 
-crate::text_form::string_conversions!(PortRule, PortsError);
+impl TryFrom<String> for PortRule {
+    type Error = PortsError;
+
+    fn try_from(text: String) -> Result<Self, PortsError> {
+        text.parse()
+    }
+}
+
+impl From<PortRule> for String {
+    fn from(rule: PortRule) -> Self {
+        rule.stored()
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -409,7 +472,9 @@ mod tests {
     #[test]
     fn only_addresses_and_long_ranges_need_rules() {
         for (text, plain, rules) in [
-            ("8080:80 0.0.0.0:1-200:1-200", 201, ""),
+            ("8080:80 1-200:1-200", 201, ""),
+            ("0.0.0.0:1:2 [::]:3:4", 0, "0.0.0.0:1:2/tcp [::]:3:4/tcp"),
+            ("0.0.0.0:1:2 [::]:1:2", 1, ""),
             (
                 "127.0.0.1:5432:5432,10.1.2.3/8:5432:5432",
                 0,
@@ -445,6 +510,20 @@ mod tests {
         ] {
             let error = text.parse::<Ports>().unwrap_err().to_string();
             assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn all_addresses_of_a_version_are_stored_as_a_subnet() {
+        for (text, stored) in [
+            ("0.0.0.0:1:2", "0.0.0.0/0:1:2/tcp"),
+            ("[::ffff:0.0.0.0]:1:2", "0.0.0.0/0:1:2/tcp"),
+            ("[::]:1:2", "[::/0]:1:2/tcp"),
+            ("127.0.0.1:1:2", "127.0.0.1:1:2/tcp"),
+        ] {
+            let rule: PortRule = text.parse().unwrap();
+            assert_eq!(serde_json::to_value(&rule).unwrap(), stored);
+            assert_eq!(stored.parse(), Ok(rule));
         }
     }
 

@@ -9,6 +9,7 @@
 //! of a backend behind one frontend.
 
 mod defined;
+mod limits;
 #[doc(hidden)]
 pub mod near;
 pub mod plan;
@@ -24,6 +25,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use ipnet::IpNet;
 
 pub use self::defined::{DefinedService, DefinedServices, PortScope, PortScopes, ReturnPaths};
+pub use self::limits::{PortLimit, PortLimits};
 use crate::record::Protocol;
 pub use crate::scheduler::{Forwarding, Scheduler};
 use crate::vni::Vni;

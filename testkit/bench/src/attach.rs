@@ -80,6 +80,7 @@ fn compare(
             ip: None,
             aliases: Vec::new(),
             ports: Vec::new(),
+            access: None,
         };
         connection.call(&new.attach(network, &name))?;
         ours.push(start.elapsed());

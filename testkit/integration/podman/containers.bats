@@ -355,6 +355,23 @@ podman_runs() {
     prints 1 grep -c 'is in no isolated network' <<<"$output"
 }
 
+@test "a container with networkdb.allow is cut off until its network is watched, and CNI refuses it" {
+    at 1 networkdb network create open
+    eventually podman network inspect open
+    podman run -d --name client --network open box sleep 1000
+    podman run -d --name db --network open -l networkdb.allow=none box sh -c "$(server db)"
+    await_remedy 'access-label-refused' in_system 2 'container db '
+    eventually podman exec db sh -c '[ "$(busybox ls /sys/class/net)" = lo ]'
+    follow 'access-label-refused' in_system 2
+    eventually prints db fetch client db
+    podman rm --force --time 0 client db
+    eventually at 1 networkdb network rm open
+
+    in_system 3 networkdb engine cni app --default
+    fails_with 'no network of the container is isolated' \
+        in_system 3 ctr run --rm --cni --cpu-shares 0 --label networkdb.allow=none --rootfs /srv/box closed /bin/sleep 0
+}
+
 @test "a plugin that does not run as root is refused" {
     in_system 2 useradd --create-home user
     fails_with 'rootless containers cannot use' in_system 2 runuser -u user -- /usr/local/libexec/netavark/networkdb create <<<'{"name": "x"}'

@@ -5,7 +5,6 @@
 load ../lib/helpers
 load ../lib/engine
 load ../lib/stack
-load ../lib/remedies
 
 setup_file() {
     start_cluster
@@ -89,9 +88,7 @@ first() {
     [ "$(first 1 typo --name job)" = typo ]
     at 2 docker run -d --name side --network container:typo -l networkdb.allow=all --stop-signal KILL box sleep 1000
     eventually has_finding 2 'container side' 'only the labels of that one count'
-    at 1 docker network create -d networkdb --ipam-driver networkdb -o isolate=true near
-    follow 'isolation-misspelled' at 1
-    at 1 networkdb network inspect near | grep -x '  isolated: watch'
+    fails_with 'use the option isolated=true' net 1 -o isolate=true near
     launch 1 one edge -l networkdb.identity=a/web -l networkdb.service=web
     launch 2 two edge -l networkdb.identity=b/web -l networkdb.service=web
     eventually has_finding 1 'service web' 'several projects: "a, b"'

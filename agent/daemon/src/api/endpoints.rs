@@ -78,6 +78,10 @@ pub struct NewAttachedEndpoint {
     )]
     #[schema(value_type = Vec<String>)]
     pub ports: Vec<PublishedPort>,
+    /// The access of the endpoint to an isolated network. If it is refused, nothing is attached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub access: Option<EndpointAccess>,
 }
 
 /// The access of an endpoint to an isolated network.

@@ -11,6 +11,7 @@ use libnetwork::controller::{
     self, AttachError, Controller, CreateError, DetachError, NewEndpoint,
 };
 use libnetwork::drivers::Remote;
+use libnetwork::services::access::Claimed;
 use networkdb::WriteError;
 use overlay_sync::driver::RegisterError;
 use serde::Deserialize;
@@ -20,7 +21,9 @@ use utoipa_axum::routes;
 
 use super::datapath;
 use crate::api::definitions::NetworkDefinition;
-use crate::api::endpoints::{AttachedEndpoint, AttachedEndpoints, NewAttachedEndpoint};
+use crate::api::endpoints::{
+    AttachedEndpoint, AttachedEndpoints, EndpointAccess, NewAttachedEndpoint,
+};
 use crate::api::networks::NetworkRequest;
 use crate::api::services::Membership;
 use crate::names::shown;
@@ -50,6 +53,11 @@ impl Parts {
         if new.vni.is_some() || new.mtu.is_some() || !new.labels.is_empty() {
             return Err(Problem::shape(
                 "a network of one host has no VNI, MTU and labels",
+            ));
+        }
+        if !new.icc && new.driver != "bridge" {
+            return Err(Problem::shape(
+                "icc: only the driver bridge can separate its containers",
             ));
         }
         let controller = self.controller()?;
@@ -150,7 +158,7 @@ async fn list(State(parts): State<Parts>) -> Result<Json<AttachedEndpoints>, Pro
     (status = 200, description = "The endpoint.", body = AttachedEndpoint),
     (status = 404, description = "The network is not defined.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Another endpoint has the name or the address, no address is free, another network of the container has common addresses, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
-    (status = 422, description = "The file is not a network namespace, or no endpoint can have the name or the address.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "The file is not a network namespace, or no endpoint can have the name, the address or the access.", body = Problem, content_type = "application/problem+json"),
     (status = 500, description = "The kernel rejected the interface.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -163,6 +171,8 @@ async fn attach(
     if !new.netns.is_absolute() {
         return Err(Problem::shape("netns: the path is not absolute"));
     }
+    let read = |it: EndpointAccess| Claimed::of_flags(it.identity.as_deref(), it.allow.as_deref());
+    let claimed = new.access.map(read).transpose().map_err(Problem::shape)?;
     let new = NewEndpoint {
         aliases: new.aliases,
         ip: new.ip,
@@ -170,8 +180,16 @@ async fn attach(
         ..NewEndpoint::new(name, new.netns)
     };
     let controller = parts.controller()?;
+    if let Some(claimed) = &claimed {
+        let checked = controller.check_access(&of.network, &new.namespace, claimed);
+        checked.await.map_err(attach_problem)?;
+    }
     let attached = controller.attach(&of.network, new).await;
     let attached = attached.map_err(attach_problem)?;
+    if let Some(claimed) = claimed {
+        let set = controller.claim(&attached, claimed).await;
+        set.map_err(attach_problem)?;
+    }
     Ok(Json(AttachedEndpoint::new(attached, &controller)))
 }
 

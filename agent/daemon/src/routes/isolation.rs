@@ -24,7 +24,7 @@ pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
     (status = 204, description = "The rules of this host enforce the new access."),
     (status = 404, description = "There is no such endpoint on this host.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
-    (status = 422, description = "A field of the body is malformed, or the container belongs to an engine.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "A field of the body is malformed, no network of the container is isolated although `allow` turns clients away, or the container belongs to an engine.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn set_access(
     State(parts): State<Parts>,
@@ -44,6 +44,8 @@ async fn set_access(
             "a container of an engine has the labels networkdb.identity and networkdb.allow",
         ));
     }
+    let checked = controller.check_access(network, &endpoint.namespace, &claimed);
+    checked.await.map_err(attach_problem)?;
     let set = controller.claim(&endpoint, claimed).await;
     set.map(|()| StatusCode::NO_CONTENT).map_err(attach_problem)
 }

@@ -59,6 +59,8 @@ pub(super) struct Config {
     /// The attachments that GC keeps, under the member name that libcni 1.2 uses.
     #[serde(default, rename = "cni.dev/attachments", deserialize_with = "present")]
     earlier_valid: Option<Vec<Attachment>>,
+    #[serde(flatten)]
+    others: Map<String, Value>,
 }
 
 /// The arguments that the runtime passes for the plugin's capabilities, such as published ports.
@@ -139,6 +141,19 @@ struct Outcome {
     routes: Vec<Value>,
     #[serde(flatten)]
     others: Map<String, Value>,
+}
+
+/// Returns true for a member of the configuration that restricts access, in one of the reference plugins or as a flag of
+/// `network create`.
+fn restricts(key: &str, value: &Value) -> bool {
+    let unset = [json!(null), json!(false), json!(0), json!(""), json!([])];
+    match key.to_ascii_lowercase().as_str() {
+        "ipmasq" | "icc" => *value == false,
+        "ingresspolicy" => !unset.contains(value) && value != "open",
+        "portisolation" | "macspoofchk" | "vlan" | "conditionsv4" | "conditionsv6" | "internal"
+        | "isolated" | "isolate" | "encrypted" | "allow" => !unset.contains(value),
+        _ => false,
+    }
 }
 
 fn present<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Vec<Attachment>>, D::Error> {
@@ -232,6 +247,11 @@ impl Config {
             return Err(
                 Code::Config.with("ipam: remove it, because the cluster assigns the addresses")
             );
+        }
+        if let Some((key, _)) = self.others.iter().find(|(key, it)| restricts(key, it)) {
+            return Err(Code::Config.with(format!(
+                "{key}: remove it, because it would have no effect; `networkdb network create` has --internal, --isolated and --encrypted"
+            )));
         }
         let runtime = &self.runtime_config;
         let common = &self.args.cni;
@@ -406,6 +426,25 @@ mod tests {
             (new.ips[0].to_string().as_str(), new.mac.as_deref()),
             ("10.130.0.77", Some("02:42:aa:bb:cc:dd"))
         );
+    }
+
+    #[test]
+    fn restriction_of_another_plugin_is_refused() {
+        for (key, value, is_accepted) in [
+            ("ipMasq", json!(false), false),
+            ("ipMasq", json!(true), true),
+            ("portIsolation", json!(true), false),
+            ("isolated", json!("watch"), false),
+            ("isolated", json!(false), true),
+            ("conditionsV4", json!(["-s", "192.0.2.1"]), false),
+            ("ingressPolicy", json!("same-bridge"), false),
+            ("ingressPolicy", json!("open"), true),
+            ("cniVersion", json!("1.0.0"), true),
+        ] {
+            let config: Config = serde_json::from_value(json!({"name": "a", key: value})).unwrap();
+            let endpoint = config.endpoint(&Target::default(), Described::default());
+            assert_eq!(endpoint.is_ok(), is_accepted, "{key}: {value}");
+        }
     }
 
     #[test]

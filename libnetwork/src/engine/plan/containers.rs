@@ -81,7 +81,9 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         plan_endpoint(facts, (endpoint, *phase), &rivals, &mut views, plan);
     }
     for claim in claims.values().flatten() {
-        claim.reclaim(facts, plan);
+        if !plan.closed.contains_key(&claim.container.id) {
+            claim.reclaim(facts, plan);
+        }
     }
 }
 
@@ -99,6 +101,17 @@ fn plan_endpoint(
         [only] => Some(only),
         several => several.iter().find(is_inside),
     };
+    let subject = Subject::Container(endpoint.name.to_string());
+    if let Some(&is_certain) = owner.and_then(|it| plan.closed.get(&it.container.id)) {
+        // In another namespace, a container that is missing from the snapshot may have got the address.
+        let is_own = owner.is_some_and(|it| is_inside(&it));
+        let after = if is_own { Duration::ZERO } else { LATE };
+        if is_certain {
+            let remove = Action::RemoveEndpoint(endpoint.clone());
+            plan.add(key(&endpoint.id), subject, remove, after);
+        }
+        return;
+    }
     super::listings::plan(facts, (endpoint, phase), owner.map(|it| it.container), plan);
     for claim in claims {
         match owner {
@@ -108,7 +121,6 @@ fn plan_endpoint(
             Some(_) | None => claim.report(facts, "another container has its address", plan),
         }
     }
-    let subject = Subject::Container(endpoint.name.to_string());
     let is_unlisted = |plug: &Plug| {
         facts
             .snapshot

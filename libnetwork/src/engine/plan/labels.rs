@@ -12,7 +12,7 @@ use crate::definitions::Name;
 use crate::engine::{Attachment, Container, Role, Task};
 use crate::fault::{Subject, codes, foreign};
 use crate::services::access::Claimed;
-use crate::services::{LABEL_PREFIX, Labels, Member, Ports, is_for_containers, read_labels};
+use crate::services::{LABEL_PREFIX, Labels, Member, is_for_containers, read_labels};
 
 /// Reason why the labels for access have no effect.
 const SHARED_ACCESS: &str = "it has its network from CNI or another container, so for access only the labels of that one count";
@@ -29,7 +29,7 @@ pub(super) fn member(
     let (service, mut labels) = read(container).0?;
     let keep_ports = |name: &Name, labels: &mut Labels| {
         if publishing_network(facts, plan, container, Some(name)) != Some(attachment) {
-            labels.set_ports(Ports::default());
+            labels.unpublish();
         }
     };
     keep_ports(&service, &mut labels);

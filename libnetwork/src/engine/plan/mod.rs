@@ -10,6 +10,7 @@ mod listings;
 mod moves;
 mod names;
 mod networks;
+mod restrictions;
 mod returns;
 mod rights;
 mod swarm;
@@ -113,6 +114,9 @@ pub(super) struct Memory {
     pub(super) views: BTreeMap<Key, (String, View)>,
     /// The stage of each endpoint's container when the controller last looked at it.
     pub(super) revisited: BTreeMap<Key, Stage>,
+    /// The short ids of the containers that may run although their label `networkdb.allow` has no effect. `None` until
+    /// the first snapshot.
+    pub(super) exempt: Option<BTreeSet<String>>,
 }
 
 /// The state of a container during its start. A change of this state shows that the engine may have added an interface.
@@ -148,6 +152,9 @@ pub(super) struct Plan {
     pub(super) started: BTreeSet<Key>,
     /// For the id of each container that shares a namespace, its whole group merged into one container.
     pub(super) groups: BTreeMap<String, Container>,
+    /// The ids of the running containers that must have no endpoints. With false, that is not certain yet, and their
+    /// endpoints stay unchanged.
+    closed: BTreeMap<String, bool>,
 }
 
 /// The answer to requests for addresses in a network of the engine.
@@ -209,7 +216,7 @@ pub(super) enum Action {
     Revisit(Endpoint, Stage),
     /// Write or delete the record by which discovery lists the endpoint with an id.
     List(Key, Option<Box<Listing>>),
-    /// Remove an endpoint without a container.
+    /// Remove an endpoint without a container, or one whose container must be closed.
     RemoveEndpoint(Endpoint),
     /// Start a container.
     Start(String),
@@ -233,6 +240,7 @@ pub(super) fn plan(facts: Facts<'_>) -> Plan {
     moves::plan(facts, &mut plan);
     networks::plan(facts, &mut plan);
     returns::plan(facts, &mut plan);
+    restrictions::plan(facts, &mut plan);
     containers::plan(facts, &mut plan);
     labels::plan(facts, &mut plan);
     plan

@@ -21,7 +21,7 @@ use crate::definitions::{Name, NetworkSpec, NetworkSpecs};
 use crate::endpoint::USER_ENGINE;
 use crate::engine::{Container, Network, Snapshot, SwarmChange};
 use crate::fault::{Coded, Fault, Subject, codes};
-use crate::services::LABEL_PREFIX;
+use crate::services::{LABEL_PREFIX, UNPUBLISHED};
 
 /// Limit on the endpoints of a user.
 const ENDPOINTS_MAX: usize = 256;
@@ -231,8 +231,12 @@ fn confine_settings(container: &mut Container, usage: &mut Usage) -> Vec<Coded> 
     let network = container.attachments.first();
     let network = network.map_or("NETWORK", |it| &it.network_name);
     let publish = format!("{LABEL_PREFIX}publish");
-    let published = labels.extract_if(.., |key, _| key.starts_with(&publish));
-    let mut ignored = Vec::from_iter(published.map(|(key, ports)| {
+    let published = Vec::from_iter(labels.extract_if(.., |key, _| key.starts_with(&publish)));
+    // An address in the label still keeps the wider ports of root's service away from the container.
+    for (key, ports) in published.iter().filter(|it| it.1.contains(['.', '['])) {
+        labels.insert(key.replacen("publish", UNPUBLISHED, 1), ports.clone());
+    }
+    let mut ignored = Vec::from_iter(published.into_iter().map(|(key, ports)| {
         let service = key.strip_prefix(&format!("{publish}.")).or(first);
         // Root pastes the command of the note, so the service must not look like a flag.
         let service = service.filter(|it| Name::try_from((*it).to_owned()).is_ok());

@@ -9,6 +9,7 @@ use crate::services::read_labels;
 
 mod groups;
 mod moves;
+mod restrictions;
 mod returns;
 mod rights;
 mod swarm;

@@ -14,7 +14,7 @@ use crate::record::Protocol;
 pub struct ForwardedPort {
     /// Transport protocol.
     pub protocol: Protocol,
-    /// Address of the host; `None` for all.
+    /// Address of the host; `None` for all addresses with the IP version of `to`.
     pub host_ip: Option<IpAddr>,
     /// Port of the host.
     pub host_port: u16,

@@ -10,7 +10,8 @@ use super::{ENDLESS, FrontendRejection, Rank, ServiceClaim, Services, Standing};
 use crate::record::PortConfig;
 use crate::service::near::Distance;
 use crate::service::{
-    DefinedService, Forwarding, Frontend, Published, SPARES_MAX, Standby, Target, VirtualService,
+    DefinedService, Forwarding, Frontend, PortLimits, Published, SPARES_MAX, Standby, Target,
+    VirtualService,
 };
 
 /// State of a backend.
@@ -246,6 +247,12 @@ impl Services {
 
     fn add_ports(&self, view: &mut ServiceView, defined: Option<&DefinedService>) {
         let mut found: BTreeMap<Frontend, BTreeMap<Target, u32>> = BTreeMap::new();
+        let limits = view.backends.iter().filter_map(|(ip, backend)| {
+            let record = self.records.get(&backend.key)?;
+            Some((ip, PortLimits::of_record(&record.ingress_ports)?))
+        });
+        let limits = BTreeMap::from_iter(limits);
+        let everywhere = BTreeSet::new();
         for port in view.ports.iter().filter(|port| port.published_port != 0) {
             let frontend = |ip: IpAddr| {
                 Frontend::Published(Published {
@@ -260,7 +267,13 @@ impl Services {
             for ip in of_subnets.filter(|it| view.is_defined() && has_version(it)) {
                 found.entry(frontend(ip)).or_default();
             }
-            for (ip, backend) in view.backends.iter().filter(|(ip, _)| has_version(ip)) {
+            let range = (port, scope.and_then(|it| it.last));
+            let subnets = scope.map_or(&everywhere, |it| &it.subnets);
+            let leads_to = |ip: &IpAddr| {
+                let is_wide = |it: &PortLimits| it.admit(range, subnets, ip.is_ipv6());
+                has_version(ip) && limits.get(ip).is_none_or(is_wide)
+            };
+            for (ip, backend) in view.backends.iter().filter(|(ip, _)| leads_to(ip)) {
                 let Some(weight) = self.weight(view, *ip, Forwarding::Nat) else {
                     continue;
                 };

@@ -444,6 +444,7 @@ impl Container {
             ip: None,
             aliases: Vec::new(),
             ports: Vec::new(),
+            access: None,
         }
     }
 

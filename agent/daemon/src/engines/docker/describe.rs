@@ -72,7 +72,10 @@ pub(super) fn network(found: models::Network) -> Network {
         && options.get(ICC).is_some_and(|it| it == "false")
         && process::lacks_proxy(GATEWAY);
     network.copy_of = options::copy_of(&options);
-    network.unsupported = options::read(options, &mut network.settings).err();
+    // The move of a bridge must not drop a restriction.
+    let restriction = options::check(&options).err().filter(|_| !network.is_ours);
+    let refusal = options::read(options, &mut network.settings).err();
+    network.unsupported = refusal.or(restriction);
     network.is_declared = is_never_compared(&network.settings.labels);
     network.placeholder = placeholders::read(&network);
     network

@@ -16,6 +16,7 @@ use libnetwork::engine::{Engine as _, NetworkRequest};
 use libnetwork::plugin::{
     CreateEndpoint, CreateNetwork, CreatedEndpoint, EndpointInterface, InterfaceName, Join, Joined,
 };
+use libnetwork::services::access::Claimed;
 use networkdb::internal::tasks;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::firewall::needs_advertisements;
@@ -83,6 +84,7 @@ impl Docker {
         if options::copy_of(&given).is_some() {
             return Ok(());
         }
+        options::check(&given).map_err(|error| anyhow!(error))?;
         options::read(given, &mut new.settings).map_err(|error| anyhow!(error))?;
         new.id.clone_from(&request.network_id);
         if is_any {
@@ -99,6 +101,9 @@ impl Docker {
         &self,
         request: &CreateEndpoint,
     ) -> Result<CreatedEndpoint> {
+        let given = request.options.iter();
+        let given = given.filter_map(|(name, it)| Some((name.clone(), it.as_str()?.to_owned())));
+        options::check_endpoint(&given.collect()).map_err(|error| anyhow!(error))?;
         let interface = &request.interface;
         let address: IpNet = interface.address.parse().context("the address")?;
         let endpoint = self
@@ -198,15 +203,13 @@ impl Docker {
             src_name: endpoint.interface.clone(),
             dst_prefix: "eth".to_owned(),
         });
-        let networks = self.definitions.network_store.known();
-        if networks
-            .find(endpoint.network.as_str())
-            .is_some_and(|it| it.is_isolated())
-        {
-            let claimed = timeout(CLAIM_MAX, self.claim(&endpoint, &request)).await;
-            if let Err(error) = claimed.context("Docker does not answer").flatten() {
-                debug!(%error, "a container is refused until Docker reports its labels");
+        let labels = timeout(CLAIM_MAX, self.read_access(&request)).await;
+        match labels.context("Docker does not answer").flatten() {
+            Ok((id, networks, claimed)) => {
+                let container = (id.as_str(), &networks[..]);
+                self.reconciler.claim(&endpoint, container, claimed).await?;
             }
+            Err(error) => debug!(%error, "the labels of a container count only after its start"),
         }
         let docker = self.clone();
         tasks::spawn_request(async move {
@@ -220,9 +223,9 @@ impl Docker {
         })
     }
 
-    /// Gives an endpoint the labels of its container. The labels come from the container list, because Docker does not
-    /// answer an inspection while it starts the container.
-    async fn claim(&self, endpoint: &Endpoint, request: &Join) -> Result<()> {
+    /// Returns the id, the networks and the access labels of a joining container. They come from the container list,
+    /// because Docker does not answer an inspection while it starts the container.
+    async fn read_access(&self, request: &Join) -> Result<(String, Vec<String>, Claimed)> {
         let daemon = self.client.daemon()?;
         let name = name_of(&daemon, request).await?;
         let options = ListContainersOptions {
@@ -240,10 +243,10 @@ impl Docker {
             .images
             .separate(&mut labels, (&image[0], &image[1]))
             .await?;
-        Ok(self
-            .reconciler
-            .claim(endpoint, claimed.named(&name))
-            .await?)
+        let networks = found.network_settings.and_then(|it| it.networks);
+        let networks = networks.into_iter().flatten().map(|(name, _)| name);
+        let id = found.id.unwrap_or_default();
+        Ok((id, networks.collect(), claimed.named(&name)))
     }
 
     /// Adds the multicast routes of a container as soon as Docker has moved the interface into it, because a program

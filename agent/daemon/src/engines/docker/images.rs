@@ -42,7 +42,7 @@ impl Images {
         (id, name): (&str, &str),
     ) -> Result<(Claimed, Option<Inherited>), Error> {
         if !self.setting.needs_image(labels) {
-            return Ok(Default::default());
+            return Ok((Claimed::take(labels, Ok(&Labels::new())), None));
         }
         let of_image = match self.labels(id).await {
             Ok(labels) => Ok(labels),

@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use libnetwork::definitions::NetworkOptions;
 use libnetwork::engine::Settings;
+use libnetwork::services::access::resembles;
 use networkdb::NetworkId;
 
 /// The MTU of the containers.
@@ -31,9 +33,67 @@ const BRIDGE: &str = "com.docker.network.bridge.";
 /// Spellings of true, as Go reads them.
 const TRUE: &[&str] = &["1", "t", "T", "true", "True", "TRUE"];
 
+/// Advice for an option that keeps containers apart.
+const ISOLATE: &str = "use the option isolated=true, and the label networkdb.allow";
+
+/// Advice for an option that keeps containers from the outside.
+const INTERNAL: &str =
+    "for a network without outside access, use --internal, or in a Compose file `internal: true`";
+
 /// Returns the id of the cluster network that a copy represents.
 pub(super) fn copy_of(options: &BTreeMap<String, String>) -> Option<NetworkId> {
     NetworkId::new(options.get(COPY_OF)?.as_str()).ok()
+}
+
+/// Refuses the options of a new network that restrict access under a name which [`read`] does not know: those of other
+/// drivers, and misspellings of ours. Existing networks keep such options, and go on working.
+pub(super) fn check(options: &BTreeMap<String, String>) -> Result<(), String> {
+    let is_obeyed = |name: &str, value: &str| {
+        let mut features = NetworkOptions::default();
+        ENCRYPTED.contains(&name) || features.read_feature(name, value) != Ok(false)
+    };
+    let mut unknown = options.iter().filter(|(name, it)| !is_obeyed(name, it));
+    unknown.try_for_each(|(name, value)| refuse(name, value, restriction(name, value)))
+}
+
+/// Refuses the options of `docker network connect --driver-opt` that restrict access, because none has an effect.
+pub(super) fn check_endpoint(options: &BTreeMap<String, String>) -> Result<(), String> {
+    let advice = "give it to the network, or use the container's label networkdb.allow";
+    let mut all = options.iter();
+    all.try_for_each(|(name, value)| {
+        refuse(name, value, restriction(name, value).and(Some(advice)))
+    })
+}
+
+fn refuse(name: &str, value: &str, advice: Option<&str>) -> Result<(), String> {
+    advice.map_or(Ok(()), |it| {
+        Err(format!("the option {name}={value} is not supported: {it}"))
+    })
+}
+
+/// Returns advice if an option seems to restrict access. Only the last part of its name counts, in any spelling.
+fn restriction(name: &str, value: &str) -> Option<&'static str> {
+    let name = name.trim().to_ascii_lowercase().replace('-', "_");
+    let word = name.rsplit('.').next().unwrap_or_default();
+    let value = value.trim().to_ascii_lowercase();
+    let is_off = ["false", "f", "0", "no", "off"].contains(&value.as_str());
+    let is_like = |all: &[&str]| all.iter().any(|it| resembles(word, it));
+    let is_private = word.contains("vlan_") && value == "private";
+    if is_off && ["icc", "inter_container_communication"].contains(&word) || is_private {
+        Some(ISOLATE)
+    } else if is_off && ["ip_masq", "ipmasq", "masquerade"].contains(&word) {
+        Some(INTERNAL)
+    } else if !is_off && is_like(&["isolat", "isolated", "allow", "deny"]) {
+        Some(ISOLATE)
+    } else if !is_off && is_like(&["encrypt", "encrypted", "secure"]) {
+        Some("use the option encrypted")
+    } else if !is_off && ["internal", "inhibit_ipv4", "no_default_route"].contains(&word) {
+        Some(INTERNAL)
+    } else if word == "host_binding_ipv6" {
+        refusal("host_binding_ipv4", value.trim_start_matches("::"))
+    } else {
+        refusal(word, &value).or_else(|| refusal(&format!("com.docker.network.{word}"), &value))
+    }
 }
 
 /// Reads driver options into the settings of a network. Fails if an option is invalid or not supported.
@@ -43,12 +103,9 @@ pub(super) fn read(
 ) -> Result<(), String> {
     options.retain(|name, _| name != COPY_OF && !IMPLIED.contains(&name.as_str()));
     let mtu = options.remove(MTU);
-    let refused = options.iter().find_map(|(name, value)| {
-        let advice = refusal(name, value)?;
-        Some(format!(
-            "the option {name}={value} is not supported: {advice}"
-        ))
-    });
+    let refused = options
+        .iter()
+        .try_for_each(|(name, value)| refuse(name, value, refusal(name, value)));
     settings.options.encrypted = ENCRYPTED.iter().any(|name| options.contains_key(*name));
     let features = options
         .iter()
@@ -61,7 +118,7 @@ pub(super) fn read(
     });
     // Docker reads 0 as the default.
     settings.mtu = mtu.transpose()?.filter(|mtu| *mtu > 0);
-    refused.map_or(features, Err)
+    refused.and(features)
 }
 
 /// Returns the options of a network's copy.
@@ -80,18 +137,9 @@ fn refusal(name: &str, value: &str) -> Option<&'static str> {
             &["", "0.0.0.0"],
             "give the address with each port, as in `-p 127.0.0.1:8080:80`",
         ),
-        "enable_icc" => (
-            TRUE,
-            "use the option isolated=true, and the label networkdb.allow",
-        ),
-        "enable_ip_masquerade" => (
-            TRUE,
-            "for a network without outside access, use --internal, or in a Compose file `internal: true`",
-        ),
-        "gateway_mode_ipv4" | "gateway_mode_ipv6" => (
-            &["", "nat", "nat-unprotected"],
-            "for a network without outside access, use --internal, or in a Compose file `internal: true`",
-        ),
+        "enable_icc" => (TRUE, ISOLATE),
+        "enable_ip_masquerade" => (TRUE, INTERNAL),
+        "gateway_mode_ipv4" | "gateway_mode_ipv6" => (&["", "nat", "nat-unprotected"], INTERNAL),
         "com.docker.network.host_ipv4" | "com.docker.network.host_ipv6" => (
             &[""],
             "traffic leaves through docker_gwbridge; set the option there",
@@ -128,6 +176,50 @@ mod tests {
                 "{option}"
             );
         }
+    }
+
+    #[test]
+    fn new_network_refuses_the_restrictions_of_other_drivers_and_misspelled_ones() {
+        let one = |option: &str| {
+            let (name, value) = option.split_once('=').unwrap();
+            BTreeMap::from([(name.to_owned(), value.to_owned())])
+        };
+        for option in [
+            "com.docker.network.bridge.inhibit_ipv4=true",
+            "com.docker.network.bridge.enable-icc=false",
+            "com.docker.network.bridge.host_binding_ipv6=::1",
+            "com.docker.network.driver.overlay.enable_icc=no",
+            "com.docker.network.driver.isolated=true",
+            "com.docker.network.internal=true",
+            "host_ipv4=192.0.2.1",
+            "icc=false",
+            "isolate=strict",
+            "isloated=",
+            "Encrypted=true",
+            "networkdb.encrypted=",
+            "networkdb.allow=web",
+            "no_default_route=1",
+            "macvlan_mode=private",
+        ] {
+            assert!(check(&one(option)).unwrap_err().contains(option));
+            assert!(check_endpoint(&one(option)).is_err(), "{option}");
+            assert!(settings_with(option).is_ok(), "a copy may have {option}");
+        }
+        for option in [
+            "com.docker.network.bridge.name=internal",
+            "com.docker.network.bridge.enable_icc=True",
+            "com.docker.network.bridge.inhibit_ipv4=false",
+            "com.docker.network.bridge.host_binding_ipv4=0.0.0.0",
+            "com.docker.network.bridge.trusted_host_interfaces=eth0",
+            "com.docker.network.driver.encrypted=",
+            "networkdb.isolated=watch",
+            "isolate=false",
+            "macvlan_mode=bridge",
+        ] {
+            assert_eq!(check(&one(option)), Ok(()));
+        }
+        assert!(check_endpoint(&one("isolated=true")).is_err());
+        assert!(check_endpoint(&one("com.docker.network.endpoint.ifname=lan0")).is_ok());
     }
 
     #[test]

@@ -53,6 +53,7 @@ fn census(records: Option<&[&str]>) -> Census {
         is_visible: true,
         is_ready: true,
         labels: Labels::of_record(ports(text)),
+        limits: None,
         user: None,
     };
     let of_web =

@@ -44,6 +44,14 @@ impl<'a> Bridge<'a> {
                 target.name
             ));
         }
+        for container in &self.containers {
+            let claimed = container.claimed.as_ref();
+            if let Some(label) = claimed.and_then(|it| it.ignored(target.is_isolated())) {
+                let name = foreign(&container.name);
+                let refusal = label.refusal(target.name.as_str());
+                found.push(format!("Container {name} would be refused: {refusal}"));
+            }
+        }
         found
     }
 

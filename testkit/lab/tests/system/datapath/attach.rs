@@ -84,6 +84,7 @@ fn attached_containers_reach_each_other() -> Result<()> {
         ip: None,
         aliases: Vec::new(),
         ports: Vec::new(),
+        access: None,
     };
     let host = bed.call(1, &host.attach("app", &"host".to_owned().try_into()?));
     let refused = format!("{:#}", host.err().context("the host as a container")?);
@@ -253,6 +254,7 @@ fn many_containers_come_and_go() -> Result<()> {
                     ip: None,
                     aliases: Vec::new(),
                     ports: Vec::new(),
+                    access: None,
                 };
                 let addresses = bed.call(host, &new.attach("app", &name))?.addresses;
                 for address in &addresses {
