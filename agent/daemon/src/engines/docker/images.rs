@@ -44,7 +44,7 @@ impl Images {
         created: Option<Duration>,
     ) -> Result<(Claimed, Option<Inherited>), Error> {
         if !self.setting.needs_image(labels) {
-            return Ok(Default::default());
+            return Ok((Claimed::take(labels, Ok(&Labels::new())), None));
         }
         let of_image = match self.labels(id).await {
             Ok(labels) => Ok(labels),
