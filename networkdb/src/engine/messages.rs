@@ -13,7 +13,10 @@ use super::apply::Source;
 use super::context::{KIND_GOSSIP, KIND_STOP, KIND_SWIM};
 use super::io::{Question, StreamId};
 use super::sessions::Received;
-use crate::wire::{self, Message, PushPull, Route};
+use crate::wire::{self, Message, Offer, PushPull, Route};
+
+/// Reason for closing the stream of a barred node.
+const BARRED: &str = "one of the two nodes was removed from the cluster";
 
 impl Engine {
     /// Handles a datagram.
@@ -98,6 +101,15 @@ impl Engine {
     pub(super) fn receive_frame(&mut self, id: StreamId, payload: Bytes, now: Instant) {
         let route = Route::read(&payload);
         for message in self.sessions.decode(id, payload, now, &mut self.io) {
+            if let Message::PushPull(PushPull { node, .. })
+            | Message::Offer(Offer { node, .. })
+            | Message::Inspect { node, .. } = &message
+                && self.cluster.is_barred(node.tag())
+            {
+                self.sessions.abandon(id, BARRED, now, &mut self.io);
+                self.route_events(now);
+                return;
+            }
             let (sessions, view, io) = self.sessions(now);
             if let Some(message) = sessions.receive_inspection(id, message, view, io) {
                 self.receive_message(id, message, route, now);

@@ -54,7 +54,7 @@ mod tables;
 #[cfg(feature = "node")]
 pub(crate) use cluster::MemberSummary;
 pub use cluster::roster::Roster;
-pub use cluster::{HostProbe, MemberState, MemberStatus, NetworkError, RemovalError};
+pub use cluster::{Barred, HostProbe, MemberState, MemberStatus, NetworkError, RemovalError};
 pub use consent::{Answers, ConsentError, ConsentRule, Proposal};
 pub use io::{
     Audience, Difference, Input, InspectToken, Inspected, JoinProgress, JoinToken, LostEntry,
@@ -381,6 +381,12 @@ impl Engine {
             .remove_failed(name, is_forced, now, &mut self.io);
         self.finish(now);
         removed
+    }
+
+    /// Replaces the nodes that cannot become members.
+    pub fn set_barred(&mut self, barred: Barred, now: Instant) {
+        self.cluster.set_barred(barred, &mut self.io);
+        self.finish(now);
     }
 
     /// Sends all queued records and notifies the members that this node stops. Call it when the node stops without

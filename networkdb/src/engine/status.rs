@@ -104,6 +104,12 @@ impl Engine {
         self.cluster.attached_nodes(network)
     }
 
+    /// Lists the networks that only the `nodes` are attached to, sorted by id.
+    #[must_use]
+    pub fn networks_only_of(&self, nodes: &[NodeId]) -> Vec<NetworkId> {
+        Vec::from_iter(self.cluster.networks_only_of(nodes))
+    }
+
     /// Lists live nodes that let a consent request time out, and have neither replied to a request nor restarted since.
     #[must_use]
     pub fn silent_nodes(&self, now: Instant) -> Vec<NodeId> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::driver::now;
 use super::{CheckOutcome, NetworkDb, PeerCheck};
 use crate::engine::{NetworkTables, WriteError};
-use crate::id::{NetworkId, TableName};
+use crate::id::{NetworkId, NodeId, TableName};
 
 /// Time limit for each answer of a peer.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
@@ -105,8 +105,15 @@ impl NetworkDb {
             return Ok(leaving);
         }
         let checks = self.check(network, None, ANSWER_TIME).await;
-        let is_copied = checks.is_ok_and(|checks| checks.iter().any(has_lasting_records));
+        let has_copy = |check| has_lasting_records(check, &is_ignored);
+        let is_copied = checks.iter().flatten().any(has_copy);
         is_copied.then_some(leaving).ok_or(records)
+    }
+
+    /// Lists the networks that only the `nodes` are attached to. No other node has the lasting entries of these.
+    #[must_use]
+    pub fn networks_only_of(&self, nodes: &[NodeId]) -> Vec<NetworkId> {
+        self.engine.lock().networks_only_of(nodes)
     }
 
     fn count_lasting(
@@ -130,7 +137,7 @@ impl NetworkDb {
 }
 
 /// Returns true if a peer has all lasting records of this node, or newer ones.
-fn has_lasting_records(check: &PeerCheck) -> bool {
+fn has_lasting_records(check: &PeerCheck, is_ignored: impl Fn(&TableName, &str) -> bool) -> bool {
     match &check.outcome {
         CheckOutcome::Equal => true,
         CheckOutcome::Differs {
@@ -139,7 +146,8 @@ fn has_lasting_records(check: &PeerCheck) -> bool {
             ..
         } => {
             let mut lasting = differences.iter().filter(|it| it.table.is_lasting());
-            !is_cut && lasting.all(|it| it.there >= it.here)
+            !is_cut
+                && lasting.all(|it| it.there >= it.here || is_ignored(&it.table, it.key.as_str()))
         }
         CheckOutcome::Failed { .. } => false,
     }

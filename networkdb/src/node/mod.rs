@@ -546,6 +546,12 @@ impl NetworkDb {
         self.commands.send(Command::Mute).await.map_err(|_| Closed)
     }
 
+    /// Replaces the nodes that cannot become members, although they have the gossip key. They can still open channels.
+    pub fn set_barred(&self, barred: crate::engine::Barred) {
+        self.engine
+            .change(|engine| engine.set_barred(barred, driver::now()));
+    }
+
     /// Returns the gossip keys, now and after each change.
     #[must_use]
     pub fn keyring(&self) -> watch_channel::Receiver<Option<Keyring>> {

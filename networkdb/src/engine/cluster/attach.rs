@@ -7,6 +7,7 @@
 //!
 //! Implements `docs/internals/protocol.md`, section "Attachments".
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::ClusterState;
@@ -320,6 +321,16 @@ impl ClusterState {
         };
         let attached = self.attachments.attached_to(network);
         attached.filter(may_be_there).cloned().collect()
+    }
+
+    /// Lists the networks that one of the `nodes` is attached to, and no other node that may return.
+    pub(crate) fn networks_only_of(&self, nodes: &[NodeId]) -> BTreeSet<NetworkId> {
+        let networks = nodes.iter().flat_map(|it| self.attachments.networks_of(it));
+        let is_only_theirs = |network: &NetworkId| {
+            let attached = self.attached_nodes(network);
+            !attached.is_empty() && attached.iter().all(|it| nodes.contains(it))
+        };
+        networks.filter(is_only_theirs).collect()
     }
 
     /// Broadcasts this node's attachments, because some members may not know them.

@@ -311,7 +311,8 @@ impl ClusterState {
         now: Instant,
         io: &mut Io,
     ) {
-        if call.tag != io.me.tag() {
+        let caller = call.caller.as_ref().map(|it| it.node.tag());
+        if call.tag != io.me.tag() || caller.is_some_and(|it| self.is_barred(it)) {
             return;
         }
         if let Some(caller) = &call.caller {
@@ -397,7 +398,7 @@ impl ClusterState {
         let addr = signed.addr;
         let known = self.nodes.get(&id);
         let is_outdated = known.is_some_and(|known| known.signed.precedence(&signed).is_gt());
-        if is_outdated || signed.left || id == io.me {
+        if is_outdated || signed.left || id == io.me || self.is_barred(id.tag()) {
             return;
         }
         let status = known.map(|known| known.status);

@@ -38,6 +38,7 @@ use crate::wire;
 
 mod attach;
 mod attachments;
+mod barring;
 mod calls;
 mod checks;
 mod exchange;
@@ -61,6 +62,7 @@ mod suspicion;
 pub(crate) mod trees;
 
 pub use attach::NetworkError;
+pub use barring::Barred;
 pub(crate) use exchange::{LastFrame, Requested};
 #[cfg(feature = "node")]
 pub(crate) use members::MemberSummary;
@@ -108,6 +110,7 @@ pub(crate) struct ClusterState {
     membership: Membership,
     /// Number of inputs that the failure detector has received.
     detector_inputs: u64,
+    barred: Barred,
     calls: calls::Calls,
     checks: checks::Checks,
     round_trips: RoundTrips,
@@ -161,6 +164,7 @@ impl ClusterState {
             attachments: Shared::default(),
             sums: Shared::default(),
             membership: Membership::new(me, config.clone(), rng),
+            barred: Barred::default(),
             calls: calls::Calls::default(),
             checks: checks::Checks::default(),
             round_trips: RoundTrips::default(),
@@ -215,7 +219,7 @@ impl ClusterState {
         };
         let sender = packet.sender();
         let turn = packet.turn();
-        let is_known = self.knows_sender(sender, from, now, io);
+        let is_known = !self.is_barred(sender.tag) && self.knows_sender(sender, from, now, io);
         let names_stranger = packet.third().is_some_and(|third| !self.knows(third));
         // Drop the packet if it involves an unknown node. Also drop a notice that this node is down while the rate
         // limit forbids signing, because this node could refute the notice only by signing a new statement.
@@ -475,7 +479,7 @@ impl ClusterState {
 
     /// Calls a node that is not a member. The node becomes a member when it answers.
     fn hear_of(&mut self, signed: SignedNode, now: Instant, io: &mut Io) {
-        if !self.makes_room_for(&signed, now, io) {
+        if self.is_barred(signed.node.tag()) || !self.makes_room_for(&signed, now, io) {
             return;
         }
         if self.nodes.get(&signed.node).is_none() {

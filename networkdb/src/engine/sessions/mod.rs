@@ -269,7 +269,7 @@ impl Sessions {
     }
 
     /// Closes a stream before its purpose is fulfilled.
-    fn abandon(&mut self, id: StreamId, reason: &str, now: Instant, io: &mut Io) {
+    pub(crate) fn abandon(&mut self, id: StreamId, reason: &str, now: Instant, io: &mut Io) {
         self.close(id, Err(reason), now, io);
     }
 

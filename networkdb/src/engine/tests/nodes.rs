@@ -327,6 +327,35 @@ fn failed_node_is_removed_on_all_members_and_can_return() {
     assert_eq!(states(&net), [MemberState::Alive; 2]);
 }
 
+#[test]
+fn barred_node_stays_out_until_the_bar_is_lifted() {
+    for bars_itself in [false, true] {
+        let mut net = Net::attached(3, &Config::lan());
+        let tag = net.engines[2].id().tag();
+        let bar = |net: &mut Net, is_on: bool| {
+            let now = net.now;
+            let (engines, barred) = match bars_itself {
+                true => (&mut net.engines[2..], Barred::All),
+                false => (&mut net.engines[..2], Barred::Nodes([tag].into())),
+            };
+            let barred = if is_on { barred } else { Barred::default() };
+            for engine in engines {
+                engine.set_barred(barred.clone(), now);
+            }
+        };
+        let members = |net: &Net| [0, 1, 2].map(|it| net.engines[it].roster().members().len());
+        bar(&mut net, true);
+        net.run(20_000);
+        for _ in 0..400 {
+            net.run(100);
+            assert_eq!(members(&net), [2, 2, 1], "{bars_itself}");
+        }
+        bar(&mut net, false);
+        net.run(60_000);
+        assert_eq!(members(&net), [3; 3], "{bars_itself}");
+    }
+}
+
 #[cfg(feature = "simulation")]
 #[test]
 fn acquainted_nodes_know_each_other_and_their_attachments() {
