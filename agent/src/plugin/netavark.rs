@@ -7,6 +7,7 @@ use std::path::Path;
 use daemon::api::networks::NetworkRequest;
 use daemon::api::plugins::{AnnouncedNetwork, NewPluggedEndpoint, PluginEngine};
 use daemon::engines::plugged::Note;
+use daemon::engines::podman::markers;
 use daemon::engines::podman::network::{Network, PortMapping, or_default};
 use daemon::engines::users::socket::{self, Interface, Plug};
 use daemon::names::argument;
@@ -145,10 +146,15 @@ async fn setup(request: Request, namespace: &Path) -> Result<Value, String> {
     let name = options.interface_name.clone();
     let gateways = request.network.subnets.iter().filter_map(|it| it.gateway);
     let gateways = Vec::from_iter(gateways);
-    let interface = match rootless::user() {
-        Some(uid) => plug_for_user(uid, request, namespace)?,
-        None => plug_for_root(request, namespace).await?,
+    let user = rootless::user();
+    let container = name_of(request.container_id.clone())?;
+    let interface = match user {
+        Some(uid) => plug_for_user(uid, request, namespace),
+        None => plug_for_root(request, namespace).await,
     };
+    // Ignore errors, because the result of the request is what Podman must get.
+    drop(markers::set(user, &container, interface.is_err()));
+    let interface = interface?;
     let with_gateway = |address: &IpNet| json!({"ipnet": address, "gateway": gateways.iter().find(|it| address.contains(*it))});
     let subnets: Vec<_> = interface.addresses.iter().map(with_gateway).collect();
     Ok(json!({
@@ -176,9 +182,7 @@ fn plug_for_user(uid: u32, request: Request, namespace: &Path) -> Result<Interfa
             ips: options.static_ips,
         }),
     };
-    let plugged = rootless::plug(uid, &asked, namespace, &network);
-    rootless::mark(uid, &asked.container, &plugged);
-    plugged
+    rootless::plug(uid, &asked, namespace, &network)
 }
 
 /// Returns true if the agent derives a MAC address from one of the `ips`. It counts the second byte up if the usual

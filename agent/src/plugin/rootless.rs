@@ -1,6 +1,6 @@
 //! Sends the requests of a rootless Podman to the socket that the agent has for its user.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -8,9 +8,8 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use daemon::engines::plugged::NO_AGENT;
-use daemon::engines::users::socket::{DIR, Interface, Request, marker_of, path_of};
+use daemon::engines::users::socket::{DIR, Interface, Request, path_of};
 use daemon::engines::users::units;
-use libnetwork::Name;
 use libnetwork::engine::Rights;
 use nix::unistd::User;
 
@@ -55,17 +54,6 @@ pub(super) fn plug(
     reply
         .map_err(down)??
         .ok_or_else(|| "the agent has created no interface".to_owned())
-}
-
-/// Marks a container that the agent has not answered, and removes the marker once the container has an interface.
-pub(super) fn mark(uid: u32, container: &Name, plugged: &Result<Interface, String>) {
-    let marker = marker_of(uid, container);
-    // Ignore errors, because the result of the request is what Podman must get.
-    match plugged {
-        Ok(_) => drop(fs::remove_file(marker)),
-        Err(error) if error.starts_with(NO_AGENT) => drop(File::create(marker)),
-        Err(_) => {}
-    }
 }
 
 /// Removes an interface. This never fails, because Podman would not repeat it. An agent that misses the request

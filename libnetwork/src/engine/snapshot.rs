@@ -192,6 +192,9 @@ pub struct Container {
     pub attachments: Vec<Attachment>,
     /// The container has a restart policy, but is down because its start failed. The engine does not try again.
     pub is_refused: bool,
+    /// The reason why a container with a restart policy is down, if its user may have wanted that. It is only reported.
+    #[doc(hidden)]
+    pub left_stopped: Option<String>,
     /// The container's labels that begin with `networkdb.`.
     pub labels: BTreeMap<String, String>,
     /// The container's service in swarm.

@@ -304,6 +304,10 @@ crate::codes! {
         RETRIED,
         run("{engine} rm {target}").when("if it is no longer needed"),
         run("{engine} update --restart no {target}").when("if it should stay stopped");
+    container_left_stopped(container: Text, reason: Text, engine: Word, target: Word) in "note":
+        "container {container} has a restart policy, but stays stopped, because a user may have stopped it: {reason}",
+        run("{engine} start {target}").when("if it should run"),
+        run("{engine} update --restart no {target}").when("otherwise");
     container_lost_network(container: Text, network: Text, error: Text) in "endpoint" after 1:
         "container {container} has lost network {network}: {error}",
         tell("create the container again"),

@@ -10,4 +10,5 @@ pub mod links;
 pub mod plugged;
 pub mod podman;
 mod shared;
+mod stopped;
 pub mod users;

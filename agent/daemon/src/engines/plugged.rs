@@ -59,7 +59,7 @@ pub struct Note {
     pub engine: PluginEngine,
     pub container: String,
     pub interface: String,
-    /// True if the container could not start. The note records this because Podman keeps no error of a failed restart.
+    /// True if the container could not start.
     #[serde(default)]
     pub is_refused: bool,
 }
@@ -137,9 +137,6 @@ impl Plugged {
             if let Some(note) = note {
                 let engine = note.engine;
                 let container = note.container;
-                if note.is_refused {
-                    self.podman.note_refusal(&container);
-                }
                 if let Err(error) = self.unplug(engine, &container, &note.interface).await {
                     debug!(container, %error, "cannot remove an endpoint; trying again");
                     continue;

@@ -31,39 +31,9 @@ const WITHOUT_DATA: [&str; 7] = [
     "/dev", "/etc", "/proc", "/run", "/sys", "/var/log", "/var/run",
 ];
 
-/// The description of a container that does not run.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Stopped<'a> {
-    /// The restart policy, such as `always`.
-    pub(super) policy: &'a str,
-    /// The error of the container's last start.
-    pub(super) error: &'a str,
-    /// True if the container has run before, and no command has stopped that run.
-    pub(super) has_crashed: bool,
-}
-
-impl Stopped<'_> {
-    /// Returns true if the restart policy restarts the container regardless of its exit status.
-    pub(super) fn is_permanent(self) -> bool {
-        ["always", "unless-stopped"].contains(&self.policy)
-    }
-
-    pub(super) fn has_policy(self) -> bool {
-        self.is_permanent() || self.policy == "on-failure"
-    }
-
-    /// Returns true if the agent should start the container.
-    ///
-    /// The agent starts a container with a restart policy if our driver has refused the container's last start.
-    ///
-    /// After any other start error, the agent starts the container only if it had crashed and its policy always
-    /// restarts it. Without a crash, a user has started the container by hand and has seen the error, which is often
-    /// the user's mistake. Such a container must not start unexpectedly later, and take a port or a volume.
-    pub(super) fn is_refused(self) -> bool {
-        let is_ours = REFUSALS.iter().any(|it| self.error.contains(it));
-        is_ours && self.has_policy()
-            || self.has_crashed && self.is_permanent() && !self.error.is_empty()
-    }
+/// Returns true if an engine's error shows that our driver has kept a container from starting.
+pub(super) fn names_our_driver(error: &str) -> bool {
+    REFUSALS.iter().any(|it| error.contains(it))
 }
 
 /// Returns `PROJECT/SERVICE` for a Compose container that keeps data on its host. `written` yields the host paths that

@@ -190,20 +190,23 @@ fn report_ipv6<'a>(facts: Facts<'_>, claims: impl Iterator<Item = &'a Claim<'a>>
 }
 
 /// Plans the start of a container whose last start has failed. A sidecar waits for the container whose network it
-/// shares.
+/// shares. A container that its user may have stopped is only reported.
 fn plan_stopped(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
     let Container { id, name, .. } = container;
     let is_ours = |it: &Attachment| facts.snapshot.network_of(it).is_some_and(|it| it.is_ours);
     let chain = super::groups::chain(facts.snapshot, container);
     let owner = chain.last().copied().unwrap_or(container);
     let has_started = |it: &&Container| it.is_running && !it.details.is_entering;
-    if container.is_refused
-        && chain.iter().all(has_started)
-        && owner.attachments.iter().any(is_ours)
-    {
-        let subject = Subject::Container(name.clone());
+    if !owner.attachments.iter().any(is_ours) {
+        return;
+    }
+    let subject = || Subject::Container(name.clone());
+    if container.is_refused && chain.iter().all(has_started) {
         let action = Action::Start(id.clone());
-        plan.add(format!("container/{id}"), subject, action, Duration::ZERO);
+        plan.add(format!("container/{id}"), subject(), action, Duration::ZERO);
+    } else if let Some(reason) = &container.left_stopped {
+        let cause = codes::container_left_stopped(name, reason, facts.engine, argument(name, id));
+        plan.report(format!("stopped/{id}"), cause.of(subject()), Duration::ZERO);
     }
 }
 

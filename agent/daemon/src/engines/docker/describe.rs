@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::swarm::PLUGIN;
 use super::{DRIVER, options, placeholders, process};
-use crate::engines::shared::{Stopped, service_with_volume};
+use crate::engines::shared::service_with_volume;
 
 /// The bridge that Docker adds to each container whose networks have no gateway.
 const GATEWAY: &str = "docker_gwbridge";
@@ -232,21 +232,11 @@ pub(super) fn listed(found: ContainerSummary) -> Container {
     container
 }
 
-/// Describes an inspected container. `process` is the daemon's directory in `/proc`. The second result is true if the
-/// container has a restart policy.
-///
-/// `is_stopped` gets the start time of a run of the container, and returns true if a command has stopped that run.
-pub(super) fn inspected(
-    found: ContainerInspectResponse,
-    process: &Path,
-    is_stopped: impl Fn(&str) -> bool,
-) -> (Container, bool) {
+/// Describes an inspected container. `process` is the daemon's directory in `/proc`.
+pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> Container {
     let state = found.state.unwrap_or_default();
     let settings = found.network_settings.unwrap_or_default();
     let host = found.host_config.unwrap_or_default();
-    let policy = host.restart_policy.and_then(|it| it.name);
-    let policy = policy.map(|it| it.to_string()).unwrap_or_default();
-    let error = state.error.unwrap_or_default();
     let mut container = Container::default();
     container.id = found.id.unwrap_or_default();
     container.name = found
@@ -283,15 +273,6 @@ pub(super) fn inspected(
     container.labels = details.labels.clone();
     container.task = task(&container.labels);
     container.labels.retain(|key, _| is_own_label(key));
-    let stopped = Stopped {
-        policy: &policy,
-        error: &error,
-        // Go writes the year 0001 for a time that is not set, so this comparison is true if the container has ever
-        // started.
-        has_crashed: container.details.started.as_str() > "1"
-            && !is_stopped(&container.details.started),
-    };
-    container.is_refused = state.running != Some(true) && stopped.is_refused();
     container.host_ports = host_ports(settings.ports.into_iter().flatten());
     let written = found
         .mounts
@@ -312,7 +293,7 @@ pub(super) fn inspected(
         let error = || format!("its network namespace {key:?} is not visible to the agent");
         container.error = container.namespace.is_none().then(error);
     }
-    (container, stopped.has_policy())
+    container
 }
 
 /// Returns true if a container has `CAP_NET_ADMIN`.
@@ -422,9 +403,7 @@ mod tests {
         inspected(
             serde_json::from_value(description).unwrap(),
             "/proc/self".as_ref(),
-            |started| started.starts_with("2025"),
         )
-        .0
     }
 
     #[test]
@@ -440,42 +419,6 @@ mod tests {
                 json!(attachment.links),
                 json!({"sql": "db", "cache": "cache"})
             );
-        }
-    }
-
-    #[test]
-    fn container_with_a_policy_is_started_if_a_driver_has_refused_it_or_it_has_crashed() {
-        let never = "0001-01-01T00:00:00Z";
-        let once = "2026-01-01T00:00:00Z";
-        let stopped = "2025-01-01T00:00:00Z";
-        let of_agent = "remote: networkdb agent: no address could be requested";
-        let of_program = "exec: \"networkdb-test\": executable file not found";
-        for (policy, started, error, expected) in [
-            ("always", never, of_agent, true),
-            ("on-failure", never, "plugin \"networkdb\" not found", true),
-            ("no", once, of_agent, false),
-            ("always", never, of_program, false),
-            ("always", once, of_program, true),
-            ("on-failure", once, of_program, false),
-            ("always", stopped, of_program, false),
-            ("always", stopped, of_agent, true),
-            (
-                "always",
-                never,
-                "failed to add interface dk60488287c43a to sandbox",
-                true,
-            ),
-            (
-                "always",
-                never,
-                "failed to add interface veth6048828 to sandbox",
-                false,
-            ),
-            ("unless-stopped", once, "", false),
-        ] {
-            let state = json!({"Error": error, "StartedAt": started});
-            let found = json!({"State": state, "HostConfig": {"RestartPolicy": {"Name": policy}}});
-            assert_eq!(container(found).is_refused, expected, "{policy}: {error}");
         }
     }
 

@@ -17,6 +17,7 @@
 //! | `moves` | requests that the containers of a bridge move to our network |
 //! | `probe` | checks that the socket of a driver answers |
 //! | `process` | finds the daemon |
+//! | `restarts` | finds out why a container does not run |
 //! | `swarm` | the plugin through which services of swarm use the networks |
 //!
 //! Docker requests an address before it names the container, so an endpoint starts in the namespace of the host. When
@@ -36,6 +37,7 @@ mod placeholders;
 mod plugin;
 mod probe;
 mod process;
+mod restarts;
 mod signals;
 mod subnets;
 pub mod swarm;

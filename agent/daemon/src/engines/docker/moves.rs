@@ -188,7 +188,7 @@ impl Docker {
             // Inspect the container directly, because the snapshot can be out of date.
             let daemon = self.client.daemon()?;
             let found = daemon.api.inspect_container(&after.id, None).await?;
-            let (found, _) = describe::inspected(found, &daemon.process, |_| false);
+            let found = describe::inspected(found, &daemon.process);
             ensure!(!found.host_ports.is_empty(), "container {name} {NO_PORTS}");
         }
         Ok(())

@@ -22,6 +22,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use super::images::Images;
+use super::restarts::{self, Commands, Verdict};
 use super::swarm::Follower;
 use super::{describe, signals};
 use crate::process::unix_time;
@@ -117,7 +118,7 @@ struct State {
 #[derive(Debug, Default)]
 struct Known {
     container: Option<Container>,
-    has_policy: bool,
+    verdict: Verdict,
     /// True if the container has `CAP_NET_ADMIN`, and so can change the addresses of its interfaces.
     has_net_admin: bool,
     stop_signal: Option<String>,
@@ -344,6 +345,8 @@ impl Observer {
         let _permit = self.inspections.acquire().await;
         loop {
             let asked = self.state.lock().tick();
+            let known = |state: &State| state.containers.get(&id).map(|it| it.verdict.clone());
+            let earlier = known(&self.state.lock()).unwrap_or_default();
             let found = self.api.inspect_container(&id, None).await;
             let config = found.as_ref().ok().and_then(|it| it.config.as_ref());
             let stop_signal = config.and_then(|it| it.stop_signal.clone());
@@ -356,16 +359,14 @@ impl Observer {
                     [&found.image, &config.image].map(|it| it.as_deref().unwrap_or_default());
                 let (claimed, inherited) = self.images.separate(&mut labels, image.into()).await?;
                 config.labels = Some(labels.into_iter().collect());
-                let is_stopped = |started: &str| {
-                    self.state
-                        .lock()
-                        .is_stopped(&id, stop_signal.as_deref(), started)
-                };
-                let (mut container, has_policy) =
-                    describe::inspected(found, &self.process, is_stopped);
+                let commands = || Commands::read(&found, &self.process);
+                let verdict = restarts::judge(&found, &earlier, commands);
+                let mut container = describe::inspected(found, &self.process);
+                container.is_refused = verdict.is_due;
+                container.left_stopped.clone_from(&verdict.left_stopped);
                 container.inherited.extend(inherited);
                 container.claimed = Some(claimed);
-                Ok((container, has_policy))
+                Ok((container, verdict))
             };
             let found = described.await;
             let is_described = found.is_ok();
@@ -374,9 +375,9 @@ impl Observer {
             let known = state.containers.entry(id.clone()).or_default();
             let before = known.container.clone();
             match found {
-                Ok((container, has_policy)) => {
+                Ok((container, verdict)) => {
                     known.container = Some(container);
-                    known.has_policy = has_policy;
+                    known.verdict = verdict;
                     known.has_net_admin = has_net_admin;
                     known.stop_signal = stop_signal;
                 }
@@ -572,7 +573,7 @@ impl Observer {
             let known = state.containers.entry(id.clone()).or_default();
             // A failed start has no event and does not show in the list. So always inspect a stopped container that has
             // a restart policy.
-            let may_be_refused = known.has_policy && !listed.is_running;
+            let may_be_refused = known.verdict.has_policy && !listed.is_running;
             let is_current = known
                 .container
                 .as_ref()

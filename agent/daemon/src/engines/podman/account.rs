@@ -4,7 +4,6 @@
 //! a path can lead into FUSE, and a read can close a passed socket that lingers. So these calls run on a few threads
 //! that serve only this user.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -26,7 +25,7 @@ use rustix::net::sockopt::socket_peercred;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::engines::users::socket::marker_of;
+use super::markers::{self, Markers};
 
 /// Limit on the threads for one user. Further calls wait.
 const THREADS_MAX: usize = 4;
@@ -121,16 +120,17 @@ impl Account {
         tokio::join!(reading, hints).0
     }
 
-    /// Returns those of the `containers` that the plugin has marked as refused.
-    pub(super) async fn marked(&self, mut containers: Vec<Name>) -> io::Result<BTreeSet<String>> {
+    /// Returns the markers that the plugin has left for the `containers`.
+    pub(super) async fn marked(&self, containers: Vec<Name>) -> io::Result<Markers> {
         if containers.is_empty() {
-            return Ok(BTreeSet::new());
+            return Ok(Markers::new());
         }
         let uid = self.uid;
-        let marked = self.on_thread(move || {
-            containers.retain(|it| with_owned(uid, &marker_of(uid, it), |_| Ok(())).is_ok());
-            Ok(containers.iter().map(Name::to_string).collect())
-        });
+        let read = move |id: &Name| {
+            let file = with_owned(uid, &markers::path_of(Some(uid), id), Path::metadata);
+            Some((id.to_string(), file.ok()?.mtime()))
+        };
+        let marked = self.on_thread(move || Ok(containers.iter().filter_map(read).collect()));
         timeout(ANSWER_MAX, marked).await?
     }
 

@@ -23,6 +23,7 @@ use tracing::warn;
 
 use super::changes::{Files, follow_events};
 use super::describe::{self, Seen};
+use super::markers;
 use super::network::Network;
 use super::reading::Reading;
 use super::service::{self, Api, Info, list};
@@ -79,8 +80,6 @@ struct Wanted {
     resume: Option<Instant>,
     /// Containers to inspect again.
     stale: BTreeSet<String>,
-    /// Containers that have not run since they were refused a network.
-    refused: BTreeSet<String>,
     /// The networks that users are creating. Maps each network name to the time at which the plugin announced the
     /// creation. The announcement also stops snapshots from reporting the removal of an earlier network with that name,
     /// because that removal has been handled.
@@ -163,10 +162,6 @@ impl Client {
         self.changed.notify_one();
     }
 
-    pub(super) fn note_refusal(&self, container: &str) {
-        self.wanted.lock().refused.insert(container.to_owned());
-    }
-
     /// Notes that a user is creating a network.
     pub(super) fn renew(&self, name: &str) {
         self.wanted.lock().renewed.insert(name.to_owned(), now());
@@ -238,10 +233,14 @@ impl Client {
         }
         let has_other_networks = reading.set_networks(networks, now());
         let published = reading.published.clone();
+        // Read root's markers first, so that a marker without a container is certainly a leftover.
+        let of_root = matches!(self.api, Api::Root).then(markers::read_of_root);
         let (has_other_containers, faults) = reading
             .read_containers(&self.api, self.image_labels)
             .await?;
-        reading.read_markers(&self.api).await?;
+        reading
+            .read_markers(&self.api, of_root.unwrap_or_default())
+            .await?;
         // A user may have chosen another port forwarder since the info was read.
         let mut current = None;
         if reading.published.is_some() && reading.published != published {
@@ -359,20 +358,13 @@ impl Engine for Client {
             .iter()
             .map(|it| describe::network(it, &known))
             .collect();
-        let refused = &mut self.wanted.lock().refused;
-        refused.retain(|id| {
-            reading
-                .listed
-                .iter()
-                .any(|it| it.id == *id && !it.is_running())
-        });
-        let overdue = reading
-            .ended
-            .iter()
-            .filter(|(_, at)| now() - **at >= RESTART_MAX);
+        let ended = reading.ended.iter();
+        let overdue = ended.filter(|(_, it)| now() - it.time >= RESTART_MAX);
         let seen = Seen {
-            refused: refused.union(&reading.marked).cloned().collect(),
-            overdue: overdue.map(|(id, _)| id.clone()).collect(),
+            refused: reading.refused.clone(),
+            overdue: overdue
+                .map(|(id, it)| (id.clone(), it.is_retried))
+                .collect(),
             reports_stops: info.is_at_least([5, 0]),
         };
         snapshot.containers = describe::containers(&reading.listed, &reading.inspected, &seen);

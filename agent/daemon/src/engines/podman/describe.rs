@@ -14,14 +14,19 @@ use libnetwork::services::is_own_label;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use super::markers::Markers;
 use super::network::{DRIVER, Network, PortMapping, or_default};
-use crate::engines::shared::{Stopped, service_with_volume};
+use crate::engines::shared::{names_our_driver, service_with_volume};
+use crate::engines::stopped::Stopped;
 
 /// Id of Podman's default network, whatever its name is.
 const DEFAULT_NETWORK: &str = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9";
 
 /// Limit on the networks of a user's container.
 const NETWORKS_MAX: usize = 32;
+
+/// Part of Podman's error for a container whose pod could not start.
+const POD_FAILED: &str = "starting some containers";
 
 /// A container in Podman's list.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
@@ -50,6 +55,10 @@ pub(super) struct Listed {
     pub(super) pid: i64,
     /// Unix time of the container's last start.
     started_at: i64,
+    /// Unix time of the container's last exit.
+    exited_at: i64,
+    /// Number of Podman's attempts to restart the container by its policy, including those that have failed.
+    restarts: u64,
     state: String,
     /// Result of the container's health check, such as `healthy`.
     pub(super) status: String,
@@ -98,6 +107,7 @@ struct Config {
 struct State {
     error: String,
     stopped_by_user: bool,
+    checkpointed: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -140,21 +150,41 @@ struct RestartPolicy {
     name: String,
 }
 
-/// Facts about stopped containers that Podman's descriptions lack. The sets hold container ids.
+/// Facts about stopped containers that Podman's descriptions lack, by container id.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
     /// Containers that were refused a network.
     pub(super) refused: BTreeSet<String>,
-    /// Containers that exited so long ago that Podman should have restarted them.
-    pub(super) overdue: BTreeSet<String>,
+    /// Containers that exited so long ago that Podman should have restarted them. The value is true if it has tried.
+    pub(super) overdue: BTreeMap<String, bool>,
     /// True if this version of Podman is known to report whether a command has stopped a container.
     pub(super) reports_stops: bool,
+}
+
+impl Inspected {
+    pub(super) fn has_policy(&self) -> bool {
+        let stopped = Stopped {
+            policy: &self.host_config.restart_policy.name,
+            ..Stopped::default()
+        };
+        stopped.has_policy()
+    }
+
+    pub(super) fn has_error(&self) -> bool {
+        !self.state.error.is_empty()
+    }
 }
 
 impl Listed {
     /// Returns true if the container has its network namespace.
     pub(super) fn is_running(&self) -> bool {
         ["initialized", "running", "paused", "stopping"].contains(&self.state.as_str())
+    }
+
+    /// Returns true if Podman has tried to restart this stopped container after `run`, and it has not run since.
+    /// `was_retried` is the last result, because an attempt of the agent can reset Podman's count.
+    pub(super) fn is_retried(&self, run: &Self, was_retried: bool) -> bool {
+        self.started_at == run.started_at && (was_retried || self.restarts > run.restarts)
     }
 
     fn health(&self) -> Option<Health> {
@@ -246,10 +276,20 @@ pub(super) fn containers(
     seen: &Seen,
 ) -> Vec<Container> {
     let none = Inspected::default();
-    let describe = |it: &Listed| container(it, inspected.get(&it.id).unwrap_or(&none), seen);
-    // A pod member that the agent must start is reported as a sidecar of its pod, without labels.
+    let describe = |listed: &Listed| {
+        let inspected = inspected.get(&listed.id).unwrap_or(&none);
+        let mut container = container(listed, inspected);
+        if !listed.is_running() {
+            let stopped = stopped(listed, inspected, seen);
+            container.is_refused = stopped.is_due();
+            container.left_stopped = stopped.reason();
+        }
+        container
+    };
+    // A pod member that the agent must start or report is listed as a sidecar of its pod, without labels.
     let members = all.iter().filter(|it| it.is_member()).map(describe);
-    let refused = members.filter(|it| it.is_refused).map(|mut it| {
+    let refused = members.filter(|it| it.is_refused || it.left_stopped.is_some());
+    let refused = refused.map(|mut it| {
         it.labels.clear();
         it
     });
@@ -270,7 +310,7 @@ pub(super) fn containers(
     described.chain(refused).collect()
 }
 
-fn container(listed: &Listed, inspected: &Inspected, seen: &Seen) -> Container {
+fn container(listed: &Listed, inspected: &Inspected) -> Container {
     let Inspected {
         network_settings,
         host_config,
@@ -324,7 +364,6 @@ fn container(listed: &Listed, inspected: &Inspected, seen: &Seen) -> Container {
         .filter(|it| it.is_writable && ["", "local"].contains(&it.driver.as_str()));
     container.service_with_volume =
         service_with_volume(&listed.labels, written.map(|it| it.source.as_str()));
-    container.is_refused = is_refused(listed, inspected, seen);
     for name in &listed.networks {
         let found = network_settings
             .networks
@@ -342,19 +381,49 @@ fn container(listed: &Listed, inspected: &Inspected, seen: &Seen) -> Container {
     container
 }
 
-/// Returns true if a container is stopped although its restart policy requires it to run.
-fn is_refused(listed: &Listed, inspected: &Inspected, seen: &Seen) -> bool {
-    let stopped = Stopped {
+/// Collects the evidence for why a container does not run.
+///
+/// `podman stop --service` records no stop, and a reboot clears that record but keeps the error. So the error is no
+/// evidence.
+fn stopped<'a>(listed: &Listed, inspected: &'a Inspected, seen: &Seen) -> Stopped<'a> {
+    let state = &inspected.state;
+    let overdue = seen.overdue.get(&listed.id).filter(|_| seen.reports_stops);
+    // The user has seen why a new container does not start.
+    let is_news = listed.started_at > 0 || names_our_driver(&state.error);
+    Stopped {
         policy: &inspected.host_config.restart_policy.name,
-        error: &inspected.state.error,
-        has_crashed: seen.reports_stops && listed.started_at > 0,
+        error: if is_news { &state.error } else { "" },
+        is_refused: seen.refused.contains(&listed.id),
+        has_failed_restart: overdue == Some(&true),
+        is_stopped_by_user: state.stopped_by_user || state.checkpointed,
+        is_overdue: overdue.is_some(),
+    }
+}
+
+/// Returns the ids of the stopped containers that the plugin has refused since their last run.
+///
+/// That includes the members of a refused pod that Podman has failed to start. They stay in the `earlier` result while
+/// they have that error, because the pod loses its marker before they can start.
+pub(super) fn refused(
+    all: &[Listed],
+    inspected: &BTreeMap<String, Inspected>,
+    markers: &Markers,
+    earlier: &BTreeSet<String>,
+) -> BTreeSet<String> {
+    // A marker from the time of the last run is that of a `podman network connect`.
+    let is_marked = |it: &&Listed| {
+        let time = markers.get(&it.id);
+        time.is_some_and(|time| !(it.started_at..it.exited_at).contains(time))
     };
-    // Podman keeps no error if a restart by the policy fails, so an overdue restart counts as refused.
-    let is_overdue =
-        stopped.has_crashed && stopped.is_permanent() && seen.overdue.contains(&listed.id);
-    let is_noted = stopped.has_policy() && seen.refused.contains(&listed.id);
-    let is_down = !listed.is_running() && !inspected.state.stopped_by_user;
-    is_down && (stopped.is_refused() || is_overdue || is_noted)
+    let stopped = all.iter().filter(|it| !it.is_running());
+    let marked = stopped.clone().filter(is_marked);
+    let pods = BTreeSet::from_iter(marked.clone().filter(|it| it.is_infra).map(|it| &it.pod));
+    let members = stopped.filter(|it| {
+        let state = inspected.get(&it.id).map(|it| &it.state);
+        let has_failed = state.is_some_and(|it| it.error.contains(POD_FAILED));
+        it.is_member() && has_failed && (pods.contains(&it.pod) || earlier.contains(&it.id))
+    });
+    marked.chain(members).map(|it| it.id.clone()).collect()
 }
 
 /// Gives a pod the labels of its members. The pod's health comes from the members that have our labels, or else from
@@ -394,6 +463,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::engines::shared::NO_AGENT;
 
     fn pod(labels: &Value, members: &[(&str, &str, &Value)]) -> Container {
         let infra = json!({"Pod": "1", "PodName": "shop", "IsInfra": true, "State": "running", "Networks": ["app"], "Labels": labels});
@@ -406,24 +476,67 @@ mod tests {
     }
 
     #[test]
-    fn member_that_podman_has_not_restarted_is_started_unless_a_command_has_stopped_it() {
-        for (policy, is_stopped, reports_stops, expected) in [
-            ("always", false, true, true),
-            ("always", true, true, false),
-            ("always", false, false, false),
-            ("on-failure", false, true, false),
+    fn member_is_started_only_if_podman_has_tried_and_no_command_has_stopped_it() {
+        for (state, is_retried, reports_stops, expected) in [
+            (json!({}), true, true, (true, false)),
+            (json!({}), true, false, (false, false)),
+            // `podman stop --service`
+            (json!({}), false, true, (false, true)),
+            (json!({"StoppedByUser": true}), true, true, (false, false)),
+            (json!({"Checkpointed": true}), true, true, (false, false)),
+            // A failed start before a reboot.
+            (json!({"Error": NO_AGENT}), false, true, (false, true)),
         ] {
             let listed = json!([{"Id": "a", "Pod": "1", "State": "exited", "StartedAt": 1}]);
             let all: Vec<Listed> = serde_json::from_value(listed).unwrap();
-            let inspected = json!({"a": {"State": {"StoppedByUser": is_stopped}, "HostConfig": {"RestartPolicy": {"Name": policy}}}});
+            let inspected =
+                json!({"a": {"State": state, "HostConfig": {"RestartPolicy": {"Name": "always"}}}});
             let seen = Seen {
-                overdue: ["a".to_owned()].into(),
+                overdue: [("a".to_owned(), is_retried)].into(),
                 reports_stops,
                 ..Seen::default()
             };
             let found = containers(&all, &serde_json::from_value(inspected).unwrap(), &seen);
-            assert_eq!(found.iter().any(|it| it.is_refused), expected, "{policy}");
+            let found = found.first();
+            let found = found.map(|it| (it.is_refused, it.left_stopped.is_some()));
+            assert_eq!(found.unwrap_or_default(), expected, "{state} {is_retried}");
         }
+    }
+
+    #[test]
+    fn only_a_restart_after_the_last_run_counts() {
+        let listed = |started_at, restarts| Listed {
+            started_at,
+            restarts,
+            ..Listed::default()
+        };
+        let run = listed(10, 2);
+        assert!(listed(10, 3).is_retried(&run, false) && listed(10, 0).is_retried(&run, true));
+        assert!(!listed(10, 2).is_retried(&run, false) && !listed(20, 3).is_retried(&run, true));
+    }
+
+    #[test]
+    fn marker_counts_for_the_members_of_a_pod_and_not_from_a_run() {
+        let all = json!([
+            {"Id": "pod", "Pod": "1", "IsInfra": true, "StartedAt": 10, "ExitedAt": 20},
+            {"Id": "tried", "Pod": "1"},
+            {"Id": "resting", "Pod": "1"},
+        ]);
+        let all: Vec<Listed> = serde_json::from_value(all).unwrap();
+        let inspected = json!({"tried": {"State": {"Error": POD_FAILED}}, "resting": {}});
+        let inspected = serde_json::from_value(inspected).unwrap();
+        let found = |time, earlier: &_| {
+            refused(
+                &all,
+                &inspected,
+                &[("pod".to_owned(), time)].into(),
+                earlier,
+            )
+        };
+        let both = found(20, &BTreeSet::new());
+        assert_eq!(Vec::from_iter(&both), ["pod", "tried"]);
+        assert_eq!(found(15, &BTreeSet::new()).len(), 0);
+        assert_eq!(Vec::from_iter(&found(15, &both)), ["tried"]);
     }
 
     #[test]

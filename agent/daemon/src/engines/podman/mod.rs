@@ -9,6 +9,7 @@
 //! | `service` | finds Podman, and sends requests |
 //! | `account` | sends them to the Podman of a user other than root |
 //! | `changes`, `client`, `reading` | notice changes, and read them |
+//! | `markers` | record the containers that the plugin has refused |
 //! | `network`, `describe` | convert Podman's descriptions |
 //!
 //! Podman holds locks while a plugin runs, and Podman's API waits for these locks. To avoid a deadlock, no request of
@@ -18,6 +19,7 @@ pub(crate) mod account;
 mod changes;
 mod client;
 mod describe;
+pub mod markers;
 pub mod network;
 mod reading;
 pub mod service;
@@ -195,12 +197,6 @@ impl Podman {
         let unplugged = self.reconciler.unplug(container, interface).await;
         self.client.invalidate(Some(container));
         unplugged
-    }
-
-    /// Records that a container was refused a network. If the container has a restart policy, the agent starts it
-    /// later.
-    pub(crate) fn note_refusal(&self, container: &str) {
-        self.client.note_refusal(container);
     }
 
     /// Prepares for a network that a user is creating. Finishes the removal of an earlier network of that name from the

@@ -12,6 +12,7 @@ use networkdb::internal::tasks::now;
 use tokio::time::Instant;
 
 use super::describe::{self, Image, Inspected, Listed};
+use super::markers::{self, Markers};
 use super::network::{DRIVER, Network};
 use super::service::{Api, SETTINGS, list};
 
@@ -27,10 +28,10 @@ pub(super) struct Reading {
     seen: BTreeMap<String, Instant>,
     /// Networks that a user has removed, by id.
     pub(super) removed: BTreeMap<String, Removed>,
-    /// Time at which each container that was running was first listed as stopped, by id.
-    pub(super) ended: BTreeMap<String, Instant>,
-    /// The stopped containers of a user that the plugin has marked as refused, by id.
-    pub(super) marked: BTreeSet<String>,
+    /// The stopped containers that this agent has seen running, by id.
+    pub(super) ended: BTreeMap<String, Ended>,
+    /// The stopped containers that the plugin has refused since their last run, by id.
+    pub(super) refused: BTreeSet<String>,
     /// Name of a rootless container in our networks that has published ports.
     pub(super) published: Option<String>,
     /// Time of the last full reading.
@@ -42,6 +43,17 @@ pub(super) struct Removed {
     pub(super) name: String,
     pub(super) first_seen: Instant,
     pub(super) time: Instant,
+}
+
+/// The end of a container's run.
+#[derive(Debug)]
+pub(super) struct Ended {
+    /// Time at which the container was first listed as stopped.
+    pub(super) time: Instant,
+    /// The container as it was last listed while it ran.
+    run: Listed,
+    /// True once Podman has tried to restart the container.
+    pub(super) is_retried: bool,
 }
 
 impl Reading {
@@ -101,7 +113,13 @@ impl Reading {
             .filter(|it| kept.contains(&key(it)))
             .map(|it| &it.id)
             .collect();
-        self.inspected.retain(|id, _| kept.contains(id));
+        // The list does not show that a user has stopped a container that was down already.
+        let is_pending = |id: &String| {
+            self.refused.contains(id) || self.ended.get(id).is_some_and(|it| it.is_retried)
+        };
+        self.inspected.retain(|id, it| {
+            kept.contains(id) && !(it.has_policy() && (is_pending(id) || it.has_error()))
+        });
         let shared: BTreeSet<_> = self
             .listed
             .iter()
@@ -132,26 +150,46 @@ impl Reading {
         Ok((earlier != self.listed, unknown.into_values().collect()))
     }
 
-    /// Finds the containers of a user that could not start while the agent was down.
-    pub(super) async fn read_markers(&mut self, api: &Api) -> Result<(), EngineError> {
-        let Api::User(account) = api else {
-            return Ok(());
-        };
-        let stopped = self.listed.iter().filter(|it| !it.is_running());
-        let ours = stopped.filter(|it| self.is_ours(it));
-        let ids = Vec::from_iter(ours.filter_map(|it| Name::try_from(it.id.clone()).ok()));
-        let marked = account.marked(ids).await;
-        self.marked = marked.map_err(|error| EngineError::NoAnswer(error.to_string()))?;
+    /// Finds the containers that the plugin has refused. `markers` are those of root, from before the containers were
+    /// listed.
+    pub(super) async fn read_markers(
+        &mut self,
+        api: &Api,
+        mut markers: Markers,
+    ) -> Result<(), EngineError> {
+        let is_gone = |id: &&String| self.listed.iter().all(|it| it.id != **id);
+        for id in markers.keys().filter(is_gone) {
+            markers::remove_of_root(id);
+        }
+        if let Api::User(account) = api {
+            let stopped = self.listed.iter().filter(|it| !it.is_running());
+            let ours = stopped.filter(|it| self.is_ours(it));
+            let ids = Vec::from_iter(ours.filter_map(|it| Name::try_from(it.id.clone()).ok()));
+            let marked = account.marked(ids).await;
+            markers = marked.map_err(|error| EngineError::NoAnswer(error.to_string()))?;
+        }
+        self.refused = describe::refused(&self.listed, &self.inspected, &markers, &self.refused);
         Ok(())
     }
 
     /// Records the containers that have stopped since the `earlier` list, and forgets those that run again.
     fn note_ends(&mut self, earlier: &[Listed]) {
-        let running = earlier.iter().filter(|it| it.is_running());
-        self.ended.extend(running.map(|it| (it.id.clone(), now())));
         let stopped = self.listed.iter().filter(|it| !it.is_running());
-        let stopped = BTreeSet::from_iter(stopped.map(|it| &it.id));
-        self.ended.retain(|id, _| stopped.contains(id));
+        let stopped = BTreeMap::from_iter(stopped.map(|it| (&it.id, it)));
+        let ended = |it: &&Listed| it.is_running() && stopped.contains_key(&it.id);
+        for run in earlier.iter().filter(ended) {
+            let end = Ended {
+                time: now(),
+                run: run.clone(),
+                is_retried: false,
+            };
+            self.ended.insert(run.id.clone(), end);
+        }
+        self.ended.retain(|id, end| {
+            let listed = stopped.get(id);
+            end.is_retried = listed.is_some_and(|it| it.is_retried(&end.run, end.is_retried));
+            listed.is_some()
+        });
     }
 
     /// Removes the labels of a container that have no effect, and records which labels the container inherits from its

@@ -91,13 +91,6 @@ pub(super) struct Call {
 #[derive(Debug)]
 pub(super) struct Listener(Arc<UnixListener>);
 
-/// Returns the path of the empty file that the plugin leaves if a container cannot start because the agent is down.
-/// Podman keeps no error of a failed restart.
-#[must_use]
-pub fn marker_of(uid: u32, container: &Name) -> PathBuf {
-    format!("/run/user/{uid}/networkdb-refused-{container}").into()
-}
-
 impl Request {
     /// Parses a request.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {

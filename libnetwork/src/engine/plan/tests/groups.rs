@@ -148,6 +148,18 @@ fn refused_sidecar_starts_when_its_owner_runs_in_our_network() {
 }
 
 #[test]
+fn container_that_a_user_may_have_stopped_is_only_reported() {
+    let mut host = host(false);
+    let container = &mut host.snapshot.containers[0];
+    container.is_running = false;
+    container.left_stopped = Some("port is already allocated".to_owned());
+    let id = container.id.clone();
+    assert_eq!(host.step(&format!("container/{id}")), None);
+    let step = host.step(&format!("stopped/{id}"));
+    assert!(matches!(step, Some(Action::Report(_))), "{step:?}");
+}
+
+#[test]
 fn start_stays_planned_while_the_container_enters_its_network() {
     for is_refused in [true, false] {
         let mut host = host(false);
