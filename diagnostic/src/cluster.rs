@@ -8,7 +8,7 @@ use networkdb::{NetworkError, NetworkId};
 use crate::failure::Failure;
 use crate::params::Params;
 use crate::reply::Reply;
-use crate::v1::{Problem, check_all_copied, check_copied};
+use crate::v1::{Problem, check_all_copied, check_detach};
 
 /// Usage of `/join`.
 pub(crate) const MEMBERS: &str = "members=ip1,ip2,...";
@@ -68,7 +68,7 @@ pub(crate) async fn join_network(db: NetworkDb, params: Params) -> Result<Reply,
 /// Handles `/leavenetwork`.
 pub(crate) async fn leave_network(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
     let network: NetworkId = params.name("nid")?;
-    let checked = check_copied(&db, &network, network.as_str()).await;
+    let checked = check_detach(&db, &network).await;
     let _leaving = checked.map_err(|it| last_copy(&it))?;
     db.leave_network(&network)
         .await

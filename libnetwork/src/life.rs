@@ -2,8 +2,8 @@
 //!
 //! Every host stores a `Profile` of every other host. A profile outlives the failure of the described host, and all
 //! restarts. A silent host therefore counts as down until an `End` is stored for it. A host that is up is a member
-//! regardless of what is stored, unless it was revoked. So if a host was removed by mistake, or by the other side of a
-//! partition, the removal is undone when the host answers. No rule compares clocks.
+//! regardless of what is stored, unless a person has revoked it. So if a host has expired on the other side of a
+//! partition, that is undone when the host answers. No rule compares clocks.
 //!
 //! `Lives::new` decides the state of each host. `Planner` returns the writes that bring the tables in line with these
 //! states.
@@ -88,7 +88,10 @@ pub(crate) struct Facts {
     pub(crate) outage: Option<Outage>,
     /// True if the host's `End` was deleted, because the host has answered some member since its removal.
     pub(crate) is_restored: bool,
+    /// The host is revoked for good.
     pub(crate) is_revoked: bool,
+    /// The host is revoked until it uses an invitation.
+    pub(crate) is_barred: bool,
     /// The host is not up, and has leases.
     pub(crate) has_leases: bool,
     pub(crate) has_key: bool,
@@ -168,7 +171,7 @@ impl Lives {
             }
         }
         let life = |id: &NodeId, facts: &Facts| {
-            if *id == me || facts.is_up() && !facts.is_revoked {
+            if *id == me || facts.is_up() && !facts.is_revoked && !facts.is_barred {
                 return Life::Member;
             }
             let there = by_address.get(&facts.address()).into_iter().flatten();
@@ -192,7 +195,7 @@ impl Lives {
             match facts.end {
                 Some(End::Replaced) => Life::Replaced,
                 Some(End::Removed | End::Expired { .. }) => Life::Removed,
-                None if facts.is_revoked => Life::Removed,
+                None if facts.is_revoked || facts.is_barred => Life::Removed,
                 None if is_replaced() => Life::Replaced,
                 None if facts.state() == Some(MemberState::Left) && !may_be_member() => {
                     Life::Removed
@@ -247,6 +250,18 @@ impl Lives {
 
     pub(crate) fn is_revoked(&self, node: &NodeId) -> bool {
         self.hosts.get(node).is_some_and(|(_, it)| it.is_revoked)
+    }
+
+    /// Returns true if the other hosts remove a host by themselves after some downtime.
+    pub(crate) fn can_expire(&self, node: &NodeId) -> bool {
+        self.hosts.get(node).is_some_and(|(_, facts)| {
+            let of_record = facts.record.as_ref().and_then(|it| it.expires_after);
+            facts.expires_after().or(of_record).is_some()
+        })
+    }
+
+    pub(crate) fn address_of(&self, node: &NodeId) -> Option<SocketAddr> {
+        self.hosts.get(node)?.1.address()
     }
 
     /// Returns the hosts that are not up, and have leases.

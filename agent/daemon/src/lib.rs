@@ -37,6 +37,7 @@ pub mod findings;
 mod firewall;
 #[doc(hidden)]
 pub mod keys;
+mod last_copies;
 mod membership;
 #[doc(hidden)]
 pub mod names;

@@ -9,6 +9,7 @@ use networkdb::{GossipKey, NodeId};
 use crate::api::encryption::{RotatedHost, Rotation, RotationRequest};
 use crate::api::events::EventKind;
 use crate::directory::{self, list_hosts};
+use crate::last_copies::held_only_by;
 use crate::names::{foreign, shown};
 use crate::parts::Parts;
 use crate::rpc::{Request, Rpc};
@@ -43,6 +44,7 @@ pub(crate) async fn rotate(rpc: &Rpc, request: RotationRequest) -> Result<Rotati
     );
     let removed = find_removed(parts, &members, &request.remove)?;
     let described = describe(&removed);
+    let sole_networks = held_only_by(parts, &Vec::from_iter(removed.keys().cloned()));
     let rotated = parts.keys.rotate(rpc, &removed, request.force).await;
     let rotated = rotated.map_err(problem)?;
     let journal = &rpc.journal;
@@ -53,6 +55,7 @@ pub(crate) async fn rotate(rpc: &Rpc, request: RotationRequest) -> Result<Rotati
     journal.record(EventKind::KeyRotated, "key", "rotated the gossip key");
     Ok(Rotation {
         removed: described,
+        sole_networks,
         recipients: describe(&rotated.recipients),
         left_out: describe(&rotated.left_out),
     })

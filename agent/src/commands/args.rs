@@ -118,8 +118,8 @@ pub(crate) enum Command {
     /// Take this host out of the cluster for good, and stop its agent
     ///
     /// Removes the entries and the networks of this host, and erases its state directory. If it joins again, it counts as a new
-    /// host. Refused while containers on this host use the networks, or while it has the only copy of lasting entries. To
-    /// restart or upgrade an agent, just stop it. A stopped agent is started first, so that it can notify the other hosts.
+    /// host. Refused while containers on this host use the networks, or while it has the only copy of networks, services or
+    /// entries; the refusal lists them. To restart or upgrade an agent, just stop it. A stopped agent is started first, so that it can notify the other hosts.
     ///
     /// Exit codes: 0 the host has left, or was removed; 1 refused, nothing has changed; 2 wrong usage; 3 agent not reachable,
     /// or the change is made but not on the disk.
@@ -285,8 +285,8 @@ impl Command {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct LeaveArgs {
-    /// Leave although containers on this host use the networks; they are cut off. Also leave with the only copy of lasting
-    /// entries, or if the agent does not start. With --node: remove that host although it still forwards packets
+    /// Leave although containers on this host use the networks; they are cut off. Also erase the only copy of networks,
+    /// services and entries, and leave if the agent does not start. With --node: remove that host although it still forwards packets
     #[arg(long)]
     pub(crate) force: bool,
     /// Disconnect running Docker containers, and remove their networks from Docker. Otherwise they reconnect when this host joins again

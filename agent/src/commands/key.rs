@@ -26,6 +26,8 @@ pub(crate) async fn run(KeyAction::Rotate(args): &KeyAction) -> Result<ExitCode>
             OutputFormat::Json => print_json(&rotation)?,
             OutputFormat::Text => print(&rotation),
         }
+        let advice = "To keep them, read them there with `networkdb table get` before it leaves";
+        super::leave::warn_of_sole_networks(rotation.sole_networks.iter(), advice);
         Ok(())
     };
     Ok(exit_code(&client, rotated.await))

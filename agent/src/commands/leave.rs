@@ -4,16 +4,20 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use daemon::api;
-use daemon::api::hosts::Hosts;
+use daemon::api::hosts::{Host, Hosts};
 use daemon::directory;
-use daemon::names::line;
+use daemon::names::{argument, line};
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use networkdb::NodeName;
+use networkdb::internal::input::abridged;
 
 use crate::commands::args::{LeaveArgs, PruneArgs, RemoveArgs};
 use crate::commands::report::{Refused, exit_code, is_made, no_answer, refusal};
 use crate::commands::{host, root};
+
+/// Maximum number of networks that a warning names.
+const NAMED_MAX: usize = 10;
 
 /// Runs the command.
 pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
@@ -28,14 +32,14 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
     }
     let client = args.server.client()?;
     let keeps_key = args.node.is_none() && host::is_started_by_up(&client).await;
-    let (request, done) = match &args.node {
+    let (result, done) = match &args.node {
         Some(node) => (
-            api::remove_member(node, args.force),
+            remove_one(&client, node, args.force).await,
             "the host is removed, and its addresses are free",
         ),
-        None => (api::leave(args.force), host::LEFT),
+        None => (client.call(&api::leave(args.force)).await, host::LEFT),
     };
-    match client.call(&request).await {
+    match result {
         Ok(()) => {
             print_line(done);
             if keeps_key {
@@ -93,7 +97,7 @@ async fn remove_each(
 ) -> Result<usize> {
     let mut kept = 0;
     for (host, name) in hosts {
-        match client.call(&api::remove_member(&host, is_forced)).await {
+        match remove_one(client, &host, is_forced).await {
             Ok(()) => print_line(&format!("{} is removed", line(&name))),
             Err(ClientError::Refused(problem)) if !is_made(&problem) => {
                 kept += 1;
@@ -103,4 +107,30 @@ async fn remove_each(
         }
     }
     Ok(kept)
+}
+
+/// Removes a host, and warns of the entries that only this host has.
+async fn remove_one(client: &Client, host: &NodeName, is_forced: bool) -> Result<(), ClientError> {
+    // Only the agent knows which host a name or an address stands for, so compare its lists.
+    let before = client.call(&Hosts::get()).await?.hosts;
+    client.call(&api::remove_member(host, is_forced)).await?;
+    let after = client.call(&Hosts::get()).await?.hosts;
+    let is_gone = |host: &&Host| {
+        let mut left = after.iter();
+        !left.any(|it| (&it.node, it.address) == (&host.node, host.address))
+    };
+    let networks = before.iter().filter(is_gone);
+    let networks = networks.flat_map(|it| &it.sole_networks);
+    warn_of_sole_networks(networks, "They return if it joins again");
+    Ok(())
+}
+
+/// Warns that only a removed host was attached to the `networks`, if there are any.
+pub(super) fn warn_of_sole_networks<'a>(networks: impl Iterator<Item = &'a String>, advice: &str) {
+    let named = abridged(networks.map(|it| line(&argument(it))), NAMED_MAX);
+    if !named.is_empty() {
+        print_error(&format!(
+            "warning: no other host is attached to network {named}, so any lasting entries there are only on the disk of the removed host. {advice}"
+        ));
+    }
 }

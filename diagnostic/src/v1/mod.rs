@@ -40,10 +40,10 @@ pub use consistency::{CheckedPeer, Consistency, HeldVersion, KeyDifference, Outc
 pub use entries::Entry;
 pub(crate) use extract::BodyLimit;
 pub use extract::{Base64, JsonBody, NetworkPath, NoQuery, PathParams, QueryParams};
-pub(crate) use networks::check_all_copied;
 pub use networks::{
     Digest, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables, check_copied,
 };
+pub(crate) use networks::{check_all_copied, check_detach};
 pub use node::{Member, Members, Node, StateName, Stats};
 pub use page::Page;
 pub use problem::Problem;

@@ -250,33 +250,58 @@ async fn tables_of(db: &NetworkDb, network: &NetworkId) -> Result<Vec<Table>, Pr
     Ok(run_blocking(move || tables.merged_tables().iter().map(count).collect()).await)
 }
 
-/// Fails if a detach would discard the only copy of lasting entries or of their deletes. `name` is for the message.
-/// Hold the result until the node has detached.
+/// Fails if a detach would discard the only copy of lasting entries, of their deletes, or of the definitions of networks
+/// and services. `name` is for the message. Hold the result until the node has detached.
 pub async fn check_copied(
     db: &NetworkDb,
     network: &NetworkId,
     name: &str,
 ) -> Result<Option<Leaving>, Problem> {
-    if is_agent_network(network.as_str()) {
-        return Ok(None);
-    }
-    let is_ignored = |table: &TableName, key: &str| is_definition(network, table, key);
+    let is_of_agents = is_agent_network(network.as_str());
+    let is_ignored = |table: &TableName, key: &str| !is_of_user(network, table, key);
     let what = match db.prepare_leave(network, is_ignored).await {
         Ok(leaving) => return Ok(Some(leaving)),
-        Err(records) if records.entries == 1 => "1 lasting entry".to_owned(),
-        Err(records) if records.entries > 1 => format!("{} lasting entries", records.entries),
-        Err(_) => "deletes of lasting entries".to_owned(),
+        // A host that has missed the removal of a definition only keeps an unused network.
+        Err(records) if is_of_agents && records.entries == 0 => return Ok(None),
+        Err(_) if is_of_agents => "the networks and services of the cluster".to_owned(),
+        Err(records) => match records.entries {
+            0 => format!("deletes of lasting entries in network {name}"),
+            1 => format!("1 lasting entry in network {name}"),
+            entries => format!("{entries} lasting entries in network {name}"),
+        },
     };
     Err(Problem::last_copy(format!(
-        "this node has {what} in network {name}, and no node that is up and stays has a full copy"
+        "this node has {what}, and no node that is up and stays has a full copy"
     )))
 }
 
-/// Works like [`check_copied`] for all networks of the node.
+/// Works like [`check_copied`], and also fails if the node has set entries of the network aside.
+pub(crate) async fn check_detach(
+    db: &NetworkDb,
+    network: &NetworkId,
+) -> Result<Option<Leaving>, Problem> {
+    let mut aside = db.set_aside(network).into_iter();
+    if aside.any(|it| is_of_user(network, &it.table, it.key.as_str())) {
+        return Err(Problem::last_copy(format!(
+            "this node has set entries of network {network} aside, and no other node has them"
+        )));
+    }
+    check_copied(db, network, network.as_str()).await
+}
+
+/// Returns true for a key of a lasting table that a person or a program has stored, and not the agents for themselves.
+fn is_of_user(network: &NetworkId, table: &TableName, key: &str) -> bool {
+    match network.as_str() {
+        "_cluster" => ["networks", "services"].contains(&table.as_str()),
+        other => !is_agent_network(other) && !is_definition(network, table, key),
+    }
+}
+
+/// Works like [`check_detach`] for all networks of the node.
 pub(crate) async fn check_all_copied(db: &NetworkDb) -> Result<Vec<Leaving>, Problem> {
     let mut leaving = Vec::new();
     for network in db.networks() {
-        leaving.extend(check_copied(db, &network, network.as_str()).await?);
+        leaving.extend(check_detach(db, &network).await?);
     }
     Ok(leaving)
 }
@@ -366,7 +391,7 @@ pub(crate) async fn delete(
     check_attached(&api.db, network)?;
     let _leaving = match query.force {
         Some(true) => None,
-        Some(false) | None => check_copied(&api.db, network, network.as_str()).await?,
+        Some(false) | None => check_detach(&api.db, network).await?,
     };
     api.db.leave_network(network).await?;
     api.db.flush_to_disk().await?;

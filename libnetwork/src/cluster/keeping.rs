@@ -1,7 +1,7 @@
 //! Keeps this host attached to a network while it holds lasting entries of users there.
 //!
 //! A host that has no other use for such a network is *idle* in it: it has no data path there, and does not restore the
-//! definition. It leaves when the last lasting entry is deleted.
+//! definition. It leaves when the last lasting entry is deleted, and the last one that it has set aside.
 
 use networkdb::{NetworkId, TableName, WriteError};
 use overlay_sync::driver::{is_idle, set_idle};
@@ -43,6 +43,40 @@ impl NetworkStore {
     fn leave_unless_lasting(&self, network: &NetworkId) -> bool {
         let is_copy =
             |table: &TableName, key: &str| table.as_str() == COPY_TABLE && key == network.as_str();
-        self.node.leave_unless_lasting(network, is_copy)
+        let mut aside = self.node.set_aside(network).into_iter();
+        aside.all(|it| is_copy(&it.table, it.key.as_str()))
+            && self.node.leave_unless_lasting(network, is_copy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use networkdb::Key;
+    use networkdb::internal::node::SetAside;
+    use networkdb::test::Cluster;
+
+    use super::*;
+    use crate::cluster::Definitions;
+    use crate::tables::table_name;
+
+    #[tokio::test(start_paused = true)]
+    async fn host_stays_attached_for_an_entry_that_it_has_set_aside() {
+        let cluster = Cluster::new(1);
+        let node = cluster.start("a").await.into_node();
+        let definitions = Definitions::open(&node).await.unwrap();
+        let network = NetworkId::new("shop").unwrap();
+        node.join_network(&network).await.unwrap();
+        let entry = SetAside {
+            table: table_name("config"),
+            key: Key::new("color").unwrap(),
+            value: "blue".into(),
+        };
+        node.keep_set_aside(&network, &entry).await.unwrap();
+        definitions.network_store.release(&network).await.unwrap();
+        assert_eq!(node.set_aside(&network).len(), 1);
+        let discarded = node.discard_set_aside(&network, &entry.table, &entry.key);
+        discarded.await.unwrap();
+        definitions.network_store.leave_if_emptied(&network).await;
+        assert!(!node.is_attached(&network));
     }
 }

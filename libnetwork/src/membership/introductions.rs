@@ -127,7 +127,7 @@ impl Introductions {
             return Err("it has no gossip key of the member");
         }
         if Revocations::read(db).has_tag(attestation.tag()) {
-            return Err("it was removed from the cluster for good");
+            return Err(super::removal::REMOVED);
         }
         let statement = serde_json::from_slice(attestation.statement());
         Ok((

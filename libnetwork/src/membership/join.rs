@@ -20,7 +20,11 @@ use tokio::time::{sleep, timeout};
 use super::Membership;
 use super::introductions::Origin;
 use super::map::HostMap;
+use super::removal::REMOVED;
 use crate::sites::Neighbour;
+
+/// The answer to a host that may be a member, but has no data path.
+const NO_SITE: &str = "the request has no site";
 
 /// Timeout for the answer to a join request. It includes the time in which the member tries to connect back.
 const REQUEST_MAX: Duration = Duration::from_secs(10);
@@ -129,7 +133,7 @@ impl Membership {
         let db = &self.0.node;
         let address = self.0.node.advertised_addr();
         let (tag, statement) = self.0.introductions.verify(&request.attestation)?;
-        let site = statement.site.ok_or("the request has no site")?;
+        let site = statement.site.ok_or(NO_SITE)?;
         if tag == db.id().tag() {
             return Err("it is this host".to_owned());
         }
@@ -229,7 +233,13 @@ impl Membership {
             is_translated,
         });
         let response = timeout(REQUEST_MAX, send(db, at, &request)).await;
-        let response: JoinResponse = response.map_err(NoAnswer::failed)??;
+        let response: Result<JoinResponse, String> = response.map_err(NoAnswer::failed)??;
+        match response.as_ref().map_err(String::as_str) {
+            Ok(_) | Err(NO_SITE) => self.note_reception(false),
+            Err(REMOVED) => self.note_reception(true),
+            Err(_) => {}
+        }
+        let response = response.map_err(NoAnswer::failed)?;
         let verified = response
             .attestations
             .iter()
@@ -340,18 +350,21 @@ async fn reaches(db: &NetworkDb, address: SocketAddr, node: NodeTag) -> Option<b
 pub(super) async fn is_copy(db: &NetworkDb, members: &[SocketAddr]) -> bool {
     let ask = async {
         let request = Request::Answers(db.id().tag().0);
-        let asked = members.iter().map(|it| Box::pin(send(db, *it, &request)));
+        let request = &request;
+        let ask = |at| async move { send(db, at, request).await?.map_err(NoAnswer::failed) };
+        let asked = members.iter().map(|it| Box::pin(ask(*it)));
         !members.is_empty() && select_ok(asked).await.is_ok_and(|(answers, _)| answers)
     };
     timeout(COPY_MAX, ask).await == Ok(true)
 }
 
-/// Sends a request to any member at an address, outside of WireGuard. The caller limits the time.
+/// Sends a request to any member at an address, outside of WireGuard. The caller limits the time. The inner error is
+/// the refusal of the member.
 async fn send<T: DeserializeOwned>(
     db: &NetworkDb,
     addr: SocketAddr,
     request: &Request,
-) -> Result<T, NoAnswer> {
+) -> Result<Result<T, String>, NoAnswer> {
     let body = serde_json::to_vec(request).expect("a request has no maps");
     let sent = async {
         db.open_channel_outside(addr, None)
@@ -363,8 +376,7 @@ async fn send<T: DeserializeOwned>(
         reason: error.to_string(),
         is_refused: error.is_refused(),
     })?;
-    let answer: Result<T, String> = serde_json::from_slice(&answer).map_err(NoAnswer::failed)?;
-    answer.map_err(NoAnswer::failed)
+    serde_json::from_slice(&answer).map_err(NoAnswer::failed)
 }
 
 #[cfg(test)]

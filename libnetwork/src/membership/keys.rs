@@ -17,7 +17,7 @@ use super::Membership;
 use super::map::HostMap;
 use super::plan::KeyState;
 use crate::peers::{Attested, Statement, Tunnel};
-use crate::tables::{SECURITY, each_record, table, table_name, tag_in};
+use crate::tables::{SECURITY, delete, each_record, table, table_name, tag_in};
 
 /// Table of the attestations, by the tags of their nodes. An attestation is a host's signed statement of its keys.
 pub(super) const KEYS: &str = "keys";
@@ -28,7 +28,7 @@ const REVOKED: &str = "revoked/";
 /// Label with which the WireGuard key is derived from the node's key.
 const WIREGUARD: &str = "wireguard";
 
-/// The hosts that were removed for good.
+/// The hosts that were removed for good, or until they use an invitation.
 #[derive(Clone, Debug, Default)]
 pub struct Revocations(BTreeMap<String, Revoked>);
 
@@ -39,6 +39,9 @@ struct Revoked {
     /// The source addresses of the host's packets, if the host was behind a NAT.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     routers: BTreeSet<IpAddr>,
+    /// True if an invitation lifts the revocation. See [`removal`](super::removal).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    may_return: bool,
 }
 
 /// A cache of the verified records of the table, because verifying a signature is slow.
@@ -239,7 +242,28 @@ impl Revocations {
     }
 
     pub(crate) fn has_tag(&self, tag: NodeTag) -> bool {
-        !self.0.is_empty() && self.0.contains_key(&tag.to_string())
+        self.get(tag).is_some()
+    }
+
+    /// Returns true if a node is revoked, and no invitation can lift that.
+    #[must_use]
+    pub fn is_final(&self, tag: NodeTag) -> bool {
+        self.get(tag).is_some_and(|it| !it.may_return)
+    }
+
+    /// Returns true if a node is revoked until it uses an invitation.
+    pub(crate) fn may_return(&self, tag: NodeTag) -> bool {
+        self.get(tag).is_some_and(|it| it.may_return)
+    }
+
+    /// Returns the nodes for which [`Self::may_return`] is true.
+    pub(super) fn returnable(&self) -> impl Iterator<Item = NodeTag> {
+        let found = self.0.iter().filter(|it| it.1.may_return);
+        found.filter_map(|it| tag_in(it.0))
+    }
+
+    fn get(&self, tag: NodeTag) -> Option<&Revoked> {
+        (!self.0.is_empty()).then(|| self.0.get(&tag.to_string()))?
     }
 
     /// Returns the revoked nodes, each with the address that it had.
@@ -289,7 +313,6 @@ impl Membership {
     /// Revokes a node, so that no member accepts its identity again. The node's host still has the gossip key, so that
     /// host can join again as a new node.
     pub async fn revoke(&self, node: &NodeId, address: Option<IpAddr>) -> Result<(), WriteError> {
-        let key = format!("{REVOKED}{}", node.tag());
         // If the node was revoked before, keep the addresses of its NAT routers from that revocation. They cannot be
         // looked up again, because members stop publishing where the packets of a revoked host come from.
         let earlier = Revocations::read(&self.0.node)
@@ -299,12 +322,45 @@ impl Membership {
         let map = self.map();
         let sites = map.iter().filter_map(|it| it.site.as_deref());
         routers.extend(sites.filter_map(|it| Some(it.observed.get(&address?)?.ip())));
-        let value = serde_json::to_vec(&Revoked { address, routers }).expect("addresses are JSON");
-        table(&self.0.node, SECURITY)
-            .put(&key, &value)
-            .await
-            .map(drop)
+        let revoked = Revoked {
+            address,
+            routers,
+            may_return: false,
+        };
+        store(&self.0.node, node.tag(), &revoked).await
     }
+
+    /// Lets a node return that is revoked until it uses an invitation. Does nothing for any other node.
+    pub async fn readmit(&self, node: NodeTag) -> Result<(), WriteError> {
+        let db = &self.0.node;
+        match Revocations::read(db).may_return(node) {
+            true => delete(&table(db, SECURITY), &format!("{REVOKED}{node}")).await,
+            false => Ok(()),
+        }
+    }
+}
+
+/// Revokes a node until it uses an invitation, unless it is revoked already.
+pub(super) async fn revoke_until_invited(
+    db: &NetworkDb,
+    node: NodeTag,
+    address: Option<IpAddr>,
+) -> Result<(), WriteError> {
+    let revoked = Revoked {
+        address,
+        routers: BTreeSet::new(),
+        may_return: true,
+    };
+    match Revocations::read(db).has_tag(node) {
+        true => Ok(()),
+        false => store(db, node, &revoked).await,
+    }
+}
+
+async fn store(db: &NetworkDb, node: NodeTag, revoked: &Revoked) -> Result<(), WriteError> {
+    let value = serde_json::to_vec(revoked).expect("addresses are JSON");
+    let key = format!("{REVOKED}{node}");
+    table(db, SECURITY).put(&key, &value).await.map(drop)
 }
 
 /// Decodes the attestation in `value`, which is stored under the node tag `tag`. Returns `None` unless the node with

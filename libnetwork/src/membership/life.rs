@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tracing::info;
 
 use super::decoded::DecodedHosts;
-use super::keys::{KEYS, Revocations};
+use super::keys::{KEYS, Revocations, revoke_until_invited};
 use super::records;
 use crate::hosts::HostRecord;
 use crate::inventory;
@@ -108,7 +108,8 @@ pub(super) async fn read(
             let end = ends.get(key.as_str()).ok().flatten();
             facts.end = end.map(|it| serde_json::from_slice(&it.value).unwrap_or(End::Removed));
         }
-        facts.is_revoked = revoked.contains(id);
+        facts.is_revoked = revoked.is_final(id.tag());
+        facts.is_barred = revoked.may_return(id.tag());
         facts.has_key = keys.remove(&id.tag());
     }
     keys.extend(add_outages(db, &mut all));
@@ -220,7 +221,8 @@ pub struct LifeWriter {
 
 impl LifeWriter {
     /// Removes the nodes that have the id `name` and are not up, and frees their addresses. A host whose containers
-    /// still answer is removed only if `is_forced` is true.
+    /// still answer is removed only if `is_forced` is true. A host without an expiry then stays out until it uses an
+    /// invitation.
     pub async fn remove_host(&self, name: &NodeName, is_forced: bool) -> Result<(), RemoveError> {
         let db = &self.node;
         let lives = lives(&self.node).await?;
@@ -244,6 +246,10 @@ impl LifeWriter {
             return Err(RemoveError::Unknown);
         }
         for id in dead {
+            if !lives.can_expire(id) {
+                let address = lives.address_of(id).map(|it| it.ip());
+                made(revoke_until_invited(db, id.tag(), address).await)?;
+            }
             made(self.end_host(id, End::Removed, SEEN_MAX).await)?;
             made(self.sweep(id).await)?;
         }

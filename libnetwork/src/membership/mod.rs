@@ -12,6 +12,7 @@
 //! | `map`, `owner` | the [`HostMap`], and its only writer |
 //! | `plan`, `task` | the decisions about this host and the others, and the loop that carries them out |
 //! | `records`, `keys`, `life`, `bootstrap`, `decoded` | the tables about hosts |
+//! | `removal` | the bar on hosts that a person has removed |
 //! | `join`, `introductions` | the requests with which hosts find each other, and the attestations from them |
 //! | `names`, `token` | the addresses to which hosts send join requests |
 //! | `address`, `device` | the address of this host, and the Rust traits that hide the real machine from tests |
@@ -29,6 +30,7 @@ mod names;
 mod owner;
 mod plan;
 pub(crate) mod records;
+mod removal;
 mod task;
 mod token;
 
@@ -39,6 +41,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::Barred;
 use networkdb::internal::identity::ExchangeKey;
 use networkdb::internal::node::NodeStatus;
 use networkdb::{Closed, Db, NetworkError, NodeId};
@@ -58,6 +61,7 @@ use self::life::LifeWriter;
 pub use self::map::{Change, HostEntry, HostMap, HostWatch};
 pub use self::names::Resolver;
 use self::owner::{Owner, Precision};
+use self::removal::Reception;
 use self::task::Task;
 pub use self::token::TokenAddresses;
 use crate::definitions::NetworkSpecs;
@@ -100,6 +104,9 @@ struct Shared {
     /// Live hosts without a record that this host has already waited for.
     awaited: Mutex<BTreeSet<NodeId>>,
     life: LifeWriter,
+    reception: Mutex<Reception>,
+    /// The nodes that the database bars.
+    barred: Mutex<Barred>,
     resolver: Resolver,
 }
 
@@ -170,9 +177,12 @@ impl Membership {
                 node: node.clone(),
                 is_leaving: AtomicBool::default(),
             },
+            reception: Mutex::default(),
+            barred: Mutex::default(),
             resolver: Resolver::new(node, &wake),
             wake,
         }));
+        membership.bar_removed(&membership.map(), Duration::ZERO);
         membership.refresh().await?;
         Ok(membership)
     }

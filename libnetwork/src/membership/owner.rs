@@ -227,7 +227,11 @@ impl Owner {
         });
         self.stored = stored.collect();
         for (tag, address) in revoked.tags() {
-            self.stored.entry(tag).or_default().revoked_at = address;
+            // A barred host cannot come up, so it needs no entry. Entries would pile up in a cluster that often loses
+            // hosts.
+            if revoked.is_final(tag) || self.stored.contains_key(&tag) {
+                self.stored.entry(tag).or_default().revoked_at = address;
+            }
         }
         peers
     }

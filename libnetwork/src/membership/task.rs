@@ -266,6 +266,7 @@ impl Task {
         let map = membership
             .update_map(Precision::Smoothed, status.uptime)
             .await?;
+        membership.bar_removed(&map, status.uptime);
         let encrypts = match &self.configured {
             Some(it) if Arc::ptr_eq(&it.map, &map) && it.encrypts => true,
             Some(_) | None => {
@@ -343,6 +344,7 @@ impl Task {
             has_tables,
             is_leaving: shared.life.is_leaving.load(Ordering::Relaxed),
             can_expire,
+            is_agent: address.is_some(),
             is_record_outdated: membership.outdated_record(status).is_some(),
             key: match address.is_some() {
                 true => self.key.update(membership, map),
@@ -492,6 +494,8 @@ impl Action {
                 return Ok(Some(Outcome::IsCopy(join::is_copy(db, &members).await)));
             }
             Step::Join(address, _) => return Ok(Some(self.join(address).await)),
+            // The request notes whether the member regards this host as removed.
+            Step::AskIfRemoved(address) => drop(self.join(address).await),
             Step::Restart(request) => {
                 // An error means that the agent stops anyway.
                 if let Some(address) = &self.address

@@ -120,7 +120,7 @@ ping_from_bridge() {
 
 @test "the bridges of Docker keep nothing when the host leaves" {
     at 1 networkdb up 3>&-
-    at 1 sh -c 'docker rm -f web; networkdb detach --network app own; networkdb leave'
+    at 1 sh -c 'docker rm -f web; networkdb detach --network app own; networkdb leave --force'
     prints_no clsact at 1 tc qdisc show
     prints_no networkdb at 1 nft list tables
 }

@@ -235,7 +235,7 @@ with_iptables() {
     is_unreachable 192.168.70.2 on 3
     on 2 sysctl -qw net.ipv4.ip_forward=1
     eventually on 3 ping -c 1 -W 1 192.168.70.2
-    on 2 networkdb leave
+    on 2 networkdb leave --force
     on 3 ping -c 1 -W 1 192.168.70.2
 }
 
@@ -263,7 +263,7 @@ with_iptables() {
     eventually at 2 networkdb run --network app --name out -- ping -c 1 -W 1 10.77.0.4
     at 2 docker run --rm box ping -c 1 10.77.0.4
     eventually at 2 networkdb status
-    at 2 networkdb leave
+    at 2 networkdb leave --force
     at 2 docker run --rm box ping -c 1 10.77.0.4
     prints_no 'NETWORKDB|networkdb' at 2 nft list ruleset
     stop_engines 2

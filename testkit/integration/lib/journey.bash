@@ -54,7 +54,8 @@ journey() {
     check_traffic "${hosts[@]}"
     ((${#IS_INNER[@]} == 0)) || check_commands "$#"
     for host in "${hosts[@]}"; do
-        in_system "$host" sh -ec "systemctl disable --now --quiet run; docker rm -f docker$host; networkdb leave"
+        # Once the first host has left, the others may not reach each other, and so may have the only copy of the network.
+        in_system "$host" sh -ec "systemctl disable --now --quiet run; docker rm -f docker$host; networkdb leave $( ((host == 1 && $# > 1)) || echo --force)"
         prints_no networkdb in_system "$host" sh -c 'nft list ruleset; docker network ls; ls /var/lib'
     done
 }

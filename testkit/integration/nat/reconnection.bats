@@ -299,6 +299,8 @@ load mesh
     eventually on 1 networkdb node rm host3
     eventually prints_no host3 on 2 networkdb node ls
     on_switch 'ip link set p3 up'
+    eventually --within 60 has_code host-removed-until-join 3
+    named_join 3
     eventually --within 60 are_members 1 2 3
     works 1 2 3
 }

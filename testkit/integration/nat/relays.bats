@@ -306,7 +306,8 @@ time.sleep(600)" 3>&- &
     mixed_hosts server home home plain
     named_init 1
     named_join 4
-    named_join 2
+    # An ephemeral host returns after its removal.
+    named_join 2 --ephemeral
     cut_off 10.77.0.2 10.77.0.5
     cut_off 10.77.0.102 10.77.0.5
     cut_off 10.77.0.103 10.77.0.2
@@ -335,6 +336,8 @@ time.sleep(600)" 3>&- &
     eventually on 1 networkdb node rm host3
     eventually prints_no host3 on 2 networkdb node ls
     on_router 3 'ip link set wan up; ip route replace default via 10.77.0.1'
+    eventually --within 60 has_code host-removed-until-join 3
+    named_join 3
     eventually --within 60 are_members 1 2 3
     works 1 2 3
 }

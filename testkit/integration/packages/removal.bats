@@ -148,7 +148,8 @@ docker_is_healthy() {
     testkit hosts fault add "$HOSTS" 'partition=1|2'
     eventually root sh -c 'networkdb node ls | grep -w down'
     prints_no 'is the only host' root sh -c 'networkdb status || true'
-    run -0 root networkdb leave
+    fails_with 'definitions of the cluster: network app' root networkdb leave
+    run -0 root networkdb leave --force
     [[ $output == *'no other host has learned of it'* ]]
     testkit hosts fault clear "$HOSTS"
     eventually on 2 sh -c "$(sed -n 's/.*one of them run: //p' <<<"$output")"

@@ -129,7 +129,7 @@ teardown() {
     eventually at 1 networkdb leave --node "$node" --force
     eventually at 1 docker run --rm --network app --ip "$(address_of 2 db)" box sleep 0
     launch 1 rival app --ip "$(address_of 2 db)"
-    at 2 networkdb up
+    at 2 sh -c "$(at 1 networkdb invite)" 3>&-
     follow 'container-not-reclaimed' at 2
     eventually answers 1 rival db
     eventually answers 2 db rival

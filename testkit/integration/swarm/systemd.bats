@@ -127,7 +127,9 @@ time_docker() {
     at 2 networkdb leave --force
     prints_no networkdb at 2 docker plugin ls
     service rm web
-    eventually at 1 networkdb leave
+    # The last host has the only copy of the network. Wait until no task is a further reason to refuse.
+    eventually fails_with 'networkdb: no other host' at 1 networkdb leave
+    at 1 networkdb leave --force
     prints_no networkdb at 1 docker plugin ls
     # Docker cannot remove the config network after the power cut.
     prints_no '^app(-local)?$' at 1 docker network ls --format '{{.Name}}'

@@ -88,6 +88,10 @@ pub struct Rotation {
     pub left_out: Vec<RotatedHost>,
     /// The hosts that were removed.
     pub removed: Vec<RotatedHost>,
+    /// The networks that only the removed hosts were attached to. No other host has their lasting entries.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub sole_networks: Vec<String>,
 }
 
 /// A host in a [`Rotation`].

@@ -53,6 +53,10 @@ pub struct Host {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>, required = false)]
     pub routes: Vec<IpNet>,
+    /// For a host that is down, the networks that no other host is attached to. Only this host has their lasting entries.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub sole_networks: Vec<String>,
 }
 
 impl Hosts {
@@ -74,6 +78,7 @@ impl From<hosts::Hosts> for Hosts {
             capabilities: host.capabilities,
             mtu: host.underlay.as_ref().and_then(|it| it.mtu),
             data_path_port: host.underlay.as_ref().and_then(|it| it.port),
+            sole_networks: Vec::new(),
             routes: host.underlay.map(|it| it.routes).unwrap_or_default(),
         });
         let hosts = hosts.collect();

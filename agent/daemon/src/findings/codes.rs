@@ -71,6 +71,9 @@ libnetwork::codes! {
         run("networkdb leave --force").when("to join as a new host"),
         INVITE.when(THEN).on("a host of the cluster"),
         PASTE.on(HERE);
+    host_removed_until_join() in "left": "this host was removed from the cluster, and stays out until it joins again",
+        INVITE.when("if it should return").on("a host of the cluster"),
+        PASTE.on(HERE);
     messages_refused(host: Phrase, reason: Phrase, has_members: Flag) in "refused": "messages of {host} are refused: {reason}",
         LEAVE_OWN.when("if that host has created a cluster of its own by mistake").on("{host}").only("has_members"),
         INVITE.when("if that host should be in this cluster").on(HERE).only("has_members"),

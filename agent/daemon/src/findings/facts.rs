@@ -38,6 +38,8 @@ pub struct Facts {
     pub(super) has_only_new_members: bool,
     pub(super) misses_lost_tables: bool,
     pub(super) is_rotation_unfinished: bool,
+    /// True if a person has removed this host with `node rm`.
+    pub(super) awaits_invitation: bool,
     pub(super) unix_time: Duration,
     /// All known nodes, this one included, sorted by id.
     pub(super) members: Vec<MemberStatus>,

@@ -99,6 +99,7 @@ pub(super) fn facts() -> Facts {
         has_only_new_members: false,
         misses_lost_tables: false,
         is_rotation_unfinished: false,
+        awaits_invitation: false,
         data_path: None,
     }
 }

@@ -58,8 +58,14 @@ pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
 #[utoipa::path(get, path = "/v1/hosts", tag = "node", operation_id = "listHosts", responses(
     (status = 200, description = "The hosts.", body = Hosts)
 ))]
-async fn list_hosts(State(definitions): State<Definitions>) -> Result<Json<Hosts>, Problem> {
-    Ok(Json(definitions.hosts().await?.into()))
+async fn list_hosts(State(parts): State<Parts>) -> Result<Json<Hosts>, Problem> {
+    let known = parts.definitions.hosts().await?;
+    let ids = Vec::from_iter(known.iter().map(|it| it.id.clone()));
+    let mut hosts = Hosts::from(known);
+    for (host, id) in hosts.hosts.iter_mut().zip(ids).filter(|it| !it.0.up) {
+        host.sole_networks = crate::last_copies::held_only_by(&parts, &[id]);
+    }
+    Ok(Json(hosts))
 }
 
 /// Lists the networks of the cluster and of this host.

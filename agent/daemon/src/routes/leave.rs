@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams, check_copied};
+use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
 use libnetwork::membership::life::RemoveError;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::RemovalError;
@@ -24,10 +24,10 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::api::events::EventKind;
-use crate::directory;
-use crate::names::{argument, foreign, shown};
+use crate::names::{foreign, shown};
 use crate::parts::Parts;
 use crate::rpc::Rpc;
+use crate::{directory, last_copies};
 
 /// Maximum number of endpoints that a refusal names.
 const NAMED_MAX: usize = 5;
@@ -44,7 +44,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 #[into_params(parameter_in = Query)]
 pub(crate) struct LeaveQuery {
     /// If true, the node leaves even if containers on this host use its networks. These containers are cut off.
-    /// It then also leaves with the only copy of lasting entries.
+    /// It then also leaves with the only copy of networks, services, lasting entries or entries that it has set aside.
     #[serde(default)]
     #[param(required = false)]
     force: bool,
@@ -83,18 +83,15 @@ pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
 /// a new node.
 #[utoipa::path(delete, path = "/v1/node", tag = "node", operation_id = "removeNode", params(LeaveQuery), responses(
     (status = 204, description = "The node has left, and the agent exits."),
-    (status = 409, description = "Containers on this host use its networks, or it has the only copy of lasting entries.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Containers on this host use its networks, or it has the only copy of something that users have stored.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn leave(
     State(Rpc { parts, journal, .. }): State<Rpc>,
     QueryParams(query): QueryParams<LeaveQuery>,
 ) -> Result<StatusCode, Problem> {
-    if !query.force && parts.data_path.is_some() {
-        await_unused(&parts).await?;
-    }
     let _leaving = match query.force {
         true => Vec::new(),
-        false => check_entries(&parts).await?,
+        false => check(&parts).await?,
     };
     if parts.data_path.is_some() {
         parts.clear().await?;
@@ -122,23 +119,18 @@ async fn leave(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Fails if this host has the only copy of lasting entries that users have written.
-async fn check_entries(parts: &Parts) -> Result<Vec<Leaving>, Problem> {
-    let defined = parts.definitions.network_store.known();
-    let mut leaving = Vec::new();
-    for network in parts.db.networks() {
-        let name = defined
-            .find(network.as_str())
-            .map_or(network.as_str(), |it| it.name.as_str());
-        let name = argument(name);
-        let checked = check_copied(&parts.db, &network, &name).await;
-        leaving.extend(checked.map_err(|problem| {
-            Problem::last_copy(format!(
-                "{problem}. To keep them, on another host run `networkdb table ls {name} --attach`; --force discards them"
-            ))
-        })?);
+/// Fails if containers use the networks, or if this host has the only copy of anything. One refusal names both, because
+/// `force` overrides both.
+async fn check(parts: &Parts) -> Result<Vec<Leaving>, Problem> {
+    let unused = match parts.data_path.is_some() {
+        true => await_unused(parts).await,
+        false => Ok(()),
+    };
+    match (unused, last_copies::check_own(parts).await) {
+        (Ok(()), copied) => copied.map_err(Problem::last_copy),
+        (Err(problem), Ok(_)) => Err(problem),
+        (Err(problem), Err(losses)) => Err(Problem::in_use(format!("{problem}. Also, {losses}"))),
     }
-    Ok(leaving)
 }
 
 /// Fails if containers use the networks. Waits briefly first, because a container that was just removed takes a moment
@@ -163,12 +155,12 @@ async fn await_unused(parts: &Parts) -> Result<(), Problem> {
 
 /// Removes a failed node that will not return, and frees the addresses of its containers.
 ///
-/// Without this request, the node stays down, and its addresses are freed a day after the failure. A node that returns
-/// becomes a member again.
+/// Without this request, the node stays down, and its addresses are freed a day after the failure. After this request, the
+/// node stays out until it joins with an invitation, unless it is ephemeral.
 #[utoipa::path(delete, path = "/v1/members/{member}", tag = "node", operation_id = "removeMember", params(MemberPath, RemoveQuery), responses(
     (status = 204, description = "The node is removed, and the other nodes learn it by gossip."),
     (status = 404, description = "No node with this id is known.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "The node is up, or its host still forwards packets.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "The node is up, its host still forwards packets, or this host was removed itself.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn remove(
     State(Rpc { parts, journal, .. }): State<Rpc>,
@@ -176,6 +168,11 @@ async fn remove(
     QueryParams(query): QueryParams<RemoveQuery>,
 ) -> Result<StatusCode, Problem> {
     let definitions = &parts.definitions;
+    if definitions.membership.awaits_invitation() && definitions.membership.map().is_alone() {
+        return Err(Problem::member_up(
+            "this host was removed itself, so the others only seem to be down; `networkdb status` says how it returns",
+        ));
+    }
     let hosts = definitions.hosts().await?;
     let directory = directory::update(&hosts, &definitions.network_store.known());
     let mut ids = directory.find_hosts(member.as_str());

@@ -23,8 +23,8 @@ pub(crate) enum NodeAction {
     Ls(ListArgs),
     /// Remove hosts that are down and will not return, and free their addresses
     ///
-    /// Run it on any other host. A removed host rejoins if it comes back. Exit codes: 0 removed, 1 some were not, 2 wrong
-    /// usage, 3 agent not reachable.
+    /// Run it on any other host. A removed host stays out until it joins with a new invitation, unless it is ephemeral. Exit
+    /// codes: 0 removed, 1 some were not, 2 wrong usage, 3 agent not reachable.
     #[command(alias = "remove")]
     Rm(RemoveArgs),
     /// Remove all hosts that are down, except those whose containers still answer

@@ -17,6 +17,7 @@ mod joining;
 mod leave;
 mod prepared;
 mod redeem;
+mod removed;
 mod service;
 mod spelling;
 mod start;
@@ -134,6 +135,7 @@ fn shared_settings(home: &Home) -> Result<home::Config> {
 /// Fails unless a token from this host would let a new host join the cluster.
 async fn check_membership(home: &Home) -> Result<()> {
     ensure!(!has_finding(home, Name::host_removed).await?, REMOVED);
+    removed::check(home, false).await?;
     check_key(home).await?;
     ensure!(
         !contacts(home).await?.never_joined,

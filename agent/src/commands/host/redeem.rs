@@ -21,7 +21,7 @@ use super::invitation::Invitation;
 use super::invite::show_time;
 use super::joining::has_member;
 use super::token::JoinToken;
-use super::{Name, REMOVED, address, has_finding, start};
+use super::{Name, REMOVED, address, has_finding, removed, start};
 use crate::commands::args::UpArgs;
 
 /// Exit code if the issuer does not answer.
@@ -47,7 +47,7 @@ pub(super) async fn token(
         let ring = home.read_keys()?;
         let known = [ring.ids(), ring.former].concat();
         let knows = |ids: &[u32]| ids.iter().any(|it| known.contains(it));
-        if knows(&invitation.keys) && home.config().exists() {
+        if knows(&invitation.keys) && home.config().exists() && !removed::is_removed(home).await {
             return of_member(home, invitation).await;
         }
         if !knows(&invitation.keys) && !knows(&invitation.former) && !home::is_observer() {

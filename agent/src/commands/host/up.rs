@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::home::{self, Home};
 use super::joining::{Wait, check_peers, has_member, not_joined};
 use super::redeem::{self, EXIT_NO_ISSUER, NoIssuer};
+use super::removed::{self, Removed};
 use super::start::{resume, start};
 use super::token::{JoinToken, Pass};
 use super::{address, encryption, forms, prepared, service, token_input};
@@ -45,6 +46,16 @@ const FINDING_END: Duration = Duration::from_secs(4);
 pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     let pass = token_input::pass(args)?;
     let _turn = root::take_turn()?;
+    match up_with_pass(args, pass.clone()).await {
+        // The host has learned of its removal only now, so it has not used the invitation yet.
+        Err(error) if error.is::<Removed>() && matches!(pass, Some(Pass::Invitation(_))) => {
+            up_with_pass(args, pass).await
+        }
+        done => done,
+    }
+}
+
+async fn up_with_pass(args: &UpArgs, pass: Option<Pass>) -> Result<ExitCode> {
     let home = Home::default();
     resume(&home).await?;
     home.restore_config()?;
@@ -93,6 +104,7 @@ async fn up_with(home: Home, args: &UpArgs, token: Option<JoinToken>) -> Result<
         token => token,
     };
     let (has_started, has_joined) = start_and_join(&home, args, token.as_ref(), was_member).await?;
+    removed::check(&home, has_joined && token.is_some()).await?;
     let mut report = report(&home, args).await?;
     report.changed |= has_started;
     if has_joined && token.is_some() {

@@ -268,10 +268,8 @@ impl Invitations {
         let number = visit.guest.number;
         let from = visit.from.ip().to_canonical();
         let Request { claim, caller, .. } = request;
-        if caller
-            .node
-            .is_some_and(|it| Revocations::read(&self.db).has_tag(NodeTag(it)))
-        {
+        let node = caller.node.map(NodeTag);
+        if node.is_some_and(|it| Revocations::read(&self.db).is_final(it)) {
             return Err(Refusal::Removed);
         }
         let is_outdated = self.has_missed_rotation().await.map_err(Refusal::Failed)?;
@@ -295,6 +293,10 @@ impl Invitations {
             Ok((self.grant(ring), uses(ledger) != before))
         });
         let (grant, is_first) = admitted.await.map_err(Refusal::Failed)??;
+        if let Some(node) = node {
+            let readmitted = self.membership.readmit(node).await;
+            readmitted.map_err(|it| Refusal::Failed(it.to_string()))?;
+        }
         info!(invitation = show(number), %from, "gossip keys sent to an invited host");
         // A new host asks at all addresses of the issuer, and can ask again.
         if is_first {

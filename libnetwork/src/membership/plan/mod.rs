@@ -60,6 +60,7 @@ pub(super) struct Facts<'a> {
     pub(super) has_tables: bool,
     pub(super) is_leaving: bool,
     pub(super) can_expire: bool,
+    pub(super) is_agent: bool,
     pub(super) is_record_outdated: bool,
     pub(super) key: KeyState,
     /// The seeds of this host, each as `HOST[:PORT]`.
@@ -103,6 +104,8 @@ pub(super) enum Step {
     /// Asks members whether another process has this node's key.
     CheckCopy(Vec<SocketAddr>),
     Join(SocketAddr, Pace),
+    /// Sends a join request for a host without a site, only to learn whether a person has removed this host.
+    AskIfRemoved(SocketAddr),
     Restart(Move),
 }
 
@@ -193,7 +196,10 @@ impl Planner {
             .filter(|_| facts.map.own_site.is_some())
         {
             Some(standing) => self.joining.plan(facts, standing, &mut plan),
-            None if facts.is_ready => search::call_contacts(facts, &mut plan),
+            None if facts.is_ready => {
+                search::call_contacts(facts, &mut plan);
+                search::ask_if_removed(facts, &mut plan);
+            }
             None => {}
         }
         plan
@@ -238,7 +244,7 @@ impl Plan {
     fn add(&mut self, step: Step) {
         let key = match &step {
             Step::Call(address, ..) => format!("call/{address}"),
-            Step::Join(address, _) => format!("join/{address}"),
+            Step::Join(address, _) | Step::AskIfRemoved(address) => format!("join/{address}"),
             Step::Life(step) => format!("life/{}", step.key()),
             Step::CheckCopy(_) => "copy".to_owned(),
             Step::LookUp(..) => "names".to_owned(),
@@ -268,6 +274,7 @@ impl Step {
             | Self::LookUp(..)
             | Self::CheckCopy(_)
             | Self::Join(..)
+            | Self::AskIfRemoved(_)
             | Self::Restart(_) => None,
         }
     }
@@ -296,6 +303,7 @@ impl schedule::Step for Step {
     fn pace(&self) -> Option<Pace> {
         match self {
             Self::Call(.., pace) | Self::Join(_, pace) | Self::LookUp(_, pace) => Some(*pace),
+            Self::AskIfRemoved(_) => Some(search::EAGER),
             Self::CheckTables | Self::AskSilentHosts => Some(EACH_PERIOD),
             Self::PublishRecord
             | Self::PublishKey

@@ -263,6 +263,16 @@ pub(super) fn call_contacts(facts: &Facts<'_>, plan: &mut Plan) {
     }
 }
 
+/// Queries the hosts that are down for a removal of this host, while this agent reaches no member.
+pub(super) fn ask_if_removed(facts: &Facts<'_>, plan: &mut Plan) {
+    if facts.is_agent && facts.map.is_alone() {
+        let down = facts.map.lives().down().filter_map(|it| it.1);
+        for address in in_turn(down.collect(), facts) {
+            plan.add(Step::AskIfRemoved(address));
+        }
+    }
+}
+
 /// Returns whether the tunnel to a peer works, `None` if that is not known.
 fn works(map: &HostMap, peer: IpAddr) -> Option<bool> {
     map.iter()

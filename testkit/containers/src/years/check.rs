@@ -37,6 +37,7 @@ impl World {
             self.net.set_resolver(self.host(&place), Resolver::Prompt);
         }
         self.has_mistaken = false;
+        self.invite_mistaken().await;
         self.provide_paths().await?;
         self.wait(SETTLE + EPHEMERAL).await?;
         for _ in 0..REMEDIES_MAX + 2 * self.size {
@@ -74,6 +75,16 @@ impl World {
             self.mend(&place, remedy).await?;
         }
         Err("Y1: the remedies do not lead to good".to_owned())
+    }
+
+    /// Does what an invitation does on its issuer. Any host may be the only one that knows of the removal yet.
+    async fn invite_mistaken(&self) {
+        for (_, agent) in self.running() {
+            for tag in &self.mistaken {
+                // An agent that ends just now cannot write. A removal that stays fails the check of the members.
+                drop(agent.definitions.membership.readmit(*tag).await);
+            }
+        }
     }
 
     /// Waits until a finding names a key or the hosts use all paths, and until their findings are true. Returns the remedies, each with

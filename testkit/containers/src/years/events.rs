@@ -200,6 +200,7 @@ impl World {
             self.pick(|it| it.is_on && it.frozen.is_none() && *it.agent.db.id() != id)
         {
             self.has_mistaken = true;
+            self.mistaken.push(id.tag());
             self.excused.push(id.name().clone());
             self.remove(&other, &id).await?;
         }

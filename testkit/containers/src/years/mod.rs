@@ -96,6 +96,8 @@ struct World {
     ended: Arc<Notify>,
     /// An operator has removed a running host since the last check.
     has_mistaken: bool,
+    /// The hosts that were removed by mistake. The operator invites them again at each check.
+    mistaken: Vec<networkdb::internal::NodeTag>,
     rng: StdRng,
     /// By their place in the network, which gives them their address.
     machines: BTreeMap<String, Machine>,
@@ -198,6 +200,7 @@ fn simulate(
                 freed: None,
                 ended: Arc::default(),
                 has_mistaken: false,
+                mistaken: Vec::new(),
                 rng: StdRng::seed_from_u64(seed),
                 machines: BTreeMap::new(),
                 vacant: Vec::new(),

@@ -55,8 +55,11 @@ pub(super) fn judge(facts: &Facts) -> Verdict {
 
 /// Returns the causes in the cluster, the node and the data path. A cause that explains the others hides them.
 fn of_cluster(facts: &Facts) -> Vec<Cause> {
-    if facts.tables.revoked.contains(&facts.me) {
+    if facts.tables.revoked.is_final(facts.me.tag()) {
         return vec![Cause::new("revoked", codes::host_removed())];
+    }
+    if facts.awaits_invitation {
+        return vec![Cause::new("removed", codes::host_removed_until_join())];
     }
     // A host with an outdated key knows nothing about the other hosts, so report no causes about them.
     if let Some(cause) = cluster::own_key(facts) {

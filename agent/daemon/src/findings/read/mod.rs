@@ -185,6 +185,7 @@ impl Reader {
             is_searching: self.membership.first_sync().is_searching(),
             has_only_new_members: self.membership.has_only_new_members(),
             misses_lost_tables: self.membership.first_sync().misses_lost_tables(),
+            awaits_invitation: self.membership.awaits_invitation(),
             is_rotation_unfinished: self.keys.is_unfinished(),
             returns: self.returns.update(&me, &members, now()),
             down_since: map.lives().outages().collect(),

@@ -1,0 +1,106 @@
+//! Keeps a host out that a person has removed, until it uses an invitation.
+//!
+//! The removal is a [revocation](super::keys) that an invitation can lift. The members enforce it: they bar the host
+//! from gossip, and refuse its join requests with [`REMOVED`]. The host itself only reports that answer. So a host that
+//! is cut off and removes all others does not separate them from each other.
+//!
+//! The host can also get its own revocation, from a member that does not enforce it yet. It then bars all others, until
+//! a member accepts its join request. The next sync shows whether the revocation was lifted.
+
+use std::time::Duration;
+
+use networkdb::internal::engine::Barred;
+
+use super::Membership;
+use super::keys::Revocations;
+use super::map::HostMap;
+
+/// The answer to the join request of a revoked host. Hosts of the last release send the same text.
+pub(super) const REMOVED: &str = "it was removed from the cluster for good";
+
+/// Time for which a host that has its own revocation gossips after a member has accepted its join request.
+const TRIAL: Duration = Duration::from_secs(30);
+
+/// The last answer to a join request of this host.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) enum Reception {
+    /// No answer, or an outdated one.
+    #[default]
+    Unknown,
+    /// The field is the number of live hosts at that time, this one included.
+    Refused(usize),
+    /// The field is the uptime of the first round after the answer.
+    Accepted(Option<Duration>),
+}
+
+impl Reception {
+    /// Returns the state at the round at `uptime`. `is_revoked` is true if this host has its own revocation. `live`
+    /// is the number of live hosts, or `None` if this host misses no other.
+    fn at(self, uptime: Duration, is_revoked: bool, live: Option<usize>) -> Self {
+        match self {
+            // Hosts that were removed together still reach each other, so a refused host need not be alone.
+            Self::Refused(before) if live.is_some_and(|it| it <= before) => self,
+            Self::Accepted(since) if is_revoked && since.is_none_or(|it| uptime < it + TRIAL) => {
+                Self::Accepted(since.or(Some(uptime)))
+            }
+            Self::Unknown | Self::Refused(_) | Self::Accepted(_) => Self::Unknown,
+        }
+    }
+}
+
+impl Membership {
+    /// Returns true if this host knows that a person has removed it, and that an invitation would let it return.
+    #[must_use]
+    pub fn awaits_invitation(&self) -> bool {
+        let db = &self.0.node;
+        let is_refused = matches!(*self.0.reception.lock(), Reception::Refused(_));
+        is_refused || Revocations::read(db).may_return(db.id().tag())
+    }
+
+    /// Bars the nodes that must not become members.
+    pub(super) fn bar_removed(&self, map: &HostMap, uptime: Duration) {
+        let db = &self.0.node;
+        let revoked = Revocations::read(db);
+        let is_revoked = revoked.may_return(db.id().tag());
+        let mut reception = self.0.reception.lock();
+        let live = (map.is_alone() || map.has_down_hosts()).then(|| db.member_count());
+        *reception = reception.at(uptime, is_revoked, live);
+        let barred = match is_revoked && !matches!(*reception, Reception::Accepted(_)) {
+            true => Barred::All,
+            false => Barred::Nodes(revoked.returnable().collect()),
+        };
+        if std::mem::replace(&mut *self.0.barred.lock(), barred.clone()) != barred {
+            db.set_barred(barred);
+        }
+    }
+
+    /// Stores whether a member has refused a join request because this host was removed.
+    pub(super) fn note_reception(&self, is_refused: bool) {
+        *self.0.reception.lock() = match is_refused {
+            true => Reception::Refused(self.0.node.member_count()),
+            false => Reception::Accepted(None),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_counts_until_a_further_host_answers_or_none_is_missing() {
+        let refused = Reception::Refused(2);
+        assert_eq!(refused.at(TRIAL, false, Some(2)), refused);
+        assert_eq!(refused.at(TRIAL, false, Some(3)), Reception::Unknown);
+        assert_eq!(refused.at(TRIAL, false, None), Reception::Unknown);
+    }
+
+    #[test]
+    fn acceptance_counts_for_a_while_and_not_for_a_later_revocation() {
+        let start = Duration::from_secs(100);
+        let accepted = Reception::Accepted(None).at(start, true, Some(1));
+        assert_eq!(accepted.at(start + TRIAL / 2, true, None), accepted);
+        assert_eq!(accepted.at(start + TRIAL, true, None), Reception::Unknown);
+        assert_eq!(accepted.at(start, false, None), Reception::Unknown);
+    }
+}
