@@ -10,6 +10,7 @@ pub mod links;
 pub mod plugged;
 pub mod podman;
 mod shared;
+mod stopped;
 pub mod users;
 
 use std::time::{Duration, UNIX_EPOCH};
