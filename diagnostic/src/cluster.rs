@@ -8,7 +8,7 @@ use networkdb::{NetworkError, NetworkId};
 use crate::failure::Failure;
 use crate::params::Params;
 use crate::reply::Reply;
-use crate::v1::{Problem, check_all_copied, check_copied};
+use crate::v1::{Problem, attach, check_all_copied, check_copied};
 
 /// Usage of `/join`.
 pub(crate) const MEMBERS: &str = "members=ip1,ip2,...";
@@ -59,7 +59,7 @@ pub(crate) async fn leave(db: NetworkDb, params: Params) -> Result<Reply, Failur
 
 /// Handles `/joinnetwork`.
 pub(crate) async fn join_network(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
-    match db.join_network(&params.name("nid")?).await {
+    match attach(&db, &params.name("nid")?).await {
         Ok(()) | Err(NetworkError::Incomplete { .. }) => Ok(Reply::done()),
         Err(error) => Err(Failure::network(&error)),
     }

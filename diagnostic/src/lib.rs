@@ -85,7 +85,7 @@ pub mod api {
         Base64, CheckedPeer, Consistency, Digest, Entry, HeldVersion, Json, JsonBody,
         KeyDifference, Member, Members, Network, NetworkPath, Networks, NoQuery, Node, OutcomeName,
         Page, PathParams, Peer, Peers, Problem, QueryParams, Readiness, ReadyState, StateName,
-        Stats, Sync, Syncs, Table, Tables, check_copied, is_agent_network, no_query,
+        Stats, Sync, Syncs, Table, Tables, attach, check_copied, is_agent_network, no_query,
     };
     pub use utoipa_axum::router::OpenApiRouter;
 }

@@ -5,6 +5,8 @@ pub mod addresses;
 pub mod aside;
 pub mod check;
 pub mod cluster;
+#[doc(hidden)]
+pub mod copies;
 pub mod definitions;
 pub mod encryption;
 pub mod endpoints;

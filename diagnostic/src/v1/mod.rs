@@ -42,7 +42,7 @@ pub(crate) use extract::BodyLimit;
 pub use extract::{Base64, JsonBody, NetworkPath, NoQuery, PathParams, QueryParams};
 pub(crate) use networks::check_all_copied;
 pub use networks::{
-    Digest, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables, check_copied,
+    Digest, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables, attach, check_copied,
 };
 pub use node::{Member, Members, Node, StateName, Stats};
 pub use page::Page;

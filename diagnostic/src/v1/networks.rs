@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use networkdb::internal::engine::{MergedTable, NetworkTables};
 use networkdb::internal::node::{JoinProgress, Leaving, NetworkDb};
-use networkdb::{NetworkError, NetworkId, NodeName, TableName};
+use networkdb::{NetworkError, NetworkId, NodeName, Raw, TableName};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -15,6 +15,9 @@ use super::problem::Problem;
 use super::writes::is_definition;
 use super::{Api, Json, is_agent_network, run_blocking};
 use crate::client::Call;
+
+/// Table in which an agent marks that it is attached to a network only to keep the lasting entries.
+const IDLE_TABLE: &str = "idle_hosts";
 
 /// The networks that this node is attached to.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
@@ -250,6 +253,18 @@ async fn tables_of(db: &NetworkDb, network: &NetworkId) -> Result<Vec<Table>, Pr
     Ok(run_blocking(move || tables.merged_tables().iter().map(count).collect()).await)
 }
 
+/// Attaches this node to a network until somebody detaches it. An agent that is attached only to keep the lasting
+/// entries would leave after their delete, so it counts as not attached.
+pub async fn attach(db: &NetworkDb, network: &NetworkId) -> Result<(), NetworkError> {
+    let table = TableName::new(IDLE_TABLE).expect("a short name");
+    let marks = db.typed_table::<Raw>(network, &table);
+    let was_idle = marks.delete(db.id().as_str()).await.is_ok();
+    match db.join_network(network).await {
+        Err(NetworkError::AlreadyAttached { .. }) if was_idle => Ok(()),
+        joined => joined,
+    }
+}
+
 /// Fails if a detach would discard the only copy of lasting entries or of their deletes. `name` is for the message.
 /// Hold the result until the node has detached.
 pub async fn check_copied(
@@ -337,7 +352,7 @@ pub(crate) async fn put(
     State(api): State<Api>,
     PathParams(names): PathParams<NetworkPath>,
 ) -> Result<(StatusCode, Json<Network>), Problem> {
-    let status = match api.db.join_network(&names.network).await {
+    let status = match attach(&api.db, &names.network).await {
         Ok(()) | Err(NetworkError::Incomplete { .. }) => StatusCode::CREATED,
         Err(NetworkError::AlreadyAttached { .. }) => StatusCode::OK,
         Err(error) => return Err(error.into()),

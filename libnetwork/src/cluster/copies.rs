@@ -73,7 +73,6 @@ impl NetworkStore {
     /// A network that this host has set aside was removed long ago. It is restored only for containers.
     pub(super) async fn keep_used(&self, resumed: &BTreeSet<NetworkId>) -> Result<(), WriteError> {
         for network in self.node.networks() {
-            self.leave_if_emptied(&network).await;
             self.keep_encryption(&network).await?;
             let key = network.as_str();
             let copies = self.copies(&network);

@@ -71,6 +71,7 @@ pub use self::{
     check::{check_network, check_service},
     commands::Run,
     feed::Feed,
+    keeping::{KeepError, LastingWrite},
     networks::NetworkStore,
     services::ServiceStore,
 };

@@ -19,6 +19,7 @@ use super::leases::leases_in;
 use super::{ChangeError, CreateError, Created, EncryptionError, Undefined, check_network};
 use crate::addresses::defaults::RemovedNetwork;
 use crate::changes::{Change, Mergeable as _};
+use crate::controller::Locks;
 use crate::definitions::{NetworkDraft, NetworkSpec, NetworkSpecs, OptionsError, SwarmNetwork};
 use crate::hosts::Hosts;
 use crate::membership::Membership;
@@ -34,8 +35,8 @@ pub struct NetworkStore {
     pub(super) records: Table<Raw>,
     pub(super) decoded: Decoded,
     pub(super) log: ChangeLog,
-    /// Held while this host decides whether it stays in a network for lasting entries.
-    pub(super) keeping: Arc<tokio::sync::Mutex<()>>,
+    /// The lock of a network is held while this host decides whether it is idle there.
+    pub(super) keeping: Arc<Locks>,
 }
 
 impl NetworkStore {

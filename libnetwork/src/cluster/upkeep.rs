@@ -2,12 +2,13 @@
 //!
 //! * The host stays attached to [`CLUSTER`](super::CLUSTER).
 //! * It restores the definition of each network that it is attached to, if that was removed (`copies`).
+//! * It leaves the networks whose lasting entries it no longer has to keep (`keeping`).
 //! * It encrypts the plain networks that hosts have created without knowing that the cluster encrypts (`encryption`).
 //! * It moves services whose VIP was given out twice (`vips`).
 //! * It merges concurrent changes of services and networks (`merge`).
 //! * It discards the records of the agents that this host has set aside (`aside`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use networkdb::internal::tasks::now;
@@ -51,6 +52,7 @@ pub(super) async fn run(all: &Definitions) {
     let mut defined = None;
     let mut changed_at = 0;
     let mut copies_due = now();
+    let mut idle = BTreeMap::new();
     for check in 1_u64.. {
         tokio::select! {
             biased;
@@ -86,6 +88,11 @@ pub(super) async fn run(all: &Definitions) {
         if kept.as_ref() != Some(&state) || !plain.is_empty() {
             plain = correct_plain_networks(networks, &plain).await;
         }
+        if now() >= copies_due {
+            // The digests do not show that a host which may have missed a delete has returned.
+            idle.clear();
+        }
+        networks.leave_emptied(&mut idle).await;
         if kept.as_ref() != Some(&state) || now() >= copies_due {
             copies_due =
                 COPY_PACE.next(Turn::among(all.node.member_count(), true).over(state.1.len()));

@@ -275,11 +275,10 @@ impl Driver for Overlay {
             return Err(conflict.into());
         }
         let store = &self.definitions.network_store;
-        if !self.db.is_attached(&network.id) || store.is_idle(&network.id) {
+        if !store.is_active(&network.id).await {
             let joined = self.joined.unsynced();
             joined.put(network.id.as_str(), &()).await?;
-            store.wake(&network.id).await?;
-            store.join(&definition).await?;
+            store.activate(&definition).await?;
             // A timeout is ignored: the balancer reports its own faults, and must not keep containers from starting.
             drop(timeout(BALANCER_WAIT, self.await_balancer(&network.id)).await);
         }

@@ -7,6 +7,7 @@ mod addresses;
 mod aside;
 mod closed_ports;
 mod cluster;
+mod copies;
 mod datapath;
 mod definitions;
 mod encryption;
@@ -52,6 +53,7 @@ pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &S
     let without_query = isolation::endpoints()
         .merge(preview::endpoints())
         .merge(closed_ports::endpoints())
+        .merge(copies::endpoints())
         .merge(addresses::endpoints())
         .merge(endpoints::endpoints())
         .merge(exposed::endpoints())

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use libnetwork::cluster::LastingWrite;
 use libnetwork::cluster::rotation::Step;
 use libnetwork::definitions::NetworkSpec;
 use libnetwork::engine::copy_conflict;
@@ -92,6 +93,8 @@ pub(crate) enum Request {
     Events {
         since_ms: u64,
     },
+    /// Succeeds when the host has stored a write. The host attaches to the network if necessary.
+    Keep(LastingWrite),
     #[serde(untagged)]
     Membership(membership::Request),
 }
@@ -176,6 +179,10 @@ impl Rpc {
             Request::Invitations => encode(&self.parts.invitations.list().await),
             Request::Revoke(number) => encode(&self.parts.invitations.revoke(number).await),
             Request::Events { since_ms } => encode(&self.journal.excerpt(since_ms).await),
+            Request::Keep(write) => {
+                let kept = self.parts.definitions.network_store.keep(&write).await;
+                encode(&kept.map_err(|it| it.to_string()))
+            }
             Request::Membership(_) => encode::<()>(&Err("a host does not join itself".to_owned())),
             Request::Published(protocol, port) => {
                 encode(&published::observe(&self.parts, (protocol, port)).await)

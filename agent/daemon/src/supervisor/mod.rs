@@ -567,7 +567,7 @@ async fn attach(db: NetworkDb, networks: Vec<NetworkId>) {
     let attach = |network| {
         let db = db.clone();
         async move {
-            match db.join_network(&network).await {
+            match diagnostic::api::attach(&db, &network).await {
                 // A node that resumes from its state directory is already attached. The database logs slow peers.
                 Ok(())
                 | Err(NetworkError::AlreadyAttached { .. } | NetworkError::Incomplete { .. }) => {}

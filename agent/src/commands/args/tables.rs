@@ -29,8 +29,8 @@ pub(crate) enum TableAction {
     Get(GetArgs),
     /// Create or replace an entry. It lasts until it is deleted
     ///
-    /// Attaches this host to the network if necessary, and returns when its disk has the entry. The cluster owns the entry, and
-    /// each attached host stores it. An agent without a state directory keeps it only in memory.
+    /// Attaches this host to the network if necessary, and returns when it and up to two other hosts have stored the entry. The
+    /// cluster owns the entry, and each attached host stores it. An agent without a state directory keeps it only in memory.
     #[command(alias = "set")]
     Put(PutArgs),
     /// Delete entries, also those of hosts that are down, and print their number

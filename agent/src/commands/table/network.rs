@@ -9,7 +9,7 @@ use daemon::process::print_error;
 use diagnostic::api::{self, Networks, Peers, Readiness, ReadyState};
 use diagnostic::{Call, Client, ClientError, Method};
 use networkdb::NetworkId;
-use overlay_sync::driver::CLUSTER_NETWORK;
+use overlay_sync::driver::{CLUSTER_NETWORK, IDLE_TABLE};
 use tokio::time::{sleep, timeout};
 
 use super::{Failure, code};
@@ -100,6 +100,18 @@ impl<'a> Network<'a> {
         Ok(attached.networks.contains(&self.id))
     }
 
+    /// Returns true if the host is attached only while the network has lasting entries.
+    async fn is_idle(&self) -> Result<bool, ClientError> {
+        let me = self.client.call(&api::Node::get()).await?.id;
+        let path = ["tables", IDLE_TABLE, "entries", me.as_str()];
+        let mark = self.call::<api::Entry>(Method::GET, &path);
+        match self.client.call(&mark).await {
+            Ok(_) => Ok(true),
+            Err(ClientError::Refused(problem)) if problem.status() == 404 => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Returns true for a network in which the agents keep their own state.
     pub(super) fn is_internal(&self) -> bool {
         api::is_agent_network(self.id.as_str())
@@ -112,7 +124,7 @@ impl<'a> Network<'a> {
 
     /// Waits until the node has the entries of the other nodes, or knows that it cannot get them.
     pub(super) async fn open(&self, may_attach: bool) -> Result<Replica, Failure> {
-        if may_attach && !self.is_attached().await? {
+        if may_attach && (!self.is_attached().await? || self.is_idle().await?) {
             self.attach().await?;
         }
         let waiting = async {
@@ -167,10 +179,10 @@ impl<'a> Network<'a> {
             Err(error) => return Err(error.into()),
         }
         let peers = self.client.call(&Peers::get(self.id.as_str())).await?.peers;
-        // A misspelt name also creates a network, so point out that no other host uses it.
+        // A misspelt name also creates a network, so point out that no other host has used it.
         let remark = match (self.is_defined, peers.len()) {
             (true, _) => ", which cannot be removed while it is attached",
-            (false, 1) => ", which no other host uses",
+            (false, 1) => ", which no other host has used",
             (false, _) => "",
         };
         print_error(&format!(

@@ -4,14 +4,15 @@ use std::ffi::OsStr;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 
+use daemon::api::copies::{Copies, CopyRequest};
 use daemon::directory;
-use daemon::names::argument;
+use daemon::names::{argument, line};
 use daemon::process::print_error;
 use diagnostic::api::{Base64, Node, Problem, Tables};
 use diagnostic::{Client, ClientError, Method};
 use libnetwork::cluster::COPY_TABLE;
-use networkdb::TableName;
 use networkdb::internal::Config;
+use networkdb::{Key, TableName};
 use overlay_sync::driver::{CONFIG_TABLE, IDLE_TABLE};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 use serde::Deserialize;
@@ -94,6 +95,10 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
     if !is_lasting && !args.owned {
         print_error("this host owns the entry, as in all tables of the agent");
     }
+    let copies = match written.is_lasting {
+        true => copy(&table, &args.entry).await?,
+        false => Vec::new(),
+    };
     if !written.is_stored {
         print_error(
             "warning: this agent has no state directory, so it keeps the entry only in memory",
@@ -108,8 +113,36 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
         "version": written.version,
         "lasting": written.is_lasting,
         "stored": written.is_stored,
+        "copies": copies,
     });
     print(args.common.output, "OK", &json)
+}
+
+/// Lets other hosts store a lasting entry, and returns their node ids.
+async fn copy(table: &Table<'_>, key: &Key) -> Result<Vec<String>, Failure> {
+    let request = CopyRequest {
+        table: table.name.clone(),
+        key: key.clone(),
+    };
+    let client = table.network.client;
+    let call = table.network.call::<Copies>(Method::POST, &["copies"]);
+    let reason = match daemon::call(client, &call.with_body(&request)).await {
+        Ok(copies) => match copies.failures.filter(|_| copies.nodes.is_empty()) {
+            Some(failures) => failures,
+            None => return Ok(copies.nodes),
+        },
+        Err(error) if code(&error) == "unknown-path" => {
+            "this node is no agent, so only attached nodes get a copy".to_owned()
+        }
+        Err(error) => {
+            let text = format!("the entry is written, but may have no other copy: {error}");
+            return Err(Failure::Unknown(text));
+        }
+    };
+    print_error(&line(&format!(
+        "warning: no other host has confirmed a copy of the entry: {reason}"
+    )));
+    Ok(Vec::new())
 }
 
 /// Deletes entries.

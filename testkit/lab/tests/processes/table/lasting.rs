@@ -23,6 +23,18 @@ fn read(agent: &Agent, path: &str) -> Result<Value> {
     Ok(request(agent, "GET", path, &Value::Null)?.1)
 }
 
+/// Writes a lasting entry into table `t`, and asks no other host to store it.
+fn put_single_copy(agent: &Agent, key: &str, value: &str) -> Result<()> {
+    let target = format!("/v1/networks/n/tables/t/entries/{key}?raw&lasting");
+    let reply = Connection::open(agent.diagnostic)?.send("PUT", &target, value)?;
+    ensure!(reply.status == 201, "{}", reply.body);
+    Ok(())
+}
+
+fn is_attached(agent: &Agent) -> Result<bool> {
+    Ok(request(agent, "GET", "", &Value::Null)?.0 == 200)
+}
+
 fn kill(mut agent: Agent) -> Result<()> {
     agent.process.signal(Signal::KILL)?;
     agent.process.exit_code().map(drop)
@@ -71,9 +83,9 @@ fn entry_outlives_its_writer_and_the_last_copy_is_not_dropped() -> Result<()> {
     let [one, two, three] = &agents[..] else {
         unreachable!("three were started");
     };
-    let written = run(one, "put n t lasting 1")?;
+    let written = run(one, "put n t owned 2 --owned")?;
     ensure!(written.stderr.contains("only in memory"), "{written:?}");
-    run(one, "put n t owned 2 --owned")?.text()?;
+    put_single_copy(one, "lasting", "1")?;
     run(one, "detach n")?.fails(1, "1 lasting entry")?;
     ensure!(request(one, "DELETE", "", &Value::Null)?.0 == 409);
     let send = |method, target| Connection::open(one.diagnostic)?.send(method, target, "");
@@ -92,7 +104,7 @@ fn entry_outlives_its_writer_and_the_last_copy_is_not_dropped() -> Result<()> {
     two.process.signal(Signal::STOP)?;
     until("the failure", SOON, || Ok(three.members()? == ["n1", "n3"]))?;
     run(three, "get n t lasting --attach")?.fails(3, "reaches no other host")?;
-    run(three, "put n t other 3")?.text()?;
+    put_single_copy(three, "other", "3")?;
     run(three, "detach n")?.fails(1, "--force")?;
     two.process.signal(Signal::CONT)?;
     wait_for(three, "get n t", "lasting\t1\nother\t3\n")?;
@@ -105,6 +117,59 @@ fn entry_outlives_its_writer_and_the_last_copy_is_not_dropped() -> Result<()> {
     let said = run(two, "detach n --force")?.stderr;
     ensure!(said.contains("lasting entries discarded"), "{said}");
     Ok(())
+}
+
+#[test]
+fn entry_is_on_two_other_disks_when_put_returns() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let start = |number: usize, flags: &[&str]| {
+        let state = format!("--state-dir={}/{number}", dir.path().display());
+        Agent::start(&format!("n{number}"), &[&[&*state][..], flags].concat())
+    };
+    let writer = start(1, &[])?;
+    let seed = format!("--join={}", writer.gossip);
+    let ephemeral = start(2, &[&seed, "--ephemeral"])?;
+    let [three, four, five] = [3, 4, 5].map(|number| start(number, &[&seed]));
+    let (three, four, five) = (three?, four?, five?);
+    until("the records of all hosts", SOON, || {
+        let hosts = writer.get("/v1/hosts")?;
+        Ok(hosts.matches(env!("CARGO_PKG_VERSION")).count() >= 5 && !hosts.contains("unknown"))
+    })?;
+    run(&writer, "put n t k old")?.text()?;
+    let written = run(&writer, "put n t k new -o json")?.json()?;
+    assert_eq!(written["copies"], json!(["n3", "n4"]));
+    ensure!(!is_attached(&ephemeral)? && !is_attached(&five)?);
+    for agent in [writer, ephemeral, three, four, five] {
+        kill(agent)?;
+    }
+    let four = start(4, &[])?;
+    assert_eq!(read(&four, "/tables/t/entries/k")?["value"], "bmV3");
+    Ok(())
+}
+
+#[test]
+fn hosts_drop_their_copies_with_the_last_entry_unless_they_were_attached() -> Result<()> {
+    let agents = Agent::start_chain(3, &["--preset", "fast"])?;
+    let [one, two, three] = &agents[..] else {
+        unreachable!("three were started");
+    };
+    until("all hosts", SOON, || Ok(one.peers("_cluster")?.len() == 3))?;
+    run(one, "put n t k v")?.text()?;
+    assert_eq!(run(two, "get n t k")?.text()?, "v");
+    run(one, "detach n")?.text()?;
+    run(three, "put n t own v --owned")?.text()?;
+    run(three, "rm n t k")?.text()?;
+    until("the host to leave", SOON, || Ok(!is_attached(two)?))?;
+    stays("the host to stay", 2 * PAUSE, || is_attached(three))?;
+    assert_eq!(run(three, "get n t")?.text()?, "own\tv\n");
+
+    for agent in [one, two] {
+        agent.process.signal(Signal::STOP)?;
+    }
+    until("the failures", SOON, || Ok(three.members()? == ["n3"]))?;
+    let alone = run(three, "put n t k v")?;
+    ensure!(alone.stderr.contains("no other host has conf"), "{alone:?}");
+    alone.text().map(drop)
 }
 
 #[test]

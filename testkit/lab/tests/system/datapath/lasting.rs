@@ -25,6 +25,8 @@ fn host_keeps_entries_without_a_data_path_until_they_are_deleted() -> Result<()>
     let web = bed.attached_container(1, "app", "web")?;
     let namespace = bed.namespace(1, id.as_str())?;
     table(&bed, 1, "put app config color blue")?;
+    ensure!(table(&bed, 2, "get app config color")? == "blue");
+    ensure!(table(&bed, 2, "ls app idle_hosts -q")?.lines().count() == 1);
     bed.call(1, &detach("app", &"web".to_owned().try_into()?))?;
     drop(web);
     until("the data path to go", SOON, || Ok(!namespace.exists()))?;
