@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::addresses::defaults::RemovedNetwork;
+use crate::definitions::protection::Protection;
 
 /// Field of a record with the ids of the changes that it includes.
 pub(crate) const INCLUDED: &str = "changes";
@@ -87,6 +88,9 @@ pub(crate) struct Change<T> {
     /// The network that the command has removed, if that was created through an engine. Earlier releases lack this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) removed: Option<RemovedNetwork>,
+    /// The protection that the creation of a network has asked for, if it got more from a removed network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) asked: Option<Protection>,
 }
 
 /// The changes of one definition, oldest first.
@@ -152,6 +156,11 @@ impl<T: Mergeable> Changes<T> {
     /// Returns the latest change.
     pub(crate) fn last(&self) -> Option<&Change<T>> {
         self.all.last()
+    }
+
+    /// Returns the latest creation.
+    pub(crate) fn creation(&self) -> Option<&Change<T>> {
+        self.all.iter().rfind(|it| it.is_creation)
     }
 
     /// Returns the ids of the changes before a table time.
@@ -310,6 +319,7 @@ mod tests {
                 host: side.to_string(),
                 is_creation: false,
                 removed: None,
+asked: None,
                 seen: (0..at).filter(|it| commands[*it].0 == *side).map(|it| it.to_string()).collect(),
                 named: [format!("port {port}/tcp")].into(),
                 after: Some(web(&[(*port, *target)][..usize::from(*target > 0)])),

@@ -20,6 +20,7 @@
 mod compat;
 mod draft;
 pub(crate) mod options;
+pub(crate) mod protection;
 pub(crate) mod record;
 mod settings;
 mod spec;

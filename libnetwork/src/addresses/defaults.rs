@@ -6,6 +6,7 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 use crate::addresses::{Subnets, overlap};
+use crate::definitions::protection::EarlierProtection;
 
 /// Default subnets have this prefix length: room for 40 hosts with 50 containers each.
 pub(crate) const SUBNET_PREFIX: u8 = 20;
@@ -17,18 +18,21 @@ pub(crate) const CLUSTER_RANGES: [Ipv4Net; 2] = [range(10, 0, 8), range(100, 64,
 /// Ranges of the default subnets for the local networks of a host.
 pub(crate) const HOST_RANGES: [Ipv4Net; 2] = [range(172, 16, 12), range(100, 96, 14)];
 
-/// A network that was created through an engine, and was removed. It gets its subnets back if it returns.
+/// A network that was created through an engine, and was removed. It gets its subnets and its protection back
+/// if it returns.
 #[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub struct RemovedNetwork {
     /// The name.
     pub name: String,
     subnets: Subnets,
+    #[serde(default)]
+    pub(crate) protection: EarlierProtection,
 }
 
 impl RemovedNetwork {
     pub(crate) fn new(name: String, subnets: Subnets) -> Self {
-        Self { name, subnets }
+        Self { name, subnets, protection: EarlierProtection::default() }
     }
 
     /// Returns the earlier subnet that can replace the default subnet `free`, unless it overlaps a `taken` one.

@@ -60,7 +60,7 @@ pub use self::compat::{
 pub use self::copies::COPY_TABLE;
 pub use self::errors::{ChangeError, CreateError, EncryptionError, Undefined};
 pub(crate) use self::near::NearServices;
-pub(crate) use self::networks::routes;
+pub(crate) use self::networks::{Remover, routes};
 pub use self::service_records::ServiceRecord;
 pub use self::services::VipRequest;
 pub(crate) use self::services::services_of;
@@ -222,6 +222,14 @@ impl Definitions {
 
     /// Removes a network, given by id or name, unless hosts are attached to it or services are defined in it.
     pub async fn remove_network(&self, id_or_name: &str) -> Result<(), ChangeError> {
+        self.remove_network_for(Remover::Operator, id_or_name).await
+    }
+
+    pub(crate) async fn remove_network_for(
+        &self,
+        remover: Remover,
+        id_or_name: &str,
+    ) -> Result<(), ChangeError> {
         self.membership.attach().await?;
         let log = &self.network_store.log;
         let is_disputed =
@@ -242,8 +250,7 @@ impl Definitions {
             let _changing = log.changing.lock().await;
             let held = log.held::<NetworkSpec>(id.as_str());
             let mut removal = log.new_change(&held, Set::new(), None);
-            let of_engine = held.merged().filter(|it| it.is_from_engine);
-            removal.removed = of_engine.map(|it| RemovedNetwork::new(it.name.into(), it.subnets));
+            removal.removed = networks::remembered(&held, remover);
             if log.commit(&held, &[removal]).await? {
                 return Ok(());
             }

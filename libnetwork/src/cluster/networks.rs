@@ -13,13 +13,14 @@ use overlay_sync::kernel::routes::Routes;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use super::changes::{ChangeLog, Stored as _};
+use super::changes::{ChangeLog, Held, Stored as _};
 use super::commands::{Checked, Proposal, Run};
 use super::leases::leases_in;
 use super::{ChangeError, CreateError, Created, EncryptionError, Undefined, check_network};
 use crate::addresses::defaults::RemovedNetwork;
 use crate::changes::{Change, Mergeable as _};
 use crate::controller::Locks;
+use crate::definitions::protection::{EarlierProtection, Protection};
 use crate::definitions::{NetworkDraft, NetworkSpec, NetworkSpecs, OptionsError, SwarmNetwork};
 use crate::hosts::Hosts;
 use crate::membership::Membership;
@@ -37,6 +38,15 @@ pub struct NetworkStore {
     pub(super) log: ChangeLog,
     /// The lock of a network is held while this host decides whether it is idle there.
     pub(super) keeping: Arc<Locks>,
+}
+
+/// The origin of a network's removal.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Remover {
+    /// A command of ours. A later network with the name starts with the protection that it asks for.
+    Operator,
+    /// An engine, which may create the network again from a file.
+    Engine,
 }
 
 impl NetworkStore {
@@ -69,7 +79,16 @@ impl NetworkStore {
     ) -> Result<Created<NetworkSpec>, CreateError> {
         let mut wanted = draft.clone();
         let options = &mut wanted.spec.options;
-        options.encrypted = match draft.existing(&self.all().await?) {
+        let known = self.all().await?;
+        let is_namesake = |it: &RemovedNetwork| it.name == draft.spec.name.as_str();
+        if draft.spec.is_from_engine
+            && let Some(earlier) = self.removed().into_iter().find(is_namesake)
+        {
+            earlier.protection.restore(options);
+        }
+        let asked = Protection::from(&draft.spec.options);
+        let asked = (asked != Protection::from(&*options)).then_some(asked);
+        options.encrypted = match draft.existing(&known) {
             // The network exists, so this value matters only if another host removes the network right now and this
             // call creates it again.
             Some(existing) => options.encrypted || existing.options.encrypted,
@@ -79,7 +98,7 @@ impl NetworkStore {
             options.check(draft.spec.subnets)?;
             draft.spec.config()?;
         }
-        let mut created = self.define(&wanted, run).await?;
+        let mut created = self.define(&wanted, asked, run).await?;
         if !created.is_new {
             created.definition = self.reuse(created.definition, draft, run).await?;
         }
@@ -105,10 +124,12 @@ impl NetworkStore {
         default.ok_or(EncryptionError::Unknown)
     }
 
-    /// Writes the record of a new network and its first change, unless the network exists.
+    /// Writes the record of a new network and its first change, unless the network exists. `asked` is the protection
+    /// of the request, if the draft has more.
     async fn define(
         &self,
         draft: &NetworkDraft,
+        asked: Option<Protection>,
         run: Run,
     ) -> Result<Created<NetworkSpec>, CreateError> {
         let hosts = self.membership.settled_hosts().await?;
@@ -129,6 +150,7 @@ impl NetworkStore {
             let named = network.settings().into_keys().collect();
             let mut change = self.log.new_change(&held, named, Some(network.clone()));
             change.is_creation = true;
+            change.asked = asked;
             self.log.check_size(&change).map_err(ConsentError::Write)?;
             let network = network.including(&held.with(slice::from_ref(&change)));
             *creation.lock() = Some((held, change));
@@ -284,6 +306,23 @@ impl NetworkStore {
         let addresses = members.filter_map(|member| Some(IpNet::from(member.addr?.ip())));
         Ok(addresses.chain(hosts.occupied()).chain(routes()).collect())
     }
+}
+
+/// Returns what the cluster remembers of a network after its removal. `None` unless an engine has created it.
+pub(super) fn remembered(held: &Held<NetworkSpec>, remover: Remover) -> Option<RemovedNetwork> {
+    let network = held.merged().filter(|it| it.is_from_engine)?;
+    let mut removed = RemovedNetwork::new(network.name.into(), network.subnets);
+    if remover == Remover::Engine {
+        let asked = held.changes.creation().and_then(|creation| {
+            let created = creation.after.as_ref().map(|it| Protection::from(&it.options));
+            creation.asked.or(created)
+        });
+        removed.protection = EarlierProtection {
+            asked: asked.unwrap_or_default(),
+            last: Protection::from(&network.options),
+        };
+    }
+    Some(removed)
 }
 
 fn undefined(name: &str) -> Undefined {

@@ -11,7 +11,7 @@ use tracing::{debug, info, warn};
 use super::plan::{Action, Step, argument};
 use super::{EngineError, Reconciler, Settings, SwarmChange};
 use crate::addresses::Subnets;
-use crate::cluster::{ChangeError, CreateError, Created, Run};
+use crate::cluster::{ChangeError, CreateError, Created, Remover, Run};
 use crate::controller::{Endpoint, EndpointChange};
 use crate::definitions::{Name, NetworkSpec};
 use crate::dns::View;
@@ -194,7 +194,8 @@ impl Reconciler {
             .unhold(self.0.engine.name(), &network)
             .await?;
         for attempt in 1.. {
-            match self.0.definitions.remove_network(network.as_str()).await {
+            let definitions = &self.0.definitions;
+match definitions.remove_network_for(Remover::Engine, network.as_str()).await {
                 Ok(()) | Err(ChangeError::Write(WriteError::NotStored { .. })) => {
                     info!(%network, "network removed from the cluster, as from the engine")
                 }

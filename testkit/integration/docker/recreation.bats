@@ -1,0 +1,52 @@
+# A network that Compose removes and creates again is never more open than its user has asked for.
+
+# bats file_tags=release, also:newer-dockers
+
+load ../lib/helpers
+load ../lib/engine
+load ../lib/stack
+
+setup_file() {
+    start_cluster
+}
+
+teardown_file() {
+    stop_cluster
+}
+
+teardown() {
+    clear_cluster
+}
+
+# Succeeds if the network of the stack has a mode of isolation: is_isolated true|false
+is_isolated() {
+    at 1 networkdb network inspect shop_default | jq -e "[.] | flatten | (.[0].isolated // false) == $1"
+}
+
+# Takes the stack down, and starts it again when its network has gone.
+recreate_stack() {
+    stack 1 down
+    eventually prints_no shop_default at 1 networkdb network ls
+    eventually lacks_network shop_default at 2
+    stack 1 up -d web
+}
+
+@test "isolation from a command outlasts down and up, and isolation from the file ends with it" {
+    write_stack 'driver_opts: {isolated: "true"}'
+    stack 1 up -d web
+    is_isolated true
+    write_stack
+    recreate_stack
+    is_isolated false
+    at 1 networkdb network update shop_default --isolated
+    for _ in 1 2; do
+        recreate_stack
+        is_isolated true
+    done
+    everywhere shop_default
+    launch 2 stranger shop_default
+    stack 2 up -d db
+    eventually answers 1 "$(container_of 1 web)" db
+    run ! answers 2 stranger db "$(address_of 2 "$(container_of 2 db)")"
+    all_is_good
+}
