@@ -128,11 +128,12 @@ impl Claimed {
         self
     }
 
-    /// Puts a container with a name into a project, whatever project its labels name.
-    pub(crate) fn in_project(mut self, project: &Name, name: &str) -> Self {
+    /// Puts a container with a name into the project of a user, whatever project its labels name. That project has a
+    /// dot in its name, which no project of Compose can have.
+    pub(crate) fn of_user(mut self, user: &Name, name: &str) -> Self {
         let own = self.identity.as_ref().and_then(|it| it.split_once('/'));
         let service = own.map_or(name, |(_, service)| service);
-        self.identity = Some(format!("{project}/{service}").to_ascii_lowercase());
+        self.identity = Some(format!("user.{user}/{service}").to_ascii_lowercase());
         self
     }
 

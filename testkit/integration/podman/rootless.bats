@@ -212,12 +212,14 @@ from_manual() {
 @test "a user cannot choose the project" {
     root networkdb engine grant deploy apart
     start root db --network apart -l networkdb.identity=shop/db -l networkdb.allow=shop/web
-    start root open --network apart -l networkdb.identity=shop/open -l networkdb.allow=deploy/web
+    start root open --network apart -l networkdb.identity=shop/open -l networkdb.allow=user.deploy/web
+    start root namesake --network apart -l networkdb.identity=deploy/db
     start root real --network apart -l networkdb.identity=shop/web
     start deploy fake --network apart -l networkdb.identity=shop/web
     eventually prints db fetch root real db
     eventually prints open fetch deploy fake open
     prints closed fetch deploy fake db
+    prints closed fetch deploy fake namesake
     root networkdb engine revoke deploy apart
 }
 

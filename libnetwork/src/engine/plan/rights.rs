@@ -151,7 +151,7 @@ impl Rights {
                 faults.extend(ignored.map(|it| (it, Duration::ZERO)));
             }
             let claimed = container.claimed.take().unwrap_or_default();
-            container.claimed = Some(claimed.in_project(&self.user, &container.name));
+            container.claimed = Some(claimed.of_user(&self.user, &container.name));
         }
         faults
     }

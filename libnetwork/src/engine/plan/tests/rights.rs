@@ -125,15 +125,15 @@ fn label_gives_a_service_but_no_port() {
 }
 
 #[test]
-fn project_is_the_name_of_the_user() {
+fn project_of_a_user_is_none_of_compose() {
     let composed = [
         ("com.docker.compose.project", "shop"),
         ("com.docker.compose.service", "db"),
     ];
     for (given, identity) in [
-        (&[][..], "deploy/web"),
-        (&[("networkdb.identity", "shop/api")], "deploy/api"),
-        (&composed, "deploy/db"),
+        (&[][..], "user.deploy/web"),
+        (&[("networkdb.identity", "shop/api")], "user.deploy/api"),
+        (&composed, "user.deploy/db"),
     ] {
         let mut host = host();
         let claimed = Claimed::take(&mut labels(given), Ok(&BTreeMap::new()));
