@@ -277,9 +277,9 @@ impl Settings {
         self.view.is_pending || self.projects.0.values().any(Option::is_none)
     }
 
-    /// Returns true if no network of the container leads to the outside.
+    /// Returns true if no query of the container may go to an outside name server.
     fn is_internal(&self) -> bool {
-        self.scope.is_internal && !self.view.has_way_out
+        self.view.has_no_upstream || self.scope.is_internal && !self.view.has_way_out
     }
 }
 

@@ -23,6 +23,8 @@ pub(crate) struct View {
     pub(crate) replaced: Vec<Ipv4Addr>,
     /// The name servers that are asked in place of the host's name servers.
     pub(crate) upstream: Vec<IpAddr>,
+    /// No name server is asked for outside names.
+    pub(crate) has_no_upstream: bool,
 }
 
 /// A network of a container.
@@ -48,11 +50,12 @@ pub(crate) enum Origin {
 }
 
 impl View {
-    /// Returns true if the view changes no answer: it is not pending, and has no links, no second network and no name
-    /// servers of its own.
+    /// Returns true if the view changes no answer: it is not pending, and has no links, no second network and the
+    /// name servers of the host.
     pub(crate) fn is_trivial(&self) -> bool {
         let has_links = self.networks.iter().any(|it| !it.links.is_empty());
-        self.networks.len() <= 1 && !has_links && !self.is_pending && self.upstream.is_empty()
+        let asks_host = self.upstream.is_empty() && !self.has_no_upstream;
+        self.networks.len() <= 1 && !has_links && !self.is_pending && asks_host
     }
 
     /// Converts all names to lower case, in which they are compared.

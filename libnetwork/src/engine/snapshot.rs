@@ -218,6 +218,9 @@ pub struct Container {
     pub keeps_hosts_entry: bool,
     /// The name servers that its user has chosen, if the engine has a plugin.
     pub name_servers: Vec<IpAddr>,
+    /// True if its user has chosen name servers that the agent may not query. No other server may replace them.
+    #[doc(hidden)]
+    pub has_refused_name_servers: bool,
     /// The reason, if any, why the engine does not describe the container.
     pub error: Option<String>,
     /// The service labels that the container has inherited from its image. A Podman pod is reported as one container,

@@ -47,7 +47,7 @@ crate::codes! {
         run("networkdb service update --network {network} {service} --publish-add {ports}").when("to open them"),
         tell("create the container again without that label").when(THEN);
     user_name_servers_ignored(container: Text) in "note":
-        "the option --dns of the rootless container {container} has no effect, so it uses the name servers of the host",
+        "the option --dns of the rootless container {container} is not supported, so it resolves only the names of containers and services",
         tell("create it again without that option");
     user_ports_not_forwarded(user: Word, container: Text) in "note":
         "the -p ports of container {container} do not work: user {user} has set Podman to forward them with pasta, which cannot reach the cluster's networks",

@@ -234,6 +234,27 @@ fn view_counts_while_its_entry_exists() {
 }
 
 #[test]
+fn container_without_an_upstream_finds_no_outside_names() {
+    let mut bed = Bed::new();
+    let mut sockets = bed.sockets(NETWORK);
+    sockets.descriptors.pop();
+    bed.server.put(&sockets);
+    // A query that is forwarded stays on this machine, and gets no answer.
+    let view = View {
+        has_way_out: true,
+        has_no_upstream: true,
+        upstream: vec![Ipv4Addr::new(127, 0, 61, 53).into()],
+        ..View::default()
+    };
+    let view = file_of(&serde_json::to_string(&view).unwrap()).unwrap();
+    bed.server.put(&entry(VIEWS, "1", "", vec![view.into()]));
+    bed.send(1, "other");
+    assert_eq!(bed.receive(), "1 NameError");
+    bed.send(2, "web");
+    assert_eq!(bed.receive(), "2 10.0.1.5");
+}
+
+#[test]
 fn names_of_a_network_end_with_the_address_in_it() {
     let mut bed = Bed::new();
     // The route to this address has the source 127.0.0.1.

@@ -82,6 +82,7 @@ impl<'a> Views<'a> {
                 .collect();
             view.has_way_out = foreign.any(|it| !it.settings.internal);
             view.upstream.clone_from(&container.name_servers);
+            view.has_no_upstream = container.has_refused_name_servers;
         }
         let sources = networks.into_iter().map(|(attachment, network)| Source {
             links: attachment.links.clone(),

@@ -253,6 +253,7 @@ fn confine_settings(container: &mut Container, usage: &mut Usage) -> Vec<Coded> 
     container.ports.clear();
     // The name server would query them from the host's namespace, past the rules for forwarded and incoming packets.
     if !std::mem::take(&mut container.name_servers).is_empty() {
+        container.has_refused_name_servers = true;
         ignored.push(codes::user_name_servers_ignored(name));
     }
     ignored

@@ -125,6 +125,20 @@ fn label_gives_a_service_but_no_port() {
 }
 
 #[test]
+fn chosen_name_servers_are_neither_asked_nor_replaced() {
+    let with_dns = || {
+        let mut host = host();
+        host.snapshot.containers[0].name_servers = vec![[192, 0, 2, 53].into()];
+        host
+    };
+    let asks = |it: &Action| matches!(it, Action::SetView(.., view) if !view.upstream.is_empty());
+    assert_eq!(has_step(with_dns(), asks), [true, false]);
+    let is_closed = |it: &Action| matches!(it, Action::SetView(.., view) if view.has_no_upstream && !view.is_trivial());
+    assert_eq!(has_step(with_dns(), is_closed), [false, true]);
+    assert_eq!(has_step(host(), is_closed), [false, false]);
+}
+
+#[test]
 fn project_of_a_user_is_none_of_compose() {
     let composed = [
         ("com.docker.compose.project", "shop"),
