@@ -83,7 +83,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     }
     let wanted = NetworkSettings {
         mtu: new.mtu,
-        internal: new.internal,
+        internal: Some(new.internal),
         labels: new.labels.clone(),
     };
     if new.swarm {

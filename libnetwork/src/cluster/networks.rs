@@ -176,14 +176,14 @@ impl NetworkStore {
     ) -> Result<NetworkSpec, CreateError> {
         let wanted = &draft.spec;
         let mut unmet = existing.unmet(wanted);
-        unmet.retain(|it| !it.is_basic && !it.is_swarm());
+        unmet.retain(|it| (!it.is_basic || it.is_internal()) && !it.is_swarm());
         if draft.is_strict
             && let Some(reason) = existing.describe_unmet(wanted, &unmet)
         {
             return Err(CreateError::Unmet(reason));
         }
-        // Among the unmet settings, those without a command-line flag are the address options.
-        let has_addresses = unmet.iter().all(|it| it.flag.is_some());
+        // Among the other unmet settings, those without a command-line flag are the address options.
+        let has_addresses = unmet.iter().all(|it| it.flag.is_some() || it.is_internal());
         if wanted.swarm.is_none() || existing.swarm.is_some() || !has_addresses {
             return Ok(existing);
         }

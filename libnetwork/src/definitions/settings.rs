@@ -18,6 +18,9 @@ pub const FEATURE_OPTIONS: &str = "isolated, multicast, discovery and discovery-
 /// The start of a label's name in changes and in differences.
 const LABEL: &str = "label ";
 
+/// The key of the setting that keeps containers from the outside.
+const INTERNAL: &str = "internal";
+
 /// One setting of a network.
 #[doc(hidden)]
 #[derive(Debug)]
@@ -34,7 +37,7 @@ pub struct Setting {
     /// The words that follow "network NAME exists" in the error for an existing network that lacks this setting. If the
     /// setting has a flag, the error continues with ", run: COMMAND".
     lack: &'static str,
-    /// True for the MTU, `internal` and the labels. If a network exists with another value of such a setting, the API
+    /// True for the MTU, `internal` and the labels. If a network exists with another MTU or other labels, the API
     /// accepts a request to create it, with a warning.
     pub is_basic: bool,
     /// Returns the value, `None` for the default.
@@ -119,7 +122,7 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "internal",
-        key: "internal",
+        key: INTERNAL,
         lack: "and is not internal",
         is_basic: true,
         value: |it| switch(it.internal),
@@ -185,6 +188,11 @@ impl Setting {
     /// Returns true for the setting that makes a network available to swarm.
     pub(crate) fn is_swarm(&self) -> bool {
         self.key == SWARM
+    }
+
+    /// Returns true for the setting that keeps containers from the outside.
+    pub(crate) fn is_internal(&self) -> bool {
+        self.key == INTERNAL
     }
 }
 

@@ -53,7 +53,7 @@ pub(super) fn yes() -> bool {
     true
 }
 
-/// The changeable settings of a network. A setting that is absent gets its default.
+/// The changeable settings of a network. An absent MTU and absent labels get their defaults.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NetworkSettings {
@@ -61,8 +61,10 @@ pub struct NetworkSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 68, maximum = 65535)]
     pub mtu: Option<u32>,
-    /// If true, containers reach only each other, and nothing outside of the network.
-    pub internal: bool,
+    /// If true, containers reach only each other, and nothing outside of the network. If absent, it stays as it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub internal: Option<bool>,
     /// Labels to set on the network.
     pub labels: BTreeMap<String, String>,
 }
@@ -124,7 +126,7 @@ impl NetworkSettings {
     /// Gives a network these settings.
     pub(crate) fn apply(&self, network: &mut definitions::NetworkSpec) {
         network.mtu = self.mtu;
-        network.internal = self.internal;
+        network.internal = self.internal.unwrap_or(network.internal);
         network.labels.clone_from(&self.labels);
     }
 }

@@ -92,6 +92,23 @@ fn definitions_outlive_the_agent_that_created_them() -> Result<()> {
 }
 
 #[test]
+fn internal_is_neither_dropped_nor_ignored() -> Result<()> {
+    let agent = Agent::start::<&str>("n1", &[])?;
+    let internal = network(json!({"name": "app", "internal": true}))?;
+    call(&agent, &internal.create())?;
+    let put = |body: Value| {
+        let path = "/v1/definitions/networks/app";
+        let reply = Connection::open(agent.diagnostic)?.send("PUT", path, &body.to_string())?;
+        anyhow::Ok(serde_json::from_str::<NetworkDetails>(&reply.body)?.definition)
+    };
+    ensure!(put(json!({"mtu": 1300}))?.internal);
+    ensure!(!put(json!({"internal": false}))?.internal);
+    let (status, reason) = refused(&agent, &internal.create())?;
+    ensure!(status == 409 && reason.contains("not internal"), "{reason}");
+    Ok(())
+}
+
+#[test]
 fn definitions_survive_a_stop_of_all_agents() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let start = |number: usize, join: &[String]| {
