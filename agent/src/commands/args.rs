@@ -138,7 +138,7 @@ pub(crate) enum Command {
     /// Print the networks and services of the cluster as a file for `networkdb apply`
     ///
     /// Leaves out the networks of single hosts, and the services that labels define. Exit codes: 0 printed; 2 wrong usage; 3 agent
-    /// not reachable.
+    /// not reachable, or it lacks the definitions of its cluster.
     Export(ExportArgs),
     /// Create and update the networks and services of a file
     ///

@@ -157,6 +157,15 @@ impl Membership {
         Ok(!self.has_never_joined().await? || self.known_networks().iter().next().is_some())
     }
 
+    /// Returns true if the definitions of this host may not be those of its cluster: it has lost its state, or is new
+    /// and has none yet. A host that has had the tables does not lack them, even if it reaches no other host.
+    pub async fn lacks_definitions(&self) -> Result<bool, Closed> {
+        let first_sync = &self.0.first_sync;
+        let is_empty = || first_sync.is_new() && self.known_networks().iter().next().is_none();
+        let may_lack = || first_sync.misses_lost_tables() || is_empty();
+        Ok(may_lack() && !self.check_tables().await?)
+    }
+
     /// Returns true if this host still waits for the tables of its cluster, and no operator has chosen to go on without them.
     pub(crate) async fn awaits_cluster(&self) -> Result<bool, Closed> {
         self.await_tables().await?;

@@ -24,6 +24,9 @@ use super::definitions::{self, NetworkDefinition, NetworkSettings};
 pub struct NetworkList {
     /// The networks of the cluster, sorted by id, followed by the networks of this host.
     pub networks: Vec<NetworkDetails>,
+    /// True while this host lacks the definitions of its cluster, because it is new or has lost its state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
 }
 
 /// Changes of a network. A setting that is absent stays as it is.
@@ -401,7 +404,7 @@ impl NetworkRequest {
 impl FromIterator<NetworkDetails> for NetworkList {
     fn from_iter<T: IntoIterator<Item = NetworkDetails>>(networks: T) -> Self {
         let networks = networks.into_iter().collect();
-        Self { networks }
+        Self { networks, incomplete: false }
     }
 }
 

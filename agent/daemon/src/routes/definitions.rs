@@ -67,10 +67,13 @@ async fn list_hosts(State(definitions): State<Definitions>) -> Result<Json<Hosts
     (status = 200, description = "The networks.", body = NetworkList)
 ))]
 async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, Problem> {
+    // Ask first, because the definitions can arrive between the two reads.
+    let incomplete = parts.definitions.membership.lacks_definitions().await?;
     let networks = parts.definitions.network_store.all().await?;
     let networks = networks.iter().cloned().map(Into::into);
     let of_host = parts.networks().into_iter().map(Into::into);
-    Ok(Json(networks.chain(of_host).collect()))
+    let networks = networks.chain(of_host).collect();
+    Ok(Json(NetworkList { networks, incomplete }))
 }
 
 /// Creates a network.

@@ -8,6 +8,7 @@ mod services;
 mod spellings;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Result;
 use daemon::api::definitions::{Preview, overlay};
@@ -20,19 +21,36 @@ use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use libnetwork::definitions::Difference;
 use libnetwork::services::Ports;
+use tokio::time::sleep;
 
 use self::file::{File, Network, Service};
 use self::plan::{Present, Step};
 use super::args::{ApplyArgs, ExportArgs, ExportFormat};
-use super::report::{Refused, exit_code, is_made, print_json};
+use super::report::{EXIT_NO_ANSWER, Refused, exit_code, is_made, print_json};
 use super::{closing, cluster};
 
 /// Largest number of errors that are printed.
 const ERRORS_MAX: usize = 20;
 
+/// Pause between two looks for the definitions of the cluster.
+const ARRIVAL_PAUSE: Duration = Duration::from_millis(200);
+
+/// Number of these looks. A host that has just joined gets the definitions meanwhile.
+const ARRIVAL_LOOKS: usize = 25;
+
 /// Runs `export`.
 pub(crate) async fn export(args: &ExportArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
+    match has_definitions(&client).await {
+        Ok(true) => {}
+        Ok(false) => {
+            print_error(
+                "this host lacks the networks and services of its cluster; use another host, or for the reason, run: networkdb status",
+            );
+            return Ok(ExitCode::from(EXIT_NO_ANSWER));
+        }
+        Err(error) => return Ok(exit_code(&client, Err(error))),
+    }
     let printed = async {
         let file = file_of(&read(&client).await?);
         match args.output {
@@ -48,6 +66,17 @@ pub(crate) async fn export(args: &ExportArgs) -> Result<ExitCode> {
 pub(crate) async fn apply(args: &ApplyArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
     Ok(exit_code(&client, apply_file(&client, args).await))
+}
+
+/// Waits until the host has the definitions of its cluster. Returns false if they do not arrive.
+async fn has_definitions(client: &Client) -> Result<bool> {
+    for _ in 0..ARRIVAL_LOOKS {
+        if !daemon::call(client, &NetworkList::get()).await?.incomplete {
+            return Ok(true);
+        }
+        sleep(ARRIVAL_PAUSE).await;
+    }
+    Ok(false)
 }
 
 async fn read(client: &Client) -> Result<Present> {

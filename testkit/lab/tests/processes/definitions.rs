@@ -135,6 +135,33 @@ fn definitions_survive_a_stop_of_all_agents() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn export_prints_nothing_without_the_definitions_of_the_cluster() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let export = |agent: &Agent| {
+        let args = ["export", "--agent", &agent.diagnostic.to_string()];
+        let output = Command::new(binary()?).args(args).output()?;
+        anyhow::Ok((output.status.code(), String::from_utf8(output.stdout)?))
+    };
+    let stored = [format!("--state-dir={}", state(dir.path(), 1))];
+    let mut first = Agent::start("n1", &stored)?;
+    ensure!(export(&first)?.0 == Some(0));
+    call(&first, &network(json!({"name": "app"}))?.create())?;
+    let whole = export(&first)?;
+    first.process.signal(Signal::STOP)?;
+    let second = Agent::start("n2", &[format!("--join={}", first.gossip)])?;
+    assert_eq!(export(&second)?, (Some(3), String::new()));
+    first.process.signal(Signal::CONT)?;
+    until("the definitions", 2 * SOON, || Ok(export(&second)? == whole))?;
+
+    // The last host of a cluster is where a backup is needed most.
+    second.process.signal(Signal::STOP)?;
+    first.process.signal(Signal::KILL)?;
+    first.process.exit_code()?;
+    assert_eq!(export(&Agent::start("n1", &stored)?)?, whole);
+    Ok(())
+}
+
 pub(crate) fn state(dir: &Path, number: usize) -> String {
     let dir = dir.join(number.to_string());
     dir.to_string_lossy().into_owned()
