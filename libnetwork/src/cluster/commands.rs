@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::changes::{ChangeLog, Stored};
 use super::{ChangeError, CreateError, Created, EncryptionError, Undefined};
-use crate::changes::Change;
+use crate::changes::{Change, Set};
 use crate::definitions::Gains;
 use crate::overlaps::REQUEST_TIME_MAX;
 use crate::tables::{cluster, table};
@@ -105,6 +105,29 @@ impl ChangeLog {
                 Err(error) => return Err(error.into()),
             }
             attempt += 1;
+        }
+    }
+
+    /// Makes an existing definition the result of this host's creation, unless a command has already confirmed it.
+    ///
+    /// A record without a change can be the proposal of a host that is cut off. That host deletes the record when its
+    /// creation fails, but its tombstone does not include the change of this host, so a merge restores the definition.
+    pub(super) async fn adopt<T: Stored>(&self, key: &str, missing: Undefined) -> Result<(), CreateError> {
+        let _changing = self.changing.lock().await;
+        loop {
+            let held = self.held::<T>(key);
+            let definition = held.merged().ok_or(missing.clone())?;
+            let is_confirmed = held.changes.last().is_some_and(|it| it.after.is_some());
+            if is_confirmed || definition.is_implicit() {
+                return Ok(());
+            }
+            // The change names no setting, so it overrides no concurrent command.
+            let mut change = self.new_change(&held, Set::new(), Some(definition));
+            change.is_creation = true;
+            self.check_size(&change).map_err(ConsentError::Write)?;
+            if self.commit(&held, &[change]).await.map_err(ConsentError::Write)? {
+                return Ok(());
+            }
         }
     }
 

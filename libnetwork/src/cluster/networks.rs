@@ -102,6 +102,11 @@ impl NetworkStore {
         if !created.is_new {
             created.definition = self.reuse(created.definition, draft, run).await?;
         }
+        if !created.is_new && run == Run::Real {
+            let id = created.definition.id();
+            let missing = undefined(draft.spec.name.as_str());
+            self.log.adopt::<NetworkSpec>(id.as_str(), missing).await?;
+        }
         Ok(created)
     }
 

@@ -165,6 +165,48 @@ async fn definition_without_consent_does_not_exist_for_others() -> Result<()> {
     Ok(())
 }
 
+/// The first host is cut off after the second one has got its proposals, and then deletes them.
+#[tokio::test(start_paused = true)]
+async fn repeated_creation_outlasts_the_failed_one() -> Result<()> {
+    for is_paused in [false, true] {
+        let cluster = Cluster::new(7);
+        let one = Host::start(&cluster, "one").await?;
+        let two = Host::start(&cluster, "two").await?;
+        let three = Host::start(&cluster, "three").await?;
+        one.definitions.create_network(&network("base")).await?;
+        sleep(APART).await;
+        cluster.cut("one", "three");
+        let (app, web) = (network("app"), service("base", "web", VipRequest::Any));
+        let repeated = async {
+            sleep(WRITTEN).await;
+            cluster.cut("one", "two");
+            // A paused host deletes its proposals after the repetition, so its tombstones win over the records.
+            cluster.set_paused("one", is_paused);
+            sleep(APART).await;
+            ensure!(!two.definitions.create_network(&app).await?.is_new);
+            ensure!(!two.definitions.create_service(&web).await?.is_new);
+            sleep(APART).await;
+            cluster.set_paused("one", false);
+            Ok(())
+        };
+        let (of_network, of_service, repeated) = tokio::join!(
+            one.definitions.create_network(&app),
+            one.definitions.create_service(&web),
+            repeated
+        );
+        repeated?;
+        ensure!(of_network.is_err() && of_service.is_err());
+        cluster.heal("one", "two");
+        cluster.heal("one", "three");
+        sleep(2 * APART).await;
+        for host in [&one, &two, &three] {
+            ensure!(host.names().contains(&"app".to_owned()), "paused: {is_paused}");
+            host.definitions.service("base", "web").await?;
+        }
+    }
+    Ok(())
+}
+
 #[tokio::test(start_paused = true)]
 async fn network_in_use_is_not_removed() -> Result<()> {
     let cluster = Cluster::new(3);
