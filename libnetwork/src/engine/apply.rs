@@ -46,6 +46,7 @@ impl Reconciler {
             Action::Define(id, name, settings) => self.define(id, name, settings).await?,
             Action::Undefine(id, network) => self.undefine(id, network).await?,
             Action::ForgetRequest(id) => delete(&self.0.requested, &id).await?,
+            Action::StopWithholding(id) => delete(&self.0.withheld, id.as_str()).await?,
             Action::Pin(id, true) => drop(self.0.pinned.put(&id, &true).await?),
             Action::Pin(id, false) => delete(&self.0.pinned, &id).await?,
             Action::Hold(network) => controller.hold(name, &network).await?,
@@ -181,7 +182,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Removes a network from the cluster. If the network is still in use, it stays and is recreated in the engine.
+    /// Removes a network from the cluster. If the network is still in use, it stays. It is then recreated in the engine,
+    /// unless it was declared.
     pub(super) async fn undefine(&self, id: String, network: NetworkId) -> Result<(), BoxError> {
         let _removing = self.0.removals.lock(network.as_str()).await;
         if self.state().memory.dropped.contains_key(&id) {
@@ -205,11 +207,10 @@ match definitions.remove_network_for(Remover::Engine, network.as_str()).await {
                     continue;
                 }
                 Err(ChangeError::InUse(error)) => {
-                    warn!(%network, %error, "a network that was removed from the engine returns");
-                    self.state()
-                        .memory
-                        .returned
-                        .insert(id.clone(), (network, self.now()));
+                    warn!(%network, %error, "a network that was removed from the engine stays in the cluster");
+                    if self.state().memory.declared.contains(&id) {
+                        self.0.withheld.unsynced().put(network.as_str(), &true).await?;
+                    }
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -266,6 +267,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
         Action::HoldService(..) => codes::labels_not_applied(name, error),
         Action::Undefine(..) => codes::network_not_removed(name, error),
         Action::ForgetRequest(_)
+        | Action::StopWithholding(_)
         | Action::Pin(..)
         | Action::Hold(_)
         | Action::Unhold(_)

@@ -54,6 +54,8 @@ pub(super) struct Shared {
     pub(super) requested: Table<Requested>,
     /// The present and removed networks of our driver, by their ids in the engine.
     pub(super) pinned: Table<bool>,
+    /// The networks of the cluster that get no copy in the engine, by their ids in the cluster.
+    pub(super) withheld: Table<bool>,
     /// Ends the wait for the next round.
     pub(super) wake: Notify,
     /// Changes at the end of each round.
@@ -114,6 +116,7 @@ impl Reconciler {
         Self(Arc::new(Shared {
             requested: controller.table(&format!("{}-requests", engine.name())),
             pinned: controller.table(&format!("{}-networks", engine.name())),
+            withheld: controller.table(&format!("{}-withheld", engine.name())),
             controller: controller.clone(),
             definitions: definitions.clone(),
             wake: Notify::new(),
@@ -249,6 +252,7 @@ impl Reconciler {
             attached: &controller.attached(),
             requested: &requested.map(|it| (it.key.to_string(), it.value)).collect(),
             pinned: &shared.pinned.iter().map(|it| it.key.to_string()).collect(),
+            withheld: &self.withheld(),
             held_services: &shared.definitions.backends.services_held_by(engine),
             published: &published,
             listings: &controller.own_listings(endpoints.iter().map(|(it, _)| it)),
@@ -450,6 +454,12 @@ impl Reconciler {
             .iter()
             .map(|it| (it.clone(), bound(it)))
             .collect()
+    }
+
+    /// Returns the networks of the cluster that have no copy in the engine, because a tool is to create them from its file.
+    pub(super) fn withheld(&self) -> BTreeSet<NetworkId> {
+        let keys = self.0.withheld.iter().map(|it| it.key);
+        keys.filter_map(|it| NetworkId::new(it.as_str()).ok()).collect()
     }
 
     /// Returns the health of a container when the engine was last read.

@@ -19,7 +19,7 @@ use super::plan::{Creation, Pool, Requested};
 use super::reconciler::State;
 use super::{Reconciler, Settings};
 use crate::addresses::{Subnets, SubnetsError};
-use crate::cluster::{CreateError, EncryptionError};
+use crate::cluster::{CreateError, EncryptionError, RemovedNetwork};
 use crate::controller::{AttachError, DetachError, Endpoint, EndpointChange, PlugRequest};
 use crate::definitions::{Conflict, Name, NetworkSpec, OptionsError};
 use crate::dns::View;
@@ -129,6 +129,18 @@ impl Reconciler {
         let present = state.networks.iter().flat_map(|it| &it.settings.subnets);
         let new = state.memory.creations.values().flat_map(|it| &it.subnets);
         present.chain(new).copied().collect()
+    }
+
+    /// Returns the networks that a user may create in the engine again, the most likely first: those that only the
+    /// engine has lost, and then those that the cluster has removed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn removed_networks(&self) -> Vec<RemovedNetwork> {
+        let store = &self.0.definitions.network_store;
+        let known = store.known();
+        let withheld = self.withheld().into_iter().filter_map(|id| known.get(&id));
+        let withheld = withheld.map(|it| RemovedNetwork::new(it.name.to_string(), it.subnets));
+        withheld.chain(store.removed()).collect()
     }
 
     fn begin_creation(&self, state: &mut State, request: &NetworkRequest, is_accepted: bool) {

@@ -260,8 +260,6 @@ crate::codes! {
         "network {network}: {reason}", EVERYWHERE;
     engine_network_not_internal(network: Text, engine: Word) in "definition" after 1:
         "network {network} is internal, but its containers in {engine} reach the outside", RECREATE;
-    engine_network_returned(network: Text) in "note":
-        "network {network} was removed here while other hosts used it, so it has returned with its old settings", EVERYWHERE;
     engine_network_twice(network: Text, engine: Word) in "definition" after 1:
         "network {network} exists twice in {engine}", RECREATE;
     engine_network_invalid(network: Id, engine: Word, reason: Phrase, target: Word) in "definition" after 1:

@@ -50,3 +50,34 @@ recreate_stack() {
     run ! answers 2 stranger db "$(address_of 2 "$(container_of 2 db)")"
     all_is_good
 }
+
+# Does what `up` of Compose 2.26 does, which uses an existing network as it is: old_up HOST CONTAINER [OPTION-OF-THE-NETWORK...]
+old_up() {
+    at "$1" docker network inspect app >/dev/null || net "$1" --label com.docker.compose.version=2.26.1 "${@:3}" app
+    launch "$1" "$2" app
+}
+
+# Does what `down` does while another host uses the network: old_down HOST CONTAINER TIMES
+old_down() {
+    at "$1" docker rm -f "$2"
+    at "$1" docker network rm app
+    await_kept "$1" app "$3"
+}
+
+@test "a Compose that never compares networks starts no container with outdated settings" {
+    old_up 1 web
+    everywhere app
+    old_up 2 db
+    subnet=$(at 1 docker network inspect -f '{{.IPAM.Config}}' app)
+    old_down 1 web 1
+    old_up 1 web
+    eventually answers 1 web db
+    version=$(at 1 docker version -f '{{.Server.Version}}')
+    ((${version%%.*} < 25)) || prints "$subnet" at 1 docker network inspect -f '{{.IPAM.Config}}' app
+    all_is_good
+    old_down 1 web 2
+    at 1 networkdb down
+    at 1 networkdb up
+    flush_networks
+    fails_with 'another value of `internal`' old_up 1 web --internal
+}

@@ -33,21 +33,17 @@ teardown() {
     all_is_good
 }
 
-@test "a changed network of a Compose file is noted until the stack was down on all hosts" {
+@test "a changed network of a Compose file is refused until the stack was down on all hosts" {
     write_stack
     stack 1 up -d web
     everywhere shop_default
     stack 2 up -d db
     write_stack 'internal: true'
     stack 1 down
-    everywhere shop_default
-    # Versions 2 before 2.31 use the old network. Version 1 compares the settings. Later ones replace the network, and the agent refuses the container.
-    run stack 1 up -d web
-    if ((status == 0)); then
-        eventually at 1 sh -c 'networkdb status | grep "^note: network shop_default .* on all hosts"'
-    else
-        grep -E 'needs to be recreated|another value of .internal.* on all hosts' <<<"$output"
-    fi
+    await_kept 1 shop_default
+    # Version 1 compares the settings. Later ones create the network, and the agent refuses the container.
+    run ! stack 1 up -d web
+    grep -E 'needs to be recreated|another value of .internal.* on all hosts' <<<"$output"
     stack 1 down
     stack 2 down
     eventually lacks_network shop_default at 1

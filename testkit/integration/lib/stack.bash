@@ -138,3 +138,11 @@ stack() {
 container_of() {
     at "$1" docker ps -aq --filter "label=com.docker.compose.service=$2"
 }
+
+# Waits until a host has failed to remove a network from the cluster, and has acted on that: await_kept HOST NETWORK [TIMES]
+await_kept() {
+    local id
+    id=$(at "$1" networkdb network ls | awk -v name="$2" '$2 == name { print $1 }')
+    eventually at "$1" sh -c "[ \$(grep 'removed from the engine' /var/lib/networkdb/agent.log | grep -c 'network=$id') -ge ${3:-1} ]"
+    flush_networks
+}

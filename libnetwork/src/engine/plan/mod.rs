@@ -71,6 +71,9 @@ pub(super) struct Facts<'a> {
     /// The ids of the present and the removed networks that have our driver. The ids are stored, because a container's
     /// settings do not name the driver of a removed network.
     pub(super) pinned: &'a BTreeSet<String>,
+    /// The networks of the cluster that a [declared](super::Network::is_declared) network stood for when a user removed
+    /// it. They get no copy, because the user's tool would use that without comparing it with its file.
+    pub(super) withheld: &'a BTreeSet<NetworkId>,
     /// Services that this host keeps for the engine, by their keys in lower case.
     pub(super) held_services: &'a BTreeSet<String>,
     /// Services with published ports, by their keys in lower case.
@@ -101,9 +104,8 @@ pub(super) struct Memory {
     pub(super) creations: BTreeMap<String, Creation>,
     /// Networks that the reconciler has removed from the engine.
     pub(super) dropped: BTreeMap<String, Duration>,
-    /// The networks that a user has removed from the engine, but that the cluster has kept because they were still in
-    /// use.
-    pub(super) returned: BTreeMap<String, (NetworkId, Duration)>,
+    /// The present and the recently removed networks that are declared, except those that a prune has removed.
+    pub(super) declared: BTreeSet<String>,
     /// Endpoints for containers that the engine has not reported yet.
     pub(super) starting: BTreeSet<Key>,
     /// The addresses that the engine has released. They are remembered because an outdated snapshot still shows them in
@@ -188,6 +190,8 @@ pub(super) enum Action {
     Undefine(String, NetworkId),
     /// Forget that a user has created a network.
     ForgetRequest(String),
+    /// Forget that a network of the cluster gets no copy.
+    StopWithholding(NetworkId),
     /// Store (true) or forget (false) that the network with this id has our driver.
     Pin(String, bool),
     /// Keep this host in a network.
@@ -273,11 +277,12 @@ impl Plan {
 }
 
 impl Memory {
-    /// Time for which an entry stays in `returned`.
-    const RETURNED: Duration = Duration::from_secs(600);
-
-    /// Forgets the creations that have ended.
+    /// Notes the declared networks, and forgets the creations that have ended.
     pub(super) fn observe(&mut self, snapshot: &Snapshot, now: Duration) {
+        self.declared
+            .retain(|id| self.bound.contains_key(id) && !snapshot.pruned.contains(id));
+        let declared = snapshot.networks.iter().filter(|it| it.is_declared);
+        self.declared.extend(declared.map(|it| it.id.clone()));
         self.creations.retain(|id, creation| {
             let is_listed = snapshot.networks.iter().any(|it| it.id == *id);
             !is_listed
@@ -297,8 +302,6 @@ impl Memory {
         // An entry in `dropped` must outlast the network's entry in `bound`.
         self.dropped
             .retain(|id, time| self.bound.contains_key(id) || is_within(time, UNFINISHED));
-        self.returned
-            .retain(|_, (_, time)| is_within(time, Self::RETURNED));
         self.released.retain(|_, time| is_within(time, LATE));
         self.starting
             .retain(|id| endpoints.contains(id) && !plan.started.contains(id));

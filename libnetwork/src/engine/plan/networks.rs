@@ -60,6 +60,12 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
             plan_missing(facts, definition, plan);
         }
     }
+    for id in facts.withheld {
+        if present.contains(id) || facts.definitions.get(id).is_none() {
+            let action = Action::StopWithholding(id.clone());
+            plan.add(format!("withheld/{id}"), subject(id.as_str()), action, Duration::ZERO);
+        }
+    }
     swarm::plan(facts, &mut wanted, plan);
     gateway_overlaps(facts, plan);
     for id in facts.requested.keys() {
@@ -115,6 +121,9 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkSpec, plan: &mut Plan) {
     if let Some(cause) = copy_conflict(engine, others, definition) {
         return plan.report(key(name), cause.of(subject(name)), SHORTLY);
     }
+    if facts.withheld.contains(&id) && !is_awaited(facts, name) {
+        return;
+    }
     let memory = facts.memory;
     let mut earlier = memory
         .bound
@@ -143,6 +152,14 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkSpec, plan: &mut Plan) {
     };
     let action = Action::CreateNetwork(definition.clone());
     plan.add(key(name), subject(name), action, after);
+}
+
+/// Returns true if a container needs a network with this name, which the engine lacks.
+fn is_awaited(facts: Facts<'_>, name: &str) -> bool {
+    let snapshot = facts.snapshot;
+    let mut attachments = snapshot.containers.iter().flat_map(|it| &it.attachments);
+    let mut placeholders = snapshot.networks.iter().flat_map(|it| &it.placeholder);
+    attachments.any(|it| it.network_name == name) || placeholders.any(|it| it.name == name)
 }
 
 /// Returns the reason why an engine that has the networks `others` cannot have a copy of `definition`.
@@ -289,8 +306,6 @@ impl<'a> Found<'a> {
             self.report(differs(what), plan);
         } else if !self.is_used && !is_copy(own, &wanted) {
             self.add(remove, LATE, plan);
-        } else if self.keeps_old_settings(facts, id) {
-            self.report(codes::engine_network_returned(name), plan);
         }
         // An address request names only the subnet. So do not answer for this subnet while a new network with the same
         // subnet is being created, because its requests would be mistaken for requests for this network.
@@ -315,16 +330,6 @@ impl<'a> Found<'a> {
             return self.report(codes::engine_network_twice(name, engine), plan);
         }
         self.add(Action::RemoveNetwork(id.clone()), Duration::ZERO, plan);
-    }
-
-    /// Returns true if a tool such as Compose has removed the network, and now uses the copy that the agent has
-    /// recreated. Such a tool does not compare the settings, so the old settings stay in effect.
-    fn keeps_old_settings(self, facts: Facts<'_>, id: &NetworkId) -> bool {
-        let mut containers = facts.snapshot.containers.iter();
-        self.network.is_declared
-            && self.network.copy_of.is_some()
-            && facts.memory.returned.values().any(|(of, _)| of == id)
-            && containers.any(|it| it.is_running && uses(it, self.network))
     }
 
     /// Plans a network that the cluster does not have.

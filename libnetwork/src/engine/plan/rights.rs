@@ -205,6 +205,7 @@ impl Rights {
             | Action::Swarm(_)
             | Action::RemoveConfig(_)
             | Action::ForgetRequest(_)
+            | Action::StopWithholding(_)
             | Action::Pin(..)
             | Action::Hold(_)
             | Action::Unhold(_)

@@ -22,6 +22,7 @@ struct Host {
     attached: BTreeSet<NetworkId>,
     requested: BTreeMap<String, Requested>,
     pinned: BTreeSet<String>,
+    withheld: BTreeSet<NetworkId>,
     published: BTreeSet<String>,
     memory: Memory,
 }
@@ -47,6 +48,7 @@ impl Host {
             attached: BTreeSet::new(),
             requested: BTreeMap::new(),
             pinned: BTreeSet::from(["app".to_owned()]),
+            withheld: BTreeSet::new(),
             published: BTreeSet::new(),
             memory: Memory::default(),
             app,
@@ -101,6 +103,7 @@ impl Host {
             attached: &self.attached,
             requested: &self.requested,
             pinned: &self.pinned,
+            withheld: &self.withheld,
             held_services: &BTreeSet::new(),
             published: &self.published,
             listings: &BTreeMap::new(),
@@ -214,6 +217,23 @@ fn only_a_removal_by_a_user_reaches_the_cluster() {
     );
     host.memory.dropped.insert("app".to_owned(), Duration::ZERO);
     assert_eq!(host.step("network/app"), create);
+}
+
+#[test]
+fn withheld_network_gets_no_copy_until_a_container_needs_it() {
+    let mut host = Host::new();
+    let id = host.app.id();
+    host.withheld.insert(id.clone());
+    let key = format!("withheld/{id}");
+    let stop = Some(Action::StopWithholding(id));
+    assert_eq!(host.step(&key), stop);
+    host.snapshot.networks.clear();
+    assert_eq!([host.step("network/app"), host.step(&key)], [None, None]);
+    host.run("web", &["app"]);
+    let create = Action::CreateNetwork(host.app.clone());
+    assert_eq!(host.step("network/app"), Some(create));
+    host.app.name = "other".to_owned().try_into().unwrap();
+    assert_eq!(host.step(&key), stop);
 }
 
 #[test]

@@ -70,7 +70,7 @@ impl Docker {
         is_ipv6: bool,
         length: Option<u8>,
     ) -> Result<IpNet> {
-        let taken = self.taken_subnets().await?;
+        let mut taken = self.taken_subnets().await?;
         let free = self.first_free(&seed, is_ipv6, &taken)?;
         let length = length.unwrap_or(free.prefix_len());
         ensure!(
@@ -79,7 +79,13 @@ impl Docker {
             free.prefix_len()
         );
         let free = IpNet::new(free.addr(), length)?;
-        let earlier = returning.and_then(|it| it.subnet_instead_of(free, &taken));
+        let earlier = returning.and_then(|network| {
+            // The cluster still has the network if other hosts use it.
+            let known = self.definitions.network_store.known();
+            let own = Vec::from_iter(known.find(&network.name).into_iter().flat_map(|it| it.subnets.iter()));
+            taken.retain(|it| !own.contains(it));
+            network.subnet_instead_of(free, &taken)
+        });
         Ok(earlier.unwrap_or(free))
     }
 
@@ -117,7 +123,7 @@ impl Docker {
     /// names, because the request can then belong to any of them.
     async fn returning_network(&self) -> Result<Option<RemovedNetwork>> {
         let daemon = self.client.daemon()?;
-        let mut networks = self.definitions.network_store.removed();
+        let mut networks = self.reconciler.removed_networks();
         networks.truncate(NAMES_MAX);
         for _ in 0..ATTEMPTS_MAX {
             let tried = networks.into_iter().map(async |network| {
