@@ -32,7 +32,11 @@ pub struct RemovedNetwork {
 
 impl RemovedNetwork {
     pub(crate) fn new(name: String, subnets: Subnets) -> Self {
-        Self { name, subnets, protection: EarlierProtection::default() }
+        Self {
+            name,
+            subnets,
+            protection: EarlierProtection::default(),
+        }
     }
 
     /// Returns the earlier subnet that can replace the default subnet `free`, unless it overlaps a `taken` one.

@@ -192,7 +192,7 @@ impl ChangeLog {
             named,
             after,
             removed: None,
-asked: None,
+            asked: None,
         }
     }
 

@@ -112,7 +112,11 @@ impl ChangeLog {
     ///
     /// A record without a change can be the proposal of a host that is cut off. That host deletes the record when its
     /// creation fails, but its tombstone does not include the change of this host, so a merge restores the definition.
-    pub(super) async fn adopt<T: Stored>(&self, key: &str, missing: Undefined) -> Result<(), CreateError> {
+    pub(super) async fn adopt<T: Stored>(
+        &self,
+        key: &str,
+        missing: Undefined,
+    ) -> Result<(), CreateError> {
         let _changing = self.changing.lock().await;
         loop {
             let held = self.held::<T>(key);
@@ -125,7 +129,11 @@ impl ChangeLog {
             let mut change = self.new_change(&held, Set::new(), Some(definition));
             change.is_creation = true;
             self.check_size(&change).map_err(ConsentError::Write)?;
-            if self.commit(&held, &[change]).await.map_err(ConsentError::Write)? {
+            if self
+                .commit(&held, &[change])
+                .await
+                .map_err(ConsentError::Write)?
+            {
                 return Ok(());
             }
         }

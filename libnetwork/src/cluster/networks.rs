@@ -319,7 +319,10 @@ pub(super) fn remembered(held: &Held<NetworkSpec>, remover: Remover) -> Option<R
     let mut removed = RemovedNetwork::new(network.name.into(), network.subnets);
     if remover == Remover::Engine {
         let asked = held.changes.creation().and_then(|creation| {
-            let created = creation.after.as_ref().map(|it| Protection::from(&it.options));
+            let created = creation
+                .after
+                .as_ref()
+                .map(|it| Protection::from(&it.options));
             creation.asked.or(created)
         });
         removed.protection = EarlierProtection {

@@ -158,10 +158,15 @@ impl ServiceStore {
         let created = self.log.create(propose, object, Run::Real).await;
         // A creation by labels is not an operator's command, so no change is logged.
         let change = Some(change.into_inner()).filter(|_| !wanted.is_from_labels);
-        let created = self.log.end_creation(&held, change.as_ref(), created).await?;
+        let created = self
+            .log
+            .end_creation(&held, change.as_ref(), created)
+            .await?;
         if !created.is_new && change.is_some() {
             let missing = undefined(wanted.name.as_str());
-            self.log.adopt::<ServiceSpec>(&wanted.key(), missing).await?;
+            self.log
+                .adopt::<ServiceSpec>(&wanted.key(), missing)
+                .await?;
         }
         Ok(created)
     }

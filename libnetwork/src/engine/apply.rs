@@ -197,7 +197,10 @@ impl Reconciler {
             .await?;
         for attempt in 1.. {
             let definitions = &self.0.definitions;
-match definitions.remove_network_for(Remover::Engine, network.as_str()).await {
+            match definitions
+                .remove_network_for(Remover::Engine, network.as_str())
+                .await
+            {
                 Ok(()) | Err(ChangeError::Write(WriteError::NotStored { .. })) => {
                     info!(%network, "network removed from the cluster, as from the engine")
                 }
@@ -209,7 +212,11 @@ match definitions.remove_network_for(Remover::Engine, network.as_str()).await {
                 Err(ChangeError::InUse(error)) => {
                     warn!(%network, %error, "a network that was removed from the engine stays in the cluster");
                     if self.state().memory.declared.contains(&id) {
-                        self.0.withheld.unsynced().put(network.as_str(), &true).await?;
+                        self.0
+                            .withheld
+                            .unsynced()
+                            .put(network.as_str(), &true)
+                            .await?;
                     }
                 }
                 Err(error) => return Err(error.into()),

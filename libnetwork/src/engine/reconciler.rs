@@ -459,7 +459,8 @@ impl Reconciler {
     /// Returns the networks of the cluster that have no copy in the engine, because a tool is to create them from its file.
     pub(super) fn withheld(&self) -> BTreeSet<NetworkId> {
         let keys = self.0.withheld.iter().map(|it| it.key);
-        keys.filter_map(|it| NetworkId::new(it.as_str()).ok()).collect()
+        keys.filter_map(|it| NetworkId::new(it.as_str()).ok())
+            .collect()
     }
 
     /// Returns the health of a container when the engine was last read.

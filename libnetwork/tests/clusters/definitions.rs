@@ -200,7 +200,10 @@ async fn repeated_creation_outlasts_the_failed_one() -> Result<()> {
         cluster.heal("one", "three");
         sleep(2 * APART).await;
         for host in [&one, &two, &three] {
-            ensure!(host.names().contains(&"app".to_owned()), "paused: {is_paused}");
+            ensure!(
+                host.names().contains(&"app".to_owned()),
+                "paused: {is_paused}"
+            );
             host.definitions.service("base", "web").await?;
         }
     }

@@ -404,7 +404,10 @@ impl NetworkRequest {
 impl FromIterator<NetworkDetails> for NetworkList {
     fn from_iter<T: IntoIterator<Item = NetworkDetails>>(networks: T) -> Self {
         let networks = networks.into_iter().collect();
-        Self { networks, incomplete: false }
+        Self {
+            networks,
+            incomplete: false,
+        }
     }
 }
 

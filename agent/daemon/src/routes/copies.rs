@@ -39,7 +39,9 @@ async fn copy_entry(
 ) -> Result<Json<Copies>, Problem> {
     let store = &rpc.parts.definitions.network_store;
     let write = store.lasting_write(&network, &table, &key).ok_or_else(|| {
-        Problem::unknown_entry(format!("this node has no lasting entry {key} in table {table}"))
+        Problem::unknown_entry(format!(
+            "this node has no lasting entry {key} in table {table}"
+        ))
     })?;
     let keepers = store.keepers(&network).await?;
     let mut keepers = keepers.iter();

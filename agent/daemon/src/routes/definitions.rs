@@ -73,7 +73,10 @@ async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, 
     let networks = networks.iter().cloned().map(Into::into);
     let of_host = parts.networks().into_iter().map(Into::into);
     let networks = networks.chain(of_host).collect();
-    Ok(Json(NetworkList { networks, incomplete }))
+    Ok(Json(NetworkList {
+        networks,
+        incomplete,
+    }))
 }
 
 /// Creates a network.

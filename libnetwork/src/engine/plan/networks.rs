@@ -63,7 +63,12 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     for id in facts.withheld {
         if present.contains(id) || facts.definitions.get(id).is_none() {
             let action = Action::StopWithholding(id.clone());
-            plan.add(format!("withheld/{id}"), subject(id.as_str()), action, Duration::ZERO);
+            plan.add(
+                format!("withheld/{id}"),
+                subject(id.as_str()),
+                action,
+                Duration::ZERO,
+            );
         }
     }
     swarm::plan(facts, &mut wanted, plan);

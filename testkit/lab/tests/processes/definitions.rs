@@ -152,7 +152,11 @@ fn export_prints_nothing_without_the_definitions_of_the_cluster() -> Result<()> 
     let second = Agent::start("n2", &[format!("--join={}", first.gossip)])?;
     assert_eq!(export(&second)?, (Some(3), String::new()));
     first.process.signal(Signal::CONT)?;
-    until("the definitions", 2 * SOON, || Ok(export(&second)? == whole))?;
+    until(
+        "the definitions",
+        2 * SOON,
+        || Ok(export(&second)? == whole),
+    )?;
 
     // The last host of a cluster is where a backup is needed most.
     second.process.signal(Signal::STOP)?;

@@ -82,7 +82,12 @@ impl Docker {
         let earlier = returning.and_then(|network| {
             // The cluster still has the network if other hosts use it.
             let known = self.definitions.network_store.known();
-            let own = Vec::from_iter(known.find(&network.name).into_iter().flat_map(|it| it.subnets.iter()));
+            let own = Vec::from_iter(
+                known
+                    .find(&network.name)
+                    .into_iter()
+                    .flat_map(|it| it.subnets.iter()),
+            );
             taken.retain(|it| !own.contains(it));
             network.subnet_instead_of(free, &taken)
         });
