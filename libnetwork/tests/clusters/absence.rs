@@ -8,7 +8,7 @@ use libnetwork::cluster::{
     CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
     set_aside,
 };
-use libnetwork::services::{ServiceSpec, parse_ports};
+use libnetwork::services::parse_ports;
 use networkdb::internal::{Config, NetworkDb, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{Raw, Table, TableName, TableOptions};
@@ -283,11 +283,9 @@ async fn moved_vip_does_not_bring_back_a_removed_service() -> Result<()> {
         sleep(SETTLED).await;
         // A second service with the same VIP, which the first one has to give up.
         let web = b.all.service("app", "web").await?;
-        let rival = ServiceSpec {
-            name: name("db"),
-            ports: Vec::new(),
-            ..web.clone()
-        };
+        let mut rival = web.clone();
+        rival.name = name("db");
+        rival.ports.clear();
         b.table("services")?
             .put(&rival.key(), &rival.encode())
             .await?;
