@@ -178,7 +178,8 @@ async fn repeated_creation_outlasts_the_failed_one() -> Result<()> {
         cluster.cut("one", "three");
         let (app, web) = (network("app"), service("base", "web", VipRequest::Any));
         let repeated = async {
-            sleep(WRITTEN).await;
+            // After an earlier cut, the first host would declare the others down in time, and succeed.
+            sleep(3 * WRITTEN).await;
             cluster.cut("one", "two");
             // A paused host deletes its proposals after the repetition, so its tombstones win over the records.
             cluster.set_paused("one", is_paused);

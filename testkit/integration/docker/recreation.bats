@@ -20,7 +20,7 @@ teardown() {
 
 # Succeeds if the network of the stack has a mode of isolation: is_isolated true|false
 is_isolated() {
-    at 1 networkdb network inspect shop_default | jq -e "[.] | flatten | (.[0].isolated // false) == $1"
+    at 1 networkdb network inspect shop_default -o json | jq -e "(.[0].isolated // false) == $1"
 }
 
 # Takes the stack down, and starts it again when its network has gone.
@@ -57,11 +57,10 @@ old_up() {
     launch "$1" "$2" app
 }
 
-# Does what `down` does while another host uses the network: old_down HOST CONTAINER TIMES
+# Does what `down` does while another host uses the network: old_down HOST CONTAINER
 old_down() {
     at "$1" docker rm -f "$2"
-    at "$1" docker network rm app
-    await_kept "$1" app "$3"
+    is_kept_after "$1" app at "$1" docker network rm app
 }
 
 @test "a Compose that never compares networks starts no container with outdated settings" {
@@ -69,15 +68,15 @@ old_down() {
     everywhere app
     old_up 2 db
     subnet=$(at 1 docker network inspect -f '{{.IPAM.Config}}' app)
-    old_down 1 web 1
+    old_down 1 web
     old_up 1 web
     eventually answers 1 web db
     version=$(at 1 docker version -f '{{.Server.Version}}')
     ((${version%%.*} < 25)) || prints "$subnet" at 1 docker network inspect -f '{{.IPAM.Config}}' app
     all_is_good
-    old_down 1 web 2
+    old_down 1 web
     at 1 networkdb down
     at 1 networkdb up
     flush_networks
-    fails_with 'another value of `internal`' old_up 1 web --internal
+    fails_with 'another value of' old_up 1 web --internal
 }

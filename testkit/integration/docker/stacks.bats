@@ -39,8 +39,7 @@ teardown() {
     everywhere shop_default
     stack 2 up -d db
     write_stack 'internal: true'
-    stack 1 down
-    await_kept 1 shop_default
+    is_kept_after 1 shop_default stack 1 down
     # Version 1 compares the settings. Later ones create the network, and the agent refuses the container.
     run ! stack 1 up -d web
     grep -E 'needs to be recreated|another value of .internal.* on all hosts' <<<"$output"

@@ -139,10 +139,11 @@ container_of() {
     at "$1" docker ps -aq --filter "label=com.docker.compose.service=$2"
 }
 
-# Waits until a host has failed to remove a network from the cluster, and has acted on that: await_kept HOST NETWORK [TIMES]
-await_kept() {
-    local id
-    id=$(at "$1" networkdb network ls | awk -v name="$2" '$2 == name { print $1 }')
-    eventually at "$1" sh -c "[ \$(grep 'removed from the engine' /var/lib/networkdb/agent.log | grep -c 'network=$id') -ge ${3:-1} ]"
+# Runs a command that removes a network from an engine, and waits until the cluster has kept it: is_kept_after HOST NETWORK COMMAND...
+is_kept_after() {
+    local count="grep -c 'was removed from the engine .* network=$2 ' /var/lib/networkdb/agent.log" before
+    before=$(at "$1" sh -c "$count || true")
+    "${@:3}"
+    eventually at "$1" sh -c "[ \$($count) -gt $before ]"
     flush_networks
 }

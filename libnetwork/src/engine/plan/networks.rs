@@ -61,7 +61,9 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         }
     }
     for id in facts.withheld {
-        if present.contains(id) || facts.definitions.get(id).is_none() {
+        let mut bound = plan.bound.iter();
+        let is_back = bound.any(|(own, of)| of == id && !facts.requested.contains_key(own));
+        if is_back || facts.definitions.get(id).is_none() {
             let action = Action::StopWithholding(id.clone());
             plan.add(
                 format!("withheld/{id}"),
@@ -285,7 +287,12 @@ impl<'a> Found<'a> {
             return false;
         }
         if let Some(requested) = self.requested {
-            if let Some(what) = conflict(own, definition, requested) {
+            let mut own = own.clone();
+            if facts.withheld.contains(id) {
+                // The file of a returning network lacks an MTU that `network update` has set.
+                own.mtu = own.mtu.or(wanted.mtu);
+            }
+            if let Some(what) = conflict(&own, definition, requested) {
                 self.refuse(differs(what), plan);
                 return false;
             }

@@ -237,6 +237,17 @@ fn withheld_network_gets_no_copy_until_a_container_needs_it() {
 }
 
 #[test]
+fn withheld_network_returns_without_the_mtu_of_a_command() {
+    let mut host = Host::new();
+    host.app.mtu = Some(1_300);
+    host.create("10.1.0.0/24", false);
+    assert!(host.fault().contains("another MTU"));
+    host.withheld.insert(host.app.id());
+    assert!(host.gives_addresses());
+    assert_eq!(host.step(&format!("withheld/{}", host.app.id())), None);
+}
+
+#[test]
 fn network_that_users_have_removed_on_two_hosts_can_be_created_again() {
     let mut host = Host::new();
     let plan = host.plan_of("docker");

@@ -24,10 +24,10 @@ fn read(agent: &Agent, path: &str) -> Result<Value> {
 }
 
 /// Writes a lasting entry into table `t`, and asks no other host to store it.
-fn put_single_copy(agent: &Agent, key: &str, value: &str) -> Result<()> {
-    let target = format!("/v1/networks/n/tables/t/entries/{key}?raw&lasting");
-    let reply = Connection::open(agent.diagnostic)?.send("PUT", &target, value)?;
-    ensure!(reply.status == 201, "{}", reply.body);
+fn put_single_copy(agent: &Agent, key: &str, base64: &str) -> Result<()> {
+    let path = format!("/tables/t/entries/{key}?lasting");
+    let (status, body) = request(agent, "PUT", &path, &json!({"value": base64}))?;
+    ensure!(status == 201, "{body}");
     Ok(())
 }
 
@@ -85,7 +85,7 @@ fn entry_outlives_its_writer_and_the_last_copy_is_not_dropped() -> Result<()> {
     };
     let written = run(one, "put n t owned 2 --owned")?;
     ensure!(written.stderr.contains("only in memory"), "{written:?}");
-    put_single_copy(one, "lasting", "1")?;
+    put_single_copy(one, "lasting", "MQ==")?;
     run(one, "detach n")?.fails(1, "1 lasting entry")?;
     ensure!(request(one, "DELETE", "", &Value::Null)?.0 == 409);
     let send = |method, target| Connection::open(one.diagnostic)?.send(method, target, "");
@@ -104,7 +104,7 @@ fn entry_outlives_its_writer_and_the_last_copy_is_not_dropped() -> Result<()> {
     two.process.signal(Signal::STOP)?;
     until("the failure", SOON, || Ok(three.members()? == ["n1", "n3"]))?;
     run(three, "get n t lasting --attach")?.fails(3, "reaches no other host")?;
-    put_single_copy(three, "other", "3")?;
+    put_single_copy(three, "other", "Mw==")?;
     run(three, "detach n")?.fails(1, "--force")?;
     two.process.signal(Signal::CONT)?;
     wait_for(three, "get n t", "lasting\t1\nother\t3\n")?;
