@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::addresses::defaults::RemovedNetwork;
-use crate::definitions::protection::Protection;
+use crate::protection::Protection;
 
 /// Field of a record with the ids of the changes that it includes.
 pub(crate) const INCLUDED: &str = "changes";
@@ -88,7 +88,7 @@ pub(crate) struct Change<T> {
     /// The network that the command has removed, if that was created through an engine. Earlier releases lack this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) removed: Option<RemovedNetwork>,
-    /// The protection that the creation of a network has asked for, if it got more from a removed network.
+    /// The protection that the creation of a network has requested, if it got more from a removed network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) asked: Option<Protection>,
 }

@@ -20,7 +20,6 @@
 mod compat;
 mod draft;
 pub(crate) mod options;
-pub(crate) mod protection;
 pub(crate) mod record;
 mod settings;
 mod spec;

@@ -46,12 +46,14 @@ pub mod inventory;
 mod ipam;
 #[doc(hidden)]
 pub mod life;
+mod locks;
 #[doc(hidden)]
 pub mod membership;
 mod network;
 mod peers;
 pub mod plugin;
 mod ports;
+mod protection;
 #[cfg(test)]
 mod released;
 pub mod resolvconf;

@@ -253,7 +253,7 @@ async fn tables_of(db: &NetworkDb, network: &NetworkId) -> Result<Vec<Table>, Pr
     Ok(run_blocking(move || tables.merged_tables().iter().map(count).collect()).await)
 }
 
-/// Attaches this node to a network until somebody detaches it. An agent that is attached only to keep the lasting
+/// Attaches this node to a network until a caller detaches it. An agent that is attached only to keep the lasting
 /// entries would leave after their delete, so it counts as not attached.
 pub async fn attach(db: &NetworkDb, network: &NetworkId) -> Result<(), NetworkError> {
     let table = TableName::new(IDLE_TABLE).expect("a short name");

@@ -6,7 +6,7 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 use crate::addresses::{Subnets, overlap};
-use crate::definitions::protection::EarlierProtection;
+use crate::protection::EarlierProtection;
 
 /// Default subnets have this prefix length: room for 40 hosts with 50 containers each.
 pub(crate) const SUBNET_PREFIX: u8 = 20;
@@ -26,7 +26,7 @@ pub struct RemovedNetwork {
     /// The name.
     pub name: String,
     subnets: Subnets,
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "EarlierProtection::is_none")]
     pub(crate) protection: EarlierProtection,
 }
 

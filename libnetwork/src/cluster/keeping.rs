@@ -1,8 +1,8 @@
 //! Keeps this host attached to a network while it holds lasting entries of users there.
 //!
 //! A host that has no other use for such a network is *idle* in it: it has no data path there, and does not restore the
-//! definition. It leaves when the last lasting entry is deleted. A host becomes idle when its last endpoint goes, or
-//! when another host asks it to keep a copy.
+//! definition. It leaves when the last lasting entry is deleted. A host becomes idle after its last endpoint, or on
+//! the request of another host to keep a copy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::copies::COPY_TABLE;
 use super::{ChangeError, NetworkStore};
 use crate::definitions::NetworkSpec;
 
-/// Longest wait for a write of which this host is to keep a copy.
+/// Longest wait for a write that this host must store.
 const ARRIVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Pause between two looks for that write.
@@ -80,7 +80,7 @@ impl NetworkStore {
         })
     }
 
-    /// Returns the other hosts, in the order in which they should be asked to keep a copy of a network.
+    /// Returns the other hosts, beginning with the best place for a copy of a network.
     pub async fn keepers(&self, network: &NetworkId) -> Result<Vec<NodeId>, networkdb::Closed> {
         let map = self.membership.refresh().await?;
         let records = BTreeMap::from_iter(map.lives().records());

@@ -19,12 +19,12 @@ use super::leases::leases_in;
 use super::{ChangeError, CreateError, Created, EncryptionError, Undefined, check_network};
 use crate::addresses::defaults::RemovedNetwork;
 use crate::changes::{Change, Mergeable as _};
-use crate::controller::Locks;
-use crate::definitions::protection::{EarlierProtection, Protection};
 use crate::definitions::{NetworkDraft, NetworkSpec, NetworkSpecs, OptionsError, SwarmNetwork};
 use crate::hosts::Hosts;
+use crate::locks::Locks;
 use crate::membership::Membership;
 use crate::membership::bootstrap::encrypts_new_networks;
+use crate::protection::{EarlierProtection, Protection};
 use crate::tables::{Decoded, cluster, table};
 
 /// The networks of the cluster. Cheap to clone.
@@ -43,7 +43,7 @@ pub struct NetworkStore {
 /// The origin of a network's removal.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Remover {
-    /// A command of ours. A later network with the name starts with the protection that it asks for.
+    /// A command of ours. A later network with the name starts with the protection that it requests.
     Operator,
     /// An engine, which may create the network again from a file.
     Engine,
@@ -80,14 +80,14 @@ impl NetworkStore {
         let mut wanted = draft.clone();
         let options = &mut wanted.spec.options;
         let known = self.all().await?;
+        let asked = options.protection();
         let is_namesake = |it: &RemovedNetwork| it.name == draft.spec.name.as_str();
         if draft.spec.is_from_engine
             && let Some(earlier) = self.removed().into_iter().find(is_namesake)
         {
-            earlier.protection.restore(options);
+            options.protect(earlier.protection.restore(asked));
         }
-        let asked = Protection::from(&draft.spec.options);
-        let asked = (asked != Protection::from(&*options)).then_some(asked);
+        let asked = (asked != options.protection()).then_some(asked);
         options.encrypted = match draft.existing(&known) {
             // The network exists, so this value matters only if another host removes the network right now and this
             // call creates it again.
@@ -319,15 +319,12 @@ pub(super) fn remembered(held: &Held<NetworkSpec>, remover: Remover) -> Option<R
     let mut removed = RemovedNetwork::new(network.name.into(), network.subnets);
     if remover == Remover::Engine {
         let asked = held.changes.creation().and_then(|creation| {
-            let created = creation
-                .after
-                .as_ref()
-                .map(|it| Protection::from(&it.options));
+            let created = creation.after.as_ref().map(|it| it.options.protection());
             creation.asked.or(created)
         });
         removed.protection = EarlierProtection {
             asked: asked.unwrap_or_default(),
-            last: Protection::from(&network.options),
+            last: network.options.protection(),
         };
     }
     Some(removed)

@@ -16,7 +16,6 @@ mod exposed;
 mod gateway;
 mod listings;
 mod local;
-mod locks;
 mod names;
 mod namespaces;
 mod plugins;
@@ -42,7 +41,6 @@ pub(crate) use self::engines::temporary_name;
 pub use self::exposed::{EXPOSED_NAME, Exposure};
 use self::local::LocalNetworks;
 pub use self::local::NewNetwork;
-pub(crate) use self::locks::Locks;
 pub use self::names::HeldByShim;
 use self::names::Names;
 #[doc(hidden)]
@@ -59,6 +57,7 @@ use crate::drivers::{Driver, Network};
 use crate::endpoint::HOST;
 pub use crate::endpoint::{Endpoint, EndpointRecords, NewEndpoint, Plug};
 use crate::fault::{Fault, Registry};
+use crate::locks::Locks;
 pub use crate::ports::{PortError, PortRange, PublishedPort};
 
 /// Length of the random part of an id.

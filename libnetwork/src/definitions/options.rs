@@ -9,6 +9,7 @@ use overlay_sync::Isolation;
 use serde::{Deserialize, Serialize};
 
 use crate::addresses::Subnets;
+use crate::protection::Protection;
 
 /// Limit on the auxiliary addresses of a network, and on its driver options.
 const ENTRIES_MAX: usize = 256;
@@ -164,6 +165,20 @@ impl NetworkOptions {
             true => Err(OptionsError::IsolatedMulticast),
             false => Ok(()),
         }
+    }
+
+    pub(crate) fn protection(&self) -> Protection {
+        Protection {
+            isolated: self.isolated,
+            encrypted: self.encrypted,
+        }
+    }
+
+    /// Sets isolation and encryption. An increase of the isolation turns multicast off, because a network cannot have both.
+    pub(crate) fn protect(&mut self, protection: Protection) {
+        self.multicast &= protection.isolated <= self.isolated;
+        self.isolated = protection.isolated;
+        self.encrypted = protection.encrypted;
     }
 
     /// Turns discovery on or off. Without `prefixes`, the network keeps its prefixes or gets the default prefixes.

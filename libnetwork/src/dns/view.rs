@@ -23,7 +23,7 @@ pub(crate) struct View {
     pub(crate) replaced: Vec<Ipv4Addr>,
     /// The name servers that are asked in place of the host's name servers.
     pub(crate) upstream: Vec<IpAddr>,
-    /// No name server is asked for outside names.
+    /// Queries for outside names go to no name server.
     pub(crate) has_no_upstream: bool,
 }
 

@@ -19,9 +19,10 @@ use super::apply::fault;
 use super::plan::{Facts, Memory, Plan, Pool, Requested, Step, plan};
 use super::{Container, Engine, Network, Rights, Snapshot, SwarmChange};
 use crate::cluster::Definitions;
-use crate::controller::{Controller, Endpoint, Locks};
+use crate::controller::{Controller, Endpoint};
 use crate::endpoint::{CNI, Phase};
 use crate::fault::{Fault, Subject, codes};
+use crate::locks::Locks;
 use crate::schedule::Schedule;
 
 /// Interval between two full readings of the engine. A full reading finds the changes that the engine's events have

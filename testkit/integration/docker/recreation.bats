@@ -1,4 +1,4 @@
-# A network that Compose removes and creates again is never more open than its user has asked for.
+# A network that Compose removes and creates again is never more open than its user has requested.
 
 # bats file_tags=release, also:newer-dockers
 

@@ -35,7 +35,7 @@ const ERRORS_MAX: usize = 20;
 /// Pause between two looks for the definitions of the cluster.
 const ARRIVAL_PAUSE: Duration = Duration::from_millis(200);
 
-/// Number of these looks. A host that has just joined gets the definitions meanwhile.
+/// Number of these looks. A host that has just joined gets the definitions within that time.
 const ARRIVAL_LOOKS: usize = 25;
 
 /// Runs `export`.

@@ -17,7 +17,7 @@ impl Locks {
     }
 
     /// Takes the locks of two names.
-    pub(super) async fn lock_both(&self, names: [&str; 2]) -> [Option<MutexGuard<'_, ()>>; 2] {
+    pub(crate) async fn lock_both(&self, names: [&str; 2]) -> [Option<MutexGuard<'_, ()>>; 2] {
         let [one, other] = names.map(Self::index);
         let first = self.0[one.min(other)].lock().await;
         let second = match one == other {

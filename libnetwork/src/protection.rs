@@ -6,44 +6,39 @@
 use overlay_sync::Isolation;
 use serde::{Deserialize, Serialize};
 
-use super::NetworkOptions;
-
 /// The settings that protect a network.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(crate) struct Protection {
-    isolated: Isolation,
-    encrypted: bool,
+    pub(crate) isolated: Isolation,
+    pub(crate) encrypted: bool,
 }
 
 /// The protection of a removed network.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(crate) struct EarlierProtection {
-    /// The protection that its creation has asked for.
+    /// The protection that its creation has requested.
     pub(crate) asked: Protection,
     /// The protection that it had at its removal.
     pub(crate) last: Protection,
 }
 
-impl From<&NetworkOptions> for Protection {
-    fn from(options: &NetworkOptions) -> Self {
-        Self {
-            isolated: options.isolated,
-            encrypted: options.encrypted,
-        }
-    }
-}
-
 impl EarlierProtection {
-    /// Adds to the options of a returning network what commands had added. Never weakens them.
-    pub(crate) fn restore(self, options: &mut NetworkOptions) {
-        if options.isolated == self.asked.isolated && self.last.isolated > options.isolated {
-            options.isolated = self.last.isolated;
-            // An isolated network cannot have multicast.
-            options.multicast = false;
+    pub(crate) fn is_none(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the protection of a returning network: its `request`, and what commands had added. Never weakens the
+    /// request.
+    pub(crate) fn restore(self, request: Protection) -> Protection {
+        Protection {
+            isolated: match request.isolated == self.asked.isolated {
+                true => request.isolated.max(self.last.isolated),
+                false => request.isolated,
+            },
+            encrypted: request.encrypted || self.last.encrypted && !self.asked.encrypted,
         }
-        options.encrypted |= self.last.encrypted && !self.asked.encrypted;
     }
 }
 
@@ -63,18 +58,12 @@ mod tests {
             ((On, false), (Off, false), (On, true), (On, true)),
         ] {
             let [asked, last, request, expected] =
-                [asked, last, request, expected].map(|(isolated, encrypted)| NetworkOptions {
+                [asked, last, request, expected].map(|(isolated, encrypted)| Protection {
                     isolated,
                     encrypted,
-                    ..NetworkOptions::default()
                 });
-            let earlier = EarlierProtection {
-                asked: (&asked).into(),
-                last: (&last).into(),
-            };
-            let mut options = request;
-            earlier.restore(&mut options);
-            assert_eq!(options, expected, "{earlier:?}");
+            let earlier = EarlierProtection { asked, last };
+            assert_eq!(earlier.restore(request), expected, "{earlier:?}");
         }
     }
 }
