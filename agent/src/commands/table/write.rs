@@ -8,7 +8,7 @@ use daemon::api::copies::{Copies, CopyRequest};
 use daemon::directory;
 use daemon::names::{argument, line};
 use daemon::process::print_error;
-use diagnostic::api::{Base64, Node, Problem, Tables};
+use diagnostic::api::{Base64, Node, Peers, Problem, Tables};
 use diagnostic::{Client, ClientError, Method};
 use libnetwork::cluster::COPY_TABLE;
 use networkdb::internal::Config;
@@ -132,6 +132,10 @@ async fn copy(table: &Table<'_>, key: &Key) -> Result<Vec<String>, Failure> {
             None => return Ok(copies.nodes),
         },
         Err(error) if code(&error) == "unknown-path" => {
+            let attached = Peers::get(table.network.id.as_str());
+            if client.call(&attached).await?.peers.len() > 1 {
+                return Ok(Vec::new());
+            }
             "this node is no agent, so only attached nodes get a copy".to_owned()
         }
         Err(error) => {
