@@ -41,7 +41,7 @@ pub use entries::Entry;
 pub(crate) use extract::BodyLimit;
 pub use extract::{Base64, JsonBody, NetworkPath, NoQuery, PathParams, QueryParams};
 pub use networks::{
-    Digest, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables, check_copied,
+    Digest, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables, attach, check_copied,
 };
 pub(crate) use networks::{check_all_copied, check_detach};
 pub use node::{Member, Members, Node, StateName, Stats};

@@ -13,7 +13,7 @@ use overlay_sync::kernel::routes::Routes;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use super::changes::{ChangeLog, Stored as _};
+use super::changes::{ChangeLog, Held, Stored as _};
 use super::commands::{Checked, Proposal, Run};
 use super::leases::leases_in;
 use super::{ChangeError, CreateError, Created, EncryptionError, Undefined, check_network};
@@ -21,8 +21,10 @@ use crate::addresses::defaults::RemovedNetwork;
 use crate::changes::{Change, Mergeable as _};
 use crate::definitions::{NetworkDraft, NetworkSpec, NetworkSpecs, OptionsError, SwarmNetwork};
 use crate::hosts::Hosts;
+use crate::locks::Locks;
 use crate::membership::Membership;
 use crate::membership::bootstrap::encrypts_new_networks;
+use crate::protection::{EarlierProtection, Protection};
 use crate::tables::{Decoded, cluster, table};
 
 /// The networks of the cluster. Cheap to clone.
@@ -34,8 +36,17 @@ pub struct NetworkStore {
     pub(super) records: Table<Raw>,
     pub(super) decoded: Decoded,
     pub(super) log: ChangeLog,
-    /// Held while this host decides whether it stays in a network for lasting entries.
-    pub(super) keeping: Arc<tokio::sync::Mutex<()>>,
+    /// The lock of a network is held while this host decides whether it is idle there.
+    pub(super) keeping: Arc<Locks>,
+}
+
+/// The origin of a network's removal.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Remover {
+    /// A command of ours. A later network with the name starts with the protection that it requests.
+    Operator,
+    /// An engine, which may create the network again from a file.
+    Engine,
 }
 
 impl NetworkStore {
@@ -68,7 +79,16 @@ impl NetworkStore {
     ) -> Result<Created<NetworkSpec>, CreateError> {
         let mut wanted = draft.clone();
         let options = &mut wanted.spec.options;
-        options.encrypted = match draft.existing(&self.all().await?) {
+        let known = self.all().await?;
+        let asked = options.protection();
+        let is_namesake = |it: &RemovedNetwork| it.name == draft.spec.name.as_str();
+        if draft.spec.is_from_engine
+            && let Some(earlier) = self.removed().into_iter().find(is_namesake)
+        {
+            options.protect(earlier.protection.restore(asked));
+        }
+        let asked = (asked != options.protection()).then_some(asked);
+        options.encrypted = match draft.existing(&known) {
             // The network exists, so this value matters only if another host removes the network right now and this
             // call creates it again.
             Some(existing) => options.encrypted || existing.options.encrypted,
@@ -78,9 +98,14 @@ impl NetworkStore {
             options.check(draft.spec.subnets)?;
             draft.spec.config()?;
         }
-        let mut created = self.define(&wanted, run).await?;
+        let mut created = self.define(&wanted, asked, run).await?;
         if !created.is_new {
             created.definition = self.reuse(created.definition, draft, run).await?;
+        }
+        if !created.is_new && run == Run::Real {
+            let id = created.definition.id();
+            let missing = undefined(draft.spec.name.as_str());
+            self.log.adopt::<NetworkSpec>(id.as_str(), missing).await?;
         }
         Ok(created)
     }
@@ -104,10 +129,12 @@ impl NetworkStore {
         default.ok_or(EncryptionError::Unknown)
     }
 
-    /// Writes the record of a new network and its first change, unless the network exists.
+    /// Writes the record of a new network and its first change, unless the network exists. `asked` is the protection
+    /// of the request, if the draft has more.
     async fn define(
         &self,
         draft: &NetworkDraft,
+        asked: Option<Protection>,
         run: Run,
     ) -> Result<Created<NetworkSpec>, CreateError> {
         let hosts = self.membership.settled_hosts().await?;
@@ -128,6 +155,7 @@ impl NetworkStore {
             let named = network.settings().into_keys().collect();
             let mut change = self.log.new_change(&held, named, Some(network.clone()));
             change.is_creation = true;
+            change.asked = asked;
             self.log.check_size(&change).map_err(ConsentError::Write)?;
             let network = network.including(&held.with(slice::from_ref(&change)));
             *creation.lock() = Some((held, change));
@@ -153,14 +181,14 @@ impl NetworkStore {
     ) -> Result<NetworkSpec, CreateError> {
         let wanted = &draft.spec;
         let mut unmet = existing.unmet(wanted);
-        unmet.retain(|it| !it.is_basic && !it.is_swarm());
+        unmet.retain(|it| (!it.is_basic || it.is_internal()) && !it.is_swarm());
         if draft.is_strict
             && let Some(reason) = existing.describe_unmet(wanted, &unmet)
         {
             return Err(CreateError::Unmet(reason));
         }
-        // Among the unmet settings, those without a command-line flag are the address options.
-        let has_addresses = unmet.iter().all(|it| it.flag.is_some());
+        // Among the other unmet settings, those without a command-line flag are the address options.
+        let has_addresses = unmet.iter().all(|it| it.flag.is_some() || it.is_internal());
         if wanted.swarm.is_none() || existing.swarm.is_some() || !has_addresses {
             return Ok(existing);
         }
@@ -283,6 +311,23 @@ impl NetworkStore {
         let addresses = members.filter_map(|member| Some(IpNet::from(member.addr?.ip())));
         Ok(addresses.chain(hosts.occupied()).chain(routes()).collect())
     }
+}
+
+/// Returns what the cluster remembers of a network after its removal. `None` unless an engine has created it.
+pub(super) fn remembered(held: &Held<NetworkSpec>, remover: Remover) -> Option<RemovedNetwork> {
+    let network = held.merged().filter(|it| it.is_from_engine)?;
+    let mut removed = RemovedNetwork::new(network.name.into(), network.subnets);
+    if remover == Remover::Engine {
+        let asked = held.changes.creation().and_then(|creation| {
+            let created = creation.after.as_ref().map(|it| it.options.protection());
+            creation.asked.or(created)
+        });
+        removed.protection = EarlierProtection {
+            asked: asked.unwrap_or_default(),
+            last: network.options.protection(),
+        };
+    }
+    Some(removed)
 }
 
 fn undefined(name: &str) -> Undefined {

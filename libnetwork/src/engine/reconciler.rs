@@ -19,9 +19,10 @@ use super::apply::fault;
 use super::plan::{Facts, Memory, Plan, Pool, Requested, Step, plan};
 use super::{Container, Engine, Network, Rights, Snapshot, SwarmChange};
 use crate::cluster::Definitions;
-use crate::controller::{Controller, Endpoint, Locks};
+use crate::controller::{Controller, Endpoint};
 use crate::endpoint::{CNI, Phase};
 use crate::fault::{Fault, Subject, codes};
+use crate::locks::Locks;
 use crate::schedule::Schedule;
 
 /// Interval between two full readings of the engine. A full reading finds the changes that the engine's events have
@@ -54,6 +55,8 @@ pub(super) struct Shared {
     pub(super) requested: Table<Requested>,
     /// The present and removed networks of our driver, by their ids in the engine.
     pub(super) pinned: Table<bool>,
+    /// The networks of the cluster that get no copy in the engine, by their ids in the cluster.
+    pub(super) withheld: Table<bool>,
     /// Ends the wait for the next round.
     pub(super) wake: Notify,
     /// Changes at the end of each round.
@@ -114,6 +117,7 @@ impl Reconciler {
         Self(Arc::new(Shared {
             requested: controller.table(&format!("{}-requests", engine.name())),
             pinned: controller.table(&format!("{}-networks", engine.name())),
+            withheld: controller.table(&format!("{}-withheld", engine.name())),
             controller: controller.clone(),
             definitions: definitions.clone(),
             wake: Notify::new(),
@@ -252,6 +256,7 @@ impl Reconciler {
             attached: &controller.attached(),
             requested: &requested.map(|it| (it.key.to_string(), it.value)).collect(),
             pinned: &shared.pinned.iter().map(|it| it.key.to_string()).collect(),
+            withheld: &self.withheld(),
             held_services: &shared.definitions.backends.services_held_by(engine),
             published: &published,
             listings: &controller.own_listings(endpoints.iter().map(|(it, _)| it)),
@@ -452,6 +457,13 @@ impl Reconciler {
             .networks
             .iter()
             .map(|it| (it.clone(), bound(it)))
+            .collect()
+    }
+
+    /// Returns the networks of the cluster that have no copy in the engine, because a tool is to create them from its file.
+    pub(super) fn withheld(&self) -> BTreeSet<NetworkId> {
+        let keys = self.0.withheld.iter().map(|it| it.key);
+        keys.filter_map(|it| NetworkId::new(it.as_str()).ok())
             .collect()
     }
 

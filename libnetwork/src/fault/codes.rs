@@ -49,7 +49,7 @@ crate::codes! {
         run("networkdb service update --network {network} {service} --publish-add {ports}").when("to open them"),
         tell("create the container again without that label").when(THEN);
     user_name_servers_ignored(container: Text) in "note":
-        "the option --dns of the rootless container {container} has no effect, so it uses the name servers of the host",
+        "the option --dns of the rootless container {container} is not supported, so it resolves only the names of containers and services",
         tell("create it again without that option");
     user_ports_not_forwarded(user: Word, container: Text) in "note":
         "the -p ports of container {container} do not work: user {user} has set Podman to forward them with pasta, which cannot reach the cluster's networks",
@@ -272,8 +272,6 @@ crate::codes! {
         "network {network}: {reason}", EVERYWHERE;
     engine_network_not_internal(network: Text, engine: Word) in "definition" after 1:
         "network {network} is internal, but its containers in {engine} reach the outside", RECREATE;
-    engine_network_returned(network: Text) in "note":
-        "network {network} was removed here while other hosts used it, so it has returned with its old settings", EVERYWHERE;
     engine_network_twice(network: Text, engine: Word) in "definition" after 1:
         "network {network} exists twice in {engine}", RECREATE;
     engine_network_invalid(network: Id, engine: Word, reason: Phrase, target: Word) in "definition" after 1:

@@ -138,3 +138,12 @@ stack() {
 container_of() {
     at "$1" docker ps -aq --filter "label=com.docker.compose.service=$2"
 }
+
+# Runs a command that removes a network from an engine, and waits until the cluster has kept it: is_kept_after HOST NETWORK COMMAND...
+is_kept_after() {
+    local count="grep -c 'was removed from the engine .* network=$2 ' /var/lib/networkdb/agent.log" before
+    before=$(at "$1" sh -c "$count || true")
+    "${@:3}"
+    eventually at "$1" sh -c "[ \$($count) -gt $before ]"
+    flush_networks
+}

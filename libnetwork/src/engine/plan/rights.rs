@@ -151,7 +151,7 @@ impl Rights {
                 faults.extend(ignored.map(|it| (it, Duration::ZERO)));
             }
             let claimed = container.claimed.take().unwrap_or_default();
-            container.claimed = Some(claimed.in_project(&self.user, &container.name));
+            container.claimed = Some(claimed.of_user(&self.user, &container.name));
         }
         faults
     }
@@ -205,6 +205,7 @@ impl Rights {
             | Action::Swarm(_)
             | Action::RemoveConfig(_)
             | Action::ForgetRequest(_)
+            | Action::StopWithholding(_)
             | Action::Pin(..)
             | Action::Hold(_)
             | Action::Unhold(_)
@@ -257,6 +258,7 @@ fn confine_settings(container: &mut Container, usage: &mut Usage) -> Vec<Coded> 
     container.ports.clear();
     // The name server would query them from the host's namespace, past the rules for forwarded and incoming packets.
     if !std::mem::take(&mut container.name_servers).is_empty() {
+        container.has_refused_name_servers = true;
         ignored.push(codes::user_name_servers_ignored(name));
     }
     ignored

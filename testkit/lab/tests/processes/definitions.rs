@@ -92,6 +92,23 @@ fn definitions_outlive_the_agent_that_created_them() -> Result<()> {
 }
 
 #[test]
+fn internal_is_neither_dropped_nor_ignored() -> Result<()> {
+    let agent = Agent::start::<&str>("n1", &[])?;
+    let internal = network(json!({"name": "app", "internal": true}))?;
+    call(&agent, &internal.create())?;
+    let put = |body: Value| {
+        let path = "/v1/definitions/networks/app";
+        let reply = Connection::open(agent.diagnostic)?.send("PUT", path, &body.to_string())?;
+        anyhow::Ok(serde_json::from_str::<NetworkDetails>(&reply.body)?.definition)
+    };
+    ensure!(put(json!({"mtu": 1300}))?.internal);
+    ensure!(!put(json!({"internal": false}))?.internal);
+    let (status, reason) = refused(&agent, &internal.create())?;
+    ensure!(status == 409 && reason.contains("not internal"), "{reason}");
+    Ok(())
+}
+
+#[test]
 fn definitions_survive_a_stop_of_all_agents() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let start = |number: usize, join: &[String]| {
@@ -115,6 +132,37 @@ fn definitions_survive_a_stop_of_all_agents() -> Result<()> {
         let agent = start(number, &[])?;
         ensure!(networks(&agent)? == [app.clone()], "agent {number}");
     }
+    Ok(())
+}
+
+#[test]
+fn export_prints_nothing_without_the_definitions_of_the_cluster() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let export = |agent: &Agent| {
+        let args = ["export", "--agent", &agent.diagnostic.to_string()];
+        let output = Command::new(binary()?).args(args).output()?;
+        anyhow::Ok((output.status.code(), String::from_utf8(output.stdout)?))
+    };
+    let stored = [format!("--state-dir={}", state(dir.path(), 1))];
+    let mut first = Agent::start("n1", &stored)?;
+    ensure!(export(&first)?.0 == Some(0));
+    call(&first, &network(json!({"name": "app"}))?.create())?;
+    let whole = export(&first)?;
+    first.process.signal(Signal::STOP)?;
+    let second = Agent::start("n2", &[format!("--join={}", first.gossip)])?;
+    assert_eq!(export(&second)?, (Some(3), String::new()));
+    first.process.signal(Signal::CONT)?;
+    until(
+        "the definitions",
+        2 * SOON,
+        || Ok(export(&second)? == whole),
+    )?;
+
+    // The last host of a cluster is where a backup is needed most.
+    second.process.signal(Signal::STOP)?;
+    first.process.signal(Signal::KILL)?;
+    first.process.exit_code()?;
+    assert_eq!(export(&Agent::start("n1", &stored)?)?, whole);
     Ok(())
 }
 

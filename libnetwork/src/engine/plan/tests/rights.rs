@@ -125,15 +125,29 @@ fn label_gives_a_service_but_no_port() {
 }
 
 #[test]
-fn project_is_the_name_of_the_user() {
+fn chosen_name_servers_are_neither_asked_nor_replaced() {
+    let with_dns = || {
+        let mut host = host();
+        host.snapshot.containers[0].name_servers = vec![[192, 0, 2, 53].into()];
+        host
+    };
+    let asks = |it: &Action| matches!(it, Action::SetView(.., view) if !view.upstream.is_empty());
+    assert_eq!(has_step(with_dns(), asks), [true, false]);
+    let is_closed = |it: &Action| matches!(it, Action::SetView(.., view) if view.has_no_upstream && !view.is_trivial());
+    assert_eq!(has_step(with_dns(), is_closed), [false, true]);
+    assert_eq!(has_step(host(), is_closed), [false, false]);
+}
+
+#[test]
+fn project_of_a_user_is_none_of_compose() {
     let composed = [
         ("com.docker.compose.project", "shop"),
         ("com.docker.compose.service", "db"),
     ];
     for (given, identity) in [
-        (&[][..], "deploy/web"),
-        (&[("networkdb.identity", "shop/api")], "deploy/api"),
-        (&composed, "deploy/db"),
+        (&[][..], "user.deploy/web"),
+        (&[("networkdb.identity", "shop/api")], "user.deploy/api"),
+        (&composed, "user.deploy/db"),
     ] {
         let mut host = host();
         let claimed = Claimed::take(&mut labels(given), Ok(&BTreeMap::new()));
