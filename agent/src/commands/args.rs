@@ -311,8 +311,8 @@ pub(crate) struct LeaveArgs {
     /// services and entries, and leave if the agent does not start. With --node: remove that host although it still forwards packets
     #[arg(long)]
     pub(crate) force: bool,
-    /// Disconnect running Docker containers, and remove their networks from Docker. Otherwise they reconnect when this host joins again
-    #[arg(long, requires = "force", conflicts_with = "node")]
+    /// Disconnect running Docker containers, and remove their networks from Docker. After --force alone, they reconnect when this host joins again
+    #[arg(long, conflicts_with = "node")]
     pub(crate) disconnect: bool,
     /// Remove this dead host, by name, id or address, instead of this one; the same as `networkdb node rm`
     #[arg(long, value_name = "HOST")]

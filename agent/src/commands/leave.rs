@@ -27,11 +27,23 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
         return host::leave(args).await;
     }
     if args.disconnect {
-        print_error("--disconnect needs root on a host of `networkdb up`, and no --agent");
+        if is_own {
+            root::require()?;
+        }
+        print_error("--disconnect needs a host of `networkdb init` or `join`, and no --agent");
         return Ok(ExitCode::from(2));
     }
     let client = args.server.client()?;
-    let keeps_key = args.node.is_none() && host::is_started_by_up(&client).await;
+    // Only root can remove the gossip key and the units, with which the host would return after a reboot.
+    if args.node.is_none() && host::is_started_by_up(&client).await {
+        if is_own {
+            root::require()?;
+        }
+        print_error(
+            "the host would keep the gossip key, and join again after a reboot. On that host, without --agent, run: networkdb leave",
+        );
+        return Ok(ExitCode::FAILURE);
+    }
     let (result, done) = match &args.node {
         Some(node) => (
             remove_one(&client, node, args.force).await,
@@ -42,11 +54,6 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
     match result {
         Ok(()) => {
             print_line(done);
-            if keeps_key {
-                print_error(
-                    "warning: the host keeps the gossip key, and joins as a new one when the agent starts again, for example after a reboot. To prevent that, on that host run: networkdb leave",
-                );
-            }
             Ok(ExitCode::SUCCESS)
         }
         Err(ClientError::Refused(problem)) => Ok(refusal(&problem)),

@@ -378,7 +378,7 @@ impl<C: Codec> Table<C> {
         assert!(self.inner.name.options().is_cluster_owned);
         let action = WriteAction::Amend {
             value: encode::<C>(value)?,
-            version: read.full_version(),
+            version: Box::new(read.full_version()),
         };
         self.inner.write(read.key.clone(), action).await.map(drop)
     }

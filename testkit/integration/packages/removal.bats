@@ -93,10 +93,16 @@ docker_is_healthy() {
     docker_is_healthy
 }
 
-@test "leave --force --disconnect with a running container" {
+@test "leave --disconnect with a running container keeps the only copy of an entry" {
     install_copy
     join_with_containers
-    root networkdb leave --force --disconnect
+    root networkdb table ls notes --attach
+    root curl -sSf --unix-socket /run/networkdb/networkdb.sock -X PUT --data mine 'localhost/v1/networks/notes/tables/t/entries/k?lasting'
+    fails_with 'has a full copy' root networkdb leave --disconnect
+    root docker exec web ping -c 1 web
+    on 2 networkdb table ls notes --attach
+    eventually root networkdb leave --disconnect
+    [ "$(on 2 networkdb table get notes t k)" = mine ]
     root docker exec web hostname
     eventually has_left
     docker_is_healthy
@@ -125,15 +131,14 @@ docker_is_healthy() {
     docker_is_healthy
 }
 
-@test "leave without root names the command that completes it" {
+@test "leave without root changes nothing, because the host would return" {
     install_copy
     join_with_containers
     member=(root setpriv --reuid 65534 --regid 65534 --groups networkdb networkdb)
-    run -2 "${member[@]}" leave --force --disconnect
+    fails_with 'this needs root' "${member[@]}" leave --force --disconnect
     root docker stop web
-    run -0 "${member[@]}" leave
-    [[ $output == *'keeps the gossip key'*'run: sudo networkdb leave'* ]]
-    eventually has_left
+    fails_with 'this needs root' "${member[@]}" leave
+    fails_with 'would keep the gossip key' root networkdb leave --agent /run/networkdb/networkdb.sock
     root networkdb leave
     root test ! -e /var/lib/networkdb
     eventually has_left

@@ -120,7 +120,7 @@ async fn leave(
 }
 
 /// Fails if containers use the networks, or if this host has the only copy of anything. One refusal names both, because
-/// `force` overrides both.
+/// `force` overrides both. It has the code of the loss.
 async fn check(parts: &Parts) -> Result<Vec<Leaving>, Problem> {
     let unused = match parts.data_path.is_some() {
         true => await_unused(parts).await,
@@ -129,7 +129,9 @@ async fn check(parts: &Parts) -> Result<Vec<Leaving>, Problem> {
     match (unused, last_copies::check_own(parts).await) {
         (Ok(()), copied) => copied.map_err(Problem::last_copy),
         (Err(problem), Ok(_)) => Err(problem),
-        (Err(problem), Err(losses)) => Err(Problem::in_use(format!("{problem}. Also, {losses}"))),
+        (Err(problem), Err(losses)) => {
+            Err(Problem::last_copy(format!("{problem}. Also, {losses}")))
+        }
     }
 }
 
@@ -246,8 +248,8 @@ fn containers(db: &NetworkDb, attached: BTreeMap<Key, Option<String>>) -> Vec<St
 fn refusal(used: &[String]) -> String {
     let named = abridged(used, NAMED_MAX);
     format!(
-        "containers on this host use its networks: endpoint {named}. Stop the containers first, or use --force to cut them off. To \
-         restart the agent, just stop it"
+        "containers on this host use its networks: endpoint {named}. Stop the containers first, or use --disconnect for Docker's, \
+         or --force to cut off all. To restart the agent, just stop it"
     )
 }
 

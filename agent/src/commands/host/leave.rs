@@ -56,6 +56,7 @@ pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
             .map_or(true, |it| it.is_some_and(|it| it.are_used()));
     let home = Home::default();
     let clears_docker = !keeps_networks && !is_observer();
+    let disconnects = clears_docker && (args.force || args.disconnect);
     home.restore_config()?;
     let was_running = matches!(
         timeout(WAIT_MAX, home.client().call(&Node::get())).await,
@@ -68,7 +69,7 @@ pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
     };
     let is_announced = match started {
         Ok(is_heard) => {
-            if let Err(error) = request(&home, args.force, clears_docker).await {
+            if let Err(error) = request(&home, args.force, disconnects).await {
                 if !was_running {
                     service::stop(&home)?;
                 }
@@ -127,22 +128,22 @@ async fn is_alone(home: &Home) -> bool {
     listed.is_ok_and(|it| it.hosts.len() < 2)
 }
 
-/// Asks the agent to leave. The agent can remove only Docker networks without containers, so with `clears_docker` a
-/// forced leave disconnects the containers first.
-async fn request(home: &Home, is_forced: bool, clears_docker: bool) -> Result<(), ClientError> {
+/// Asks the agent to leave. The agent can remove only Docker networks without containers, so with `disconnects` this
+/// disconnects the containers first.
+async fn request(home: &Home, is_forced: bool, disconnects: bool) -> Result<(), ClientError> {
     let leave = async |is_forced| home.client().call(&daemon::api::leave(is_forced)).await;
     // Ignore a Docker that does not answer, because the last step of the command reports it.
-    if is_forced
-        && clears_docker
+    if disconnects
         && let Ok(Some(found)) = Leftovers::find().await
         && found.are_used()
     {
-        // Try without force first, and disconnect the containers only if they are the reason for the refusal.
+        // Try without force first, so that the containers stay connected if the host cannot leave anyway.
         match leave(false).await {
-            Err(ClientError::Refused(problem)) if problem.code() == "in-use" => {
+            Err(ClientError::Refused(problem))
+                if problem.code() == "in-use" || is_forced && problem.code() == "last-copy" =>
+            {
                 found.disconnect().await
             }
-            Err(ClientError::Refused(problem)) if problem.code() == "last-copy" => {}
             done => return done,
         }
     }

@@ -112,11 +112,8 @@ pub(super) async fn start(
     let earlier = before.clone().filter(|it| is_running && *it != config);
     // Put `encrypted` into the file only if the agent will be started. An agent that keeps running gets the setting in
     // an API request.
-    // With `false`, an agent would not wait for the tables of the members that it has yet to reach.
-    let is_alone = config.get("join").is_none_or(|it| *it == json!([]));
-    let encrypted = args.flags.encrypted.filter(|is_on| *is_on || is_alone);
-    if starts && encrypted.is_some() && !home::is_observer() {
-        config.insert("encrypted".to_owned(), json!(encrypted));
+    if starts && !home::is_observer() {
+        store_encrypted(&mut config, args.flags.encrypted);
     }
     let is_changed = before.as_ref() != Some(&config);
     if is_changed {

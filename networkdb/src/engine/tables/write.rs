@@ -64,8 +64,8 @@ pub enum WriteAction {
     Amend {
         /// The new value.
         value: Bytes,
-        /// The version that may be replaced.
-        version: Version,
+        /// The version that may be replaced. The box keeps all other writes small.
+        version: Box<Version>,
     },
     /// Deletes a visible entry that has one of these versions.
     DeleteIf {
@@ -248,7 +248,7 @@ impl Tables {
             }
             WriteAction::Amend { value, version } => {
                 self.check_version(place, &[version.tag()])?;
-                (lifetime, amended) = (self.lifetime_left(place, now), Some(version));
+                (lifetime, amended) = (self.lifetime_left(place, now), Some(*version));
                 (WriteKind::Update, Body::Value(value))
             }
             WriteAction::DeleteIf { versions } => {
