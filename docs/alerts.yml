@@ -9,7 +9,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not answer /metrics"
-          action: "Check that the agent runs, that its diagnostic server is enabled and that the token is valid."
+          action: "Check that the agent runs, that its diagnostic port is open and that the token is valid."
 
       # The kinds that cut off data or the traffic of containers.
       - alert: NetworkDBCutOff

@@ -41,7 +41,7 @@ if [ "$1" = 0 ]; then
     /usr/lib/networkdb/hooks stop
     systemctl --quiet --no-reload disable %{units} || true
     if [ -e /var/lib/networkdb/agent.json ]; then
-        echo "networkdb: this host is still in its cluster. To leave, delete /var/lib/networkdb, and on another host run: sudo networkdb node rm $(uname -n)"
+        echo "networkdb: this host is still in its cluster. To leave, install this package again, and run: sudo networkdb leave"
     fi
 fi
 

@@ -82,7 +82,7 @@ pub use unix::{GROUP, UnixSocketError, default_socket};
 /// Resources of `/v1/`, and building blocks for endpoints that other layers add with [`Extras`].
 pub mod api {
     pub use crate::v1::{
-        Base64, CheckedPeer, Consistency, Digest, Entry, HeldVersion, Json, JsonBody,
+        Base64, CheckedPeer, Consistency, Digest, Entry, HeldVersion, Holders, Json, JsonBody,
         KeyDifference, Member, Members, Network, NetworkPath, Networks, NoQuery, Node, OutcomeName,
         Page, PathParams, Peer, Peers, Problem, QueryParams, Readiness, ReadyState, StateName,
         Stats, Sync, Syncs, Table, Tables, attach, check_copied, is_agent_network, no_query,

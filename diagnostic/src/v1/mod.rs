@@ -41,7 +41,8 @@ pub use entries::Entry;
 pub(crate) use extract::BodyLimit;
 pub use extract::{Base64, JsonBody, NetworkPath, NoQuery, PathParams, QueryParams};
 pub use networks::{
-    Digest, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables, attach, check_copied,
+    Digest, Holders, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables, attach,
+    check_copied,
 };
 pub(crate) use networks::{check_all_copied, check_detach};
 pub use node::{Member, Members, Node, StateName, Stats};
@@ -122,6 +123,7 @@ fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(networks::list))
         .routes(routes!(networks::get, networks::put))
         .routes(routes!(networks::peers))
+        .routes(routes!(networks::holders))
         .routes(routes!(networks::digest))
         .routes(routes!(readiness::get))
         .routes(routes!(networks::tables))

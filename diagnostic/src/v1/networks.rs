@@ -27,6 +27,13 @@ pub struct Networks {
     pub networks: Vec<NetworkId>,
 }
 
+/// The nodes that have a copy of a network.
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+pub struct Holders {
+    /// Their ids, sorted.
+    pub nodes: Vec<String>,
+}
+
 /// A network that this node is attached to.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct Network {
@@ -430,6 +437,18 @@ pub(crate) async fn peers(
     };
     let peers = peers.map(peer).collect();
     Ok(Json(Peers { peers }))
+}
+
+/// Lists the nodes attached to a network, including those that are down. This node need not be attached.
+#[utoipa::path(get, path = "/v1/networks/{network}/holders", tag = "networks", operation_id = "listHolders",
+    params(NetworkPath), responses((status = 200, description = "The nodes.", body = Holders)))]
+pub(crate) async fn holders(
+    State(api): State<Api>,
+    PathParams(names): PathParams<NetworkPath>,
+) -> Result<Json<Holders>, Problem> {
+    let nodes = api.db.attached_nodes(&names.network).await?;
+    let nodes = nodes.iter().map(|it| it.as_str().to_owned()).collect();
+    Ok(Json(Holders { nodes }))
 }
 
 /// Returns the digest of all records of a network.

@@ -48,6 +48,8 @@ pub enum ReadyState {
     Searching,
     /// This node reaches none of the other members, or all other nodes of the network are down.
     Alone,
+    /// The tables have exceeded their memory limit, so this node drops the entries of others.
+    Full,
 }
 
 impl Readiness {
@@ -81,10 +83,15 @@ async fn is_cut_off(db: &NetworkDb) -> Result<bool, Problem> {
 
 async fn state_of(api: &Api, network: &NetworkId) -> Result<ReadyState, Problem> {
     let db = &api.db;
-    let uptime = db.status().await?.uptime;
+    let status = db.status().await?;
+    let uptime = status.uptime;
     let is_cut_off = is_cut_off(db).await?;
     let progress = db.join_progress(network).await;
     let progress = progress.ok_or_else(|| Problem::network_not_attached(network))?;
+    // Only the entries of others take a node beyond the limit.
+    if status.memory > status.memory_max {
+        return Ok(ReadyState::Full);
+    }
     match (is_cut_off, progress.is_done) {
         (true, _) if uptime < SEARCH_TIME => return Ok(ReadyState::Searching),
         (true, _) => return Ok(ReadyState::Alone),

@@ -210,7 +210,8 @@ mod tests {
         assert_eq!(node.set_aside(&network).len(), 1);
         let discarded = node.discard_set_aside(&network, &entry.table, &entry.key);
         discarded.await.unwrap();
-        definitions.network_store.leave_if_emptied(&network).await;
+        let mut checked = BTreeMap::new();
+        definitions.network_store.leave_emptied(&mut checked).await;
         assert!(!node.is_attached(&network));
     }
 }

@@ -116,7 +116,9 @@ in_install() {
     bare_hosts 1
     copy_packages 1
     follow "$DOCS/install.md" in_install
-    prints_no networkdb in_system 1 sh -c 'nft list ruleset; docker network ls; ls /var/lib /usr/bin'
+    prints_no networkdb in_system 1 sh -c 'nft list ruleset; docker network ls; ls /usr/bin'
+    # The host had the only copy of the network.
+    in_system 1 test -s /var/lib/networkdb/state.redb
 }
 
 @test "upgrading" {

@@ -257,7 +257,7 @@ libnetwork::codes! {
         tell("connect those containers again"),
         RESTART_AGENT.when("to clear this finding");
     socket_missing(file: Word) in "disk" after 10:
-        "{file} was removed, so Podman and CNI start no containers, and commands change nothing",
+        "{file} was removed, so Podman and CNI start no containers, and commands do not reach the agent",
         run("systemctl restart networkdb"),
         tell("stop the agent, and start it again").when("without systemd");
     podman_plugin_missing() in "disk" after 10:

@@ -66,7 +66,7 @@ pub(crate) struct CreateNetworkArgs {
     /// Containers reach nothing outside of the network
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) internal: bool,
-    /// Encrypt its traffic between hosts [default: true in a cluster of `networkdb init`, else as `networkdb up --encrypted` has set]
+    /// Encrypt its traffic between hosts [default: true, unless `networkdb up --encrypted=false` has turned that off]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) encrypted: Option<bool>,
     #[command(flatten)]

@@ -38,7 +38,8 @@ pub(super) struct Replica {
 }
 
 impl<'a> Network<'a> {
-    /// Finds a network. As in the agent, the id of an attached network takes precedence over a name.
+    /// Finds a network. As in the agent, the id of a network takes precedence over a name. So all hosts find the same
+    /// tables after somebody has created a network for containers with that name.
     pub(super) async fn find(client: &'a Client, text: &NetworkId) -> Result<Self, Failure> {
         let mut network = Self {
             client,
@@ -51,9 +52,11 @@ impl<'a> Network<'a> {
             return Ok(network);
         };
         let defined = defined.definition;
-        match (is_attached, defined.driver == overlay()) {
+        let holders = network.call::<api::Holders>(Method::GET, &["holders"]);
+        let has_tables = is_attached || !client.call(&holders).await?.nodes.is_empty();
+        match (has_tables, defined.driver == overlay()) {
             (true, true) if defined.id != *text => print_error(&format!(
-                "warning: this host has a network of tables with the id {}; for the network of containers, use the id {}",
+                "warning: the cluster has a network of tables with the id {}; for the network of containers, use the id {}",
                 network.name, defined.id
             )),
             (true, false) => {}
@@ -154,6 +157,7 @@ impl<'a> Network<'a> {
         let doubt = match readiness.state {
             ReadyState::Ready => None,
             ReadyState::Alone => Some("this host reaches no other host of the network"),
+            ReadyState::Full => Some("the tables of this host have reached their memory limit"),
             ReadyState::Syncing | ReadyState::Searching | _ => return Ok(None),
         };
         Ok(Some(Replica { doubt }))

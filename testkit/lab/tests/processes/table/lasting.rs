@@ -173,6 +173,40 @@ fn hosts_drop_their_copies_with_the_last_entry_unless_they_were_attached() -> Re
 }
 
 #[test]
+fn name_leads_to_the_same_tables_after_a_network_has_taken_it() -> Result<()> {
+    let agents = Agent::start_chain(2, &["--preset", "fast"])?;
+    let (one, two) = (&agents[0], &agents[1]);
+    one.join_network("n")?;
+    put_single_copy(one, "k", "dg==")?;
+    let holds = || Ok(read(two, "/holders")?["nodes"] == json!(["n1"]));
+    until("the attachment", SOON, holds)?;
+    let address = format!("--agent={}", two.diagnostic);
+    let create = ["network", "create", "n", "--encrypted=false", &address];
+    ensure!(
+        Command::new(binary()?)
+            .args(create)
+            .output()?
+            .status
+            .success()
+    );
+    assert_eq!(run(two, "get n t k --attach")?.text()?, "v");
+    Ok(())
+}
+
+#[test]
+fn host_at_its_memory_limit_does_not_call_an_entry_missing() -> Result<()> {
+    let large = Agent::start("large", &["--memory-max=64M"])?;
+    large.join_network("n")?;
+    for number in 0..400 {
+        put_single_copy(&large, &format!("k{number}"), &"A".repeat(80_000))?;
+    }
+    let seed = format!("--join={}", large.gossip);
+    let small = Agent::start("small", &["--memory-max=16M", &seed])?;
+    until("both hosts", SOON, || Ok(small.members()?.len() == 2))?;
+    run(&small, "get n t other --attach")?.fails(3, "memory limit")
+}
+
+#[test]
 fn hosts_that_detach_together_keep_a_copy() -> Result<()> {
     let agents = Agent::start_chain(2, &["--preset", "fast"])?;
     for round in 0..10 {
