@@ -307,40 +307,40 @@ mod tests {
     }
 
     proptest! {
-            /// Each command sets a port to a target or closes it, and has seen the earlier ones of its side.
-            #[test]
-            fn order_grouping_and_repetition_do_not_matter(
-                commands in prop::collection::vec((0..3_u8, 1..4_u16, 0..3_u16), 1..9),
-                batches in prop::collection::vec(prop::collection::vec(0..9_usize, 0..4), 0..6),
-            ) {
-                let all = commands.iter().enumerate().map(|(at, (side, port, target))| Change {
-                    id: at.to_string(),
-                    time: at as u64,
-                    host: side.to_string(),
-                    is_creation: false,
-                    removed: None,
-    asked: None,
-                    seen: (0..at).filter(|it| commands[*it].0 == *side).map(|it| it.to_string()).collect(),
-                    named: [format!("port {port}/tcp")].into(),
-                    after: Some(web(&[(*port, *target)][..usize::from(*target > 0)])),
-                });
-                let all: Vec<Change<_>> = all.collect();
-                let base = Some(web(&[(1, 9), (2, 9)]));
-                let mut held = base.clone();
-                let mut known = Changes::from_iter([]);
-                for batch in batches.into_iter().chain([(0..9).collect()]) {
-                    let included = known.ids();
-                    known = known.all.into_iter().chain(batch.iter().filter_map(|at| all.get(*at).cloned())).collect();
-                    held = known.merge(held, &included);
-                }
-                let settings = held.unwrap().settings();
-                prop_assert_eq!(&settings, &known.merge(base, &Set::new()).unwrap().settings());
-                for port in 1..4 {
-                    let last = |side| commands.iter().rfind(|it| (it.0, it.1) == (side, port)).map(|it| it.2);
-                    let (targets, name): (BTreeSet<u16>, _) = ((0..3).filter_map(last).collect(), format!("port {port}/tcp"));
-                    prop_assert!(targets.is_empty() || settings.contains_key(&name) != targets.contains(&0));
-                    prop_assert_eq!(known.disputes().iter().any(|it| it.setting == Some(&name)), targets.len() > 1);
-                }
+        /// Each command sets a port to a target or closes it, and has seen the earlier ones of its side.
+        #[test]
+        fn order_grouping_and_repetition_do_not_matter(
+            commands in prop::collection::vec((0..3_u8, 1..4_u16, 0..3_u16), 1..9),
+            batches in prop::collection::vec(prop::collection::vec(0..9_usize, 0..4), 0..6),
+        ) {
+            let all = commands.iter().enumerate().map(|(at, (side, port, target))| Change {
+                id: at.to_string(),
+                time: at as u64,
+                host: side.to_string(),
+                is_creation: false,
+                removed: None,
+                asked: None,
+                seen: (0..at).filter(|it| commands[*it].0 == *side).map(|it| it.to_string()).collect(),
+                named: [format!("port {port}/tcp")].into(),
+                after: Some(web(&[(*port, *target)][..usize::from(*target > 0)])),
+            });
+            let all: Vec<Change<_>> = all.collect();
+            let base = Some(web(&[(1, 9), (2, 9)]));
+            let mut held = base.clone();
+            let mut known = Changes::from_iter([]);
+            for batch in batches.into_iter().chain([(0..9).collect()]) {
+                let included = known.ids();
+                known = known.all.into_iter().chain(batch.iter().filter_map(|at| all.get(*at).cloned())).collect();
+                held = known.merge(held, &included);
+            }
+            let settings = held.unwrap().settings();
+            prop_assert_eq!(&settings, &known.merge(base, &Set::new()).unwrap().settings());
+            for port in 1..4 {
+                let last = |side| commands.iter().rfind(|it| (it.0, it.1) == (side, port)).map(|it| it.2);
+                let (targets, name): (BTreeSet<u16>, _) = ((0..3).filter_map(last).collect(), format!("port {port}/tcp"));
+                prop_assert!(targets.is_empty() || settings.contains_key(&name) != targets.contains(&0));
+                prop_assert_eq!(known.disputes().iter().any(|it| it.setting == Some(&name)), targets.len() > 1);
             }
         }
+    }
 }

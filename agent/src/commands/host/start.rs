@@ -147,7 +147,7 @@ pub(super) async fn start(
 
 /// Puts the flag `--encrypted` into the settings. With `false`, an agent would not wait for the tables of the members
 /// that it has yet to reach, so only a host without members stores that value.
-fn store_encrypted(config: &mut home::Config, flag: Option<bool>) {
+fn store_encrypted(config: &mut Config, flag: Option<bool>) {
     let is_alone = config.get("join").is_none_or(|it| *it == json!([]));
     if let Some(is_on) = flag.filter(|is_on| *is_on || is_alone) {
         config.insert("encrypted".to_owned(), json!(is_on));
