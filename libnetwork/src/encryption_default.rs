@@ -17,8 +17,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::definitions::NetworkSpec;
-use crate::fault::{Coded, codes};
-use crate::hosts::{Host, host_list};
 
 /// Number of digits of a network id that a list stores. With this length, a list has room for over 5,000 networks.
 const ID_DIGITS: usize = 8;
@@ -47,16 +45,6 @@ pub(crate) enum Trial {
     /// The host cannot encrypt, or does not reach another one, for this reason.
     Failed(String),
     Passed,
-}
-
-/// The next step of a cluster that has not chosen the setting.
-#[derive(Debug)]
-pub(crate) enum Verdict {
-    /// A test is pointless, because a host cannot take part.
-    Wait(Coded),
-    /// Test the tunnels. An earlier test may have failed.
-    Test(Option<Coded>),
-    Encrypt,
 }
 
 /// A host's view of its cluster.
@@ -108,25 +96,6 @@ impl View {
     }
 }
 
-impl Verdict {
-    /// Judges the hosts of a cluster. A host of 0.1.6 has no trial.
-    pub(crate) fn of(hosts: &[(Host, Option<Trial>)]) -> Self {
-        let missing = hosts.iter().filter(|it| !it.0.is_up || it.1.is_none());
-        let missing = Vec::from_iter(missing.map(|it| it.0.clone()));
-        if !missing.is_empty() {
-            return Self::Wait(codes::encryption_awaits_hosts(host_list(&missing)));
-        }
-        let failure = hosts.iter().find_map(|(host, trial)| match trial {
-            Some(Trial::Failed(reason)) => Some((host.id.as_str(), reason)),
-            Some(Trial::Waiting | Trial::Passed) | None => None,
-        });
-        match hosts.iter().all(|it| it.1 == Some(Trial::Passed)) {
-            true => Self::Encrypt,
-            false => Self::Test(failure.map(|it| codes::encryption_awaits_tunnels(it.0, it.1))),
-        }
-    }
-}
-
 impl Exemptions {
     /// Returns the list for a cluster that has these networks at a Unix time.
     pub(crate) fn new<'a>(networks: impl Iterator<Item = &'a NetworkSpec>, now: Duration) -> Self {
@@ -151,26 +120,6 @@ fn short_id(network: &NetworkSpec) -> String {
 mod tests {
     use super::Bootstrap::{Done, Found, Lost, Searching};
     use super::*;
-
-    #[test]
-    fn encryption_begins_only_when_every_host_is_up_and_has_passed() {
-        use Trial::{Failed, Passed, Waiting};
-        let judge = |is_up, trial| {
-            let mut host = Host::new(crate::leases::tests::host(1), None, None);
-            host.is_up = true;
-            let other = Host {
-                is_up,
-                ..host.clone()
-            };
-            Verdict::of(&[(host, Some(Passed)), (other, trial)])
-        };
-        assert!(matches!(judge(true, None), Verdict::Wait(_)));
-        assert!(matches!(judge(false, Some(Passed)), Verdict::Wait(_)));
-        assert!(matches!(judge(true, Some(Waiting)), Verdict::Test(None)));
-        let failed = judge(true, Some(Failed("UDP port 1".to_owned())));
-        assert!(matches!(failed, Verdict::Test(Some(it)) if it.text().contains("UDP port 1")));
-        assert!(matches!(judge(true, Some(Passed)), Verdict::Encrypt));
-    }
 
     #[test]
     fn tables_come_from_a_member_or_from_a_complete_group_of_founders() {

@@ -294,6 +294,12 @@ pub fn leave(force: bool) -> Call<()> {
     Call::new(Method::DELETE, &["node"]).with_query("force", force)
 }
 
+/// Requests to leave the cluster although containers use its networks, but not with the only copy of anything.
+#[must_use]
+pub fn leave_disconnecting() -> Call<()> {
+    leave(false).with_query("disconnect", true)
+}
+
 /// Requests to remove a failed node that will not return. With `force`, the node is removed even if its host still
 /// forwards packets.
 #[must_use]

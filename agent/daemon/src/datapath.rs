@@ -25,8 +25,8 @@ use tracing::{info, warn};
 
 use crate::parts::DataPathParts;
 use crate::settings::args::{AgentArgs, Compat, LoadBalancer, Preset, Switch};
-use crate::settings::upgrade;
 use crate::shim::Supervisor;
+use crate::upgrade;
 
 /// Default UDP port of VXLAN (RFC 7348, section 5).
 pub(crate) const VXLAN_PORT: u16 = 4_789;

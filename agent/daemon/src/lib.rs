@@ -60,6 +60,8 @@ mod survey;
 #[doc(hidden)]
 pub mod swarm_overlays;
 pub mod turn;
+#[doc(hidden)]
+pub mod upgrade;
 
 use std::pin::pin;
 use std::time::Duration;

@@ -9,15 +9,44 @@ use tokio::time::sleep;
 use tracing::info;
 
 use super::{Definitions, EncryptionError, SECURITY, cluster, table_name};
-use crate::encryption_default::{Trial, Verdict};
-use crate::fault::{Coded, Subject, report};
-use crate::hosts::Host;
+use crate::encryption_default::Trial;
+use crate::fault::{Coded, Subject, codes, report};
+use crate::hosts::{Host, host_list};
 use crate::membership::bootstrap::{DEFAULT, is_chosen};
 
 /// Pause between two looks at the hosts.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Further pause after a test that has failed on some host.
 const RETRY_PAUSE: Duration = Duration::from_secs(4);
+
+/// The next step of a cluster that has not chosen the setting.
+#[derive(Debug)]
+enum Verdict {
+    /// A test is pointless, because a host cannot take part.
+    Wait(Coded),
+    /// Test the tunnels. An earlier test may have failed.
+    Test(Option<Coded>),
+    Encrypt,
+}
+
+impl Verdict {
+    /// Judges the hosts of a cluster. A host of 0.1.6 has no trial.
+    fn of(hosts: &[(Host, Option<Trial>)]) -> Self {
+        let missing = hosts.iter().filter(|it| !it.0.is_up || it.1.is_none());
+        let missing = Vec::from_iter(missing.map(|it| it.0.clone()));
+        if !missing.is_empty() {
+            return Self::Wait(codes::encryption_awaits_hosts(host_list(&missing)));
+        }
+        let failure = hosts.iter().find_map(|(host, trial)| match trial {
+            Some(Trial::Failed(reason)) => Some((host.id.as_str(), reason)),
+            Some(Trial::Waiting | Trial::Passed) | None => None,
+        });
+        match hosts.iter().all(|it| it.1 == Some(Trial::Passed)) {
+            true => Self::Encrypt,
+            false => Self::Test(failure.map(|it| codes::encryption_awaits_tunnels(it.0, it.1))),
+        }
+    }
+}
 
 impl Definitions {
     /// Runs until the cluster has chosen whether new networks are encrypted. `test` tests the tunnels from this host to
@@ -90,5 +119,30 @@ impl Definitions {
         let cause = cause.filter(|_| self.membership.device().is_some());
         let fault = cause.map(|it| it.of(Subject::Program("WireGuard".to_owned())));
         self.faults.set("encryption", "trial", fault);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encryption_begins_only_when_every_host_is_up_and_has_passed() {
+        use Trial::{Failed, Passed, Waiting};
+        let judge = |is_up, trial| {
+            let mut host = Host::new(crate::leases::tests::host(1), None, None);
+            host.is_up = true;
+            let other = Host {
+                is_up,
+                ..host.clone()
+            };
+            Verdict::of(&[(host, Some(Passed)), (other, trial)])
+        };
+        assert!(matches!(judge(true, None), Verdict::Wait(_)));
+        assert!(matches!(judge(false, Some(Passed)), Verdict::Wait(_)));
+        assert!(matches!(judge(true, Some(Waiting)), Verdict::Test(None)));
+        let failed = judge(true, Some(Failed("UDP port 1".to_owned())));
+        assert!(matches!(failed, Verdict::Test(Some(it)) if it.text().contains("UDP port 1")));
+        assert!(matches!(judge(true, Some(Passed)), Verdict::Encrypt));
     }
 }

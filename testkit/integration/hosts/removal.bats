@@ -21,6 +21,12 @@ revive() {
     on "$1" networkdb up 3>&- || true
 }
 
+# Writes a lasting entry that no other host stores: put_single_copy HOST
+put_single_copy() {
+    api "$1" PUT networks/own
+    api "$1" PUT 'networks/own/tables/config/entries/size?lasting' --json '{"value": "Nw=="}'
+}
+
 # Succeeds if host 1 neither lists a host nor sees its container: is_out HOST
 is_out() {
     prints_no "${ADDRESS[$1]} " on 1 networkdb node ls && prints_no "^c$1 " on 1 networkdb ps
@@ -32,7 +38,7 @@ is_out() {
     on 3 sh -c "$used" 3>&-
     containers 1 2 3
     on 1 networkdb table put app config color blue
-    on 3 networkdb table put own config size 7
+    put_single_copy 3
     die 3
     eventually warns_of own 3
     on 1 networkdb table put app config color red
@@ -120,7 +126,7 @@ prunes() {
 
 @test "a rotation names the entries that only the removed host has" {
     form_cluster on 1 2
-    on 2 networkdb table put own config size 7
+    put_single_copy 2
     on 1 networkdb key rotate --remove "${ADDRESS[2]}" 2>&1 | grep 'attached to network own,'
 }
 
@@ -128,7 +134,7 @@ prunes() {
     form_cluster on 1 2 3
     containers 1
     on 1 networkdb service create --network app shop
-    on 1 networkdb table put own config size 7
+    put_single_copy 1
     on 3 networkdb leave
     die 2
     for step in 'the other host is down' 'it is removed'; do

@@ -97,7 +97,8 @@ docker_is_healthy() {
     install_copy
     join_with_containers
     root networkdb table ls notes --attach
-    root curl -sSf --unix-socket /run/networkdb/networkdb.sock -X PUT --data mine 'localhost/v1/networks/notes/tables/t/entries/k?lasting'
+    root curl -sSf --unix-socket /run/networkdb/networkdb.sock -X PUT --json '{"value": "bWluZQ=="}' \
+        'localhost/v1/networks/notes/tables/t/entries/k?lasting'
     fails_with 'has a full copy' root networkdb leave --disconnect
     root docker exec web ping -c 1 web
     on 2 networkdb table ls notes --attach

@@ -6,6 +6,7 @@ load ../lib/helpers
 load ../lib/profiles
 load ../lib/engine
 load ../lib/encryption
+load ../lib/remedies
 
 setup() {
     export HOSTS
@@ -49,6 +50,10 @@ upgrade() {
     at "$1" sh -c 'networkdb down && networkdb up' 3>&-
 }
 
+close_tunnels() {
+    at 2 nft 'add table inet closed; add chain inet closed in { type filter hook input priority 0; }; add rule inet closed in udp dport 4788 drop'
+}
+
 none_is_lost() {
     grows "$BATS_TEST_TMPDIR/outside" 40 || return
     at 2 docker logs client 2>&1 | cat - "$BATS_TEST_TMPDIR/outside" | sort | uniq -c | tee /dev/stderr | awk '
@@ -63,7 +68,7 @@ new_network_is() {
 
 @test "a cluster of up encrypts new networks once its tunnels work, and its containers keep their ports" {
     old_cluster of-image up
-    at 2 nft 'add table inet closed; add chain inet closed in { type filter hook input priority 0; }; add rule inet closed in udp dport 4788 drop'
+    close_tunnels
     upgrade 1
     eventually fails_with 'not encrypted yet, because these hosts are down or not upgraded' at 1 networkdb status
     new_network_is no 1
@@ -115,9 +120,19 @@ new_network_is() {
 
 @test "the choice against encryption ends the wait for the tunnels" {
     old_cluster of-image up
+    close_tunnels
+    for host in 1 2; do upgrade $host; done
+    follow 'encryption-awaits-tunnels --encrypted=false' at 1
+    at 2 nft delete table inet closed
+    throughout 15 prints false at 2 networkdb config get encrypted
+    at 1 networkdb status --all
+    none_is_lost
+}
+
+@test "the choice against encryption ends the wait for the hosts" {
+    old_cluster of-image up
     upgrade 1
-    eventually fails_with 'networkdb up --encrypted=false' at 1 networkdb status
-    at 1 networkdb up --encrypted=false 3>&-
+    follow 'encryption-awaits-hosts --encrypted=false' at 1
     upgrade 2
     throughout 15 prints false at 2 networkdb config get encrypted
     at 1 networkdb status --all

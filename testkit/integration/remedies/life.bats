@@ -246,8 +246,12 @@ move_both() {
     on 1 cat $S/gossip.key >"$key"
     chmod 600 "$key"
     on 1 networkdb down
-    on 2 networkdb up --key-file "$key" --peer 10.77.0.2,10.77.0.4 3>&-
-    on 3 networkdb up --key-file "$key" --peer 10.77.0.2,10.77.0.3 3>&-
+    # With `--key-file`, the two would take themselves for founders, and encrypt.
+    for host in 2 3; do
+        on $host install -D -m 600 "$key" $S/gossip.key
+        on 1 cat $S/agent.json | jq '.join = ["10.77.0.2:7947", "10.77.0.3:7947", "10.77.0.4:7947"]' | on $host tee $S/agent.json
+        on $host networkdb up 3>&-
+    done
     follow 'only-new-members --encrypted' on 2
     on 1 networkdb up 3>&-
     eventually sees 3 alive 1

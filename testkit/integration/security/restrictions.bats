@@ -219,9 +219,13 @@ gets() {
     contents >"$BATS_TEST_TMPDIR/plain"
     grep -aq 'FLAG service: labels-invalid' "$BATS_TEST_TMPDIR/plain"
     run -1 grep -aiE 'SECRET ?[0-9]' "$BATS_TEST_TMPDIR/plain"
-    contents --user-data >"$BATS_TEST_TMPDIR/full"
-    for number in {1..9} 12; do
-        grep -aom 1 "SECRET$number" "$BATS_TEST_TMPDIR/full"
-    done
+    has_all() {
+        contents --user-data >"$BATS_TEST_TMPDIR/full"
+        for number in {1..9} 12; do
+            grep -aom 1 "SECRET$number" "$BATS_TEST_TMPDIR/full" || return
+        done
+    }
+    # The path of the check appears with its first failure.
+    eventually has_all
     at 1 networkdb table detach --force shop
 }

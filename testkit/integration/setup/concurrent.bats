@@ -32,7 +32,7 @@ together() {
     together 'config set memory-max 2G' 'config set log-level debug' 'config set hostname alpha' 'config unset image-labels' \
         'up --relay=false' 'key rotate' 'key rotate'
     on 1 cat /var/lib/networkdb/agent.json |
-        jq -e '."memory-max" == 2147483648 and ."log-level" == "debug" and .hostname == "alpha" and .relay == false and ."image-labels" == null'
+        jq -e '."memory-max" == "2147483648" and ."log-level" == "debug" and .hostname == "alpha" and .relay == false and ."image-labels" == null'
     on 1 cmp /var/lib/networkdb/agent.json /var/lib/networkdb/agent.json.backup
     eventually on 1 networkdb status
 

@@ -60,7 +60,7 @@ are_safe() {
     on 3 networkdb network create app
     on 1 networkdb up "${PREPARED[@]}" 3>&- | grep 'is encrypted'
     changes true 2
-    changes true 1
+    changes false 1
     patiently on 2 networkdb key rotate
     are_safe
     networkdb keygen >"$KEY"

@@ -52,7 +52,7 @@ assert [key[:8] in base64.urlsafe_b64decode(it.split()[-1][1:] + "==") for it in
     fails_with 'in a cluster already' on 2 networkdb init
     fails_with 'whole cluster' on 2 networkdb config set encrypted false
     on 2 install -D "$(command -v networkdb)" /run/bin/networkdb
-    fails_with 'run the command with sudo' on 2 setpriv --reuid 65534 --regid 65534 --clear-groups /run/bin/networkdb leave
+    fails_with 'this needs root' on 2 setpriv --reuid 65534 --regid 65534 --clear-groups /run/bin/networkdb leave
     named_up 1 --encrypted=false
     prints 'is not encrypted.*networkdb join 2' on 1 networkdb init
     named_up 1 --encrypted

@@ -42,13 +42,13 @@ changes() {
     done
 }
 
-@test "hosts that have not joined print no token, and say so while they reach only each other" {
+@test "hosts that have not joined print no token, and can still join with one" {
     local start=(networkdb up --key-file "$KEY" --peer 'host1,host2,no-such-host')
     on 1 "${start[@]}" 3>&-
     fails_with 'has not joined its cluster' on 1 networkdb token
     on 1 networkdb token --force | grep 'up --join'
     on 2 "${start[@]}" 3>&-
-    patiently on 2 sh -c 'networkdb status -o json | grep only-new-members'
+    fails_with 'has not joined its cluster' on 2 networkdb token
     on 3 networkdb up --key-file "$KEY" 3>&-
     on 3 networkdb network create app
     on 3 networkdb token | on 2 networkdb up --join - 3>&-

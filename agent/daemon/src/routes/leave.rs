@@ -48,6 +48,10 @@ pub(crate) struct LeaveQuery {
     #[serde(default)]
     #[param(required = false)]
     force: bool,
+    /// If true, the node cuts off containers as with `force`, but does not leave with the only copy of anything.
+    #[serde(default)]
+    #[param(required = false)]
+    disconnect: bool,
 }
 
 /// Path parameters of a member.
@@ -91,7 +95,7 @@ async fn leave(
 ) -> Result<StatusCode, Problem> {
     let _leaving = match query.force {
         true => Vec::new(),
-        false => check(&parts).await?,
+        false => check(&parts, query.disconnect).await?,
     };
     if parts.data_path.is_some() {
         parts.clear().await?;
@@ -121,8 +125,8 @@ async fn leave(
 
 /// Fails if containers use the networks, or if this host has the only copy of anything. One refusal names both, because
 /// `force` overrides both. It has the code of the loss.
-async fn check(parts: &Parts) -> Result<Vec<Leaving>, Problem> {
-    let unused = match parts.data_path.is_some() {
+async fn check(parts: &Parts, cuts_off: bool) -> Result<Vec<Leaving>, Problem> {
+    let unused = match parts.data_path.is_some() && !cuts_off {
         true => await_unused(parts).await,
         false => Ok(()),
     };
@@ -248,8 +252,8 @@ fn containers(db: &NetworkDb, attached: BTreeMap<Key, Option<String>>) -> Vec<St
 fn refusal(used: &[String]) -> String {
     let named = abridged(used, NAMED_MAX);
     format!(
-        "containers on this host use its networks: endpoint {named}. Stop the containers first, or use --disconnect for Docker's, \
-         or --force to cut off all. To restart the agent, just stop it"
+        "containers on this host use its networks: endpoint {named}. Stop the containers first, or use --disconnect to cut them off. To \
+         restart the agent, just stop it"
     )
 }
 

@@ -159,8 +159,8 @@ pub struct AgentArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) image_labels: Option<bool>,
-    /// `init` before 0.1.7 has stored false. The agent then takes plain networks for the operator's choice
-    #[arg(long, hide = true, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    /// Prints nothing. `init` of 0.1.6 has stored false, which marks an unencrypted cluster as its operator's choice
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) print_token: Option<bool>,
     /// Probe the other hosts through the tunnels; needs CAP_NET_RAW [default: on]

@@ -5,7 +5,6 @@ pub(crate) mod memory;
 pub mod printed;
 pub mod request;
 pub mod secrets;
-pub mod upgrade;
 pub mod values;
 
 use std::path::Path;

@@ -50,8 +50,9 @@ use crate::routes::info::AgentInfo;
 use crate::routes::server::{DiagnosticServer, ServerSettings};
 use crate::rpc::Rpc;
 use crate::settings::args::AgentArgs;
-use crate::settings::{request, upgrade};
+use crate::settings::request;
 use crate::survey::Survey;
+use crate::upgrade;
 use crate::{address, encryption, firewall, keys, membership, routes};
 
 /// Pause after a part has failed to start.

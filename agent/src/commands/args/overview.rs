@@ -3,11 +3,11 @@
 
 use std::env;
 use std::ffi::OsString;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
+use daemon::HOME;
 use diagnostic::flags::refuse_secrets;
 
 use super::Args;
@@ -72,7 +72,8 @@ impl Args {
             Some(Some("uninstall")) => command
                 .error(ErrorKind::InvalidSubcommand, UNINSTALL)
                 .exit(),
-            None if has_agent_at_port_of_demo() => words.push("--help".into()),
+            // On a host of a cluster, a user who types only the name expects no demo.
+            None if Path::new(HOME).exists() => words.push("--help".into()),
             Some(_) | None => {}
         }
         refuse_secrets(&command, &words, &WITH_SECRETS).unwrap_or_else(|error| error.exit());
@@ -93,11 +94,6 @@ impl Args {
         })?;
         Self::from_arg_matches(&matches)
     }
-}
-
-fn has_agent_at_port_of_demo() -> bool {
-    Path::new("/var/lib/networkdb").exists()
-        && TcpListener::bind((Ipv4Addr::LOCALHOST, 2_000)).is_err()
 }
 
 /// Replaces clap's list of the commands.

@@ -56,7 +56,6 @@ pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
             .map_or(true, |it| it.is_some_and(|it| it.are_used()));
     let home = Home::default();
     let clears_docker = !keeps_networks && !is_observer();
-    let disconnects = clears_docker && (args.force || args.disconnect);
     home.restore_config()?;
     let was_running = matches!(
         timeout(WAIT_MAX, home.client().call(&Node::get())).await,
@@ -69,7 +68,7 @@ pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
     };
     let is_announced = match started {
         Ok(is_heard) => {
-            if let Err(error) = request(&home, args.force, disconnects).await {
+            if let Err(error) = request(&home, args, clears_docker).await {
                 if !was_running {
                     service::stop(&home)?;
                 }
@@ -128,26 +127,30 @@ async fn is_alone(home: &Home) -> bool {
     listed.is_ok_and(|it| it.hosts.len() < 2)
 }
 
-/// Asks the agent to leave. The agent can remove only Docker networks without containers, so with `disconnects` this
-/// disconnects the containers first.
-async fn request(home: &Home, is_forced: bool, disconnects: bool) -> Result<(), ClientError> {
-    let leave = async |is_forced| home.client().call(&daemon::api::leave(is_forced)).await;
+/// Asks the agent to leave. The agent can remove only Docker networks without containers, so with `clears_docker` a
+/// leave that may cut off containers disconnects them first.
+async fn request(home: &Home, args: &LeaveArgs, clears_docker: bool) -> Result<(), ClientError> {
+    let client = home.client();
     // Ignore a Docker that does not answer, because the last step of the command reports it.
-    if disconnects
+    if (args.force || args.disconnect)
+        && clears_docker
         && let Ok(Some(found)) = Leftovers::find().await
         && found.are_used()
     {
         // Try without force first, so that the containers stay connected if the host cannot leave anyway.
-        match leave(false).await {
+        match client.call(&daemon::api::leave(false)).await {
             Err(ClientError::Refused(problem))
-                if problem.code() == "in-use" || is_forced && problem.code() == "last-copy" =>
+                if problem.code() == "in-use" || args.force && problem.code() == "last-copy" =>
             {
                 found.disconnect().await
             }
             done => return done,
         }
     }
-    leave(is_forced).await
+    match args.disconnect && !args.force {
+        true => client.call(&daemon::api::leave_disconnecting()).await,
+        false => client.call(&daemon::api::leave(args.force)).await,
+    }
 }
 
 /// Removes the data path and the state of an agent that does not start.

@@ -19,12 +19,12 @@ use libnetwork::membership::address::Stored;
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::address;
 use super::home::{self, Config, Home};
 use super::joining::has_member;
 use super::prepared::{self, PreparedKey};
 use super::service::{self, Started};
 use super::token::JoinToken;
-use super::{Name, address, has_finding};
 use crate::commands::args::{Form, HostFlags, UpArgs};
 
 /// Longest wait for the agent to start.
@@ -89,7 +89,7 @@ pub(super) async fn start(
         && is_running
         && !is_left_out
         && has_member(home, &[]).await
-        && !has_finding(home, Name::only_new_members).await?;
+        && !super::contacts(home).await?.never_joined;
     let joining = token.filter(|_| !is_member);
     let config = before
         .clone()

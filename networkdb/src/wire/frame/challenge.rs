@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -134,6 +135,14 @@ impl Challenges {
         };
         self.held_bytes -= challenge.bytes();
         challenge.held
+    }
+
+    /// Drops the challenges of some boot ids, with their datagrams.
+    pub(super) fn cancel(&mut self, boots: RangeInclusive<BootId>) {
+        let boots = Vec::from_iter(self.challenges.range(boots).map(|(boot, _)| *boot));
+        for boot in boots {
+            self.dropped += self.finish(&boot).len() as u64;
+        }
     }
 
     /// Counts a held datagram that was dropped because it was too old.

@@ -485,6 +485,8 @@ impl DatagramSeal {
 
     /// Adds a trusted boot id. It replaces other boot ids of the same node.
     fn trust(&mut self, boot: BootId, window: ReplayWindow, now: Instant) {
+        // Otherwise the late response of an ended run would replace this run, which would then get a new replay window.
+        self.challenges.cancel(boot.runs_of_node());
         let earlier = self.senders.range(boot.runs_of_node());
         let earlier: Vec<BootId> = earlier.map(|(boot, _)| *boot).collect();
         for boot in earlier {

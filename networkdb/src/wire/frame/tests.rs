@@ -649,6 +649,23 @@ fn hello_of_another_version_is_refused_from_its_first_byte() {
     assert_eq!(refused.unwrap_err(), SealError::Version(other));
 }
 
+#[test]
+fn late_response_of_an_ended_run_does_not_reopen_the_window_of_the_next() {
+    let mut now = start();
+    let (mut ended, mut next) = (Node::run(1, 1, Some("x")), Node::run(1, 2, Some("x")));
+    let mut receiver = Node::new(2, Some("x"));
+    let first = ended.seal.seal(&[0; 64], NodeTag(2), now);
+    let challenge = receiver.open_from(1, &first, now).unwrap().reply.unwrap();
+    let response = ended.open_from(2, &challenge, now).unwrap().reply.unwrap();
+    let recorded = next.seal.seal(&[1; 64], NodeTag(2), now);
+    let payloads = exchange(&mut next, &mut receiver, recorded.clone(), &mut now);
+    assert_eq!(payloads.len(), 1);
+    for late in [response, recorded] {
+        let refusal = receiver.open_from(1, &late, now).err();
+        assert_eq!(refusal, Some(SealError::Replayed));
+    }
+}
+
 proptest! {
     #[test]
     fn opening_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..128)) {

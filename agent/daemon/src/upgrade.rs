@@ -12,12 +12,12 @@ use anyhow::Result;
 use networkdb::internal::input::SmallFile;
 use serde_json::{Map, Value};
 
-use super::args::{AgentArgs, Switch};
-use super::{read_config, request};
 use crate::HOME;
 use crate::engines::parse_time;
 use crate::private_file::write_private;
 use crate::process::{print_error, unix_time};
+use crate::settings::args::{AgentArgs, Switch};
+use crate::settings::{read_config, request};
 
 /// Name of the file with the time of the upgrade.
 pub const FILE: &str = "upgraded";
