@@ -51,7 +51,7 @@ reset() {
 
 # Succeeds if a host has a file that a command has completed: has_begun HOST
 has_begun() {
-    on "$1" ls $DIR | grep -qv -e '\.new$' -e '^claim'
+    on "$1" ls $DIR | grep -qv -e '\.new$' -e '\.lock$' -e '^claim'
 }
 
 # Starts the agent as systemd does: start_plainly HOST
