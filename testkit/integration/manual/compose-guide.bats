@@ -159,7 +159,7 @@ in_second_host() {
     last=$(visit 1)
     typed 1 'docker compose down 2>&1' | grep 'Network shop_default *Removed'
     eventually fails_with 'no database' visit 2
-    eventually typed 1 'docker network inspect shop_default'
+    throughout 5 typed 1 'networkdb network inspect shop_default'
     typed 1 'docker compose up -d --wait'
     counts_on "$last" 1 2
     last=$(visit 1)
