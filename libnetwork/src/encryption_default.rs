@@ -36,7 +36,7 @@ pub(crate) enum Bootstrap {
     Searching,
 }
 
-/// Result of the test of a host's tunnels. It is part of the host's record while nobody has chosen the setting.
+/// Result of the test of a host's tunnels. It is part of the host's record until the cluster has chosen the setting.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Trial {

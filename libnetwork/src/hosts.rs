@@ -67,7 +67,7 @@ pub(crate) struct HostRecord {
     /// True if the host's tables say that new networks are encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) encrypts: bool,
-    /// The test of the host's tunnels, while nobody has chosen whether new networks are encrypted.
+    /// The test of the host's tunnels, until the cluster has chosen whether new networks are encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) trial: Option<Trial>,
     /// Downtime in seconds after which the other hosts remove this host.

@@ -39,7 +39,7 @@ pub(super) struct Replica {
 
 impl<'a> Network<'a> {
     /// Finds a network. As in the agent, the id of a network takes precedence over a name. So all hosts find the same
-    /// tables after somebody has created a network for containers with that name.
+    /// tables after a user has created a network for containers with that name.
     pub(super) async fn find(client: &'a Client, text: &NetworkId) -> Result<Self, Failure> {
         let mut network = Self {
             client,
