@@ -35,6 +35,12 @@ impl Caller for Rpc {
 pub(crate) async fn rotate(rpc: &Rpc, request: RotationRequest) -> Result<Rotation, Problem> {
     let parts = &rpc.parts;
     let definitions = &rpc.parts.definitions;
+    // With a key of its own, this host could no longer use an invitation.
+    rpc.check_member().map_err(|reason| {
+        Problem::no_consent(format!(
+            "nothing has changed, because {reason}; `networkdb status` says how it returns"
+        ))
+    })?;
     let read = parts.keys.apply(Step::Read, None).await;
     read.map_err(|reason| Problem::no_state_dir(format!("this agent cannot rotate: {reason}")))?;
     let (members, _) = parts.keys.members().await?;

@@ -111,7 +111,7 @@ crate::codes! {
     member_address_unreachable(answered: Ip, advertised: Ip) in "address" after 5:
         "another host answers this one at {answered}, but not at {advertised}, the address that it advertises",
         run("networkdb up --advertise-addr {answered}").when("if all hosts reach it at {answered}").on("that host");
-    encryption_awaits_hosts(hosts: Phrase) in "tunnel" after 5:
+    encryption_awaits_hosts(hosts: Phrase) in "note":
         "new networks are not encrypted yet, because these hosts are down or not upgraded: {hosts}",
         tell("upgrade and start them, or remove them from the cluster"), STAY_PLAIN;
     encryption_awaits_tunnels(host: Id, reason: Text) in "tunnel" after 5:
@@ -147,10 +147,11 @@ crate::codes! {
         "the isolated network of container {container} refuses its connections: {error}", RETRIED;
     image_labels_applied(container: Text, image: Word, labels: Word) in "note":
         "the image {image} of container {container} configures services of the cluster with its labels: {labels}",
-        run("networkdb up --image-labels=false").when("to keep images from doing that").on("each host");
+        run("networkdb up --image-labels=false").when("to ignore such labels, which ends their services and closes their ports").on("each host");
     image_labels_ignored(container: Text, image: Word, labels: Word) in "service" after 1:
         "labels of container {container} have no effect, because they come from its image {image}: {labels}",
-        tell("create it again, and give each of these labels another value or an empty one");
+        tell("create it again, and give each of these labels another value or an empty one"),
+        tell("or remove them from the image, and give them to the container");
     image_labels_unknown(container: Text, image: Word, error: Text) in "service" after 1:
         "the labels of container {container} have no effect, because those of its image {image} cannot be read: {error}",
         tell("create the container again from an image that exists"),

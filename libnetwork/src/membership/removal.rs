@@ -57,6 +57,12 @@ impl Membership {
         is_refused || Revocations::read(db).may_return(db.id().tag())
     }
 
+    /// Returns true if this host awaits an invitation, and no member gossips with it.
+    #[must_use]
+    pub fn is_kept_out(&self) -> bool {
+        self.awaits_invitation() && self.map().is_alone()
+    }
+
     /// Bars the nodes that must not become members.
     pub(super) fn bar_removed(&self, map: &HostMap, uptime: Duration) {
         let db = &self.0.node;

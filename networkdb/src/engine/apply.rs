@@ -46,23 +46,40 @@ impl Engine {
         while let WriteAction::Merged(action, chosen) = write.action {
             (write.action, tenure) = (*action, Some(chosen));
         }
-        let prepared = match tenure {
-            Some(tenure) => self
-                .tables
-                .prepare_merged((write, tenure), stamp, now, &self.io),
-            None => self
-                .tables
-                .prepare(write, stamp, now, &self.io)
-                .map(|it| (it, Vec::new())),
+        let Some(tenure) = tenure else {
+            return match self.tables.prepare(write, stamp, now, &self.io) {
+                Ok(prepared) => self.commit(prepared, &[], now),
+                Err(error) => Err(self.count_refusal(error)),
+            };
         };
-        let (Prepared { record, expected }, endings) =
-            prepared.inspect_err(|error| error.count(&mut self.io.stats))?;
+        match self
+            .tables
+            .prepare_merged((write, tenure), stamp, now, &self.io)
+        {
+            Ok((prepared, endings)) => self.commit(prepared, &endings, now),
+            Err(error) => Err(self.count_refusal(error)),
+        }
+    }
+
+    fn count_refusal(&mut self, error: WriteError) -> WriteError {
+        error.count(&mut self.io.stats);
+        error
+    }
+
+    /// Applies a local write, and then the tombstones that end its key in other twins.
+    #[inline(always)]
+    fn commit(
+        &mut self,
+        Prepared { record, expected }: Prepared,
+        endings: &[TableRecord],
+        now: Instant,
+    ) -> Result<Accepted, WriteError> {
         match self.apply(&record, expected, Source::Local, now) {
             Applied::Newer(_) => {
                 if self.io.clocks.note_write(record.version.time) {
                     self.io.push(Output::Persist);
                 }
-                self.apply_endings(&endings, (&record, Source::Local), now);
+                self.apply_endings(endings, (&record, Source::Local), now);
                 self.finish(now);
                 Ok(Accepted {
                     kind: record.kind,

@@ -83,3 +83,12 @@ teardown() {
     at 1 docker rm -f friend web
     at 1 docker network rm other
 }
+
+# bats test_tags=docker28
+@test "default-network-opts: published ports stay on loopback" {
+    at 1 docker network rm --force docker_gwbridge
+    check '"default-network-opts": {"bridge": {"com.docker.network.bridge.host_binding_ipv4": "127.0.0.1"}}'
+    [ "$(at 1 docker port web)" = '80/tcp -> 127.0.0.1:8080' ]
+    run ! is_published
+    at 1 sh -c 'docker rm -f web; docker network rm docker_gwbridge'
+}

@@ -51,6 +51,8 @@ is_out() {
     are_members 1 2
     fails_with 'was removed' on 3 networkdb up 3>&-
     fails_with 'was removed' on 3 networkdb invite
+    fails_with 'was removed' on 3 networkdb key rotate --force
+    prints_no '^c1 ' on 3 sh -c 'networkdb ps || true'
     fails_with 'was removed' on 3 networkdb node rm "${ADDRESS[1]}"
     fails_with 'was used' on 3 sh -c "$used" 3>&-
     is_out 3

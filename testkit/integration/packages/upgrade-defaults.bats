@@ -70,7 +70,9 @@ new_network_is() {
     old_cluster of-image up
     close_tunnels
     upgrade 1
-    eventually fails_with 'not encrypted yet, because these hosts are down or not upgraded' at 1 networkdb status
+    # The check between two hosts of an upgrade passes.
+    eventually prints 'not encrypted yet, because these hosts are down or not upgraded' at 1 networkdb status
+    eventually at 1 networkdb status --all
     new_network_is no 1
     upgrade 2
     for host in 1 2; do

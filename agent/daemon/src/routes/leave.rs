@@ -174,7 +174,7 @@ async fn remove(
     QueryParams(query): QueryParams<RemoveQuery>,
 ) -> Result<StatusCode, Problem> {
     let definitions = &parts.definitions;
-    if definitions.membership.awaits_invitation() && definitions.membership.map().is_alone() {
+    if definitions.membership.is_kept_out() {
         return Err(Problem::member_up(
             "this host was removed itself, so the others only seem to be down; `networkdb status` says how it returns",
         ));

@@ -18,7 +18,7 @@ use crate::api::definitions::NetworkSettings;
 use crate::api::networks::{NetworkChange, NetworkDetails};
 use crate::directory::list_hosts;
 use crate::encryption::Question;
-use crate::rpc::{Request, Rpc};
+use crate::rpc::{Request, Rpc, UNKNOWN_REQUEST};
 
 /// Returns the routes of this module with their OpenAPI descriptions.
 pub(super) fn endpoints() -> OpenApiRouter<Rpc> {
@@ -166,6 +166,9 @@ async fn tunnel_failures(rpc: &Rpc, network: &NetworkId) -> Result<Option<String
     let mut failed = ask(rpc, &able, &Question::HasDevice).await;
     able.retain(|id| failed.iter().all(|it| it.0 != *id));
     failed.retain(|it| attached.contains(it.0));
+    for (_, reason) in failed.iter_mut().filter(|it| it.1 == UNKNOWN_REQUEST) {
+        "it must be upgraded before its tunnels can be tested".clone_into(reason);
+    }
     if failed.is_empty() {
         let ids = able.iter().map(|it| it.as_str().to_owned()).collect();
         failed = ask(rpc, &able, &Question::Reaches(ids)).await;

@@ -60,7 +60,7 @@ const FAR: Duration = Duration::from_millis(100);
 const SERVED_MAX: usize = 64;
 
 /// The answer of every release to a request of a later one.
-const UNKNOWN_REQUEST: &str = "its version does not know the request";
+pub(crate) const UNKNOWN_REQUEST: &str = "its version does not know the request";
 
 /// A request from one agent to another. The request and its result are both JSON.
 #[derive(Debug, Deserialize, Serialize)]
@@ -223,6 +223,14 @@ impl Rpc {
         (name, found.unwrap_or_else(|_| Err(no_answer(BRIEF_MAX))))
     }
 
+    /// Fails if this host must not ask others. They cannot refuse it, because a request does not name its sender.
+    pub(crate) fn check_member(&self) -> Result<(), String> {
+        match self.parts.definitions.membership.is_kept_out() {
+            true => Err("this host was removed from the cluster".to_owned()),
+            false => Ok(()),
+        }
+    }
+
     /// Sends a request to a host, which can be this one.
     pub(crate) async fn ask<T: DeserializeOwned>(
         &self,
@@ -233,6 +241,7 @@ impl Rpc {
         if node == db.id().as_str() {
             return decode(&self.answer(asked, None).await);
         }
+        self.check_member()?;
         let members = db.members().await.map_err(|it| it.to_string())?;
         let members = members.iter().filter(|it| it.id.as_str() == node);
         // A host that has lost its key appears as two members with the same id. Take the newer member.
@@ -253,6 +262,7 @@ impl Rpc {
             if node == db.id() {
                 return decode(&self.answer(asked, None).await);
             }
+            self.check_member()?;
             let member = members.iter().find(|it| it.id == *node);
             let peer = member.and_then(peer).ok_or("it is down")?;
             Ok(request(db, &peer, None, &asked, STEP_MAX).await?.0)

@@ -94,6 +94,7 @@ impl Survey {
                 .map_err(|_| no_answer(FULL_MAX))?;
             return read.map_err(|it| it.to_string())?;
         }
+        self.rpc.check_member()?;
         let member = map.get(&host.id).and_then(|it| it.member.as_ref());
         let peer = member.and_then(peer).ok_or("its address is not known")?;
         let limit = if host.is_up { ANSWER_MAX } else { UNLIKELY_MAX };

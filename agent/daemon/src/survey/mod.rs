@@ -137,6 +137,7 @@ impl Survey {
             let report = read.map_err(|_| no_answer(FULL_MAX))??;
             return Ok((Arc::new(report), None));
         }
+        self.rpc.check_member()?;
         let peer = member.and_then(peer).ok_or("its address is not known")?;
         let limit = with_round_trips(limit, member.and_then(|it| it.round_trip));
         let (report, round_trip) = match is_full {

@@ -6,7 +6,7 @@ use daemon::api::definitions::overlay;
 use daemon::api::networks::NetworkDetails;
 use daemon::names::{argument, line};
 use daemon::process::print_error;
-use diagnostic::api::{self, Networks, Peers, Readiness, ReadyState};
+use diagnostic::api::{self, Networks, Readiness, ReadyState};
 use diagnostic::{Call, Client, ClientError, Method};
 use networkdb::NetworkId;
 use overlay_sync::driver::{CLUSTER_NETWORK, IDLE_TABLE};
@@ -52,8 +52,7 @@ impl<'a> Network<'a> {
             return Ok(network);
         };
         let defined = defined.definition;
-        let holders = network.call::<api::Holders>(Method::GET, &["holders"]);
-        let has_tables = is_attached || !client.call(&holders).await?.nodes.is_empty();
+        let has_tables = is_attached || !network.holders().await?.is_empty();
         match (has_tables, defined.driver == overlay()) {
             (true, true) if defined.id != *text => print_error(&format!(
                 "warning: the cluster has a network of tables with the id {}; for the network of containers, use the id {}",
@@ -101,6 +100,12 @@ impl<'a> Network<'a> {
     pub(super) async fn is_attached(&self) -> Result<bool, ClientError> {
         let attached = self.client.call(&Networks::get()).await?;
         Ok(attached.networks.contains(&self.id))
+    }
+
+    /// Lists the attached nodes, including those that are down.
+    async fn holders(&self) -> Result<Vec<String>, ClientError> {
+        let call = self.call::<api::Holders>(Method::GET, &["holders"]);
+        Ok(self.client.call(&call).await?.nodes)
     }
 
     /// Returns true if the host is attached only while the network has lasting entries.
@@ -182,9 +187,9 @@ impl<'a> Network<'a> {
             }
             Err(error) => return Err(error.into()),
         }
-        let peers = self.client.call(&Peers::get(self.id.as_str())).await?.peers;
+        let holders = self.holders().await?;
         // A misspelt name also creates a network, so point out that no other host has used it.
-        let remark = match (self.is_defined, peers.len()) {
+        let remark = match (self.is_defined, holders.len()) {
             (true, _) => ", which cannot be removed while it is attached",
             (false, 1) => ", which no other host has used",
             (false, _) => "",

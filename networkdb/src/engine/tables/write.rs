@@ -210,6 +210,8 @@ impl Tables {
     /// Turns a write of this node into a record, or refuses it.
     ///
     /// `stamp` is the stamp of this node's attachment, `None` if it is not attached.
+    // Otherwise each write copies its large arguments and its result several times.
+    #[inline(always)]
     pub(crate) fn prepare(
         &self,
         write: Write,

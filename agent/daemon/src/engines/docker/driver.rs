@@ -141,8 +141,9 @@ impl Docker {
         })
     }
 
-    /// Creates Docker's gateway network before Docker does, if Docker's defaults would not fit. Docker could choose a
-    /// subnet that a cluster network has, use an MTU that is too large for this host, or leave out IPv6.
+    /// Creates Docker's gateway network before Docker does. Docker would ignore its `default-network-opts`, which can
+    /// keep published ports on loopback. It could also choose a subnet that a cluster network has, use an MTU that is
+    /// too large for this host, or leave out IPv6.
     async fn prepare_gateway(&self) -> Result<()> {
         let networks = self.reconciler.networks();
         let is_in_pools = |subnet: &IpNet| matches!(subnet.addr(), IpAddr::V4(ip) if ip.is_private() && ip.octets()[0] != 10);
@@ -160,10 +161,6 @@ impl Docker {
             .iter()
             .any(|it| self.definitions.feed.needs_ipv6_gateway(it))
             && !needs_advertisements();
-        let fits_default = mtu.is_none() && !exposed.concat().iter().any(is_in_pools);
-        if fits_default && !has_ipv6 {
-            return Ok(());
-        }
         let _alone = self.gateway.lock().await;
         let snapshot = self.client.observe(false).await?.unwrap_or_default();
         if snapshot.networks.iter().any(|it| it.is_gateway) {
@@ -176,8 +173,8 @@ impl Docker {
             }
             self.client.create(&request).await
         };
-        let ipv4 = self.free_subnet(false).await?;
         if has_ipv6 {
+            let ipv4 = self.free_subnet(false).await?;
             match create(vec![ipv4, self.free_subnet(true).await?]).await {
                 Ok(_) => return Ok(()),
                 // The reconciler's plan reports a gateway without IPv6 as a note.
@@ -186,11 +183,13 @@ impl Docker {
                 }
             }
         }
-        if !fits_default {
-            create(vec![ipv4])
-                .await
-                .context("cannot create docker_gwbridge")?;
-        }
+        // Without a subnet, Docker chooses one.
+        let subnets = match mtu.is_none() && !exposed.concat().iter().any(is_in_pools) {
+            true => Vec::new(),
+            false => vec![self.free_subnet(false).await?],
+        };
+        let created = create(subnets).await;
+        created.context("cannot create docker_gwbridge")?;
         Ok(())
     }
 
