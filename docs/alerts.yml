@@ -43,8 +43,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} entries of network {{ $labels.network }} are hidden because their owner has failed"
-          action: "Bring the owner back. If it is gone for good, do nothing: the entries expire 24 h after the failure."
+          summary: "{{ $value }} entries of network {{ $labels.network }} are hidden because their owner is down"
+          action: "Bring the owner back. If it is gone for good, remove it with `networkdb node rm`."
 
       - alert: NetworkDBLateProbes
         expr: increase(networkdb_late_probes_total[10m]) > 10

@@ -3,6 +3,7 @@
 //! A layer can provide three things: a router of endpoints below `/v1/` with their part of the OpenAPI document,
 //! additional paths in Docker's API, and a function that returns metric families for each scrape.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 
 use axum::Extension;
 use networkdb::NetworkId;
+use networkdb::internal::NodeTag;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::metrics::Families;
@@ -18,6 +20,7 @@ use crate::v1::BodyLimit;
 
 type FamiliesFuture = Pin<Box<dyn Future<Output = Families> + Send>>;
 type MetricsSource = Arc<dyn Fn() -> FamiliesFuture + Send + Sync>;
+type EndedNodes = Arc<dyn Fn() -> BTreeSet<NodeTag> + Send + Sync>;
 
 /// Endpoints and metrics of other layers. Cheap to clone.
 #[derive(Clone, Default)]
@@ -27,6 +30,7 @@ pub struct Extras {
     routes: Vec<Route>,
     metrics: Vec<MetricsSource>,
     names: Option<Arc<NetworkNames>>,
+    ended: Option<EndedNodes>,
     body_limit: Option<BodyLimit>,
 }
 
@@ -72,6 +76,21 @@ impl Extras {
     {
         self.metrics.push(Arc::new(move || Box::pin(read())));
         self
+    }
+
+    /// Keeps the metrics from counting nodes as failed that are gone for good. `ended` returns those nodes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_ended_nodes(
+        mut self,
+        ended: impl Fn() -> BTreeSet<NodeTag> + Send + Sync + 'static,
+    ) -> Self {
+        self.ended = Some(Arc::new(ended));
+        self
+    }
+
+    pub(crate) fn ended_nodes(&self) -> BTreeSet<NodeTag> {
+        self.ended.as_ref().map(|read| read()).unwrap_or_default()
     }
 
     pub(crate) fn endpoints(&self) -> OpenApiRouter {

@@ -4,6 +4,7 @@
 //! The endpoint records cannot serve for this: only the hosts in a network have them, and a host can be alone in a
 //! network.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -19,6 +20,9 @@ use crate::tables::{cluster, each_record};
 /// Largest number of elements in a list. The limit is low, because every host stores the lists of all hosts.
 const LISTED_MAX: usize = 100;
 
+/// Largest number of further services in a list.
+const FURTHER_MAX: usize = 200;
+
 /// The containers of a host in the networks of the cluster.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
@@ -27,6 +31,10 @@ pub struct Inventory {
     pub containers: Vec<Item>,
     /// Number of elements that were omitted because of the limit.
     pub omitted: usize,
+    /// The services that `containers` does not show, each with its network. They belong to omitted containers, or to
+    /// containers with several services.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    further_services: BTreeSet<(NetworkId, String)>,
 }
 
 /// A container in one network.
@@ -64,29 +72,55 @@ impl Inventory {
         endpoints: &[Endpoint],
         networks: &NetworkSpecs,
     ) -> Option<(Self, Duration)> {
-        let mut all = endpoints
-            .iter()
-            .filter(|it| it.is_of_container() && networks.get(&it.network).is_some());
-        let listed = all.by_ref().take(LISTED_MAX).map(|it| Item {
-            name: it.name.to_string(),
-            network: it.network.clone(),
-            addresses: it.addresses.iter().map(|net| net.addr()).collect(),
-            service: it.service().map(ToString::to_string),
-        });
-        let containers = listed.collect();
-        let omitted = all.count();
-        let own = Self {
-            containers,
-            omitted,
-        };
+        let is_listed =
+            |it: &&Endpoint| it.is_of_container() && networks.get(&it.network).is_some();
+        let own = Self::new(&Vec::from_iter(endpoints.iter().filter(is_listed)));
         let published = Self::of(db, db.id()).unwrap_or_default();
         let wait = own.wait(&published, is_large(db.member_count()))?;
         db.is_attached(&cluster()).then_some((own, wait))
     }
 
+    fn new(endpoints: &[&Endpoint]) -> Self {
+        let listed = endpoints.iter().take(LISTED_MAX).map(|it| Item {
+            name: it.name.to_string(),
+            network: it.network.clone(),
+            addresses: it.addresses.iter().map(|net| net.addr()).collect(),
+            service: it.service().map(ToString::to_string),
+        });
+        let mut new = Self {
+            containers: listed.collect(),
+            omitted: endpoints.len().saturating_sub(LISTED_MAX),
+            further_services: BTreeSet::new(),
+        };
+        let mut further = BTreeSet::new();
+        for it in endpoints {
+            further.extend(
+                it.services()
+                    .map(|(name, _)| (it.network.clone(), name.to_string())),
+            );
+        }
+        for (network, name) in new.services() {
+            further.remove(&(network.clone(), name.to_owned()));
+        }
+        new.further_services = further.into_iter().take(FURTHER_MAX).collect();
+        new
+    }
+
+    /// Returns the services of the containers, each with its network. A service can appear more than once.
+    pub(crate) fn services(&self) -> impl Iterator<Item = (&NetworkId, &str)> {
+        let first = self.containers.iter();
+        let first = first.filter_map(|it| Some((&it.network, it.service.as_deref()?)));
+        first.chain(
+            self.further_services
+                .iter()
+                .map(|it| (&it.0, it.1.as_str())),
+        )
+    }
+
     /// Returns the delay before this list replaces the `published` list, or `None` if they are equal.
     fn wait(&self, published: &Self, is_large: bool) -> Option<Duration> {
         let has_new = self.omitted > published.omitted
+            || !self.further_services.is_subset(&published.further_services)
             || (self.containers.iter()).any(|it| !published.containers.contains(it));
         let seconds = match (has_new, is_large) {
             (true, false) => 2,
@@ -119,6 +153,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn list_has_the_services_of_omitted_containers_and_second_services() {
+        let endpoint = |number: usize| -> Endpoint {
+            let further = serde_json::json!([["second", {"ports": []}]]);
+            let endpoint = serde_json::json!({
+                "id": format!("{number:032}"), "network": "app", "name": "c", "aliases": [], "addresses": [],
+                "interface": "eth0", "namespace": "c", "namespace_id": {"device": 1, "inode": number},
+                "member": {"service": format!("s{number}"), "is_ready": true, "labels": {"ports": [], "further": further}},
+            });
+            serde_json::from_value(endpoint).unwrap()
+        };
+        let endpoints = Vec::from_iter((0..=LISTED_MAX).map(endpoint));
+        let list = Inventory::new(&Vec::from_iter(&endpoints));
+        let further = Vec::from_iter(list.services().skip(LISTED_MAX).map(|it| it.1));
+        assert_eq!((list.omitted, further), (1, vec!["s100", "second"]));
+    }
+
+    #[test]
     fn list_outlasts_a_shutdown() {
         let list = |names: &str| Inventory {
             containers: Vec::from_iter(names.chars().map(|name| Item {
@@ -127,7 +178,7 @@ mod tests {
                 addresses: Vec::new(),
                 service: None,
             })),
-            omitted: 0,
+            ..Inventory::default()
         };
         let waits = ["ab", "ac", "a", ""].map(|it| list(it).wait(&list("ab"), false));
         let seconds = waits.map(|it| it.map(|it| it.as_secs()));

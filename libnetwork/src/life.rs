@@ -223,7 +223,9 @@ impl Lives {
     }
 
     /// Returns the hosts that are removed or replaced, including those without any other entry in the cluster's tables.
-    pub(crate) fn ended(&self) -> BTreeSet<NodeTag> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ended(&self) -> BTreeSet<NodeTag> {
         let mut ended = BTreeSet::from_iter(self.former.iter().copied());
         for (id, life) in self.iter() {
             match life.has_ended() {

@@ -7,6 +7,7 @@
 mod family;
 mod process;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Router;
@@ -15,9 +16,9 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use networkdb::NetworkId;
-use networkdb::internal::Stats;
 use networkdb::internal::input::hide_secrets;
 use networkdb::internal::node::{Closed, MemberState, NetworkDb, TableStats, Timings};
+use networkdb::internal::{NodeTag, Stats};
 use prometheus::{TEXT_FORMAT, TextEncoder};
 
 use crate::v1::{Problem, run_blocking};
@@ -58,9 +59,10 @@ pub(crate) fn router(db: &NetworkDb, extras: &Extras) -> Router {
 
 async fn metrics(State(Sources { db, extras }): State<Sources>) -> Result<Response, Problem> {
     let mut families = Families::default();
-    node(&mut families, &db).await?;
+    let ended = extras.ended_nodes();
+    node(&mut families, &db, &ended).await?;
     let timings = db.timings().await?;
-    networks(&mut families, &networks_of(&db, &timings).await);
+    networks(&mut families, &networks_of(&db, &timings, ended).await);
     let stats = db.stats().await?;
     events(&mut families, &stats);
     syncs(&mut families, &stats);
@@ -90,7 +92,11 @@ async fn metrics(State(Sources { db, extras }): State<Sources>) -> Result<Respon
 }
 
 /// Adds the metrics of this node and the members it knows.
-async fn node(families: &mut Families, db: &NetworkDb) -> Result<(), Closed> {
+async fn node(
+    families: &mut Families,
+    db: &NetworkDb,
+    ended: &BTreeSet<NodeTag>,
+) -> Result<(), Closed> {
     let status = db.status().await?;
     families.info(
         "node_info",
@@ -122,7 +128,12 @@ async fn node(families: &mut Families, db: &NetworkDb) -> Result<(), Closed> {
         "Memory that the tables of all networks may use.",
         status.memory_max as f64,
     );
-    let members = db.members().await?;
+    let mut members = db.members().await?;
+    for member in members.iter_mut().filter(|it| ended.contains(&it.id.tag())) {
+        if matches!(member.state, MemberState::Down | MemberState::Heard) {
+            member.state = MemberState::Left;
+        }
+    }
     let states = [
         ("alive", MemberState::Alive),
         ("suspect", MemberState::Suspect),
@@ -144,7 +155,7 @@ async fn node(families: &mut Families, db: &NetworkDb) -> Result<(), Closed> {
 }
 
 /// Reads the networks that this node is attached to. A network is skipped if the node leaves it during the call.
-async fn networks_of(db: &NetworkDb, timings: &Timings) -> Vec<Network> {
+async fn networks_of(db: &NetworkDb, timings: &Timings, ended: BTreeSet<NodeTag>) -> Vec<Network> {
     let mut networks = Vec::new();
     for (id, differs_for) in &timings.differing {
         let stats = db.network_stats(id).await;
@@ -174,10 +185,26 @@ async fn networks_of(db: &NetworkDb, timings: &Timings) -> Vec<Network> {
                 tombstones: sum.tombstones + table.tombstones,
                 stubs: sum.stubs + table.stubs,
             });
+            if network.counts.hidden > 0 && !ended.is_empty() {
+                network.counts.hidden = count_hidden(&db, &network.id, &ended);
+            }
         }
         networks
     })
     .await
+}
+
+/// Counts the hidden entries of a network, except those of the `ended` nodes.
+fn count_hidden(db: &NetworkDb, network: &NetworkId, ended: &BTreeSet<NodeTag>) -> usize {
+    let mut count = 0;
+    let tables = db.store().network(network);
+    for table in tables.iter().flat_map(|it| it.tables()) {
+        table.walk(|record| {
+            let may_return = !ended.contains(&record.owner().node.tag());
+            count += usize::from(may_return && record.hidden_value().is_some());
+        });
+    }
+    count
 }
 
 /// Adds the metrics of each network.
@@ -192,7 +219,7 @@ fn networks(families: &mut Families, networks: &[Network]) {
         "Bytes of the values of visible entries.",
         |it| it.counts.value_bytes as f64,
     );
-    gauge("hidden_entries", "Entries whose owner failed.", |it| {
+    gauge("hidden_entries", "Entries whose owner is down.", |it| {
         it.counts.hidden as f64
     });
     gauge("tombstones", "Tombstones of deleted entries.", |it| {

@@ -242,11 +242,15 @@ impl Backends {
         self.node.typed_table(&cluster(), &disk::table(HOLDERS))
     }
 
-    /// Returns the lower-case keys of the services that are named in the labels of some container, on any host.
+    /// Returns the lower-case keys of the services that are named in the labels of some container, on any host that
+    /// is up or may return.
     pub(crate) fn held_services(&self) -> BTreeSet<String> {
+        let ended = self.membership.map().lives().ended();
         let mut keys = BTreeSet::new();
         each_record(self.node.store(), &disk::table(HOLDERS), "", |record, _| {
-            keys.extend(record.key().rsplitn(3, '/').nth(2).map(str::to_owned));
+            if record.value().is_some() || !ended.contains(&record.owner().node.tag()) {
+                keys.extend(record.key().rsplitn(3, '/').nth(2).map(str::to_owned));
+            }
         });
         keys
     }

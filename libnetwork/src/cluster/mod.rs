@@ -39,6 +39,7 @@ mod networks;
 pub mod rotation;
 mod service_records;
 mod services;
+mod stranded;
 mod trial;
 mod upkeep;
 mod vips;
@@ -75,6 +76,7 @@ pub use self::{
     keeping::{KeepError, LastingWrite},
     networks::NetworkStore,
     services::ServiceStore,
+    stranded::{Stranded, stranded_services},
 };
 #[doc(hidden)]
 pub use crate::addresses::defaults::RemovedNetwork;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use networkdb::internal::NetworkDb;
 use networkdb::{Closed, NetworkId, NodeId, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, Rootless};
 
@@ -15,7 +16,7 @@ pub struct ServiceRecord {
     pub record: EndpointRecord,
     /// The host of the container.
     pub host: NodeId,
-    /// False if the container's host has failed.
+    /// False if the container's host is down.
     pub is_visible: bool,
     /// The user who runs the container without root.
     pub(crate) user: Option<String>,
@@ -23,27 +24,19 @@ pub struct ServiceRecord {
 
 impl Backends {
     /// Returns the records of a network by the key of their service. Returns `None` if this host is not attached to the network.
+    ///
+    /// The records of removed and replaced hosts are left out. They stay in the table, because such a host can return.
     pub(super) fn records(
         &self,
         network: &NetworkId,
     ) -> Option<BTreeMap<String, Vec<ServiceRecord>>> {
-        let name = TableName::new(ENDPOINT_TABLE).expect("a short name");
+        let ended = self.membership.map().lives().ended();
         let mut found: BTreeMap<String, Vec<ServiceRecord>> = BTreeMap::new();
-        let tables = self.node.store().network(network);
-        if let Some(table) = tables.and_then(|tables| tables.table(&name)) {
-            table.walk(|held| {
-                let value = held.value().or(held.hidden_value());
-                let record = value.and_then(|value| EndpointRecord::decode(value).ok());
-                if let Some(record) = record.filter(|it| !it.service_id.is_empty()) {
-                    let of_service = found.entry(record.service_id.clone()).or_default();
-                    of_service.push(ServiceRecord {
-                        host: held.owner().node.clone(),
-                        is_visible: held.value().is_some(),
-                        user: value.and_then(Rootless::user_in),
-                        record,
-                    });
-                }
-            });
+        for it in read(&self.node, network) {
+            if it.is_visible || !ended.contains(&it.host.tag()) {
+                let of_service = found.entry(it.record.service_id.clone()).or_default();
+                of_service.push(it);
+            }
         }
         self.node.is_attached(network).then_some(found)
     }
@@ -55,6 +48,30 @@ impl Backends {
             let progress = self.node.join_progress(network).await;
             return Ok(progress.is_none_or(|it| it.is_done));
         }
-        Ok(self.node.attached_nodes(network).await?.is_empty())
+        let attached = self.node.attached_nodes(network).await?;
+        let map = self.membership.map();
+        Ok(attached.iter().all(|it| map.lives().has_ended(it)))
     }
+}
+
+/// Returns the visible and the hidden records of a network that belong to a service.
+pub(super) fn read(db: &NetworkDb, network: &NetworkId) -> Vec<ServiceRecord> {
+    let name = TableName::new(ENDPOINT_TABLE).expect("a short name");
+    let mut found = Vec::new();
+    let tables = db.store().network(network);
+    if let Some(table) = tables.and_then(|tables| tables.table(&name)) {
+        table.walk(|held| {
+            let value = held.kept_value();
+            let record = value.and_then(|value| EndpointRecord::decode(value).ok());
+            if let Some(record) = record.filter(|it| !it.service_id.is_empty()) {
+                found.push(ServiceRecord {
+                    host: held.owner().node.clone(),
+                    is_visible: held.value().is_some(),
+                    user: value.and_then(Rootless::user_in),
+                    record,
+                });
+            }
+        });
+    }
+    found
 }

@@ -105,6 +105,20 @@ prunes() {
     for host; do is_out "$host" || return; done
 }
 
+@test "a host that the cluster has replaced by itself returns without an invitation" {
+    form_cluster on 1 2
+    on 2 networkdb down
+    copy_state 2 3
+    on 2 sh -c "rm -r ${STATE_DIR:?}/*"
+    join 2
+    eventually are_members 1 2
+    eventually on 1 sh -c 'networkdb table ls _cluster former-members | grep replaced'
+    on 1 networkdb node prune
+    restart_all 1 2
+    on 3 networkdb up 3>&-
+    eventually are_members 1 2 3
+}
+
 @test "a host that is cut off and removes all others does not break their cluster" {
     form_cluster on 1 2 3
     containers 1 2 3

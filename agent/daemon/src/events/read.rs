@@ -110,7 +110,7 @@ pub(super) async fn view(
             continue;
         }
         let mut hosts = db.attached_nodes(network).await?;
-        let has_hosts = !hosts.is_empty();
+        let has_hosts = hosts.iter().any(|it| !inputs.map.lives().has_ended(it));
         hosts.retain(|it| inputs.map.get(it).is_some_and(|it| it.is_present()));
         let mut listed = BTreeSet::new();
         for host in &hosts {

@@ -311,6 +311,9 @@ libnetwork::codes! {
     service_in_several_projects(service: Text, network: Text, projects: Text) in "service" after 5:
         "service {service} of the isolated network {network} has containers of several projects: {projects}",
         tell("give each project its own value of the label networkdb.service");
+    services_lost_with_host(network: Text, hosts: Phrase, services: Phrase) in "note":
+        "these services of network {network} lost their last container when {hosts} went down: {services}",
+        tell("bring the host back, or run their containers on another host");
     secret_in_name(network: Word) in "definition":
         "the name of the network with the id {network} contains a token, which every account of every host can read",
         run("networkdb key rotate").when("to revoke all tokens").on(ANY),

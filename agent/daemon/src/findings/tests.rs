@@ -120,6 +120,40 @@ fn check(causes: &[String], expected: &[&str]) {
 }
 
 #[test]
+fn service_is_lost_only_if_all_its_containers_are_known_to_be_gone() {
+    let notes = |answer, is_second_hidden| {
+        let mut facts = facts();
+        let [one, two] = [1, 2].map(|at| {
+            facts.members[at].state = MemberState::Down;
+            facts.members[at].id.clone()
+        });
+        facts.tcp.insert(facts.members[2].addr.unwrap(), answer);
+        let service = |name: &str, hosts: &[_]| libnetwork::cluster::Stranded {
+            network: "app".parse().unwrap(),
+            name: name.to_owned(),
+            hosts: hosts.iter().cloned().collect(),
+        };
+        let hosts = [(one, true), (two, is_second_hidden)];
+        let services = [
+            ("web", &hosts[..1]),
+            ("db", &hosts[..1]),
+            ("api", &hosts[..]),
+        ];
+        facts.tables.stranded = Vec::from(services.map(|it| service(it.0, it.1)));
+        Vec::from_iter(judge(&facts).notes.iter().map(|it| it.text()))
+    };
+    let start = "these services of network app lost their last container when";
+    let both = [
+        format!("{start} n2 went down: db, web"),
+        format!("{start} n2 and n3 went down: api"),
+    ];
+    assert_eq!(notes(TcpAnswer::Silent, false), both);
+    assert_eq!(notes(TcpAnswer::Refuses, true), both);
+    // Only the agent of n3 is known to have stopped.
+    assert_eq!(notes(TcpAnswer::Refuses, false), both[..1]);
+}
+
+#[test]
 fn silent_members_are_told_apart() {
     check(&found(|_| {}), &[]);
     let silent = |answer| {

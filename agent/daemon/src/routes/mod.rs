@@ -48,6 +48,7 @@ const BODY_BYTES_MAX: usize = 256 << 10;
 pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &Survey) -> Extras {
     let of_findings = monitor.clone();
     let of_names = parts.clone();
+    let membership = parts.definitions.membership.clone();
     let definitions = parts.definitions.clone();
     let of_networks = definitions.clone();
     let without_query = isolation::endpoints()
@@ -85,6 +86,7 @@ pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &S
         .with_endpoints(with_body_problems(of_node))
         .with_metrics(move || std::future::ready(of_findings.families()))
         .with_endpoints(with_body_problems(named))
+        .with_ended_nodes(move || membership.map().lives().ended())
         .with_network_names(move |name| of_names.network_id(name));
     match parts.data_path.clone() {
         Some(DataPathParts { path, shim, .. }) => extras

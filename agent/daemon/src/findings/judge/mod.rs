@@ -80,6 +80,7 @@ fn of_cluster(facts: &Facts) -> Vec<Cause> {
         return causes;
     }
     cluster::members(facts, &mut causes);
+    services::stranded(facts, &mut causes);
     cluster::database(facts, &mut causes);
     datapath::causes(facts, &mut causes);
     // If a member has an outdated key, drop the other causes about that member, because they follow from the key.

@@ -1,15 +1,42 @@
-//! Findings about the load balancing of this host.
+//! Findings about services, and about the load balancing of this host.
 
 use std::collections::BTreeMap;
 
+use networkdb::NodeId;
 use overlay_sync::reconcile::services::ServicesReport;
 use overlay_sync::record::ENDPOINT_TABLE;
 
 use super::datapath::RECORDS_MAX;
 use crate::findings::codes;
-use crate::findings::facts::Facts;
+use crate::findings::facts::{Facts, TcpAnswer};
 use crate::findings::requests::delete_entry;
 use crate::findings::tracker::Cause;
+use crate::names::foreign;
+
+/// Names the services that have lost their last container with hosts that are down.
+pub(super) fn stranded(facts: &Facts, causes: &mut Vec<Cause>) {
+    let is_dead = |host: &NodeId| {
+        let member = facts.others().find(|it| it.id == *host);
+        let answer = member.and_then(|it| facts.tcp.get(&it.addr?));
+        matches!(answer, Some(TcpAnswer::Silent | TcpAnswer::Displaced))
+    };
+    let mut groups: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for service in &facts.tables.stranded {
+        // The records of other containers may not have arrived yet.
+        let is_syncing = facts.syncs.iter().any(|it| it.0 == service.network);
+        let mut hosts = service.hosts.iter();
+        if !is_syncing && hosts.all(|(host, is_hidden)| *is_hidden || is_dead(host)) {
+            let hosts = Vec::from_iter(service.hosts.keys().map(|it| foreign(it.as_str())));
+            let group = groups.entry((&service.network, hosts)).or_default();
+            group.push(foreign(&service.name));
+        }
+    }
+    for ((network, hosts), mut names) in groups {
+        names.sort();
+        let note = codes::services_lost_with_host(network, hosts.join(" and "), names.join(", "));
+        causes.push(Cause::new(network, note));
+    }
+}
 
 /// Finds causes in the services of a network.
 pub(super) fn causes(report: &ServicesReport, pid: u32, facts: &Facts, causes: &mut Vec<Cause>) {

@@ -361,7 +361,8 @@ impl Reader {
         let walked = (digests.collect(), states.collect());
         // The host map lags behind the tables. The last walk may have judged a host by a record that the host has
         // replaced since. So walk again if the hosts have changed.
-        let is_confirmed = || self.tables.causes.is_empty() || map.hosts() == self.walked_hosts;
+        let is_quiet = self.tables.causes.is_empty() && self.tables.stranded.is_empty();
+        let is_confirmed = || is_quiet || map.hosts() == self.walked_hosts;
         // A full reading always walks, because the entries of a host without an agent can become visible without
         // changing a digest.
         if !is_full && walked == self.walked && is_confirmed() && !self.tables.has_set_aside {

@@ -12,7 +12,7 @@ pub(crate) mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use libnetwork::cluster::{self, leases};
+use libnetwork::cluster::{self, Stranded, leases};
 use libnetwork::definitions::NetworkSpecs;
 use libnetwork::hosts::{Hosts, host_list};
 use libnetwork::membership::Revocations;
@@ -40,6 +40,7 @@ pub(in crate::findings) struct TableFacts {
     pub(in crate::findings) has_services: bool,
     /// True if this host has set something aside. That ends without a change of a digest.
     pub(in crate::findings) has_set_aside: bool,
+    pub(in crate::findings) stranded: Vec<Stranded>,
     pub(in crate::findings) underlay: UnderlayFacts,
     pub(in crate::findings) revoked: Revocations,
     /// True if the cluster has no unencrypted network, and either has an encrypted network or encrypts new networks.
@@ -87,6 +88,7 @@ pub(in crate::findings) fn walk(
         facts.has_services |= endpoints.any(|(_, endpoint)| !endpoint.service_id.is_empty());
     }
     facts.has_services |= services.iter().any(|it| !it.ports.is_empty());
+    facts.stranded = cluster::stranded_services(db, hosts, &services);
     outdated_hosts(hosts, &mut facts.causes);
     let is_used = networks.iter().any(|it| it.options.encrypted) || encrypts_new_networks;
     facts.is_all_encrypted = is_used && networks.iter().all(|it| it.options.encrypted);

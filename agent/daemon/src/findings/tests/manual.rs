@@ -96,6 +96,7 @@ const EXAMPLES: &[Entry] = &[
     ("service_port_taken", "owner", "OTHER_SERVICE"),
     ("service_port_taken", "owner_network", "OTHER_NETWORK"),
     ("services_differ", "first", "FIRST_CHANGE"),
+    ("services_lost_with_host", "hosts", "HOST"),
     ("swarm_name_in_use", "local", "OTHER_NETWORK"),
     ("tunnel_source_unknown", "first", "SOURCE"),
     ("tunnel_source_unknown", "packets", "COUNT"),
