@@ -78,7 +78,7 @@ impl Extras {
         self
     }
 
-    /// Keeps the metrics from counting nodes as failed that are gone for good. `ended` returns those nodes.
+    /// Keeps the metrics from counting nodes as failed that were removed or replaced. `ended` returns those nodes.
     #[doc(hidden)]
     #[must_use]
     pub fn with_ended_nodes(

@@ -102,14 +102,6 @@ impl Controller {
         }
     }
 
-    /// Returns the address of this host in its gateway network, if it has that network.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn gateway_address(&self) -> Option<IpAddr> {
-        let subnets = self.0.networks.find(super::GATEWAY)?.subnets?;
-        Some(subnets.addresses(1).next()?.addr())
-    }
-
     /// Returns the phase of an endpoint.
     pub(crate) fn phase(&self, endpoint: &Endpoint) -> Phase {
         self.0.namespaces.phase(endpoint)

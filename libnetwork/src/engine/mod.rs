@@ -28,6 +28,7 @@ mod restrictions;
 mod snapshot;
 
 use std::fmt;
+use std::net::IpAddr;
 
 use async_trait::async_trait;
 
@@ -77,6 +78,13 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// container's settings. The container is normally stopped. It is running only if the engine has reported that the
     /// container was disconnected for the removal.
     async fn reconnect(&self, container: &str, network_name: &str) -> Result<(), EngineError>;
+
+    /// Returns the addresses that the engine has in use in a network, including those of containers that it is still
+    /// starting. An engine whose snapshots show these addresses can return none.
+    #[doc(hidden)]
+    async fn used_addresses(&self, _network: &str) -> Result<Vec<IpAddr>, EngineError> {
+        Ok(Vec::new())
+    }
 
     /// Disconnects a running container from a network that [is movable](Network::is_movable).
     #[doc(hidden)]

@@ -193,6 +193,9 @@ impl Reconciler {
         let observed = self.0.engine.observe(refresh).await;
         if let Ok(Some(snapshot)) = &observed {
             self.read_exempt(snapshot).await;
+            if refresh {
+                self.read_reserved(snapshot).await;
+            }
         }
         let mut state = self.state();
         state.running.retain(|_| !refresh);
@@ -209,6 +212,35 @@ impl Reconciler {
         }
         state.silence = None;
         true
+    }
+
+    /// Queries the engine about the endpoints that no running container has. Normally there is none.
+    async fn read_reserved(&self, snapshot: &Snapshot) {
+        let running = snapshot.containers.iter().filter(|it| it.is_running);
+        let attachments = running.flat_map(|it| &it.attachments);
+        let claimed = BTreeSet::from_iter(attachments.filter_map(|it| it.address));
+        let mut unclaimed = self.endpoints();
+        unclaimed.retain(|it| {
+            it.addresses
+                .iter()
+                .all(|net| !claimed.contains(&net.addr()))
+        });
+        let mut reserved = BTreeSet::new();
+        for network in snapshot.networks.iter().filter(|it| it.is_ours) {
+            let is_inside = |it: &&Endpoint| {
+                let mut addresses = it.addresses.iter();
+                addresses.any(|net| network.settings.subnets.contains(&net.trunc()))
+            };
+            let mut inside = Vec::from_iter(unclaimed.iter().filter(is_inside));
+            // After an error the endpoints stay, and the next full reading asks again.
+            if !inside.is_empty()
+                && let Ok(used) = self.0.engine.used_addresses(&network.id).await
+            {
+                inside.retain(|it| used.iter().any(|ip| it.has_address(*ip)));
+            }
+            reserved.extend(inside.iter().map(|it| it.id.clone()));
+        }
+        self.state().memory.reserved = reserved;
     }
 
     fn start_steps(&self, state: &mut State, mut snapshot: Snapshot, running: &mut Running) {

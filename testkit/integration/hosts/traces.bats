@@ -29,7 +29,7 @@ teardown_file() {
 }
 
 setup() {
-    at 3 test -e $STATE_DIR/agent.json || at 3 sh -c "$(on 1 networkdb invite)" 3>&-
+    at 3 test -e "$STATE_DIR/agent.json" || at 3 sh -c "$(on 1 networkdb invite)" 3>&-
     eventually has_networks 3 app back
     launch 3 web1 app -l networkdb.service=web -l networkdb.publish=8000:80
     launch 3 db1 app -l networkdb.service=db

@@ -324,6 +324,63 @@ from_manual() {
     root sh -c 'systemctl restart user@$(id -u guest)'
 }
 
+@test "a slow start has its network, also if the agent restarts or the start is interrupted" {
+    # Podman runs the hook after it has connected the container, like its work on volumes.
+    root sh -c 'mkdir -p /srv/hooks; cat >/srv/hooks/wait; chmod 755 /srv/hooks/wait' <<'END'
+#!/bin/sh
+touch "/tmp/waits-$$"
+until [ -e /tmp/go ]; do sleep 0.2; done
+exec cat
+END
+    root sh -c 'cat >/srv/hooks/wait.json' <<<'{"version": "1.0.0", "hook": {"path": "/srv/hooks/wait"}, "when": {"always": true}, "stages": ["precreate"]}'
+    local user starts=()
+    for user in deploy root; do
+        $user podman create --name "slow-$user" --network app box sh -c "$(server "slow-$user")"
+        $user podman --hooks-dir /srv/hooks start "slow-$user" 3>&- &
+        starts+=($!)
+    done
+    eventually prints 2 root sh -c 'ls /tmp | grep -c ^waits-'
+    throughout 20 shows '^slow-deploy ' root networkdb ps
+    root systemctl restart networkdb
+    throughout 20 prints_no 'its endpoint is removed' root journalctl -o cat _SYSTEMD_INVOCATION_ID="$(root systemctl show --value -p InvocationID networkdb)"
+    root touch /tmp/go
+    for user in "${starts[@]}"; do wait "$user"; done
+    for user in deploy root; do eventually prints far fetch $user "slow-$user" far; done
+
+    root sh -c 'rm /tmp/go /tmp/waits-*'
+    deploy podman create --name again --network app box sh -c "$(server again)"
+    deploy sh -c 'echo $$ >starter; exec podman --hooks-dir /srv/hooks start again' 3>&- &
+    eventually root sh -c 'ls /tmp/waits-*'
+    deploy sh -c 'kill -KILL $(cat starter)'
+    throughout 70 shows '^again ' root networkdb ps
+    root touch /tmp/go
+    deploy podman start again
+    eventually prints far fetch deploy again far
+}
+
+@test "a container that is killed together with conmon frees its name" {
+    start deploy web --network app
+    deploy sh -c 'podman unshare kill -KILL $(podman inspect --format "{{.State.ConmonPid}} {{.State.Pid}}" web)'
+    patiently prints_no '^web ' root networkdb ps
+}
+
+@test "a user's container reaches the same programs of the host as root's" {
+    root sh -c 'mkdir -p /srv/own; echo own >/srv/own/index.html'
+    root systemd-run --unit own python3 -m http.server --bind $HOST1 --directory /srv/own 9101
+    root systemd-run --unit local python3 -m http.server --bind 127.0.0.1 --directory /srv/own 9102
+    for user in root deploy; do
+        start $user "of-$user" --network app
+        eventually prints own fetch $user "of-$user" host.containers.internal:9101
+        prints closed fetch $user "of-$user" host.containers.internal:9102
+    done
+    # The host gets another first address.
+    root ip address add 198.51.100.7/32 dev lo
+    root systemd-run --unit new python3 -m http.server --bind 198.51.100.7 --directory /srv/own 9103
+    eventually prints own fetch deploy of-deploy host.containers.internal:9103
+    root ip address delete 198.51.100.7/32 dev lo
+    root systemctl stop own local new
+}
+
 @test "a reload of the network keeps the address, and a chosen MAC address is refused" {
     start deploy web --network app --ip 10.60.3.200
     deploy podman network reload web

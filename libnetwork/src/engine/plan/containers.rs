@@ -142,7 +142,7 @@ fn plan_endpoint(
             );
             plan.add(format!("view/{}", endpoint.id), subject, action, SHORTLY);
         }
-    } else if claims.is_empty() {
+    } else if claims.is_empty() && !is_being_started(facts, endpoint, phase) {
         let after = match phase {
             Phase::Ended => SHORTLY,
             _ if facts.memory.starting.contains(&endpoint.id) => UNFINISHED,
@@ -155,6 +155,22 @@ fn plan_endpoint(
             after,
         );
     }
+}
+
+/// Returns true if the engine keeps an endpoint for a container that does not run yet. A start has no time limit,
+/// because it can copy or relabel volumes. Podman also keeps the network of an interrupted start for the next one.
+fn is_being_started(facts: Facts<'_>, endpoint: &Endpoint, phase: Phase) -> bool {
+    let is_prepared = |plug: &Plug| {
+        let containers = facts.snapshot.containers.iter();
+        let own = containers.filter(|it| it.id == plug.container && it.namespace.is_some());
+        let mut addresses = own
+            .flat_map(|it| &it.attachments)
+            .filter_map(|it| it.address);
+        facts.memory.starting.contains(&endpoint.id) && addresses.any(|it| endpoint.has_address(it))
+    };
+    phase != Phase::Ended
+        && (facts.memory.reserved.contains(&endpoint.id)
+            || endpoint.plug.as_ref().is_some_and(is_prepared))
 }
 
 /// Reports a container whose default route leads into an internal network. Before version 25, Docker prefers the

@@ -48,7 +48,7 @@ const CREATION: Duration = Duration::from_secs(3);
 /// Time in which a busy engine reports a change, and a host that has just started learns the networks of the cluster.
 const LATE: Duration = Duration::from_secs(10);
 
-/// Time in which an engine finishes the creation of a network or the start of a container.
+/// Time in which an engine finishes the creation of a network, or shows that it is starting a container.
 const UNFINISHED: Duration = Duration::from_secs(60);
 
 /// The inputs of a plan.
@@ -109,6 +109,8 @@ pub(super) struct Memory {
     pub(super) declared: BTreeSet<String>,
     /// Endpoints for containers that the engine has not reported yet.
     pub(super) starting: BTreeSet<Key>,
+    /// Endpoints without a running container, whose address the engine still had in use at its last full reading.
+    pub(super) reserved: BTreeSet<Key>,
     /// The addresses that the engine has released. They are remembered because an outdated snapshot still shows them in
     /// use.
     pub(super) released: BTreeMap<(NetworkId, IpAddr), Duration>,

@@ -310,6 +310,34 @@ fn gateway_of_an_internal_bridge_is_reported_unless_another_one_wins() {
 }
 
 #[test]
+fn endpoint_stays_as_long_as_the_engine_is_starting_its_container() {
+    let mut host = Host::new();
+    host.run("db", &["app"]);
+    host.snapshot.containers[0].is_running = false;
+    host.endpoints[0].1 = Phase::Reserved;
+    let id = host.endpoints[0].0.id.clone();
+    let is_removed = |host: &Host| host.step(&containers::key(&id)).is_some();
+    host.memory.starting.insert(id.clone());
+    assert!(is_removed(&host));
+    host.memory.reserved.insert(id.clone());
+    assert!(!is_removed(&host));
+    host.endpoints[0].1 = Phase::Ended;
+    assert!(is_removed(&host));
+
+    // An engine with a plugin shows the address of a container that it has prepared.
+    host.memory.reserved.clear();
+    let plug = json!({"engine": "docker", "container": "db", "network": "app"});
+    host.endpoints[0].0.plug = serde_json::from_value(plug).unwrap();
+    host.endpoints[0].1 = Phase::Running;
+    assert!(!is_removed(&host));
+    let address = host.snapshot.containers[0].attachments[0].address.take();
+    assert!(is_removed(&host));
+    host.snapshot.containers[0].attachments[0].address = address;
+    host.memory.starting.clear();
+    assert!(is_removed(&host), "its container has run, and has ended");
+}
+
+#[test]
 fn endpoints_of_another_engine_are_left_alone() {
     let mut host = Host::new();
     host.run("web", &["app"]);

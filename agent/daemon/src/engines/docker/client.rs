@@ -1,6 +1,7 @@
 //! Docker as an engine of the reconciler: requests to its API.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -211,6 +212,14 @@ impl Engine for Client {
         }
         daemon.container_changed(container);
         connected.map_err(failure)
+    }
+
+    async fn used_addresses(&self, network: &str) -> Result<Vec<IpAddr>, EngineError> {
+        // Docker answers this while it starts a container, unlike an inspection of that container.
+        let found = self.daemon()?.api.inspect_network(network, None).await;
+        let endpoints = found.map_err(failure)?.containers.into_iter().flatten();
+        let addresses = endpoints.filter_map(|(_, it)| describe::address(&it.ipv4_address?));
+        Ok(addresses.collect())
     }
 
     async fn disconnect(&self, container: &str, network: &str) -> Result<(), EngineError> {

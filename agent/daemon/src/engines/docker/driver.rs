@@ -44,7 +44,7 @@ const NOTICE_MAX: Duration = Duration::from_millis(100);
 /// Time without a new interface after which the agent checks whether the container has started or exited.
 const LINK_MAX: Duration = Duration::from_millis(300);
 
-/// Longest wait for each step of Docker in a new namespace.
+/// Time after which a wait for a step of Docker in a new namespace ends, unless the endpoint is still reserved.
 const ENTRY_MAX: Duration = Duration::from_secs(15);
 
 /// Longest time for which a start waits until Docker has listed the labels of its container.
@@ -276,8 +276,18 @@ impl Docker {
     async fn enter(&self, endpoint: &Endpoint, request: &Join) -> Result<()> {
         let daemon = self.client.daemon()?;
         let entered = async {
-            let found = timeout(ENTRY_MAX, await_name_server(&daemon, &request.sandbox_key));
-            let namespace = found.await.context("the container has not started")??;
+            let namespace = loop {
+                let found = timeout(ENTRY_MAX, await_name_server(&daemon, &request.sandbox_key));
+                if let Ok(found) = found.await {
+                    break found?;
+                }
+                let endpoints = self.reconciler.endpoints();
+                let is_awaited = |it: &Endpoint| it.id == endpoint.id && it.is_starting;
+                ensure!(
+                    endpoints.iter().any(is_awaited),
+                    "the container has not started"
+                );
+            };
             self.reconciler.enter(endpoint, namespace.clone()).await?;
             let docker = self.clone();
             let daemon = Arc::clone(&daemon);

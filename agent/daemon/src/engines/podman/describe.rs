@@ -106,6 +106,7 @@ struct Config {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct State {
+    pid: i64,
     error: String,
     stopped_by_user: bool,
     checkpointed: bool,
@@ -169,6 +170,10 @@ impl Inspected {
             ..Stopped::default()
         };
         stopped.has_policy()
+    }
+
+    pub(super) fn has_process(&self) -> bool {
+        self.state.pid > 0
     }
 
     pub(super) fn has_error(&self) -> bool {

@@ -192,6 +192,15 @@ impl Podman {
         drop(timeout(COPIES_MAX, waiting).await);
     }
 
+    /// Returns false if Podman has started a container, or does not have it. Podman does not answer during a start.
+    pub(crate) async fn may_be_starting(&self, container: &str) -> bool {
+        let path = format!("/containers/{container}/json");
+        match self.client.api.get::<describe::Inspected>(&path).await {
+            Ok(found) => found.is_some_and(|it| !it.has_process()),
+            Err(_) => true,
+        }
+    }
+
     /// Removes an interface of a container, if it exists.
     pub(crate) async fn unplug(&self, container: &str, interface: &str) -> Result<(), DetachError> {
         let unplugged = self.reconciler.unplug(container, interface).await;

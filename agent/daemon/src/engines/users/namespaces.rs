@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::fd::{AsRawFd as _, FromRawFd as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -20,8 +20,11 @@ use rustix::mount::{UnmountFlags, mount_bind, unmount};
 /// Directory with the mounts of each user.
 const DIR: &str = "/run/networkdb/users";
 
-/// Number of successive checks without a process after which a namespace counts as abandoned.
+/// Number of successive checks without a process after which a namespace counts as empty.
 const EMPTY_CHECKS: u8 = 3;
+
+/// Limit on the bytes that are read from a list of mounts, because the user decides how long it is.
+const MOUNTS_BYTES_MAX: u64 = 4 << 20;
 
 /// The mounted namespaces of a user.
 #[derive(Debug, Default)]
@@ -76,9 +79,9 @@ impl Mounts {
         files.map(|it| it.path()).collect()
     }
 
-    /// Returns the namespaces that have had no process at the last checks. Podman does not call its plugin if all
-    /// processes of a user are killed, and can then list a dead container as running.
-    pub(super) fn find_abandoned(&mut self) -> io::Result<BTreeSet<PathBuf>> {
+    /// Returns the namespaces that have had no process at the last checks. Their containers have ended, or have not
+    /// begun yet.
+    pub(super) fn find_empty(&mut self) -> io::Result<BTreeSet<PathBuf>> {
         let with_id = |path: PathBuf| Some((NamespaceId::of(&path).ok()?, path));
         let mut unseen = BTreeMap::from_iter(self.list().into_iter().filter_map(with_id));
         self.witnesses.retain(|id, file| {
@@ -96,9 +99,48 @@ impl Mounts {
             (path, count)
         };
         self.empty = unseen.into_values().map(counted).collect();
-        let abandoned = self.empty.iter().filter(|it| *it.1 >= EMPTY_CHECKS);
-        Ok(abandoned.map(|it| it.0.clone()).collect())
+        let empty = self.empty.iter().filter(|it| *it.1 >= EMPTY_CHECKS);
+        Ok(empty.map(|it| it.0.clone()).collect())
     }
+}
+
+/// Returns those of our `mounts` whose namespace a user has mounted too. Podman's mount lasts until it removes the
+/// network, or until all processes of the user have ended.
+pub(super) fn find_shared(uid: u32, mounts: &BTreeSet<PathBuf>) -> io::Result<BTreeSet<PathBuf>> {
+    let root = |path: &PathBuf| Some(format!("net:[{}]", fs::metadata(path).ok()?.ino()));
+    let mut unseen = BTreeMap::from_iter(mounts.iter().filter_map(|it| Some((root(it)?, it))));
+    let mut shared = BTreeSet::new();
+    let mut views = BTreeSet::new();
+    for process in fs::read_dir("/proc")?.flatten().map(|it| it.path()) {
+        if unseen.is_empty() {
+            break;
+        }
+        let is_of_user = fs::metadata(&process).is_ok_and(|it| it.uid() == uid);
+        let view = fs::read_link(process.join("ns/mnt")).ok();
+        if !is_of_user || view.as_ref().is_none_or(|it| views.contains(it)) {
+            continue;
+        }
+        let mut list = Vec::new();
+        let file = File::open(process.join("mountinfo"));
+        // After an error the process has ended, and another one may have the same mounts.
+        if file
+            .and_then(|it| it.take(MOUNTS_BYTES_MAX).read_to_end(&mut list))
+            .is_ok()
+        {
+            views.extend(view);
+        }
+        for line in String::from_utf8_lossy(&list).lines() {
+            let mut fields = line.split(' ').skip(3);
+            // Our own mount propagates to the user's processes.
+            if let Some((root, place)) = fields.next().zip(fields.next())
+                && (unseen.get(root))
+                    .is_some_and(|it| it.file_name() != Path::new(place).file_name())
+            {
+                shared.extend(unseen.remove(root).cloned());
+            }
+        }
+    }
+    Ok(shared)
 }
 
 /// Fails unless a file is a network namespace in a user namespace that a user has created, directly or further up.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::future::poll_fn;
 use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,18 +16,19 @@ use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use nix::unistd;
 use overlay_sync::kernel::container::Namespace;
+use overlay_sync::kernel::host_addresses;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::{Mutex, mpsc};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::{Mutex, Notify, mpsc};
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
-use super::namespaces::Mounts;
+use super::namespaces::{Mounts, find_shared};
 use super::socket::{Call, Interface, Plug, Request};
 use crate::api::endpoints::AttachedEndpoint;
 use crate::engines::podman::Podman;
 use crate::engines::podman::account::Account;
 
-/// Interval between two checks for namespaces without processes.
+/// Interval between two checks of the namespaces.
 const CHECK_PERIOD: Duration = Duration::from_secs(5);
 
 /// The address that rootless Podman writes for `host.containers.internal`. Only pasta knows it.
@@ -45,12 +47,15 @@ pub(super) struct User {
     controller: Controller,
     /// Held while the user's endpoints or rights change.
     mounts: Mutex<Mounts>,
+    /// Signals a new mount.
+    mounted: Notify,
 }
 
 impl User {
     pub(super) fn new(account: Arc<Account>, podman: Podman, controller: &Controller) -> Self {
         Self {
             mounts: Mutex::new(Mounts::new(account.uid)),
+            mounted: Notify::new(),
             controller: controller.clone(),
             account,
             podman,
@@ -61,6 +66,7 @@ impl User {
     pub(super) async fn run(&self, calls: mpsc::Receiver<Call>) {
         tokio::select! {
             () = self.serve(calls) => {}
+            () = self.check_namespaces() => {}
             () = throttled(self.podman.run()) => {}
         }
     }
@@ -75,24 +81,29 @@ impl User {
     }
 
     async fn serve(&self, mut calls: mpsc::Receiver<Call>) {
-        let mut next_check = tasks::now();
+        while let Some(call) = calls.recv().await {
+            let reply = self.perform(call.request, call.namespace).await;
+            // The thread of the socket always waits for the reply.
+            drop(call.reply.send(reply.map_err(|error| format!("{error:#}"))));
+        }
+    }
+
+    /// Removes the endpoints of ended containers, and lets the others follow the address of the host. This waits for
+    /// Podman, so it must not hold up the requests of the plugin.
+    async fn check_namespaces(&self) {
+        let mut aliased = None;
         loop {
-            let has_mounts = !self.mounts.lock().await.list().is_empty();
-            tokio::select! {
-                biased;
-                () = sleep_until(next_check), if has_mounts => {
-                    if let Err(error) = self.remove_abandoned().await {
-                        debug!(error = format!("{error:#}"), "cannot remove the endpoints of ended containers; trying again");
-                    }
-                    next_check = tasks::now() + CHECK_PERIOD;
-                }
-                Some(call) = calls.recv() => {
-                    let reply = self.perform(call.request, call.namespace).await;
-                    // The thread of the socket always waits for the reply.
-                    drop(call.reply.send(reply.map_err(|error| format!("{error:#}"))));
-                }
-                else => return,
+            if self.mounts.lock().await.list().is_empty() {
+                self.mounted.notified().await;
             }
+            let removed = self.remove_abandoned().await;
+            if let Err(error) = removed.and(self.renew_aliases(&mut aliased).await) {
+                debug!(
+                    error = format!("{error:#}"),
+                    "cannot check the namespaces of a user; trying again"
+                );
+            }
+            sleep(CHECK_PERIOD).await;
         }
     }
 
@@ -119,6 +130,7 @@ impl User {
             };
             let mut new = PlugRequest::default();
             new.namespace = mounts.add(&namespace.context("the request has no namespace")?)?;
+            self.mounted.notify_one();
             new.plug.container = container.to_owned();
             new.plug.network = network.to_string();
             new.interface.clone_from(&interface);
@@ -133,13 +145,10 @@ impl User {
 
     async fn plug(&self, request: PlugRequest) -> Result<Interface> {
         let endpoint = self.podman.plug_granted(request).await?;
-        if let Some(IpAddr::V4(host)) = self.controller.gateway_address() {
-            let path = endpoint.namespace.clone();
-            let set = move || anyhow::Ok(Namespace::open(&path)?.alias_host(HOST_ALIAS, host)?);
-            if let Err(error) = tasks::blocking(set).await {
-                self.controller.delete_endpoint(&endpoint).await?;
-                return Err(error);
-            }
+        let aliased = async { alias_host(endpoint.namespace.clone(), host_address()?).await };
+        if let Err(error) = aliased.await {
+            self.controller.delete_endpoint(&endpoint).await?;
+            return Err(error);
         }
         let attached = AttachedEndpoint::new(endpoint, &self.controller);
         Ok(Interface {
@@ -160,19 +169,51 @@ impl User {
         Ok(())
     }
 
-    async fn remove_abandoned(&self) -> Result<()> {
-        let mut mounts = self.mounts.lock().await;
-        let abandoned = mounts.find_abandoned()?;
-        let endpoints = self.podman.endpoints();
-        for endpoint in endpoints
-            .iter()
-            .filter(|it| abandoned.contains(&it.namespace))
-        {
-            let container = endpoint.plug().map_or("", |it| &it.container);
-            self.podman.unplug(container, &endpoint.interface).await?;
-            info!(engine = endpoint.engine(), endpoint = %endpoint.name, "container has no process, its endpoint is removed");
+    /// Points the alias of each container to the address of the host, unless that is the `aliased` one.
+    async fn renew_aliases(&self, aliased: &mut Option<Ipv4Addr>) -> Result<()> {
+        let mounts = self.mounts.lock().await;
+        let host = host_address()?;
+        let mut renewed = Ok(());
+        if std::mem::replace(aliased, host) != host {
+            for path in mounts.list() {
+                renewed = renewed.and(alias_host(path, host).await);
+            }
         }
-        self.unmount_unused(&mounts)
+        renewed.inspect_err(|_| *aliased = None)
+    }
+
+    /// Removes the endpoints whose containers have ended without a call of the plugin, as when they are killed together
+    /// with Podman's processes. A namespace also has no process while Podman prepares the volumes, which can take hours.
+    async fn remove_abandoned(&self) -> Result<()> {
+        let empty = {
+            let mut mounts = self.mounts.lock().await;
+            self.unmount_unused(&mounts)?;
+            mounts.find_empty()?
+        };
+        if empty.is_empty() {
+            return Ok(());
+        }
+        let (uid, asked) = (self.account.uid, empty.clone());
+        let shared = tasks::blocking(move || find_shared(uid, &asked)).await?;
+        let mut endpoints = self.podman.endpoints();
+        endpoints.retain(|it| empty.contains(&it.namespace));
+        // Those that need no answer of Podman come first.
+        endpoints.sort_by_key(|it| shared.contains(&it.namespace));
+        for endpoint in endpoints {
+            let container = endpoint.plug().map_or("", |it| &it.container);
+            let is_shared = shared.contains(&endpoint.namespace);
+            if is_shared && self.podman.may_be_starting(container).await {
+                continue;
+            }
+            let mut mounts = self.mounts.lock().await;
+            // The container may have started in the meantime.
+            if mounts.find_empty()?.contains(&endpoint.namespace) {
+                self.podman.unplug(container, &endpoint.interface).await?;
+                info!(engine = endpoint.engine(), endpoint = %endpoint.name, "container has no process, its endpoint is removed");
+                self.unmount_unused(&mounts)?;
+            }
+        }
+        Ok(())
     }
 
     fn unmount_unused(&self, mounts: &Mounts) -> Result<()> {
@@ -181,6 +222,21 @@ impl User {
             .retain(&used.collect())
             .context("cannot unmount a namespace")
     }
+}
+
+/// Returns the address that the Podman of root writes for `host.containers.internal`: the first IPv4 address of the host.
+fn host_address() -> Result<Option<Ipv4Addr>> {
+    let all = host_addresses::list().context("cannot list the addresses of the host")?;
+    Ok(all.iter().find_map(|it| match it.net.addr() {
+        IpAddr::V4(ip) => Some(ip),
+        IpAddr::V6(_) => None,
+    }))
+}
+
+/// Makes [`HOST_ALIAS`] lead to `host` in a namespace.
+async fn alias_host(namespace: PathBuf, host: Option<Ipv4Addr>) -> Result<()> {
+    let Some(host) = host else { return Ok(()) };
+    tasks::blocking(move || Ok(Namespace::open(&namespace)?.alias_host(HOST_ALIAS, host)?)).await
 }
 
 /// Returns the number of a user, or `None` if this host has no such user.
