@@ -54,7 +54,7 @@ is_listed() {
 # Succeeds if the status of a host names exactly the services that were only on host 3: names_losses HOST [FLAG]
 names_losses() {
     local notes
-    notes=$(on "$1" networkdb status "${@:2}" | grep -o 'network [a-z]* lost their last container.*' | sort | tee /dev/stderr)
+    notes=$(on "$1" networkdb status "${@:2}" | grep -o 'network [a-z]* lost their last container[^;]*' | sort | tee /dev/stderr)
     [ "$notes" = 'network app lost their last container when host3 went down: db, web
 network back lost their last container when host3 went down: jobs, mail' ]
 }
