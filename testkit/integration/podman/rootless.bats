@@ -44,6 +44,8 @@ setup() {
 
 teardown() {
     [ -n "${BATS_TEST_COMPLETED:-}" ] || root sh -c 'networkdb status; networkdb ps; journalctl -o cat -u networkdb | tail -n 15' || true
+    # A start that waits in the hook blocks the removal.
+    root touch /tmp/go
     for user in deploy guest root; do as_user 1 $user podman rm --all --force --time 0 >/dev/null; done
 }
 
@@ -326,7 +328,7 @@ from_manual() {
 
 @test "a slow start has its network, also if the agent restarts or the start is interrupted" {
     # Podman runs the hook after it has connected the container, like its work on volumes.
-    root sh -c 'mkdir -p /srv/hooks; cat >/srv/hooks/wait; chmod 755 /srv/hooks/wait' <<'END'
+    root sh -c 'rm -f /tmp/go; mkdir -p /srv/hooks; cat >/srv/hooks/wait; chmod 755 /srv/hooks/wait' <<'END'
 #!/bin/sh
 touch "/tmp/waits-$$"
 until [ -e /tmp/go ]; do sleep 0.2; done
