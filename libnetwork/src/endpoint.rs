@@ -15,6 +15,7 @@ use overlay_sync::record::EndpointRecord;
 use overlay_sync::rules::{self, Access};
 use serde::{Deserialize, Serialize};
 
+use crate::claims::Withheld;
 use crate::definitions::Name;
 use crate::ports::PublishedPort;
 use crate::services::access::Claimed;
@@ -143,6 +144,9 @@ pub struct Endpoint {
     /// engine counts as not known yet, and any other container is identified by its name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) claimed: Option<Claimed>,
+    /// The names that are not in DNS for this endpoint, because they lead to other data.
+    #[serde(default, skip_serializing_if = "Withheld::is_empty")]
+    pub(crate) withheld: Withheld,
 }
 
 /// The container for which the plugin of an engine has requested an endpoint.
@@ -206,6 +210,12 @@ impl Endpoint {
     pub fn further_names(&self) -> impl Iterator<Item = &str> {
         let aliases = self.aliases.iter().map(Name::as_str);
         aliases.chain(self.other_names.iter().map(String::as_str))
+    }
+
+    /// Returns the names, in lower case, that lead to other data instead of this endpoint.
+    #[doc(hidden)]
+    pub fn withheld_names(&self) -> impl Iterator<Item = &str> {
+        self.withheld.names.iter().map(String::as_str)
     }
 
     /// Returns the name of its service.

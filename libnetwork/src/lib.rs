@@ -26,6 +26,7 @@
 pub mod addresses;
 mod attach_error;
 mod changes;
+mod claims;
 pub mod cluster;
 #[doc(hidden)]
 pub mod connections;

@@ -1,6 +1,6 @@
 //! The handle to all parts of a running agent. The supervisor starts the parts one by one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use diagnostic::api::Problem;
@@ -135,13 +135,6 @@ impl Parts {
                 .podman(Rights::user_of(other)?)?
                 .health(name),
         }
-    }
-
-    /// Returns the running Compose services that have a volume, each with the id of a network that the service is in.
-    pub(crate) fn services_with_volumes(&self) -> BTreeSet<(String, String)> {
-        let of_docker = self.docker().map(|it| it.services_with_volumes());
-        let of_podman = self.plugged().map(|it| it.podman.services_with_volumes());
-        of_docker.into_iter().chain(of_podman).flatten().collect()
     }
 
     /// Returns the faults that affect the containers of this host.

@@ -8,6 +8,7 @@ use networkdb::Key;
 use overlay_sync::Mac;
 
 use super::{AttachError, Controller, ControllerState, Endpoint, NewEndpoint, Stored};
+use crate::claims::Withheld;
 use crate::definitions::Name;
 use crate::drivers::engine_port;
 use crate::endpoint::split_names;
@@ -26,6 +27,7 @@ pub(crate) struct EndpointChange {
     pub(crate) is_serving: Option<bool>,
     pub(crate) listed_ports: Option<BTreeSet<u16>>,
     pub(crate) claimed: Option<Claimed>,
+    pub(crate) withheld: Option<Withheld>,
 }
 
 impl Controller {
@@ -188,6 +190,7 @@ impl ControllerState {
         endpoint.is_serving = change.is_serving.unwrap_or(endpoint.is_serving);
         endpoint.listed_ports = change.listed_ports.unwrap_or(endpoint.listed_ports);
         endpoint.claimed = change.claimed.or(endpoint.claimed);
+        endpoint.withheld = change.withheld.unwrap_or(endpoint.withheld);
         if let Some(path) = change.namespace {
             let kept = self.namespaces.keep(&path);
             self.executor.keep(&endpoint.id, kept);

@@ -16,6 +16,7 @@ use super::{
     AttachError, ControllerState, DetachError, Endpoint, HOST, NewEndpoint, NoEndpoint,
     PublishedPort, Stored,
 };
+use crate::claims::Withheld;
 use crate::drivers::{Driver, Gateway, Network};
 use crate::endpoint::Owner;
 
@@ -134,6 +135,7 @@ impl ControllerState {
             listed_ports: std::collections::BTreeSet::new(),
             is_exposed: false,
             claimed: None,
+            withheld: Withheld::default(),
         };
         match owner {
             NewOwner::Caller => {}

@@ -14,6 +14,7 @@ use super::{
     AttachError, Controller, ControllerState, DetachError, Endpoint, NewEndpoint, NewOwner, Plug,
     PublishedPort, gateway, temporary_name,
 };
+use crate::claims::Withheld;
 use crate::definitions::Name;
 use crate::drivers::{Network, blocking, open};
 use crate::endpoint::split_names;
@@ -46,6 +47,7 @@ pub struct PlugRequest {
     /// The container's access to isolated networks, if the caller has already parsed it from the labels.
     #[doc(hidden)]
     pub claimed: Option<Claimed>,
+    pub(crate) withheld: Withheld,
 }
 
 /// The parts of a request that a [`NewEndpoint`] lacks.
@@ -56,6 +58,7 @@ pub(super) struct Plugged {
     other_names: Vec<String>,
     member: Option<Member>,
     claimed: Option<Claimed>,
+    withheld: Withheld,
 }
 
 impl Plugged {
@@ -65,6 +68,7 @@ impl Plugged {
         endpoint.other_names = self.other_names;
         endpoint.member = self.member;
         endpoint.claimed = self.claimed;
+        endpoint.withheld = self.withheld;
     }
 }
 
@@ -163,6 +167,7 @@ impl ControllerState {
             interface: request.interface,
             other_names,
             member,
+            withheld: request.withheld,
             claimed: Some(claimed).filter(|it| *it != Claimed::default()),
         };
         let endpoint = self.attach_plugged(&network, new, plugged).await?;

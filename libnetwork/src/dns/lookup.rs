@@ -4,9 +4,8 @@
 //! longest `NAME`. For each form, Docker first searches the links (`--link`) in all networks, and then the container
 //! names in all networks. The first network that has the name answers for all record types.
 //!
-//! In an isolated network, the names that belong to other projects are searched last, after all networks.
+//! Each form is searched in all networks once for each [`Rank`].
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -14,7 +13,7 @@ use networkdb::NetworkId;
 
 use super::Projects;
 use super::view::{Origin, View};
-use super::zone::Zone;
+use super::zone::{RESERVED, Zone};
 
 /// Suffix that the name of a container can have on Podman's own networks. It is accepted here, because configurations
 /// that were moved from Podman's networks still contain it.
@@ -36,6 +35,19 @@ struct Network<'a> {
     names: Names<'a>,
     /// The project of the container, if the network is isolated.
     project: Option<&'a Option<String>>,
+    /// The project of the container in a network that is not isolated.
+    preferred: Option<&'a str>,
+}
+
+/// The owner of a name, in the order of lookup.
+#[derive(Clone, Copy, Debug)]
+enum Rank {
+    /// The container's own project. In a network without isolation, all names have this rank.
+    Own,
+    /// Another project in an isolated network.
+    Other,
+    /// Data whose container does not run.
+    Reserved,
 }
 
 #[derive(Debug)]
@@ -60,6 +72,7 @@ impl<'a> Networks<'a> {
     pub(super) fn new(view: &'a View, zones: &[(&NetworkId, &'a Zone)]) -> Self {
         let mut zones = zones.to_vec();
         let mut networks = Vec::new();
+        let preferred = view.project.as_deref();
         for source in &view.networks {
             let names = match &source.names {
                 Origin::Engine(names) => Names::Engine(names),
@@ -75,12 +88,14 @@ impl<'a> Networks<'a> {
                 links,
                 names,
                 project: None,
+                preferred,
             });
         }
         networks.extend(zones.into_iter().map(|(_, zone)| Network {
             links: &NO_LINKS,
             names: Names::Zone(zone),
             project: None,
+            preferred,
         }));
         Self(networks)
     }
@@ -106,13 +121,14 @@ impl<'a> Networks<'a> {
             });
         let of_podman = name.strip_suffix(PODMAN_DOMAIN).map(|name| (name, None));
         let forms = [(name, None)].into_iter().chain(splits).chain(of_podman);
-        let mut forms = forms.flat_map(|it| [(it, true), (it, false)]);
-        forms.find_map(|((name, network), is_own)| {
+        let ranks = [Rank::Own, Rank::Other, Rank::Reserved];
+        let mut forms = forms.flat_map(|it| ranks.map(|rank| (it, rank)));
+        forms.find_map(|((name, network), rank)| {
             let networks = || self.0.iter().filter(move |it| it.is_called(network));
-            let linked = networks().find_map(|it| it.find(it.links.get(name)?, is_own));
+            let linked = networks().find_map(|it| it.find(it.links.get(name)?, rank));
             // A link hides the container with the same name, even while the link's target does not run.
             let mut others = networks().filter(|it| !it.links.contains_key(name));
-            linked.or_else(|| others.find_map(|it| it.find(name, is_own)))
+            linked.or_else(|| others.find_map(|it| it.find(name, rank)))
         })
     }
 
@@ -136,26 +152,32 @@ impl<'a> Network<'a> {
         })
     }
 
-    /// Searches the names of the container's own project if `is_own`, or else the names of other projects. In a network
-    /// without isolation, all names count as names of the own project.
-    fn find(&self, name: &str, is_own: bool) -> Option<Found<'a>> {
-        let name = &*match (self.project, is_own) {
-            (Some(Some(project)), true) => Cow::Owned(format!("{name}@{project}")),
-            (Some(Some(_)), false) | (None, true) => Cow::Borrowed(name),
-            (Some(None), _) | (None, false) => return None,
+    /// Searches the names of one rank.
+    fn find(&self, name: &str, rank: Rank) -> Option<Found<'a>> {
+        let zone = match (&self.names, rank) {
+            (Names::Zone(zone), _) => *zone,
+            (Names::Engine(names), Rank::Own) => {
+                return names.contains(name).then_some(Found::Engine);
+            }
+            (Names::Engine(_), _) => return None,
         };
-        match self.names {
-            Names::Zone(zone) => zone
-                .addresses(name)
-                .map(|all| Found::Addresses(all, zone.near(name))),
-            Names::Engine(names) => names.contains(name).then_some(Found::Engine),
-        }
+        let of = |project: &str| zone.addresses(&format!("{name}@{project}"));
+        let all = match (self.project, rank) {
+            // Without isolation, a name exists for one project only if other data have it for the others.
+            (None, Rank::Own) => self.preferred.and_then(of).or_else(|| zone.addresses(name)),
+            (Some(Some(project)), Rank::Own) => of(project),
+            (Some(Some(_)), Rank::Other) => zone.addresses(name),
+            (None | Some(Some(_)), Rank::Reserved) => of(RESERVED),
+            (Some(None), _) | (None, Rank::Other) => None,
+        };
+        all.map(|all| Found::Addresses(all, zone.near(name)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dns::line_of_reserved;
     use crate::dns::view::Source;
 
     const APP: &str = "10.0.1.2 db\n10.0.1.3 api\n10.0.1.4 cache";
@@ -224,6 +246,33 @@ mod tests {
         assert_eq!(find("app@shop", "cache"), "[10.0.1.3]");
         assert_eq!(find("app@", "db"), "Some(Engine)", "it has no project");
         assert_eq!(find("app@?", "cache"), "None", "it is not known yet");
+    }
+
+    #[test]
+    fn name_of_data_is_not_forwarded_and_stays_in_its_project() {
+        let reserved = ["db", "mail", "cache@wiki"].map(|it| line_of_reserved(it).unwrap());
+        let running = "10.0.1.2 db cache\n10.0.1.3 db@wiki";
+        let zone = Zone::parse("app", &format!("{running}\n{}", reserved.join("\n")));
+        let id = NetworkId::new("app").unwrap();
+        for (project, name, expected) in [
+            (None, "db", Some("[10.0.1.2]")),
+            (Some("shop"), "db", Some("[10.0.1.2]")),
+            (Some("wiki"), "db", Some("[10.0.1.3]")),
+            (Some("wiki"), "cache", Some("[]")),
+            (None, "mail.app", Some("[]")),
+            (None, "other", None),
+        ] {
+            let view = View {
+                project: project.map(str::to_owned),
+                ..View::default()
+            };
+            let found = Networks::new(&view, &[(&id, &zone)]).find(name);
+            let found = found.map(|it| match it {
+                Found::Addresses(addresses, _) => format!("{addresses:?}"),
+                Found::Engine => "engine".to_owned(),
+            });
+            assert_eq!(found.as_deref(), expected, "{project:?} {name}");
+        }
     }
 
     #[test]

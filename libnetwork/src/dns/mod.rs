@@ -43,7 +43,9 @@ pub use self::server::NameServer;
 pub(crate) use self::server::{file_of, text_of};
 pub(crate) use self::view::{Origin, Source, View};
 pub use self::zone::{Zone, lines_of};
-pub(crate) use self::zone::{add_project, line_of, lines_at, lines_of_service, near_lines};
+pub(crate) use self::zone::{
+    add_project, line_of, line_of_reserved, lines_at, lines_of_service, near_lines,
+};
 pub(crate) use self::zone_text::ZoneText;
 
 /// Address of the name server in each container.

@@ -25,6 +25,9 @@ pub(crate) struct View {
     pub(crate) upstream: Vec<IpAddr>,
     /// Queries for outside names go to no name server.
     pub(crate) has_no_upstream: bool,
+    /// The container's project. It counts in the networks that are not isolated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) project: Option<String>,
 }
 
 /// A network of a container.
@@ -50,12 +53,13 @@ pub(crate) enum Origin {
 }
 
 impl View {
-    /// Returns true if the view changes no answer: it is not pending, and has no links, no second network and the
-    /// name servers of the host.
+    /// Returns true if the view changes no answer: it is not pending, and has no links, no project, no second
+    /// network and the name servers of the host.
     pub(crate) fn is_trivial(&self) -> bool {
         let has_links = self.networks.iter().any(|it| !it.links.is_empty());
         let asks_host = self.upstream.is_empty() && !self.has_no_upstream;
-        self.networks.len() <= 1 && !has_links && !self.is_pending && asks_host
+        let is_plain = !has_links && self.project.is_none();
+        self.networks.len() <= 1 && is_plain && !self.is_pending && asks_host
     }
 
     /// Converts all names to lower case, in which they are compared.

@@ -25,6 +25,9 @@ const NEAR: &str = "near";
 /// container then also exists as `NAME@PROJECT`.
 const PROJECT: &str = "networkdb.project@";
 
+/// Takes the place of the project for a name that belongs to data. No project has a slash.
+pub(super) const RESERVED: &str = "/reserved";
+
 /// Names and addresses of a network.
 ///
 /// The text form of a zone has lines as in `/etc/hosts`: an address, then its names. A line such as `_http._tcp.web 80`
@@ -231,14 +234,24 @@ pub(crate) fn lines_of_service(service: ServiceSpec) -> impl Iterator<Item = Str
     vip.into_iter().chain([known])
 }
 
+/// Returns the line for a name that belongs to data. Queries for it are not forwarded while its container does not run.
+pub(crate) fn line_of_reserved(name: &str) -> Option<String> {
+    let rank = match name.contains('@') {
+        true => String::new(),
+        false => format!("@{RESERVED}"),
+    };
+    is_possible(name).then(|| format!("{NO_ADDRESS} {name}{rank}"))
+}
+
 /// Returns the line of an address. Names with other characters than visible ASCII are dropped, because no query can
 /// match them.
 pub(crate) fn line_of(address: IpAddr, names: impl IntoIterator<Item = String>) -> Option<String> {
-    let is_possible = |name: &String| {
-        (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic())
-    };
-    let names: Vec<String> = names.into_iter().filter(is_possible).collect();
+    let names: Vec<String> = names.into_iter().filter(|it| is_possible(it)).collect();
     (!names.is_empty()).then(|| format!("{address} {}", names.join(" ")))
+}
+
+fn is_possible(name: &str) -> bool {
+    (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 #[cfg(test)]

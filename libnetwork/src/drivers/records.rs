@@ -7,6 +7,7 @@ use overlay_sync::record::{EndpointRecord, FURTHER, Rootless};
 use overlay_sync::service::PortLimits;
 
 use crate::cluster::Definitions;
+use crate::definitions::Name;
 use crate::dns;
 use crate::endpoint::Endpoint;
 use crate::services::{Labels, ServiceSpec};
@@ -51,6 +52,10 @@ pub async fn publish_names(
             access
                 .iter()
                 .for_each(|it| dns::add_project(&mut record, it));
+            if number == 0 {
+                let in_project = endpoint.withheld.in_project.iter().cloned();
+                record.task_aliases.extend(in_project);
+            }
             let value = [record.encode(), Rootless::field(endpoint.user())].concat();
             let known = names.get(&key);
             if !known.is_ok_and(|known| known.is_some_and(|it| it.value == value)) {
@@ -81,15 +86,20 @@ fn record_of(
     service: Option<&ServiceSpec>,
     labels: Option<&Labels>,
 ) -> EndpointRecord {
+    let is_given = |name: &&str| !endpoint.withheld.contains(name);
+    let further = || endpoint.further_names().filter(is_given);
+    // A record needs a name. Among the further names is the short id of the container.
+    let name = Some(endpoint.name.as_str()).filter(is_given);
+    let name = name.or_else(|| further().find(|it| Name::try_from((*it).to_owned()).is_ok()));
     let mut record = EndpointRecord {
-        name: endpoint.name.to_string(),
+        name: name.unwrap_or(endpoint.id.as_str()).to_owned(),
         service_name: String::new(),
         service_id: String::new(),
         virtual_ip: None,
         endpoint_ip: ip,
         ingress_ports: Vec::new(),
         aliases: Vec::new(),
-        task_aliases: endpoint.further_names().map(str::to_owned).collect(),
+        task_aliases: further().map(str::to_owned).collect(),
         is_service_disabled: false,
     };
     let Some(member) = &endpoint.member else {

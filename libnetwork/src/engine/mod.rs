@@ -12,6 +12,7 @@
 //! | `notes` | finds settings and labels that lack their usual effect, without I/O |
 //! | `schedule` | decides when a step runs, without I/O |
 //! | `apply` | performs a step |
+//! | `claims` | stores which data a name leads to |
 //! | `reconciler` | the loop |
 //! | `requests` | what an engine asks while it creates a network, or starts or stops a container |
 //!
@@ -20,6 +21,7 @@
 //! itself, and [`Reconciler::plug`] otherwise.
 
 mod apply;
+mod claims;
 mod notes;
 mod plan;
 mod reconciler;
@@ -41,6 +43,8 @@ pub use self::snapshot::{
 #[doc(hidden)]
 pub use self::snapshot::{Details, Placeholder, SwarmService};
 use crate::NetworkDefinition;
+#[doc(hidden)]
+pub use crate::claims::Volume;
 
 /// A container engine of this host. Networks and containers are given by their ids in the engine.
 #[async_trait]

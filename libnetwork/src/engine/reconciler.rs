@@ -16,10 +16,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 
 use super::apply::fault;
+use super::claims::ClaimTables;
 use super::plan::{Facts, Memory, Plan, Pool, Requested, Step, plan};
 use super::{Container, Engine, Network, Rights, Snapshot, SwarmChange};
 use crate::cluster::Definitions;
 use crate::controller::{Controller, Endpoint};
+use crate::definitions::NetworkSpecs;
 use crate::endpoint::{CNI, Phase};
 use crate::fault::{Fault, Subject, codes};
 use crate::locks::Locks;
@@ -57,6 +59,7 @@ pub(super) struct Shared {
     pub(super) pinned: Table<bool>,
     /// The networks of the cluster that get no copy in the engine, by their ids in the cluster.
     pub(super) withheld: Table<bool>,
+    pub(super) claims: ClaimTables,
     /// Ends the wait for the next round.
     pub(super) wake: Notify,
     /// Changes at the end of each round.
@@ -118,6 +121,7 @@ impl Reconciler {
             requested: controller.table(&format!("{}-requests", engine.name())),
             pinned: controller.table(&format!("{}-networks", engine.name())),
             withheld: controller.table(&format!("{}-withheld", engine.name())),
+            claims: ClaimTables::new(controller, engine.name()),
             controller: controller.clone(),
             definitions: definitions.clone(),
             wake: Notify::new(),
@@ -136,6 +140,9 @@ impl Reconciler {
         };
         // Waits for the networks of the other hosts. After an error, they arrive later as changes.
         drop(self.0.definitions.network_store.all().await);
+        let Ok(mut claims) = self.0.claims.published.mirror("").await else {
+            return Closed;
+        };
         self.state().schedule = Schedule::default();
         let _reporting = self
             .0
@@ -178,6 +185,7 @@ impl Reconciler {
                 Some(ended) = running.join_next() => self.finish(ended),
                 () = self.0.wake.notified() => {}
                 Ok(()) = keys.changed() => {}
+                Ok(()) = claims.changed(), if !self.0.claims.decisions.is_empty() => {}
                 () = self.0.engine.changed() => {}
                 () = sleep(next.saturating_sub(self.now())) => {}
             }
@@ -225,6 +233,9 @@ impl Reconciler {
         }
         let endpoints = self.with_phases(state, &snapshot);
         state.memory.observe(&snapshot, now);
+        if state.pools.is_none() {
+            state.memory.upgraded = shared.claims.upgraded(engine, &snapshot);
+        }
         let requested = shared.requested.iter();
         // The published services are needed only if a container may have several networks to publish its ports in.
         let containers = snapshot.containers.iter();
@@ -261,6 +272,7 @@ impl Reconciler {
             published: &published,
             listings: &controller.own_listings(endpoints.iter().map(|(it, _)| it)),
             with_ipv6: &with_ipv6.map(|it| it.id.clone()).collect(),
+            claims: &self.claims_for(&snapshot, &definitions),
             memory: &state.memory,
         });
         super::notes::add(engine, &snapshot, &definitions, &mut plan);
@@ -397,6 +409,7 @@ impl Reconciler {
                 .hold_service(engine.name(), &key, false)
                 .await?;
         }
+        self.withdraw_claims(&NetworkSpecs::default()).await?;
         for network in controller.held(engine.name()) {
             controller.unhold(engine.name(), &network).await?;
         }
@@ -479,18 +492,6 @@ impl Reconciler {
         let state = self.state();
         let running = state.containers.values().filter(|it| it.is_running);
         running.filter_map(select).collect()
-    }
-
-    /// Returns the running Compose services that have a volume. Each pair has a service, and the id of one of its
-    /// networks.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn services_with_volumes(&self) -> BTreeSet<(String, String)> {
-        let services: BTreeMap<_, _> =
-            self.select(|it| it.namespace.clone().zip(it.service_with_volume.clone()));
-        let located =
-            |it: Endpoint| Some((services.get(&it.namespace)?.clone(), it.network.to_string()));
-        self.endpoints().into_iter().filter_map(located).collect()
     }
 
     /// Returns the endpoints of the engine's containers.

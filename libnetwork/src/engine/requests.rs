@@ -407,15 +407,23 @@ impl Reconciler {
                 backends.hold_service(engine, &key, false).await?;
             }
         }
+        let known = self.0.definitions.network_store.known();
+        self.withdraw_claims(&rights.visible(&known)).await?;
         Ok(endpoints.into_iter().map(|it| it.name).collect())
     }
 
     async fn plug_into(
         &self,
         network: &NetworkId,
-        request: PlugRequest,
+        mut request: PlugRequest,
     ) -> Result<Endpoint, RequestError> {
         let controller = &self.0.controller;
+        if let Some(definition) = self.0.definitions.network_store.known().get(network) {
+            // The engine describes the volumes of the container only after its start.
+            let name = definition.name.as_str();
+            let claims = self.claims([name].into_iter());
+            request.withheld = claims.doubtful(name, &request.plug.container, request.names.iter());
+        }
         let endpoint = controller.plug(network.as_str(), request).await?;
         let view = {
             let mut state = self.state();

@@ -10,9 +10,10 @@ use overlay_sync::Mac;
 
 use crate::NetworkDefinition;
 use crate::addresses::{Subnets, overlap};
+use crate::claims::Volume;
 use crate::controller::PublishedPort;
 use crate::definitions::{Name, NetworkDraft, NetworkOptions, NetworkSpec};
-use crate::services::access::Claimed;
+use crate::services::access::{Claimed, USER_PROJECT};
 use crate::services::image::Inherited;
 
 /// State of an engine.
@@ -208,10 +209,12 @@ pub struct Container {
     /// The ports that an engine without a plugin has published for it.
     #[doc(hidden)]
     pub host_ports: Vec<PublishedPort>,
-    /// The container's Compose service, as `PROJECT/SERVICE`. Set only if the container writes to a volume or to a
-    /// folder of its host.
+    /// The volumes and folders of its host in which the container keeps data.
     #[doc(hidden)]
-    pub service_with_volume: Option<String>,
+    pub volumes: Vec<Volume>,
+    /// The engine has only listed the container so far, so its aliases, labels and volumes are not known.
+    #[doc(hidden)]
+    pub is_undescribed: bool,
     /// True if the engine has chosen a random host port for the container. The engine chooses a new port when the
     /// container's networks change.
     pub has_random_port: bool,
@@ -323,6 +326,14 @@ impl Snapshot {
 }
 
 impl Container {
+    /// Returns the container's project, or an empty text. The project of a rootless user counts only for isolation.
+    pub(super) fn project(&self, is_isolated: bool) -> String {
+        let access = self.claimed.as_ref().map(|it| it.access(&self.name));
+        let project = access.as_ref().map(|it| it.project());
+        let project = project.filter(|it| is_isolated || !it.starts_with(USER_PROJECT));
+        project.unwrap_or_default().to_owned()
+    }
+
     /// Returns true if the container refers to a network by this id. Such a container cannot start after that network
     /// is removed.
     pub(super) fn is_pinned_to(&self, id: &str) -> bool {

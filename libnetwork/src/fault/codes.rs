@@ -23,6 +23,9 @@ const STAY_PLAIN: Advice =
     run("networkdb up --encrypted=false").when("if the hosts share a trusted network or a VPN");
 const WITH_COMPOSE: Advice = run("docker compose up -d --force-recreate")
     .when("with Compose, in the directory of its project");
+const AS_REPLICAS: Advice =
+    tell("create each of them again with the same label networkdb.service=NAME")
+        .when("if they are replicas, or members of one cluster");
 
 crate::codes! {
     pub
@@ -324,6 +327,25 @@ crate::codes! {
         WITH_COMPOSE;
     address_not_freed(container: Text, error: Text) in "endpoint" after 1:
         "the address of the exited container {container} is not released: {error}", RETRIED;
+
+    // The names of containers with data.
+    volume_on_several_hosts(service: Phrase, hosts: Phrase, effect: Phrase) in "note":
+        "{service} runs on {hosts}, and each has its own volume or folder; {effect}",
+        AS_REPLICAS,
+        tell("remove it with its volume, and start the services that depend on it with --no-deps").when("if one was started by mistake, and has no data that you need"),
+        tell("give them different names and aliases").when("if they are unrelated");
+    name_withheld(container: Text, names: Phrase, network: Text) in "note":
+        "container {container} does not get the names {names} in network {network}, because they belonged to other data, which have no container now",
+        tell("start the container with those data again"),
+        tell("create this container again with a new volume, or with the label networkdb.service=NAME").when("to give it the names instead");
+    name_passed(names: Phrase, network: Text, container: Text, holder: Phrase) in "note":
+        "in network {network}, the names {names} have passed from the removed container {container} to {holder}, which has other data",
+        tell("remove that container, and create {container} again").when("unless you have moved the data");
+    name_lost(container: Text, names: Phrase, network: Text, holder: Phrase) in "endpoint" after 1:
+        "container {container} has lost the names {names} in network {network} to {holder}, so clients do not see its data",
+        tell("remove this container").when("if the data have moved"),
+        tell("remove the other container, and then create this one again").when("if this one has the right data"),
+        AS_REPLICAS;
 
     // Swarm.
     swarm_role_unknown(engine: Word, error: Text) in "endpoint" after 1:

@@ -16,6 +16,7 @@ use tracing::info;
 use super::decoded::DecodedHosts;
 use super::keys::{KEYS, Revocations, revoke_until_invited};
 use super::records;
+use crate::claims;
 use crate::hosts::HostRecord;
 use crate::inventory;
 use crate::life::{End, Facts, Life, Lives, Outage, Profile, Step};
@@ -315,6 +316,7 @@ impl LifeWriter {
 
     async fn sweep(&self, id: &NodeId) -> Result<(), WriteError> {
         end_leases_of(&self.node, |owner| owner == id).await?;
+        claims::delete_of(&self.node, id).await?;
         self.delete_entry(KEYS, id.tag()).await?;
         self.delete_entry(OUTAGES, id.tag()).await?;
         self.delete_entry(PROFILES, id.tag()).await

@@ -17,6 +17,9 @@ use crate::definitions::Name;
 pub(super) const ALLOW: &str = "networkdb.allow";
 pub(super) const IDENTITY: &str = "networkdb.identity";
 
+/// Start of the project of a rootless user. The name of the user follows.
+pub(crate) const USER_PROJECT: &str = "user.";
+
 const PROJECT: &str = "com.docker.compose.project";
 const SERVICE: &str = "com.docker.compose.service";
 const HASHES: [&str; 2] = [
@@ -188,7 +191,7 @@ impl Claimed {
     pub(crate) fn of_user(mut self, user: &Name, name: &str) -> Self {
         let own = self.identity.as_ref().and_then(|it| it.split_once('/'));
         let service = own.map_or(name, |(_, service)| service);
-        self.identity = Some(format!("user.{user}/{service}").to_ascii_lowercase());
+        self.identity = Some(format!("{USER_PROJECT}{user}/{service}").to_ascii_lowercase());
         self
     }
 

@@ -242,12 +242,3 @@ stays_good() {
     follow 'bridge-overlaps' at 2 'network later of docker'
     eventually prints_no overlaps at 2 networkdb status
 }
-
-@test "two databases of one name keep their data in folders" {
-    local host
-    everywhere app
-    for host in 1 2; do
-        launch $host db app --volume "$BATS_TEST_TMPDIR:/data" --label com.docker.compose.project=shop --label com.docker.compose.service=db
-    done
-    eventually sh -c "nsenter -t $(<"$BATS_FILE_TMPDIR/engine1/pid") --all networkdb status --all | grep 'service .*shop/db.* runs on host1, host2'"
-}

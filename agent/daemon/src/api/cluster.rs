@@ -236,6 +236,10 @@ pub struct ClusterContainer {
     /// there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub admits: Vec<String>,
+    /// The names, in lower case, that the container does not get because they lead to other data; absent if there are
+    /// none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub withheld: Vec<String>,
 }
 
 /// Health of a container.

@@ -1,7 +1,9 @@
 //! Decisions about a container that are the same for all engines.
 
-use std::collections::BTreeMap;
 use std::path::Path;
+
+use libnetwork::engine::Volume;
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 
 /// Prefix of the error that a plugin returns if the agent does not answer.
 pub const NO_AGENT: &str = "the networkdb agent of this host does not answer";
@@ -36,23 +38,32 @@ pub(super) fn names_our_driver(error: &str) -> bool {
     REFUSALS.iter().any(|it| error.contains(it))
 }
 
-/// Returns `PROJECT/SERVICE` for a Compose container that keeps data on its host. `written` yields the host paths that
-/// the container can write to.
-pub(super) fn service_with_volume<'a>(
-    labels: &BTreeMap<String, String>,
-    mut written: impl Iterator<Item = &'a str>,
-) -> Option<String> {
-    let label = |name| labels.get(&format!("com.docker.compose.{name}"));
-    let name = format!("{}/{}", label("project")?, label("service")?);
-    // A mounted single file is a socket or a setting, not data. An unreadable path counts as data, because the agent
-    // may be unable to see the paths of an engine that has its own mount namespace.
-    let has_data = |path: &Path| {
-        path.is_absolute()
-            && !WITHOUT_DATA.iter().any(|it| path.starts_with(it))
-            && path.metadata().map_or(true, |it| it.is_dir())
+/// Returns the volumes and folders in which a container keeps data. `written` yields the host paths that the container
+/// can write to.
+pub(super) fn volumes<'a>(written: impl Iterator<Item = &'a str>) -> Vec<Volume> {
+    let may_have_data = |path: &&str| {
+        let path = Path::new(path);
+        path.is_absolute() && !WITHOUT_DATA.iter().any(|it| path.starts_with(it))
     };
-    let is_lasting = label("oneoff").is_none_or(|it| it != "True");
-    (is_lasting && written.any(|it| has_data(it.as_ref()))).then_some(name)
+    written.filter(may_have_data).filter_map(volume).collect()
+}
+
+/// Describes a folder. Returns `None` for a single file, which is a socket or a setting.
+fn volume(path: &str) -> Option<Volume> {
+    // The server of a network file system may not answer.
+    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
+    let wanted = StatxFlags::TYPE | StatxFlags::INO | StatxFlags::BTIME;
+    let Ok(found) = statx(CWD, path, flags, wanted) else {
+        // The engine may create the folder only at the start, or have a mount namespace of its own.
+        return Some(Volume::new(path, None));
+    };
+    let time = found.stx_btime;
+    let birth = match found.stx_mask & StatxFlags::BTIME.bits() {
+        0 => found.stx_ino.cast_signed(),
+        _ => time.tv_sec.wrapping_shl(30) | i64::from(time.tv_nsec),
+    };
+    let is_folder = FileType::from_raw_mode(found.stx_mode.into()) == FileType::Directory;
+    is_folder.then(|| Volume::new(path, Some(birth)))
 }
 
 #[cfg(test)]
@@ -61,19 +72,16 @@ mod tests {
 
     #[test]
     fn only_a_folder_with_data_counts_as_a_volume() {
-        let labels = [("project", "shop"), ("service", "db")];
-        let labels =
-            labels.map(|(key, value)| (format!("com.docker.compose.{key}"), value.to_owned()));
         let folder = env!("CARGO_MANIFEST_DIR");
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
-        for (path, expected) in [
-            (folder, true),
-            (file, false),
-            ("/var/run/docker.sock", false),
-            ("", false),
+        for (path, count) in [
+            (folder, 1),
+            ("/not/created/yet", 1),
+            (file, 0),
+            ("/var/run/docker.sock", 0),
+            ("", 0),
         ] {
-            let found = service_with_volume(&labels.clone().into(), [path].into_iter());
-            assert_eq!(found.as_deref(), expected.then_some("shop/db"), "{path}");
+            assert_eq!(volumes([path].into_iter()).len(), count, "{path}");
         }
     }
 }

@@ -499,9 +499,6 @@ libnetwork::codes! {
     allow_matches_nothing(server: Text, network: Text, entry: Text) in "note":
         "{server} admits {entry}, which no container in network {network} currently matches",
         tell("correct its label networkdb.allow").when("if that is a typing error");
-    volume_on_several_hosts(service: Id, hosts: Phrase) in "note":
-        "the Compose service {service} runs on {hosts}, and each of them has its own volume or folder",
-        tell("if it is a database, stop all but one, and start the services that depend on it with --no-deps");
     address_untested(address: Ip) in "note":
         "no other host has reached this one at {address} yet, so its address may still change", tell("wait a few seconds");
     tunnels_unchecked(count: Number) in "note":

@@ -32,8 +32,6 @@ pub(crate) struct Report {
     pub(crate) reserved: BTreeMap<String, Vec<IpAddr>>,
     pub(crate) findings: Vec<Located>,
     pub(crate) notes: Vec<Note>,
-    /// The host's Compose services that have a volume, each with the id of a network that the service is in.
-    pub(crate) with_volumes: BTreeSet<(String, String)>,
     /// The implementation of the host's WireGuard device.
     pub(crate) wireguard: Option<String>,
     /// Limits of the host's fast path; `None` if the fast path is off.
@@ -103,7 +101,6 @@ impl Rpc {
             wireguard: device.map(|it| it.to_string()),
             networks: networks.collect(),
             reserved,
-            with_volumes: parts.services_with_volumes(),
             findings: monitor.latest().into_iter().take(FINDINGS_MAX).collect(),
             notes: monitor.notes().into_iter().take(FINDINGS_MAX).collect(),
             took: now() - start,
@@ -139,6 +136,7 @@ fn containers(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
         container.network = endpoint.network.to_string();
         container.addresses = endpoint.addresses.iter().map(|net| net.addr()).collect();
         container.aliases = endpoint.further_names().map(str::to_owned).collect();
+        container.withheld = endpoint.withheld_names().map(str::to_owned).collect();
         container.ports = endpoint.ports.iter().map(ToString::to_string).collect();
         container.service = endpoint.service().map(ToString::to_string);
         container.engine = endpoint.engine().map(str::to_owned);

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::tasks;
-use networkdb::{Mirror, NetworkId};
+use networkdb::{Mirror, NetworkId, NodeId};
 use overlay_sync::record::EndpointRecord;
 use overlay_sync::shim::Entry;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{Lines, Names};
+use crate::claims::{self, Claim};
 use crate::cluster::{self, Definitions, NearServices};
 use crate::controller::NAMES;
 use crate::dns::{self, ZoneText};
@@ -126,6 +127,9 @@ async fn follow(
     let mut records = driver.names(&network.id).await;
     let mut services = cluster::watch_services(&names.db, &network.id).await;
     let mut of_services = lines_of_services(services.as_ref());
+    let prefix = claims::prefix(network.name.as_str());
+    let mut claims = claims::table(&names.db).mirror(&prefix).await.ok();
+    let mut reserved = reserved_lines(claims.as_ref(), names.db.id());
     let earlier = names.earlier.lock().remove(&network.id);
     let mut earlier = earlier.unwrap_or_default();
     let mut text = ZoneText::new();
@@ -139,7 +143,7 @@ async fn follow(
             Some(records) => near_names(records, &near.borrow_and_update()),
             None => names.own_names(&network.id),
         };
-        lines.extend(earlier.iter().chain(&of_services).cloned());
+        lines.extend(earlier.iter().chain(&of_services).chain(&reserved).cloned());
         let current = records.as_ref().map(Mirror::current).unwrap_or_default();
         let all = current.values();
         let own = names.db.id();
@@ -175,6 +179,7 @@ async fn follow(
         tokio::select! {
             () = changed(records.as_mut()) => {}
             () = changed(services.as_mut()) => of_services = lines_of_services(services.as_ref()),
+            () = changed(claims.as_mut()) => reserved = reserved_lines(claims.as_ref(), own),
             () = own_changed => {}
             _ = near.changed(), if records.is_some() => {}
             () = &mut period, if !earlier.is_empty() || !is_published => {
@@ -195,6 +200,15 @@ async fn follow(
 fn lines_of_services(services: Option<&Mirror<Vec<u8>>>) -> Lines {
     let services = services.into_iter().flat_map(cluster::services_of);
     services.flat_map(dns::lines_of_service).collect()
+}
+
+fn reserved_lines(claims: Option<&Mirror<Claim>>, me: &NodeId) -> Lines {
+    let claims = claims.map(Mirror::current).unwrap_or_default();
+    let names = claims::reserved_names(claims.values().map(|it| (&it.owner, &it.value)), me);
+    names
+        .into_iter()
+        .filter_map(dns::line_of_reserved)
+        .collect()
 }
 
 fn near_names(records: &Mirror<EndpointRecord>, near: &NearServices) -> Lines {

@@ -267,12 +267,16 @@ impl Claim<'_> {
         // Set the service in the same change as the names. Otherwise an alias that is also the name of the service
         // would briefly resolve to the container itself, and bypass the service.
         let member = super::labels::member(facts, plan, self.container, self.attachment);
+        let withheld = super::claims::withheld(facts, plan, self.container, self.attachment);
+        // The name of the service would lead to the container.
+        let member = member.filter(|it| !it.services().any(|it| withheld.contains(it.0.as_str())));
         let listed = super::listings::ports(facts, endpoint, self.container);
         let claimed = super::labels::claimed(facts, endpoint, self.container);
         let is_known = has_names
             && (claimed.is_none() || claimed == endpoint.claimed)
             && mac.is_none()
             && member == endpoint.member
+            && withheld == endpoint.withheld
             && listed == endpoint.listed_ports;
         // The engine names the interface while it starts the container, so a name is expected only after the start.
         let lacks_interface = endpoint.interface.is_empty() && !self.container.details.is_entering;
@@ -283,6 +287,7 @@ impl Claim<'_> {
                 member: Some(member),
                 is_serving: None,
                 listed_ports: Some(listed),
+                withheld: Some(withheld),
                 claimed,
                 mac,
             };
@@ -300,18 +305,18 @@ impl Claim<'_> {
         if is_inside {
             plan.started.insert(endpoint.id.clone());
             self.revisit(facts, endpoint, plan);
-            let instance = &facts.snapshot.instance;
-            let view = views.of(self.container);
-            let known = facts.memory.views.get(&endpoint.id);
-            if known.is_none_or(|(of, known)| of != instance || *known != view) {
-                let action = Action::SetView(endpoint.clone(), instance.clone(), view);
-                plan.add(
-                    format!("view/{}", endpoint.id),
-                    self.subject(),
-                    action,
-                    Duration::ZERO,
-                );
-            }
+            self.set_view(facts, endpoint, views.of(self.container), plan);
+        }
+    }
+
+    /// Tells the name server about the networks of this container, unless it knows them.
+    fn set_view(&self, facts: Facts<'_>, endpoint: &Endpoint, view: View, plan: &mut Plan) {
+        let instance = &facts.snapshot.instance;
+        let known = facts.memory.views.get(&endpoint.id);
+        if known.is_none_or(|(of, known)| of != instance || *known != view) {
+            let action = Action::SetView(endpoint.clone(), instance.clone(), view);
+            let key = format!("view/{}", endpoint.id);
+            plan.add(key, self.subject(), action, Duration::ZERO);
         }
     }
 

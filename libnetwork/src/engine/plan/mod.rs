@@ -3,6 +3,7 @@
 //! A snapshot can be outdated. A destructive step therefore has a delay, and runs only if every plan during that delay
 //! contains it.
 
+mod claims;
 mod containers;
 mod groups;
 mod labels;
@@ -28,10 +29,12 @@ use networkdb::{Key, NetworkId};
 use overlay_sync::Mac;
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::claims::{Claims, network_in};
 pub use self::moves::{Move, MoveFacts};
 pub use self::networks::copy_conflict;
 pub use self::rights::Rights;
 use super::{Container, Health, Settings, Snapshot, SwarmChange};
+use crate::claims::{Decision, Withheld};
 use crate::controller::{Endpoint, EndpointChange, PlugRequest};
 use crate::definitions::{Name, NetworkSpec, NetworkSpecs};
 use crate::discovery::Listing;
@@ -83,6 +86,7 @@ pub(super) struct Facts<'a> {
     pub(super) listings: &'a BTreeMap<Key, Option<Listing>>,
     /// Networks of the engine whose containers should reach the outside over IPv6, by their ids.
     pub(super) with_ipv6: &'a BTreeSet<String>,
+    pub(super) claims: &'a Claims,
     pub(super) memory: &'a Memory,
 }
 
@@ -119,6 +123,8 @@ pub(super) struct Memory {
     /// The short ids of the containers that may run although their label `networkdb.allow` has no effect. `None` until
     /// the first snapshot.
     pub(super) exempt: Option<BTreeSet<String>>,
+    /// The ids of the containers that an earlier release has given all their names. `None` once they have their claims.
+    pub(super) upgraded: Option<BTreeSet<String>>,
 }
 
 /// The state of a container during its start. A change of this state shows that the engine may have added an interface.
@@ -157,6 +163,8 @@ pub(super) struct Plan {
     /// The ids of the running containers that must have no endpoints. With false, that is not certain yet, and their
     /// endpoints stay unchanged.
     closed: BTreeMap<String, bool>,
+    /// The names that lead to other data, by the id of the container and the name of the network.
+    withheld: BTreeMap<(String, String), Withheld>,
 }
 
 /// The answer to requests for addresses in a network of the engine.
@@ -207,6 +215,10 @@ pub(super) enum Action {
     Unhold(NetworkId),
     /// Keep (true) or release (false) the service with this key, which the labels of containers define.
     HoldService(String, bool),
+    /// Store or forget the decision about a name with this key.
+    Decide(String, Option<Box<Decision>>),
+    /// Store that the containers of an earlier release have their decisions.
+    EndUpgrade,
     /// Create the endpoint of a running container.
     Reclaim(NetworkId, (IpAddr, Option<Mac>), PathBuf),
     /// Create the endpoint of a running container, for an engine with a plugin.
@@ -245,6 +257,7 @@ pub(super) fn plan(facts: Facts<'_>) -> Plan {
     networks::plan(facts, &mut plan);
     returns::plan(facts, &mut plan);
     restrictions::plan(facts, &mut plan);
+    claims::plan(facts, &mut plan);
     containers::plan(facts, &mut plan);
     labels::plan(facts, &mut plan);
     plan

@@ -72,7 +72,10 @@ impl<'a> Views<'a> {
                 &network.name,
             )
         });
-        let mut view = View::default();
+        let mut view = View {
+            project: Some(container.project(false)).filter(|it| !it.is_empty()),
+            ..View::default()
+        };
         if snapshot.has_plugin {
             let mut foreign = networks.iter().map(|(_, it)| it).filter(|it| !it.is_ours);
             view.replaced = foreign

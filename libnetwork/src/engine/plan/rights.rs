@@ -52,6 +52,7 @@ pub struct Rights {
 struct Usage {
     services: BTreeSet<String>,
     zone_bytes: usize,
+    with_volumes: usize,
 }
 
 impl Rights {
@@ -193,6 +194,8 @@ impl Rights {
             | Action::Swarm(SwarmChange::CreateStandIn(_))
             | Action::Start(_)
             | Action::HoldService(..)
+            | Action::Decide(..)
+            | Action::EndUpgrade
             | Action::List(..)
             | Action::Report(_) => true,
             Action::Identify(endpoint, _)
@@ -256,6 +259,11 @@ fn confine_settings(container: &mut Container, usage: &mut Usage) -> Vec<Coded> 
         usage.services.extend(new);
     }
     container.ports.clear();
+    // Each name of a container with data is an entry on all hosts.
+    usage.with_volumes += usize::from(!container.volumes.is_empty());
+    if usage.with_volumes > ENDPOINTS_MAX {
+        container.volumes.clear();
+    }
     // The name server would query them from the host's namespace, past the rules for forwarded and incoming packets.
     if !std::mem::take(&mut container.name_servers).is_empty() {
         container.has_refused_name_servers = true;

@@ -1,5 +1,7 @@
 //! Rules that the simulation of engines does not reach.
 
+use networkdb::internal::NodeTag;
+use networkdb::{NodeId, NodeName};
 use serde_json::json;
 
 use super::*;
@@ -7,6 +9,7 @@ use crate::dns::Origin;
 use crate::engine::{Attachment, Container, Network};
 use crate::services::read_labels;
 
+mod claims;
 mod groups;
 mod moves;
 mod restrictions;
@@ -25,6 +28,7 @@ struct Host {
     pinned: BTreeSet<String>,
     withheld: BTreeSet<NetworkId>,
     published: BTreeSet<String>,
+    claims: Claims,
     memory: Memory,
 }
 
@@ -51,6 +55,12 @@ impl Host {
             pinned: BTreeSet::from(["app".to_owned()]),
             withheld: BTreeSet::new(),
             published: BTreeSet::new(),
+            claims: Claims {
+                me: NodeId::new(NodeName::new("host1").unwrap(), NodeTag(1)),
+                now: Duration::from_secs(1_000),
+                decisions: BTreeMap::new(),
+                published: BTreeMap::new(),
+            },
             memory: Memory::default(),
             app,
         }
@@ -109,6 +119,7 @@ impl Host {
             published: &self.published,
             listings: &BTreeMap::new(),
             with_ipv6: &BTreeSet::new(),
+            claims: &self.claims,
             memory: &self.memory,
         })
     }

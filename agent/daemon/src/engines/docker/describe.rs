@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::swarm::PLUGIN;
 use super::{DRIVER, options, placeholders, process};
-use crate::engines::shared::service_with_volume;
+use crate::engines::shared::volumes;
 
 /// The bridge that Docker adds to each container whose networks have no gateway.
 const GATEWAY: &str = "docker_gwbridge";
@@ -232,6 +232,7 @@ pub(super) fn listed(found: ContainerSummary) -> Container {
     container.attachments = attachments(networks.into_iter().flatten());
     container.details.shares = shared(found.host_config.and_then(|it| it.network_mode));
     container.details.is_entering = container.details.shares.is_some();
+    container.is_undescribed = true;
     container
 }
 
@@ -288,7 +289,7 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> Cont
             .is_none_or(|it| ["", "local"].contains(&it))
     });
     let sources = written.filter_map(|it| it.source.as_deref());
-    container.service_with_volume = service_with_volume(&container.details.labels, sources);
+    container.volumes = volumes(sources);
     container.attachments = attachments(settings.networks.into_iter().flatten());
     if container.is_running && container.details.shares.is_none() {
         let key = settings.sandbox_key.unwrap_or_default();
@@ -394,6 +395,7 @@ pub(super) fn agrees(known: &Container, listed: &Container) -> bool {
     };
     (&known.name, known.is_running) == (&listed.name, listed.is_running)
         && known.error.is_none()
+        && !known.is_undescribed
         && (known.namespace.is_some() == known.is_running || known.details.shares.is_some())
         && networks(known) == networks(listed)
 }

@@ -337,11 +337,6 @@ impl Docker {
         Some(read.await.transpose()?.map(|it| it.networks))
     }
 
-    /// Returns the running Compose services that have a volume, each with the id of a network that the service is in.
-    pub(crate) fn services_with_volumes(&self) -> BTreeSet<(String, String)> {
-        self.reconciler.services_with_volumes()
-    }
-
     /// Returns the published ports of Docker's containers, by network namespace.
     pub(crate) fn host_ports(&self) -> BTreeMap<PathBuf, Vec<PublishedPort>> {
         self.reconciler

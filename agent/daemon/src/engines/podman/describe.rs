@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use libnetwork::definitions::{Name, NetworkSpec, NetworkSpecs};
-use libnetwork::engine::{self, Attachment, Container, Health, Settings};
+use libnetwork::engine::{self, Attachment, Container, Health, Settings, Volume};
 use libnetwork::services::access::Claimed;
 use libnetwork::services::image::Inherited;
 use libnetwork::services::is_own_label;
@@ -16,7 +16,7 @@ use serde::de::IgnoredAny;
 
 use super::markers::Markers;
 use super::network::{DRIVER, Network, PortMapping, or_default};
-use crate::engines::shared::{names_our_driver, service_with_volume};
+use crate::engines::shared::{names_our_driver, volumes};
 use crate::engines::stopped::Stopped;
 
 /// Id of Podman's default network, whatever its name is.
@@ -24,6 +24,9 @@ const DEFAULT_NETWORK: &str = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557
 
 /// Limit on the networks of a user's container.
 const NETWORKS_MAX: usize = 32;
+
+/// Limit on the mounts of a container that are looked at.
+const MOUNTS_MAX: usize = 32;
 
 /// Part of Podman's error for a container whose pod could not start.
 const POD_FAILED: &str = "starting some containers";
@@ -171,6 +174,12 @@ impl Inspected {
         stopped.has_policy()
     }
 
+    fn volumes(&self) -> Vec<Volume> {
+        let is_local = |it: &&Mount| it.is_writable && ["", "local"].contains(&it.driver.as_str());
+        let written = self.mounts.iter().filter(is_local).take(MOUNTS_MAX);
+        volumes(written.map(|it| it.source.as_str()))
+    }
+
     pub(super) fn has_error(&self) -> bool {
         !self.state.error.is_empty()
     }
@@ -204,13 +213,8 @@ impl Listed {
         self.is_running() && self.pod.is_empty() && self.networks.is_empty()
     }
 
-    /// Returns true if the container is a member of a pod and does not run.
-    pub(super) fn is_stopped_member(&self) -> bool {
-        self.is_member() && !self.is_running()
-    }
-
     /// Returns true if the container uses the namespace of a pod.
-    fn is_member(&self) -> bool {
+    pub(super) fn is_member(&self) -> bool {
         !self.pod.is_empty() && !self.is_infra && self.networks.is_empty()
     }
 
@@ -302,6 +306,10 @@ pub(super) fn containers(
                 .filter(|it| it.is_member() && it.pod == listed.pod)
                 .collect();
             add_members(&mut container, &members);
+            let described = members.iter().filter_map(|it| inspected.get(&it.id));
+            container
+                .volumes
+                .extend(described.flat_map(Inspected::volumes));
         }
         container.health = container.health.filter(|_| container.is_running);
         container.is_ready =
@@ -317,7 +325,6 @@ fn container(listed: &Listed, inspected: &Inspected) -> Container {
         host_config,
         created,
         config,
-        mounts,
         ..
     } = inspected;
     let mut container = Container::default();
@@ -360,11 +367,7 @@ fn container(listed: &Listed, inspected: &Inspected) -> Container {
         .collect();
     let ports = listed.ports.iter().flat_map(PortMapping::texts);
     container.ports = ports.filter_map(|it| it.parse().ok()).collect();
-    let written = mounts
-        .iter()
-        .filter(|it| it.is_writable && ["", "local"].contains(&it.driver.as_str()));
-    container.service_with_volume =
-        service_with_volume(&listed.labels, written.map(|it| it.source.as_str()));
+    container.volumes = inspected.volumes();
     for name in &listed.networks {
         let found = network_settings
             .networks

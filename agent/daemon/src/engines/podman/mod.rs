@@ -306,11 +306,6 @@ impl Podman {
             && !self.reconciler.endpoints().is_empty()
     }
 
-    /// Returns the running Compose services that have a volume, each with the id of a network that the service is in.
-    pub(crate) fn services_with_volumes(&self) -> BTreeSet<(String, String)> {
-        self.reconciler.services_with_volumes()
-    }
-
     pub(crate) fn health(&self, container: &str) -> Option<Health> {
         self.reconciler.health(container)
     }

@@ -129,7 +129,7 @@ impl Reading {
         let mut unknown = BTreeMap::new();
         for listed @ Listed { id, networks, .. } in &self.listed {
             let matters = networks.iter().any(|it| shared.contains(it))
-                || !shared.is_empty() && (listed.may_share() || listed.is_stopped_member());
+                || !shared.is_empty() && (listed.may_share() || listed.is_member());
             if matters && !self.inspected.contains_key(id) {
                 match api.get(&format!("/containers/{id}/json")).await {
                     Ok(found) => self.inspected.extend(found.map(|it| (id.clone(), it))),

@@ -1,0 +1,121 @@
+//! Reads and writes the [claims](crate::claims) of an engine's containers to their names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use networkdb::{NodeId, Table, WriteError};
+
+use super::plan::{Claims, network_in};
+use super::{Reconciler, Snapshot};
+use crate::claims::{self, Claim, Decision};
+use crate::controller::Controller;
+use crate::definitions::NetworkSpecs;
+use crate::tables::{delete, made};
+
+/// The tables with the claims of an engine.
+#[derive(Debug)]
+pub(super) struct ClaimTables {
+    pub(super) published: Table<Claim>,
+    /// The decisions of the engine. The host stores them itself, because the others delete its claims if they remove it.
+    pub(super) decisions: Table<Decision>,
+    /// Has the name of each engine whose containers from earlier releases have their decisions.
+    upgrades: Table<bool>,
+    /// True if the engine has used our networks before this agent started. That tells an upgrade from a lost state.
+    was_used: bool,
+}
+
+impl ClaimTables {
+    pub(super) fn new(controller: &Controller, engine: &str) -> Self {
+        let has_endpoints = controller.endpoints().iter().any(|it| it.is_of(engine));
+        Self {
+            published: claims::table(controller.node()),
+            decisions: controller.table(&format!("{engine}-names")),
+            upgrades: controller.table("names-upgraded"),
+            was_used: has_endpoints || !controller.held(engine).is_empty(),
+        }
+    }
+
+    /// Returns the ids of the containers that keep all their names, or `None` if the upgrade is complete.
+    pub(super) fn upgraded(&self, engine: &str, snapshot: &Snapshot) -> Option<BTreeSet<String>> {
+        let is_complete = self.upgrades.get(engine).is_ok_and(|it| it.is_some());
+        let ids = snapshot.containers.iter().map(|it| it.id.clone());
+        (!is_complete).then(|| ids.filter(|_| self.was_used).collect())
+    }
+}
+
+impl Reconciler {
+    /// Returns the decisions of the engine. The published claims are those of their networks, and of `networks`.
+    pub(super) fn claims<'a>(&self, networks: impl Iterator<Item = &'a str>) -> Claims {
+        let tables = &self.0.claims;
+        let node = self.0.controller.node();
+        let me = node.id().clone();
+        let decisions = tables.decisions.iter();
+        let decisions = BTreeMap::from_iter(decisions.map(|it| (it.key.to_string(), it.value)));
+        let mut prefixes = BTreeSet::from_iter(networks.map(claims::prefix));
+        prefixes.extend(decisions.keys().map(|it| claims::prefix(network_in(it))));
+        let mut published = BTreeMap::new();
+        if !prefixes.is_empty() {
+            let ended = self.0.definitions.membership.map().lives().ended();
+            // A host that has lost its state keeps its name, and may not have noticed its predecessor yet.
+            let is_gone = |it: &NodeId| ended.contains(&it.tag()) || it.name() == me.name();
+            let all = prefixes.iter().flat_map(|it| tables.published.prefix(it));
+            let all = all.filter(|it| it.owner == me || !is_gone(&it.owner));
+            published.extend(all.map(|it| (it.key.to_string(), (it.owner, it.value))));
+        }
+        Claims {
+            now: node.unix_time(),
+            me,
+            decisions,
+            published,
+        }
+    }
+
+    /// Returns the claims that a plan needs.
+    pub(super) fn claims_for(&self, snapshot: &Snapshot, definitions: &NetworkSpecs) -> Claims {
+        let mut containers = snapshot.containers.iter();
+        let may_have_data = containers.any(|it| !it.volumes.is_empty() || it.is_undescribed);
+        let networks = definitions.iter().filter(|_| may_have_data);
+        self.claims(networks.map(|it| it.name.as_str()))
+    }
+
+    /// Stores a decision, and publishes its claim while it has a container. `None` forgets the decision.
+    pub(super) async fn decide(
+        &self,
+        key: &str,
+        decision: Option<&Decision>,
+    ) -> Result<(), WriteError> {
+        let tables = &self.0.claims;
+        // One wait for the disk covers both writes. A full disk is a finding of its own.
+        let decisions = tables.decisions.unsynced();
+        let published = tables.published.unsynced();
+        match decision {
+            Some(decision) => made(decisions.put(key, decision).await.map(drop))?,
+            None => made(delete(&decisions, key).await)?,
+        }
+        match decision.filter(|it| it.has_container) {
+            Some(decision) => made(published.put(key, &decision.claim).await.map(drop))?,
+            None => made(delete(&published, key).await)?,
+        }
+        made(self.0.controller.node().flush_to_disk().await)
+    }
+
+    /// Stores that the containers from earlier releases have their decisions.
+    pub(super) async fn end_upgrade(&self) -> Result<(), WriteError> {
+        self.state().memory.upgraded = None;
+        let upgrades = self.0.claims.upgrades.unsynced();
+        made(upgrades.put(self.0.engine.name(), &true).await.map(drop))
+    }
+
+    /// Withdraws the claims of the engine, except in the `kept` networks. The decisions stay.
+    pub(super) async fn withdraw_claims(&self, kept: &NetworkSpecs) -> Result<(), WriteError> {
+        let tables = &self.0.claims;
+        for entry in Vec::from_iter(tables.decisions.iter()) {
+            if kept
+                .iter()
+                .all(|it| it.name.as_str() != entry.value.network)
+            {
+                made(delete(&tables.published, entry.key.as_str()).await)?;
+            }
+        }
+        Ok(())
+    }
+}
