@@ -1,0 +1,80 @@
+# Two databases have one name under the last release. The cases build on each other.
+# shellcheck disable=SC2034 # data.bash reads RUNNER.
+
+# bats file_tags=release
+
+load ../lib/helpers
+load ../lib/engine
+load ../lib/stack
+load ../lib/data
+
+RUNNER='at'
+
+setup_file() {
+    released start_cluster
+    write_shop 1
+    write_shop 2
+}
+
+teardown_file() {
+    stop_cluster
+}
+
+teardown() {
+    [ -n "${BATS_TEST_COMPLETED:-}" ] || { report 1; report 2; }
+}
+
+is_shared() {
+    gets_rows 1 1 2 && gets_rows 2 1 2
+}
+
+upgrade() {
+    at "$1" networkdb down
+    at "$1" networkdb up 3>&-
+}
+
+@test "a name that is shared at the upgrade stays shared, also when its containers are created again" {
+    shop 1 up -d
+    everywhere shop_default
+    shop 2 up -d
+    is_shared
+    upgrade 1
+    shop 1 up -d --force-recreate
+    is_shared
+    upgrade 2
+    eventually reports volume-on-several-hosts 0
+    is_shared
+    for host in 1 2; do
+        shop $host down
+        upgrade $host
+        shop $host up -d
+        is_shared
+    done
+}
+
+@test "a name that is new after the upgrade is shared only without data" {
+    for host in 1 2; do
+        launch $host "cache$host" shop_default --network-alias cache
+        launch $host "mail$host" shop_default --network-alias mail --volume mail:/data
+        eventually answers 1 cache1 "mail$host"
+    done
+    for host in 1 2; do
+        eventually answers 2 cache2 "cache$host" cache
+    done
+    for _ in {1..10}; do answers 2 cache2 mail1 mail; done
+}
+
+@test "two projects in one network each reach their own database" {
+    for project in blog wiki; do
+        launch 1 "$project-sql" shop_default --network-alias sql --volume "$project:/data" --label "networkdb.identity=$project/sql"
+        launch 2 "$project-app" shop_default --label "networkdb.identity=$project/app"
+        eventually answers 2 "$project-app" "$project-sql" sql
+    done
+    for _ in {1..10}; do
+        answers 2 blog-app blog-sql sql
+        answers 2 wiki-app wiki-sql sql
+        answers 2 cache2 blog-sql sql
+    done
+    at 1 docker stop wiki-sql
+    eventually fails_with "bad address 'sql'" at 2 docker exec wiki-app nc -w 2 sql 80
+}
