@@ -13,7 +13,7 @@ use networkdb::NetworkId;
 
 use super::Projects;
 use super::view::{Origin, View};
-use super::zone::{RESERVED, Zone};
+use super::zone::{RESERVED, SERVICE, Zone};
 
 /// Suffix that the name of a container can have on Podman's own networks. It is accepted here, because configurations
 /// that were moved from Podman's networks still contain it.
@@ -44,6 +44,8 @@ struct Network<'a> {
 enum Rank {
     /// The container's own project. In a network without isolation, all names have this rank.
     Own,
+    /// A service in an isolated network.
+    Service,
     /// Another project in an isolated network.
     Other,
     /// Data whose container does not run.
@@ -121,7 +123,7 @@ impl<'a> Networks<'a> {
             });
         let of_podman = name.strip_suffix(PODMAN_DOMAIN).map(|name| (name, None));
         let forms = [(name, None)].into_iter().chain(splits).chain(of_podman);
-        let ranks = [Rank::Own, Rank::Other, Rank::Reserved];
+        let ranks = [Rank::Own, Rank::Service, Rank::Other, Rank::Reserved];
         let mut forms = forms.flat_map(|it| ranks.map(|rank| (it, rank)));
         forms.find_map(|((name, network), rank)| {
             let networks = || self.0.iter().filter(move |it| it.is_called(network));
@@ -166,9 +168,10 @@ impl<'a> Network<'a> {
             // Without isolation, a name exists for one project only if other data have it for the others.
             (None, Rank::Own) => self.preferred.and_then(of).or_else(|| zone.addresses(name)),
             (Some(Some(project)), Rank::Own) => of(project),
+            (Some(Some(_)), Rank::Service) => of(SERVICE),
             (Some(Some(_)), Rank::Other) => zone.addresses(name),
             (None | Some(Some(_)), Rank::Reserved) => of(RESERVED),
-            (Some(None), _) | (None, Rank::Other) => None,
+            (Some(None), _) | (None, Rank::Service | Rank::Other) => None,
         };
         all.map(|all| Found::Addresses(all, zone.near(name)))
     }
@@ -176,9 +179,11 @@ impl<'a> Network<'a> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_sync::record::EndpointRecord;
+
     use super::*;
-    use crate::dns::line_of_reserved;
     use crate::dns::view::Source;
+    use crate::dns::{line_of_reserved, lines_of};
 
     const APP: &str = "10.0.1.2 db\n10.0.1.3 api\n10.0.1.4 cache";
     const PROXY: &str = "10.0.2.2 db\n10.0.2.3 api.app\n10.0.2.4 edge";
@@ -246,6 +251,41 @@ mod tests {
         assert_eq!(find("app@shop", "cache"), "[10.0.1.3]");
         assert_eq!(find("app@", "db"), "Some(Engine)", "it has no project");
         assert_eq!(find("app@?", "cache"), "None", "it is not known yet");
+    }
+
+    #[test]
+    fn service_comes_after_the_own_project_and_before_others() {
+        let record = |number: u8, project: &str, service: &str| EndpointRecord {
+            name: format!("{project}{number}"),
+            service_name: service.to_owned(),
+            service_id: service.to_owned(),
+            virtual_ip: None,
+            endpoint_ip: [10, 0, 1, number].into(),
+            ingress_ports: Vec::new(),
+            aliases: Vec::new(),
+            task_aliases: vec!["db".to_owned(), format!("networkdb.project@{project}")],
+            is_service_disabled: false,
+        };
+        let id = NetworkId::new("app").unwrap();
+        let view = View::default();
+        for (vip, expected) in [(None, 3), (Some([10, 0, 1, 99].into()), 99)] {
+            let mut member = record(3, "data", "db");
+            member.virtual_ip = vip;
+            let lines = [record(2, "wiki", ""), member].map(|it| Vec::from_iter(lines_of(&it)));
+            let zone = Zone::parse("app", &lines.concat().join("\n"));
+            for (client, name, number) in [
+                ("app@shop", "db", expected),
+                ("app@", "db.app", expected),
+                ("app@shop", "tasks.db", 3),
+                ("app@wiki", "db", 2),
+            ] {
+                let projects = Projects::parse(client);
+                let networks = Networks::new(&view, &[(&id, &zone)]).within(&projects);
+                let address = [IpAddr::from([10, 0, 1, number])];
+                let expected = Some(Found::Addresses(&address, &[]));
+                assert_eq!(networks.find(name), expected, "{client} {name}");
+            }
+        }
     }
 
     #[test]

@@ -25,7 +25,10 @@ const NEAR: &str = "near";
 /// container then also exists as `NAME@PROJECT`.
 const PROJECT: &str = "networkdb.project@";
 
-/// Takes the place of the project for a name that belongs to data. No project has a slash.
+/// Takes the place of the project for the name of a service. No project has a slash.
+pub(super) const SERVICE: &str = "/service";
+
+/// Takes the place of the project for a name that belongs to data.
 pub(super) const RESERVED: &str = "/reserved";
 
 /// Names and addresses of a network.
@@ -127,13 +130,16 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
     let aliases = endpoint.task_aliases.iter();
     let project = aliases.clone().find_map(|it| it.strip_prefix(PROJECT));
     let aliases = aliases.filter(|it| !it.is_empty() && !it.starts_with(PROJECT));
-    let line = |address, mut names: Vec<String>| {
-        let of_project = project
-            .iter()
-            .flat_map(|it| names.iter().map(move |name| format!("{name}@{it}")));
-        names.extend(Vec::from_iter(of_project));
+    // The first names are those of the container, and the others those of its service.
+    let line = |address, own: Vec<String>, of_service: Vec<String>| {
+        let mut names = [own, of_service.clone()].concat();
+        if let Some(project) = project {
+            names.extend(with_rank(&names, project));
+            names.extend(with_rank(&of_service, SERVICE));
+        }
         line_of(address, names)
     };
+    let mut of_service = Vec::new();
     let mut own = vec![endpoint.name.clone()];
     own.extend(aliases.clone().cloned());
     let names = || [service_name].into_iter().chain(&endpoint.aliases);
@@ -144,14 +150,14 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
         own.extend(aliases.map(|name| format!("tasks.{name}")));
     }
     if !service_name.is_empty() {
-        own.extend(names().map(|name| format!("all.{name}")));
+        of_service.extend(names().map(|name| format!("all.{name}")));
     }
     let mut lines = BTreeSet::new();
     if !service_name.is_empty() && !endpoint.is_service_disabled {
-        own.extend(names().map(|name| format!("tasks.{name}")));
+        of_service.extend(names().map(|name| format!("tasks.{name}")));
         match endpoint.virtual_ip {
-            Some(vip) => lines.extend(line(vip, names().cloned().collect())),
-            None => own.extend(names().cloned()),
+            Some(vip) => lines.extend(line(vip, Vec::new(), names().cloned().collect())),
+            None => of_service.extend(names().cloned()),
         }
         let ports = endpoint.ingress_ports.iter();
         for port in ports.filter(|port| Name::try_from(port.name.clone()).is_ok()) {
@@ -163,8 +169,13 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
             }
         }
     }
-    lines.extend(line(*endpoint_ip, own));
+    lines.extend(line(*endpoint_ip, own, of_service));
     lines
+}
+
+/// Returns the names as those of a project, or of another rank.
+fn with_rank(names: &[String], rank: &str) -> Vec<String> {
+    names.iter().map(|name| format!("{name}@{rank}")).collect()
 }
 
 /// Returns the zone lines for an endpoint, as one host sees them. If the endpoint is on that host (`is_local`), answers
@@ -225,7 +236,8 @@ pub(crate) fn near_lines<'a>(
 /// these names are never forwarded.
 pub(crate) fn lines_of_service(service: ServiceSpec) -> impl Iterator<Item = String> {
     let names = [service.name].into_iter().chain(service.aliases);
-    let names: Vec<String> = names.map(String::from).collect();
+    let mut names: Vec<String> = names.map(String::from).collect();
+    names.extend(with_rank(&names, SERVICE));
     let all = names
         .iter()
         .map(|name| format!(" {name} tasks.{name} all.{name}"));

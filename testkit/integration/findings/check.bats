@@ -255,6 +255,16 @@ listening() {
     on 3 networkdb check client pair:80 | grep '1 of 2 containers: steady'
 }
 
+@test "a container that has the name of a service is tested too" {
+    container 2 app namesake --alias web
+    eventually blames port 2 'namesake does not listen on 80/tcp' client web:80
+    on 2 networkdb detach --network app namesake
+}
+
+@test "the gateway's address is not the host" {
+    blames name '' '10.50.0.1 is the gateway address of network app' client 10.50.0.1:80
+}
+
 @test "an agent that is stopped" {
     on 2 networkdb down
     eventually blames name 2 'the containers of "host2" are not known' client server

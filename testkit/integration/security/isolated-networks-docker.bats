@@ -68,6 +68,23 @@ first() {
     all_is_good
 }
 
+@test "a service comes after the client's own project, and before other projects" {
+    at 1 networkdb network create edge --isolated
+    everywhere edge
+    at 1 networkdb service create --network edge --alias db main
+    launch 1 primary edge --label networkdb.service=main --label networkdb.allow=shop/web
+    launch 2 client edge --label networkdb.identity=shop/web
+    project 2 wiki
+    eventually answers 2 client primary db
+    eventually answers 2 "$(of 2 wiki web)" wiki/db db
+    for _ in {1..10}; do
+        answers 2 client primary db
+        answers 2 "$(of 2 wiki web)" wiki/db db
+    done
+    at 1 networkdb check client db:80 | grep -E '^ok +name +db is [0-9.]+$'
+    at 1 networkdb check "$(of 2 wiki web)" db:80 | grep -E '^ok +port +wiki.db.1 accepts'
+}
+
 @test "an image claims nothing, and status names the labels without effect" {
     at 1 networkdb network create edge --isolated
     everywhere edge

@@ -147,6 +147,10 @@ pub struct ClusterNetwork {
     /// The subnets of the network.
     #[schema(value_type = Vec<String>)]
     pub subnets: Vec<IpNet>,
+    /// For a network of the cluster, the gateway address of each subnet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub gateways: Vec<IpAddr>,
     /// True if the network's traffic between hosts is encrypted.
     #[serde(default)]
     pub encrypted: bool,

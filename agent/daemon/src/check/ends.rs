@@ -1,5 +1,8 @@
 //! Finds the two ends of a check, its source and its target, in the cluster. Does no I/O.
 
+mod answer;
+mod differences;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -54,6 +57,12 @@ pub(super) struct Flow<'a> {
     /// The target containers. Empty only if the target is a service without containers.
     pub(super) to: Vec<&'a ClusterContainer>,
     pub(super) service: Option<&'a ClusterService>,
+    /// The containers whose own addresses the name returns besides the service.
+    pub(super) beside: Vec<&'a ClusterContainer>,
+    /// The name of the target in lower case, without its network.
+    name: String,
+    /// True if the request names the host of the target.
+    is_on_one_host: bool,
     /// The name to resolve; `None` if an address was given.
     pub(super) query: Option<String>,
     pub(super) port: Option<(Protocol, u16)>,
@@ -149,11 +158,9 @@ pub(super) fn flows<'a>(
         };
         let name = &wanted.to.name;
         let suffix = format!(".{}", cluster.network_name(network));
+        let short = short_name(&name.to_lowercase(), &suffix.to_lowercase()).to_owned();
         let query = match wanted.network.is_some() && !name.contains('.') {
-            _ if is_host(from) => format!(
-                "{}{suffix}{INTERNAL}",
-                short_name(&name.to_lowercase(), &suffix.to_lowercase())
-            ),
+            _ if is_host(from) => format!("{short}{suffix}{INTERNAL}"),
             true => format!("{name}{suffix}"),
             false => name.clone(),
         };
@@ -162,6 +169,9 @@ pub(super) fn flows<'a>(
             is_v6: known.unwrap_or(from.addresses[0]).is_ipv6(),
             query: address.is_none().then_some(query),
             port: wanted.port,
+            beside: Vec::new(),
+            name: short,
+            is_on_one_host: nodes.is_some(),
             from,
             to,
             service,
@@ -169,7 +179,12 @@ pub(super) fn flows<'a>(
     }
     match (flows.is_empty(), elsewhere.is_empty()) {
         (false, _) => Ok(flows),
-        (true, true) => Err(unknown(cluster, &wanted.to, "container or service")),
+        (true, true) => Err(
+            match differences::explain(cluster, sources[0], &wanted.to.name) {
+                Some(step) => Unresolved::Failed(step),
+                None => unknown(cluster, &wanted.to, "container or service"),
+            },
+        ),
         (true, false) => Err(apart(cluster, &sources, &wanted.to.name, &elsewhere)),
     }
 }
@@ -455,13 +470,14 @@ impl<'a> Flow<'a> {
     }
 
     /// Returns at most `count` target containers to check, spread over as many hosts as possible. If a service has
-    /// ready containers, only those are chosen.
+    /// ready containers, only those are chosen. The containers [beside](Self::beside) a service follow.
     pub(super) fn sample(&self, count: usize) -> Vec<&'a ClusterContainer> {
         let ready = Some(self.ready()).filter(|all| self.service.is_some() && !all.is_empty());
         let mut all = ready.unwrap_or_else(|| self.to.clone());
         let mut hosts = BTreeSet::new();
         all.sort_by_cached_key(|it| (!hosts.insert(&it.node), it.node == self.from.node));
         all.truncate(count);
+        all.extend(self.beside.iter().take(count));
         all
     }
 

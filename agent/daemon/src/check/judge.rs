@@ -207,7 +207,14 @@ impl<'a> Observed<'a> {
         } = &self.flow;
         let on = |it: &&'a ClusterContainer| format!("{} on {}", it.name, self.host(it));
         let to = match service {
-            Some(service) => format!("service {}", service.name),
+            Some(service) => {
+                let beside = self.flow.beside.iter().map(on);
+                listed(
+                    [format!("service {}", service.name)]
+                        .into_iter()
+                        .chain(beside),
+                )
+            }
             None => listed(to.iter().map(on)),
         };
         let text = format!(
@@ -229,9 +236,27 @@ impl<'a> Observed<'a> {
         let addresses = |all: &[IpAddr]| listed(all.iter().map(IpAddr::to_string));
         let status = format!("on {host} run: networkdb status");
         let (text, remedy) = match self.made(step, from, resolved)? {
-            Resolved::Truncated => return ok(step, &format!("{name} has many addresses")),
+            Resolved::Truncated => {
+                let count = self.paths.len();
+                return ok(
+                    step,
+                    &format!("{name} has many addresses; {count} are tested"),
+                );
+            }
             Resolved::Addresses(found) if expected.iter().any(|it| found.contains(it)) => {
+                if let Some(ip) = self.flow.stranger(found) {
+                    let text = format!("{} also resolves {name} to {ip}", from.name);
+                    return Err(self.stranger(step, &text, "no container with that name", &status));
+                }
                 return ok(step, &format!("{name} is {}", addresses(found)));
+            }
+            Resolved::Addresses(_) if let Some(to) = self.flow.withheld_from() => {
+                let text = format!(
+                    "{} does not get the name {name}, because it belongs to other data",
+                    to.name
+                );
+                let remedy = format!("on {} run: networkdb status", shown(self.host(to)));
+                return self.fail(step, to, text, &remedy);
             }
             // Without a virtual IP, the name resolves to the addresses of the ready containers.
             _ if self.needs_ready(name) && self.flow.ready().is_empty() => {
@@ -364,18 +389,22 @@ impl<'a> Observed<'a> {
         let is_known = |ip: &&IpAddr| self.flow.to.iter().any(|it| it.addresses.contains(ip));
         if let Some(ip) = targets.iter().find(|ip| !is_known(ip)) {
             let text = format!("the kernel of {host} also forwards {vip} to {ip}");
-            let Some(silent) = self.cluster.hosts.iter().find(|it| it.reason.is_some()) else {
-                let text = format!("{text}, which no container of the service has");
-                return self.fail(step, from, text, repair);
-            };
-            let text = format!(
-                "{text}, which may be on {}; that host does not answer",
-                silent.name
-            );
-            let remedy = "run: networkdb status --all";
-            return Err(undecided(step, text, &silent.name, remedy));
+            return Err(self.stranger(step, &text, "no container of the service", repair));
         }
         Ok(())
+    }
+
+    /// Returns the last step for an address that no target has. `text` ends with that address.
+    fn stranger(&self, step: Step, text: &str, nobody: &str, repair: &str) -> Box<CheckStep> {
+        let Some(silent) = self.cluster.hosts.iter().find(|it| it.reason.is_some()) else {
+            let text = format!("{text}, which {nobody} has");
+            return Box::new(failed(step, text, Some(self.host(self.flow.from)), repair));
+        };
+        let text = format!(
+            "{text}, which may be on {}; that host does not answer",
+            silent.name
+        );
+        undecided(step, text, &silent.name, "run: networkdb status --all")
     }
 
     /// Returns the failed step for a service that has no ready container.

@@ -27,8 +27,11 @@ use crate::rpc::probe::{Connected, End, Probe, Resolved, Side};
 use crate::rpc::{Report, Request, Rpc};
 use crate::survey::{Depth, Survey};
 
-/// Largest number of containers of a service whose path is followed.
+/// Largest number of containers behind a virtual IP whose path is followed.
 const PATHS_MAX: usize = 16;
+
+/// The same limit for a name without a virtual IP. An answer of the name server has at most 30 addresses.
+const ADDRESSES_MAX: usize = 32;
 
 /// Number of paths that are followed at once. Each path needs three channels, and a host accepts 16 streams from one
 /// address.
@@ -74,20 +77,26 @@ fn with_quotes(mut cluster: Cluster) -> Cluster {
 
 /// Checks one of `flows`, which has one flow for each shared network. Selects the flow whose target address the
 /// source's name server returns, or else the first flow.
-async fn follow(rpc: &Rpc, cluster: &Cluster, mut flows: Vec<Flow<'_>>) -> Vec<CheckStep> {
+async fn follow<'a>(rpc: &Rpc, cluster: &'a Cluster, mut flows: Vec<Flow<'a>>) -> Vec<CheckStep> {
     let resolved = flows[0].query.clone().map(|name| {
         let end = end(flows[0].from);
         let is_v6 = flows[0].is_v6;
         ask::<Resolved>(rpc, flows[0].from, Probe::Resolve { end, name, is_v6 })
     });
     let resolved = OptionFuture::from(resolved).await;
+    if let Some(Ok(Resolved::Addresses(found))) = &resolved {
+        for flow in &mut flows {
+            flow.follow_answer(cluster, found);
+        }
+    }
     let is_resolved = |flow: &Flow<'_>| match &resolved {
         Some(Ok(Resolved::Addresses(found))) => flow.expected().iter().any(|it| found.contains(it)),
         Some(_) | None => false,
     };
     let flow = flows.swap_remove(flows.iter().position(is_resolved).unwrap_or_default());
     let mut paths = Vec::new();
-    for some in flow.sample(PATHS_MAX).chunks(PATHS_AT_ONCE) {
+    let count = flow.vip().map_or(ADDRESSES_MAX, |_| PATHS_MAX);
+    for some in flow.sample(count).chunks(PATHS_AT_ONCE) {
         paths.extend(join_all(some.iter().map(|to| path(rpc, cluster, &flow, to))).await);
     }
     let mut observed = Observed {

@@ -258,6 +258,8 @@ fn all_networks(
         network.id = definition.id().to_string();
         network.name = directory.network(&network.id).to_owned();
         network.subnets = definition.subnets.iter().collect();
+        let gateways = definition.options.gateways_of(definition.subnets);
+        network.gateways = gateways.map(|it| it.addr()).collect();
         network.encrypted = definition.options.encrypted;
         network.isolated = definition.options.isolated;
         if definition.is_isolated() {

@@ -153,3 +153,48 @@ fn unknown_name_may_be_on_a_host_that_does_not_answer() {
         );
     }
 }
+
+#[test]
+fn targets_are_the_owners_of_the_addresses_in_the_answer() {
+    let mut cluster = cluster();
+    cluster.containers[3].aliases = vec!["web".to_owned()];
+    for (to, found, tested, stranger) in [
+        ("web", &[99][..], &[3][..], None),
+        ("web", &[99, 5], &[3, 5], None),
+        // The container is in the client's project, so its rank is above the service's.
+        ("web.app", &[5], &[5], None),
+        ("twin", &[4], &[4], None),
+        ("twin", &[4, 5, 77], &[5, 4], Some(77)),
+        ("twin@host2", &[4, 5], &[5], None),
+    ] {
+        let ip = |it: &u8| IpAddr::from([10, 0, 0, *it]);
+        let found = Vec::from_iter(found.iter().map(ip));
+        let mut flows = flows(&cluster, &wanted("client", to).unwrap()).unwrap();
+        let flow = &mut flows[0];
+        flow.follow_answer(&cluster, &found);
+        let sample = Vec::from_iter(flow.sample(9).iter().map(|it| flow.address(it)));
+        assert_eq!(sample, Vec::from_iter(tested.iter().map(ip)), "{found:?}");
+        assert_eq!(flow.stranger(&found), stranger.as_ref().map(ip));
+    }
+}
+
+#[test]
+fn differences_from_a_bridge_are_explained() {
+    let mut cluster = cluster();
+    cluster.networks[0].subnets = vec!["10.0.0.0/24".parse().unwrap()];
+    cluster.networks[0].gateways = vec![[10, 0, 0, 1].into()];
+    cluster.hosts[0].address = Some([192, 0, 2, 1].into());
+    for (engine, to, expected) in [
+        ("docker", "10.0.0.1:80", "host.docker.internal:host-gateway"),
+        ("podman:ann", "10.0.0.1", "to host.containers.internal"),
+        ("cni", "10.0.0.1", "the host's own address"),
+        ("docker", "192.0.2.1:80", "is a host"),
+        ("docker", "host.docker.internal:80", "is a host"),
+        ("docker", "172.18.0.2:80", "on its second interface"),
+        ("docker", "10.0.0.77", "start it in a network"),
+    ] {
+        cluster.containers[0].engine = Some(engine.to_owned());
+        let found = found(&cluster, "client", to);
+        assert!(found.contains(expected), "{to}: {found}");
+    }
+}
