@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 pub(crate) use self::contest::{Contest, Want};
+use crate::definitions::Name;
 use crate::tables::{cluster, delete, table_name};
 
 /// Table of the published claims. Its keys are `NETWORK/HOST/ID`. The network is given by name, because its id can
@@ -164,6 +165,24 @@ pub(crate) fn table(db: &NetworkDb) -> Table<Claim> {
 /// Returns the start of the keys of a network's claims.
 pub(crate) fn prefix(network: &str) -> String {
     format!("{network}/")
+}
+
+/// Returns the claims that hold a name in a network.
+pub(crate) fn holders(db: &NetworkDb, network: &str) -> Vec<Claim> {
+    let all = table(db).prefix(&prefix(network)).map(|it| it.value);
+    all.filter(Claim::holds).collect()
+}
+
+/// Returns the one among `holders` that keeps a service with data from getting an alias.
+pub(crate) fn rival_of_alias<'a>(
+    holders: &'a [Claim],
+    service: &Name,
+    alias: &Name,
+) -> Option<&'a Claim> {
+    let service = service.as_str().to_ascii_lowercase();
+    let member = holders.iter().find(|it| it.services.contains(&service))?;
+    let mut others = holders.iter().filter(|it| !it.is_replica_of(member));
+    others.find(|it| it.name.eq_ignore_ascii_case(alias.as_str()))
 }
 
 /// Deletes the claims of a host that is gone for good.

@@ -15,10 +15,12 @@ use super::{
     ChangeError, CreateError, Created, NetworkStore, Undefined, network_in, service_in, services_in,
 };
 use crate::changes::{Mergeable as _, Set};
+use crate::claims;
 use crate::definitions::{Gains, Name};
+use crate::fault::foreign;
 use crate::ipam::allocation::{Allocation, Reach};
 use crate::pool::FixedAddressError;
-use crate::services::{ENDPOINT_MODE, Handover, Ports, ServiceSpec, VIP};
+use crate::services::{ENDPOINT_MODE, Handover, Ports, ServiceConflict, ServiceSpec, VIP};
 
 /// The services of the cluster. Cheap to clone.
 #[doc(hidden)]
@@ -141,6 +143,7 @@ impl ServiceStore {
                 return Err(conflict.into());
             }
             self.check(&Ports::default(), &service)?;
+            self.check_aliases(&[], &service)?;
             let mut change = change.lock();
             change.named = service.settings().into_keys().collect();
             change
@@ -187,6 +190,7 @@ impl ServiceStore {
             after.is_from_labels = false;
             edit(after);
             self.check(&before.ports, after)?;
+            self.check_aliases(&before.aliases, after)?;
             Ok(Checked {
                 gains: Gains::default(),
                 halfway: None,
@@ -268,6 +272,25 @@ impl ServiceStore {
             networks.get(&after.network),
             others,
         )?)
+    }
+
+    /// Refuses a new alias that would lead to two sets of data. In an isolated network, the ranks of names prevent that.
+    fn check_aliases(&self, held: &[Name], after: &ServiceSpec) -> Result<(), CreateError> {
+        let added = Vec::from_iter(after.aliases.iter().filter(|it| !held.contains(it)));
+        let networks = self.networks.known();
+        let network = networks.get(&after.network);
+        let Some(network) = network.filter(|it| !added.is_empty() && !it.is_isolated()) else {
+            return Ok(());
+        };
+        let holders = claims::holders(&self.node, network.name.as_str());
+        for alias in added {
+            if let Some(claim) = claims::rival_of_alias(&holders, &after.name, alias) {
+                let alias = alias.clone();
+                let container = foreign(&claim.container);
+                return Err(ServiceConflict::Data { alias, container }.into());
+            }
+        }
+        Ok(())
     }
 
     /// Returns a service by its key, without waiting for the other hosts.

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use networkdb::{NodeId, Table, WriteError};
+use networkdb::{NetworkId, NodeId, Table, WriteError};
 
-use super::plan::{Claims, network_in};
+use super::plan::{Claims, MoveFacts, chain, network_in};
 use super::{Reconciler, Snapshot};
 use crate::claims::{self, Claim, Decision};
 use crate::controller::Controller;
-use crate::definitions::NetworkSpecs;
+use crate::definitions::{Name, NetworkSpec, NetworkSpecs};
 use crate::tables::{delete, made};
 
 /// The tables with the claims of an engine.
@@ -66,6 +66,7 @@ impl Reconciler {
             me,
             decisions,
             published,
+            aliases: BTreeMap::new(),
         }
     }
 
@@ -74,7 +75,44 @@ impl Reconciler {
         let mut containers = snapshot.containers.iter();
         let may_have_data = containers.any(|it| !it.volumes.is_empty() || it.is_undescribed);
         let networks = definitions.iter().filter(|_| may_have_data);
-        self.claims(networks.map(|it| it.name.as_str()))
+        let mut claims = self.claims(networks.map(|it| it.name.as_str()));
+        let containers = snapshot.containers.iter().filter(|_| may_have_data);
+        for container in containers.filter(|it| !it.labels.is_empty()) {
+            // The labels of a sidecar count in the networks of its owner.
+            let owner = chain(snapshot, container).pop().unwrap_or(container);
+            let used = owner.attachments.iter();
+            let pools =
+                Vec::from_iter(used.filter_map(|it| snapshot.network_of(it)?.settings.pool()));
+            let is_used = |it: &&NetworkSpec| it.subnets.iter().any(|it| pools.contains(&it));
+            for network in definitions.iter().filter(is_used) {
+                self.add_aliases(&mut claims, &network.id(), container.services());
+            }
+        }
+        claims
+    }
+
+    fn add_aliases(&self, claims: &mut Claims, network: &NetworkId, services: BTreeSet<String>) {
+        let store = &self.0.definitions.service_store;
+        for name in services
+            .into_iter()
+            .filter_map(|it| Name::try_from(it).ok())
+        {
+            let read = || store.named_like(network, &name).map(|it| it.aliases);
+            let entry = claims.aliases.entry((network.clone(), name.to_string()));
+            entry.or_insert_with(|| read().unwrap_or_default());
+        }
+    }
+
+    /// Tells the facts of a move which names belong to data in its network.
+    #[doc(hidden)]
+    pub fn add_holders(&self, target: &NetworkSpec, facts: &mut MoveFacts) {
+        let claims = self.claims([target.name.as_str()].into_iter());
+        let all = claims.published.into_iter();
+        let all =
+            all.filter(|(key, (_, it))| network_in(key) == target.name.as_str() && it.holds());
+        let is_own =
+            |host, claim: &Claim| host == claims.me && claim.engine == self.0.engine.name();
+        facts.holders = all.map(|(_, (host, it))| (is_own(host, &it), it)).collect();
     }
 
     /// Stores a decision, and publishes its claim while it has a container. `None` forgets the decision.

@@ -15,6 +15,7 @@ use crate::controller::PublishedPort;
 use crate::definitions::{Name, NetworkDraft, NetworkOptions, NetworkSpec};
 use crate::services::access::{Claimed, USER_PROJECT};
 use crate::services::image::Inherited;
+use crate::services::read_labels;
 
 /// State of an engine.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -326,6 +327,15 @@ impl Snapshot {
 }
 
 impl Container {
+    /// Returns the services in the container's label `networkdb.service`, in lower case.
+    pub(super) fn services(&self) -> BTreeSet<String> {
+        let Some((first, labels)) = read_labels(&self.labels).0 else {
+            return BTreeSet::new();
+        };
+        let all = labels.further.iter().map(|(it, _)| it).chain([&first]);
+        all.map(|it| it.as_str().to_ascii_lowercase()).collect()
+    }
+
     /// Returns the container's project, or an empty text. The project of a rootless user counts only for isolation.
     pub(super) fn project(&self, is_isolated: bool) -> String {
         let access = self.claimed.as_ref().map(|it| it.access(&self.name));

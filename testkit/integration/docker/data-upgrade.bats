@@ -78,3 +78,15 @@ upgrade() {
     at 1 docker stop wiki-sql
     eventually fails_with "bad address 'sql'" at 2 docker exec wiki-app nc -w 2 sql 80
 }
+
+@test "neither an alias of a service nor engine move leads a name to other data" {
+    launch 2 main shop_default --volume main:/data --label networkdb.service=store
+    eventually answers 2 cache2 main store
+    fails_with 'has the name mail for other data' at 2 networkdb service update --network shop_default --alias-add mail store
+    at 2 docker network create later
+    launch 2 ledger later --volume ledger:/data
+    at 1 networkdb network create later
+    eventually has_networks 1 later
+    launch 1 ledger later --volume ledger:/data
+    eventually fails_with 'would lose the name ledger' at 2 networkdb engine move later --dry-run
+}

@@ -47,12 +47,7 @@ pub(super) fn kind_of(code: &Code) -> Kind {
     Kind::from_str(code.kind, false).expect("a test checks the kind of each code")
 }
 
-/// Converts a cause that is not a fault into a note.
-pub(crate) fn note(cause: &Coded) -> Note {
-    named_note(cause, &str::to_owned)
-}
-
-/// Works like [`note`]. `named` replaces the ids in the description by names.
+/// Converts a cause that is not a fault into a note. `named` replaces the ids in the description by names.
 pub(super) fn named_note(cause: &Coded, named: &dyn Fn(&str) -> String) -> Note {
     let summary = cause.write(cause.code.text, named);
     Note {

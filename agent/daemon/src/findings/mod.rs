@@ -32,7 +32,6 @@ use tracing::{info, warn};
 use self::facts::is_silent;
 pub use self::facts::{DataPathFacts, Facts, MachineFacts};
 use self::judge::{Verdict, judge};
-pub(crate) use self::located::note;
 pub use self::located::{Located, Place};
 use self::read::Reader;
 pub(crate) use self::read::{ConfigFile, Losses, System};

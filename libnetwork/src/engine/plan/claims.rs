@@ -8,14 +8,13 @@ mod report;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use networkdb::NodeId;
+use networkdb::{NetworkId, NodeId};
 
 use super::{Action, Facts, Plan, groups};
 use crate::claims::{Claim, Contest, Decision, Volume, Want, Withheld};
-use crate::definitions::NetworkSpec;
+use crate::definitions::{Name, NetworkSpec};
 use crate::engine::{Attachment, Container};
 use crate::fault::Subject;
-use crate::services::read_labels;
 
 /// Limit on the decisions for data without a container. Beyond it the oldest are forgotten, and refusals last.
 const REMEMBERED_MAX: usize = 1_024;
@@ -37,6 +36,8 @@ pub(in crate::engine) struct Claims {
     pub(in crate::engine) decisions: BTreeMap<String, Decision>,
     /// The published claims by key, each with its host. Those of hosts that are gone for good are left out.
     pub(in crate::engine) published: BTreeMap<String, (NodeId, Claim)>,
+    /// The aliases of the services in the labels of the engine's containers, by network and lower-case service.
+    pub(in crate::engine) aliases: BTreeMap<(NetworkId, String), Vec<Name>>,
 }
 
 impl Claims {
@@ -62,6 +63,14 @@ impl Claims {
             names: names.filter(|it| claimed.contains(it.as_str())).collect(),
             ..Withheld::default()
         }
+    }
+
+    /// Returns the names of a service in lower case.
+    pub(super) fn names_of_service(&self, network: &NetworkId, service: &str) -> Vec<String> {
+        let place = (network.clone(), service.to_ascii_lowercase());
+        let aliases = self.aliases.get(&place).into_iter().flatten();
+        let aliases = aliases.map(|it| it.as_str().to_ascii_lowercase());
+        aliases.chain([place.1]).collect()
     }
 
     /// Returns the claim of an engine of this host that is published under a key.
@@ -201,11 +210,12 @@ fn wants(
     (attachment, network): (&Attachment, &NetworkSpec),
     volumes: &[Volume],
 ) -> Vec<Want> {
-    let mut services = BTreeSet::new();
-    if let (Some((first, labels)), _) = read_labels(&container.labels) {
-        let all = labels.further.iter().map(|(it, _)| it).chain([&first]);
-        services.extend(all.map(|it| it.as_str().to_ascii_lowercase()));
-    }
+    let services = container.services();
+    let id = network.id();
+    let of_services = services
+        .iter()
+        .flat_map(|it| facts.claims.names_of_service(&id, it));
+    let of_services = BTreeSet::from_iter(of_services);
     let is_isolated = network.is_isolated();
     let project = container.project(is_isolated);
     let names = attachment.names.iter().chain([&container.name]);
@@ -213,7 +223,7 @@ fn wants(
     let is_short_id = |it: &str| it.len() >= 12 && container.id.starts_with(it);
     let names = names.filter(|it| !is_short_id(it) && !it.contains('@'));
     let names = names.map(|it| it.to_ascii_lowercase());
-    let names = BTreeSet::from_iter(names.chain(services.clone()));
+    let names = BTreeSet::from_iter(names.chain(of_services.clone()));
     let label = |key| container.details.labels.get(key);
     let composed = label("com.docker.compose.project").zip(label("com.docker.compose.service"));
     let upgraded = facts.memory.upgraded.as_ref();
@@ -240,7 +250,7 @@ fn wants(
     for name in names {
         wants.push(want(format!("{name}@{project}"), !is_isolated));
         // In an isolated network, a service has a rank of its own.
-        if !(is_isolated && services.contains(&name)) {
+        if !(is_isolated && of_services.contains(&name)) {
             wants.push(want(name, is_isolated));
         }
     }

@@ -9,6 +9,7 @@ use networkdb::{Key, NetworkId};
 use super::names::{Views, names};
 use super::{Action, Facts, LATE, Plan, SHORTLY, Stage, UNFINISHED, argument};
 use crate::controller::{Endpoint, EndpointChange, Plug, PlugRequest};
+use crate::definitions::Name;
 use crate::dns::View;
 use crate::endpoint::Phase;
 use crate::engine::{Attachment, Container, Network};
@@ -268,8 +269,16 @@ impl Claim<'_> {
         // would briefly resolve to the container itself, and bypass the service.
         let member = super::labels::member(facts, plan, self.container, self.attachment);
         let withheld = super::claims::withheld(facts, plan, self.container, self.attachment);
-        // The name of the service would lead to the container.
-        let member = member.filter(|it| !it.services().any(|it| withheld.contains(it.0.as_str())));
+        // The names of its services would lead to the container.
+        let member = member.filter(|member| {
+            let of_service = |it: &Name| {
+                facts
+                    .claims
+                    .names_of_service(&endpoint.network, it.as_str())
+            };
+            let mut names = member.services().flat_map(|(it, _)| of_service(it));
+            !names.any(|it| withheld.contains(&it))
+        });
         let listed = super::listings::ports(facts, endpoint, self.container);
         let claimed = super::labels::claimed(facts, endpoint, self.container);
         let is_known = has_names

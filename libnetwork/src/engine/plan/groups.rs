@@ -127,7 +127,10 @@ pub(super) fn plugged<'a>(facts: Facts<'a>, of: &Container) -> &'a [Endpoint] {
 }
 
 /// Returns the container whose network `member` shares, then the container whose network that one shares, and so on.
-pub(super) fn chain<'a>(snapshot: &'a Snapshot, member: &Container) -> Vec<&'a Container> {
+pub(in crate::engine) fn chain<'a>(
+    snapshot: &'a Snapshot,
+    member: &Container,
+) -> Vec<&'a Container> {
     let next = |of: &Container| {
         let shared = of.details.shares.as_ref()?;
         let mut all = snapshot.containers.iter();

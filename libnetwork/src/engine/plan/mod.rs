@@ -30,6 +30,7 @@ use overlay_sync::Mac;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::claims::{Claims, network_in};
+pub(super) use self::groups::chain;
 pub use self::moves::{Move, MoveFacts};
 pub use self::networks::copy_conflict;
 pub use self::rights::Rights;

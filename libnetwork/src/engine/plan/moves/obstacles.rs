@@ -26,6 +26,7 @@ impl<'a> Bridge<'a> {
         }
         let mut found = self.losses(facts);
         found.extend(self.taken_addresses(target, facts));
+        found.extend(self.taken_names(target, facts));
         let mut mismatches = self.address_mismatches(target, facts);
         let has_right_addresses = mismatches.is_empty();
         let mismatch = match (self.network.settings.internal, target.internal) {
@@ -156,6 +157,34 @@ impl<'a> Bridge<'a> {
             Some(with_fixed_address(container, ip, problem))
         };
         fixed.into_iter().filter_map(describe).collect()
+    }
+
+    /// Returns the containers with data whose clients would be led to other data.
+    fn taken_names(&self, target: &NetworkSpec, facts: &MoveFacts) -> Vec<String> {
+        let describe = |container: &&Container| {
+            let own = self
+                .attachment(container)
+                .filter(|_| !container.volumes.is_empty())?;
+            let services = container.services();
+            let project = target
+                .is_isolated()
+                .then(|| format!("@{}", container.project(true)));
+            let names = own.names.iter().chain([&container.name]).chain(&services);
+            let names = names.map(|it| it.to_ascii_lowercase() + project.as_deref().unwrap_or(""));
+            let names = Vec::from_iter(names);
+            let (_, holder) = facts.holders.iter().find(|(is_own, it)| {
+                let is_itself = *is_own && it.container == container.name;
+                !is_itself && names.contains(&it.name) && it.services.is_disjoint(&services)
+            })?;
+            Some(format!(
+                "Container {} would lose the name {} to container {} of the cluster, which has other data. \
+                 Give one of them another name, or give both the same label networkdb.service if they are replicas.",
+                foreign(&container.name),
+                foreign(holder.bare_name()),
+                foreign(&holder.container)
+            ))
+        };
+        self.containers.iter().filter_map(describe).collect()
     }
 
     /// Returns why the subnets or the address range of `target` do not suit the containers.

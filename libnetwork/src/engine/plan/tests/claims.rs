@@ -111,6 +111,22 @@ fn label_on_the_later_container_alone_does_not_lead_to_it() {
 }
 
 #[test]
+fn alias_of_a_service_does_not_lead_to_other_data() {
+    for (aliases, is_member) in [(&[][..], true), (&["DB"], false)] {
+        let mut host = second_host();
+        let aliases = aliases.iter().map(|it| Name::try_from((*it).to_owned()));
+        let place = (host.app.id(), "main".to_owned());
+        host.claims
+            .aliases
+            .insert(place, aliases.flatten().collect());
+        let container = host.run_db("wiki");
+        container.attachments[0].names.clear();
+        container.labels = [("networkdb.service".to_owned(), "Main".to_owned())].into();
+        assert_eq!(host.change().member.flatten().is_some(), is_member);
+    }
+}
+
+#[test]
 fn each_project_keeps_its_own_database() {
     for (isolation, notes) in [(Isolation::Off, 1), (Isolation::On, 0)] {
         let mut host = second_host();

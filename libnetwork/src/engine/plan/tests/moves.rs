@@ -7,6 +7,7 @@ use overlay_sync::Isolation;
 use proptest::prelude::*;
 
 use super::*;
+use crate::claims::{Claim, Volume};
 use crate::definitions::options::tests::options;
 use crate::engine::Placeholder;
 
@@ -189,6 +190,38 @@ fn stored_request_disconnects_nothing_that_would_lose_a_setting() {
         assert!(host.step("container/0").is_some());
         change(&mut host.snapshot);
         assert_eq!(host.step("container/0"), None);
+    }
+}
+
+#[test]
+fn name_of_data_must_not_lead_to_other_data() {
+    for (has_data, is_itself, service, is_refused) in [
+        (true, false, "other", true),
+        (false, false, "other", false),
+        (true, true, "other", false),
+        (true, false, "store", false),
+    ] {
+        let mut host = host();
+        let container = host.enter_bridge(true);
+        container.attachments[0].names = vec!["DB".to_owned()];
+        container.labels = [("networkdb.service".to_owned(), service.to_owned())].into();
+        container
+            .volumes
+            .extend(has_data.then(|| Volume::new("/data", None)));
+        let holder = Claim {
+            name: "db".to_owned(),
+            container: container.name.clone(),
+            services: ["store".to_owned()].into(),
+            ..Claim::default()
+        };
+        let mut facts = MoveFacts::default();
+        facts.holders.push((is_itself, holder));
+        let refusal = host.refusal(&facts);
+        assert_eq!(
+            refusal.contains("lose the name db"),
+            is_refused,
+            "{refusal}"
+        );
     }
 }
 
