@@ -194,7 +194,7 @@ proptest! {
     ) {
         let mut cluster = Cluster::default();
         // The data that have the name, and those that were refused it at their first start.
-        let mut holder = None;
+        let mut holder: Option<(usize, i64)> = None;
         let mut refused = BTreeSet::new();
         let mut started = BTreeSet::new();
         for (host, command, birth) in steps {

@@ -159,13 +159,13 @@ fn targets_are_the_owners_of_the_addresses_in_the_answer() {
     let mut cluster = cluster();
     cluster.containers[3].aliases = vec!["web".to_owned()];
     for (to, found, tested, stranger) in [
-        ("web", &[99][..], &[3][..], None),
-        ("web", &[99, 5], &[3, 5], None),
+        ("web", vec![99], vec![3], None),
+        ("web", vec![99, 5], vec![3, 5], None),
         // The container is in the client's project, so its rank is above the service's.
-        ("web.app", &[5], &[5], None),
-        ("twin", &[4], &[4], None),
-        ("twin", &[4, 5, 77], &[5, 4], Some(77)),
-        ("twin@host2", &[4, 5], &[5], None),
+        ("web.app", vec![5], vec![5], None),
+        ("twin", vec![4], vec![4], None),
+        ("twin", vec![4, 5, 77], vec![5, 4], Some(77)),
+        ("twin@host2", vec![4, 5], vec![5], None),
     ] {
         let ip = |it: &u8| IpAddr::from([10, 0, 0, *it]);
         let found = Vec::from_iter(found.iter().map(ip));

@@ -112,7 +112,7 @@ fn label_on_the_later_container_alone_does_not_lead_to_it() {
 
 #[test]
 fn alias_of_a_service_does_not_lead_to_other_data() {
-    for (aliases, is_member) in [(&[][..], true), (&["DB"], false)] {
+    for (aliases, is_member) in [(vec![], true), (vec!["DB"], false)] {
         let mut host = second_host();
         let aliases = aliases.iter().map(|it| Name::try_from((*it).to_owned()));
         let place = (host.app.id(), "main".to_owned());
@@ -170,7 +170,7 @@ fn former_holder_reports_that_its_name_has_passed_and_then_that_it_is_lost() {
     host.claims.published = second_host().claims.published;
     assert_eq!(host.codes(), ["name-passed"]);
     host.claims.now += Duration::from_secs(25 * 3_600);
-    assert_eq!(host.reports(), []);
+    assert_eq!(host.reports(), Vec::new());
     host.snapshot.containers.push(container);
     assert_eq!(host.codes(), ["name-lost"]);
 }
