@@ -59,7 +59,7 @@ upgrade() {
         eventually answers 1 cache1 "mail$host"
     done
     for host in 1 2; do
-        eventually answers 2 cache2 "cache$host" cache
+        eventually answers 2 mail2 "cache$host" cache
     done
     for _ in {1..10}; do answers 2 cache2 mail1 mail; done
 }

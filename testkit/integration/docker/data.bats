@@ -31,7 +31,7 @@ teardown_file() {
 
 teardown() {
     [ -n "${BATS_TEST_COMPLETED:-}" ] || for host in 1 2; do
-        in_system $host sh -c 'networkdb status --all; docker ps --all; journalctl --no-pager -n 15 -u networkdb' || true
+        in_system $host sh -c 'networkdb status --all; docker ps --all; journalctl -o cat -u networkdb | grep -v audit | tail -n 8' || true
     done
 }
 
