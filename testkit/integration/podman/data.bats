@@ -49,10 +49,15 @@ ask() {
     root exec client nc -w 2 "$1" 80
 }
 
+# Prints the number of addresses that `db` has. A client would sort them, and try only the first.
+count_addresses() {
+    root exec client nslookup -type=a db. | grep -c '^Address: 10\.'
+}
+
 # Succeeds if `db` leads only to the first database, and the status has a text: has_only_first TEXT
 has_only_first() {
     eventually in_system 1 sh -c "networkdb status | grep '$1'" || return
-    for _ in {1..8}; do prints first ask db || return; done
+    prints 1 count_addresses && prints first ask db
 }
 
 @test "a second container does not get the name, also while the first is stopped or removed" {
@@ -83,5 +88,5 @@ has_only_first() {
     database user third --network app --network-alias db
     has_only_first 'user deploy: .*only first on host1 has the names db'
     user run -d --name plain --network app --network-alias db box nc -ll -p 80 -e sh -c 'echo plain'
-    eventually prints plain ask db
+    eventually prints 2 count_addresses
 }

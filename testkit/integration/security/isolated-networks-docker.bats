@@ -83,6 +83,7 @@ first() {
     done
     at 1 networkdb check client db:80 | grep -E '^ok +name +db is [0-9.]+$'
     at 1 networkdb check "$(of 2 wiki web)" db:80 | grep -E '^ok +port +wiki.db.1 accepts'
+    at 1 networkdb service rm --network edge main
 }
 
 @test "an image claims nothing, and status names the labels without effect" {
