@@ -39,7 +39,7 @@ use tokio::runtime::Builder;
 use self::swarm::Swarm;
 use self::world::World;
 
-pub use self::engines::{run_engines, run_programs};
+pub use self::engines::{run_engines, run_programs, run_reuse};
 pub use self::swarm::Fault;
 pub use self::world::Failure;
 pub use self::years::{run_autoscaling, run_years};

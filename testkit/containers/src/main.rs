@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
 use simulate::seeds::{self, Seeds, Simulator};
-use simulate_containers::{Failure, Fault, run, run_engines, run_programs, run_years};
+use simulate_containers::{Failure, Fault, run, run_engines, run_programs, run_reuse, run_years};
 
 /// Simulates hosts with networks, services and containers, and checks that no definition is lost, no address is given out
 /// twice, and the containers of an engine work.
@@ -39,6 +39,8 @@ enum Part {
     Engines,
     /// Discovery, exposed networks and multicast, with stopped agents, dead hosts and partitions. It runs only with `--only`.
     Programs,
+    /// Clients that remember the addresses of containers. It runs only with `--only`.
+    Reuse,
     /// Hosts that come and go for weeks, with their keys. It runs only with `--only`.
     Years,
 }
@@ -89,6 +91,7 @@ fn report(args: &Args, seed: u64) -> Result<String, String> {
         Part::Years => run_years(seed, hosts, args.steps, args.twins),
         Part::Engines => run_engines(seed, hosts, args.steps),
         Part::Programs => run_programs(seed, hosts, args.steps),
+        Part::Reuse => run_reuse(seed, hosts, args.steps),
     });
     let done = catch_unwind(AssertUnwindSafe(|| {
         summaries.collect::<Result<Vec<_>, _>>()

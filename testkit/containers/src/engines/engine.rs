@@ -1,6 +1,6 @@
 //! An engine in memory that treats its driver as Docker does. It can be late, refuse calls, and restart.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -59,6 +59,8 @@ pub(super) struct State {
     unreported: VecDeque<(Instant, Vec<Container>)>,
     /// Addresses that the shim has not passed on yet.
     releases: VecDeque<(IpNet, IpAddr)>,
+    /// The lock of a container is held while it starts or is connected.
+    locks: BTreeMap<String, Arc<tokio::sync::Mutex<()>>>,
     ids: u32,
 }
 
@@ -196,6 +198,48 @@ impl MemoryEngine {
     /// Starts a container, with a certain offset in each subnet if one is given.
     pub(super) async fn start(&self, id: &str, offset: Option<usize>) -> Result<(), String> {
         let _busy = self.busy.lock().await;
+        self.run(id, offset).await
+    }
+
+    /// Starts all stopped containers at the same time.
+    pub(super) async fn start_all(&self) -> Vec<Result<(), String>> {
+        let _busy = self.busy.lock().await;
+        let containers = self.state.lock().now.containers.clone();
+        let starts = containers.into_iter().map(|container| {
+            let engine = self.clone();
+            tokio::spawn(async move { engine.run(&container.id, None).await })
+        });
+        let mut results = Vec::new();
+        for start in Vec::from_iter(starts) {
+            results.push(start.await.expect("starts do not panic"));
+        }
+        results
+    }
+
+    /// Connects a running container to a further network.
+    pub(super) async fn connect(&self, id: &str, network: &str) -> Result<(), String> {
+        let _busy = self.busy.lock().await;
+        let _locked = self.lock_of(id).lock_owned().await;
+        let found = self.state.lock().container(id).cloned();
+        let mut container = found.ok_or("no such container")?;
+        let path = container.namespace.clone().ok_or("it does not run")?;
+        let mut attachment = Attachment::default();
+        network.clone_into(&mut attachment.network_name);
+        if let Err(error) = self.join(&mut attachment, &path, None).await {
+            self.leave(&mut attachment, &path, true);
+            return Err(error);
+        }
+        container.attachments.push(attachment);
+        self.replace(container);
+        Ok(())
+    }
+
+    fn lock_of(&self, id: &str) -> Arc<tokio::sync::Mutex<()>> {
+        Arc::clone(self.state.lock().locks.entry(id.to_owned()).or_default())
+    }
+
+    async fn run(&self, id: &str, offset: Option<usize>) -> Result<(), String> {
+        let _locked = self.lock_of(id).lock_owned().await;
         let found = self.state.lock().container(id).cloned();
         let Some(mut container) = found.filter(|it| !it.is_running) else {
             return Ok(());

@@ -10,6 +10,7 @@ mod engine;
 mod host;
 mod kernel;
 mod programs;
+mod reuse;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -28,6 +29,7 @@ use tokio::time::{sleep, timeout};
 use self::engine::{MemoryEngine, REFUSED_NAME};
 use self::host::{Host, State};
 pub use self::programs::run_programs;
+pub use self::reuse::run_reuse;
 use crate::Failure;
 
 /// Operations between two checks.

@@ -132,6 +132,13 @@ fn lists_follow_the_balancer_in_the_first_seeds() {
     }
 }
 
+#[test]
+fn clients_that_remember_addresses_reach_no_stranger_in_the_first_seeds() {
+    for seed in 1..=3 {
+        assert_eq!(run_reuse(seed, None, 40).err().map(|it| it.why), None);
+    }
+}
+
 /// Returns a host with some networks, and as many containers in each.
 async fn filled_host(cluster: &Cluster, count: usize) -> Host {
     let host = Host::start(cluster, "one".to_owned()).await;
