@@ -16,6 +16,11 @@ impl Locks {
         self.0[Self::index(name)].lock().await
     }
 
+    /// Takes the lock of a name, unless it is held.
+    pub(crate) fn try_lock(&self, name: &str) -> Option<MutexGuard<'_, ()>> {
+        self.0[Self::index(name)].try_lock().ok()
+    }
+
     /// Takes the locks of two names.
     pub(crate) async fn lock_both(&self, names: [&str; 2]) -> [Option<MutexGuard<'_, ()>>; 2] {
         let [one, other] = names.map(Self::index);

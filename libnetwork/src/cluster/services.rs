@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::changes::ChangeLog;
 use super::check::check_service;
 use super::commands::{Checked, Proposal, Run};
-use super::leases::{Known, reach, unasked_owner};
+use super::leases::{Known, name_user, reach, unasked_owner};
 use super::{
     ChangeError, CreateError, Created, NetworkStore, Undefined, network_in, service_in, services_in,
 };
@@ -56,6 +56,7 @@ impl VipRequest {
         name: &Name,
         allocation: Allocation<'_>,
         (attempt, reach): (u32, &Reach),
+        name_user: impl FnOnce(FixedAddressError) -> FixedAddressError,
     ) -> Result<Option<IpAddr>, CreateError> {
         match self {
             Self::None => Ok(None),
@@ -72,7 +73,9 @@ impl VipRequest {
             }
             Self::Fixed(vip) => match allocation.unused_offset(vip) {
                 Ok(_) => Ok(Some(vip)),
-                Err(error @ FixedAddressError::InUse { .. }) => Err(CreateError::VipInUse(error)),
+                Err(error @ FixedAddressError::InUse { .. }) => {
+                    Err(CreateError::VipInUse(name_user(error)))
+                }
                 Err(error) => Err(CreateError::Vip(error.to_string())),
             },
         }
@@ -129,8 +132,10 @@ impl ServiceStore {
                 return Ok(Proposal::Exists(it.clone()));
             }
             let mut known = Known::of(&self.node, &network);
-            let choose =
-                |known: &Known<'_>| vip.choose(&wanted.name, known.allocation(), (attempt, &reach));
+            let named = |error| name_user(&self.node, &wanted.network, error);
+            let choose = |known: &Known<'_>| {
+                vip.choose(&wanted.name, known.allocation(), (attempt, &reach), named)
+            };
             let mut service = wanted.clone().including(&included);
             service.vip = choose(&known).or_else(|_| {
                 // No address is free, so the VIPs of ended services are given out again.

@@ -11,11 +11,13 @@ use tokio::join;
 use tokio::sync::MutexGuard;
 use tracing::warn;
 
+use super::engines::is_temporary_name;
 use super::plugins::Plugged;
 use super::{
     AttachError, ControllerState, DetachError, Endpoint, HOST, NewEndpoint, NoEndpoint,
     PublishedPort, Stored,
 };
+use crate::cluster::leases::Asker;
 use crate::drivers::{Driver, Gateway, Network};
 use crate::endpoint::Owner;
 
@@ -23,10 +25,19 @@ use crate::endpoint::Owner;
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum NewOwner {
     Caller,
-    /// An engine, with its name if that is known.
-    Engine(Option<String>),
+    /// An engine, with its name if that is known, and the party for which it asks.
+    Engine(Option<String>, Asker),
     Plugin(Box<Plugged>),
     Host,
+}
+
+impl NewOwner {
+    fn asker(self, endpoint: &Endpoint) -> Asker {
+        match self {
+            Self::Engine(_, asker) => asker,
+            Self::Caller | Self::Plugin(_) | Self::Host => asker_of(endpoint),
+        }
+    }
 }
 
 impl ControllerState {
@@ -42,7 +53,7 @@ impl ControllerState {
         let kept = self.namespaces.keep(&new.namespace);
         let namespace_id = match owner {
             NewOwner::Host => super::exposed::stand_in(&network.id),
-            NewOwner::Caller | NewOwner::Engine(_) | NewOwner::Plugin(_) => {
+            NewOwner::Caller | NewOwner::Engine(..) | NewOwner::Plugin(_) => {
                 self.namespaces.open(&new.namespace)?
             }
         };
@@ -70,7 +81,7 @@ impl ControllerState {
             }
             None => {}
         }
-        if !matches!(owner, NewOwner::Engine(_) | NewOwner::Host) {
+        if !matches!(owner, NewOwner::Engine(..) | NewOwner::Host) {
             self.check_namespace((&network, &*driver), &new.namespace, &namespace_id)
                 .await?;
         }
@@ -79,13 +90,14 @@ impl ControllerState {
         self.check_ports((&network, &*driver), &new.ports, plugged)?;
         self.choose_ports(&mut new.ports)?;
         let ip = new.ip;
-        let mut endpoint = self.new_endpoint(&network, new, namespace_id, owner);
+        let mut endpoint = self.new_endpoint(&network, new, namespace_id, owner.clone());
+        let asker = owner.asker(&endpoint);
         endpoint.uses_gateway = matches!(endpoint.owner(), Owner::Caller | Owner::Plugin(_))
             && needs_gateway(&network, &*driver);
         self.executor.keep(&endpoint.id, kept);
         let as_asked = endpoint.clone();
         let (joined, ()) = join!(
-            self.establish((&network, &*driver), &mut endpoint, ip),
+            self.establish((&network, &*driver), &mut endpoint, (ip, &asker)),
             self.names.open_queries(&network, &as_asked)
         );
         match joined {
@@ -138,7 +150,7 @@ impl ControllerState {
         match owner {
             NewOwner::Caller => {}
             NewOwner::Host => endpoint.is_exposed = true,
-            NewOwner::Engine(name) => {
+            NewOwner::Engine(name, _) => {
                 endpoint.is_of_engine = true;
                 endpoint.engine = name;
             }
@@ -198,9 +210,9 @@ impl ControllerState {
         &self,
         (network, driver): (&Network, &dyn Driver),
         endpoint: &mut Endpoint,
-        ip: Option<IpAddr>,
+        wanted: (Option<IpAddr>, &Asker),
     ) -> Result<(), AttachError> {
-        self.connect((network, driver), endpoint, ip).await?;
+        self.connect((network, driver), endpoint, wanted).await?;
         self.complete(driver, endpoint).await
     }
 
@@ -230,9 +242,9 @@ impl ControllerState {
         &self,
         (network, driver): (&Network, &dyn Driver),
         endpoint: &mut Endpoint,
-        ip: Option<IpAddr>,
+        wanted: (Option<IpAddr>, &Asker),
     ) -> Result<(), AttachError> {
-        self.assign((network, driver), endpoint, ip).await?;
+        self.assign((network, driver), endpoint, wanted).await?;
         endpoint.interface = self.namespaces.connect(driver, network, endpoint).await?;
         Ok(())
     }
@@ -242,7 +254,7 @@ impl ControllerState {
         &self,
         (network, driver): (&Network, &dyn Driver),
         endpoint: &mut Endpoint,
-        ip: Option<IpAddr>,
+        (ip, asker): (Option<IpAddr>, &Asker),
     ) -> Result<(), AttachError> {
         {
             let _lock = self.network_locks.lock(network.id.as_str()).await;
@@ -253,7 +265,10 @@ impl ControllerState {
             // Refused ports are ignored here, because they belong to other containers.
             self.set_up(driver, network).await?;
         }
-        endpoint.addresses = match driver.assign(network, &endpoint.id, ip).await? {
+        endpoint.addresses = match driver
+            .assign_for(network, (&endpoint.id, asker), ip)
+            .await?
+        {
             Some(addresses) => addresses,
             None => self.networks.assign(network, &endpoint.id, ip).await?,
         };
@@ -307,6 +322,10 @@ impl ControllerState {
         let key = endpoint.key();
         let id = &endpoint.id;
         self.endpoints.begin(&key, id).await?;
+        // An engine names its container only after the request for the address, and can rename it.
+        if let Some(name) = asker_of(endpoint).name() {
+            driver.set_holder(endpoint, name).await?;
+        }
         if let Err(error) = self.update_ports(endpoint).await {
             // The reconciler retries the update.
             warn!(endpoint = %endpoint.name, %error, "cannot stop forwarding the ports of a container");
@@ -414,6 +433,17 @@ impl ControllerState {
             driver.tear_down(network).await?;
         }
         Ok(())
+    }
+}
+
+/// Returns the party to which the address of an endpoint returns. The containers of a user have names of their own.
+pub(super) fn asker_of(endpoint: &Endpoint) -> Asker {
+    let name = &endpoint.name;
+    match (endpoint.owner(), endpoint.user()) {
+        (Owner::Host, _) => Asker::Agent(name.to_string()),
+        (Owner::Engine(engine), _) if is_temporary_name(engine, name) => Asker::Unknown,
+        (_, Some(user)) => Asker::Container(format!("{user}/{name}")),
+        (_, None) => Asker::Container(name.to_string()),
     }
 }
 

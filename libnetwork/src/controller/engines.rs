@@ -10,6 +10,7 @@ use overlay_sync::Mac;
 use super::gateway::INTERFACE;
 use super::reconciler::NetworkRepair;
 use super::{AttachError, Controller, DetachError, Endpoint, HOST, NewEndpoint, NewOwner};
+use crate::cluster::leases::{Asker, former_holders};
 use crate::definitions::Name;
 use crate::endpoint::{CNI, Phase};
 use crate::tables::delete;
@@ -22,13 +23,19 @@ impl Controller {
         engine: &str,
         network: &NetworkId,
         ip: Option<IpAddr>,
+        asker: Asker,
     ) -> Result<Endpoint, AttachError> {
         let new = NewEndpoint {
             ip,
             is_for_engine: true,
             ..NewEndpoint::new(temporary_name(engine, &self.0.new_id(engine)), HOST.into())
         };
-        self.attach_for(engine, network, new).await
+        self.attach_for(engine, network, new, asker).await
+    }
+
+    /// Returns the names to which this host would return a freed address of a network.
+    pub(crate) fn former_holders(&self, network: &NetworkId) -> BTreeSet<String> {
+        former_holders(&self.0.db, network)
     }
 
     /// Creates an endpoint for a container that runs and has an address already.
@@ -45,7 +52,7 @@ impl Controller {
             mac,
             ..NewEndpoint::new(temporary_name(engine, &self.0.new_id(engine)), namespace)
         };
-        self.attach_for(engine, network, new).await
+        self.attach_for(engine, network, new, Asker::Unknown).await
     }
 
     /// Removes the interfaces and records that are left from endpoints which this host no longer has in its stored
@@ -72,9 +79,10 @@ impl Controller {
         engine: &str,
         network: &NetworkId,
         new: NewEndpoint,
+        asker: Asker,
     ) -> Result<Endpoint, AttachError> {
         let network = network.clone();
-        let owner = NewOwner::Engine(Some(engine.to_owned()));
+        let owner = NewOwner::Engine(Some(engine.to_owned()), asker);
         self.run_to_end(|state| async move { state.attach(network.as_str(), new, owner).await })
             .await
     }
@@ -197,4 +205,11 @@ impl Controller {
 pub(crate) fn temporary_name(engine: &str, id: &Key) -> Name {
     let name = Name::try_from(format!("{engine}-{:.16}", id.as_str()));
     name.unwrap_or_else(|_| Name::try_from(id.to_string()).expect("hexadecimal digits"))
+}
+
+/// Returns true for a result of [`temporary_name`].
+pub(super) fn is_temporary_name(engine: &str, name: &Name) -> bool {
+    let rest = name.as_str().strip_prefix(engine);
+    let digits = rest.and_then(|it| it.strip_prefix('-'));
+    digits.is_some_and(|it| it.len() == 16 && it.bytes().all(|it| it.is_ascii_hexdigit()))
 }

@@ -51,6 +51,7 @@ use self::reconciler::Executor;
 pub use self::reconciler::Sender;
 pub use self::steps::DriverInfo;
 pub use crate::attach_error::{AttachError, CreateError, DetachError, NoEndpoint};
+use crate::cluster::leases::Asker;
 use crate::cluster::leases::disk;
 pub(crate) use crate::drivers::GATEWAY;
 use crate::drivers::{Driver, Network};
@@ -187,7 +188,7 @@ impl Controller {
     pub async fn attach(&self, network: &str, new: NewEndpoint) -> Result<Endpoint, AttachError> {
         let network = network.to_owned();
         let owner = match new.is_for_engine {
-            true => NewOwner::Engine(None),
+            true => NewOwner::Engine(None, Asker::Container(new.name.to_string())),
             false => NewOwner::Caller,
         };
         let endpoint = self

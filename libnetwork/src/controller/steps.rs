@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use overlay_sync::Mac;
 
-use super::attach::needs_gateway;
+use super::attach::{asker_of, needs_gateway};
 use super::{
     AttachError, Controller, ControllerState, DetachError, Endpoint, HOST, NewEndpoint, NewOwner,
     NoEndpoint, PublishedPort, Stored,
@@ -104,8 +104,9 @@ impl ControllerState {
         let host = self.namespaces.open(HOST.as_ref())?;
         let mut endpoint = self.new_endpoint(&network, new, host, NewOwner::Caller);
         endpoint.is_starting = true;
+        let asker = asker_of(&endpoint);
         let created = async {
-            self.assign((&network, &*driver), &mut endpoint, None)
+            self.assign((&network, &*driver), &mut endpoint, (None, &asker))
                 .await?;
             let stored = Stored::Attached(endpoint.clone());
             Ok(self.endpoints.set(&key, stored).await?)

@@ -48,6 +48,7 @@ pub(crate) use self::overlay::engine_port;
 pub use self::records::publish_names;
 pub use self::remote::{PluginError, Remote};
 use crate::attach_error::{AttachError, DetachError};
+use crate::cluster::leases::Asker;
 use crate::endpoint::{Endpoint, Phase};
 pub use crate::network::Network;
 
@@ -138,6 +139,23 @@ pub trait Driver: fmt::Debug + Send + Sync {
         _ip: Option<IpAddr>,
     ) -> Result<Option<Vec<IpNet>>, AttachError> {
         Ok(None)
+    }
+
+    /// Works like [`Driver::assign`], and knows who asks.
+    #[doc(hidden)]
+    async fn assign_for(
+        &self,
+        network: &Network,
+        (endpoint, _): (&Key, &Asker),
+        ip: Option<IpAddr>,
+    ) -> Result<Option<Vec<IpNet>>, AttachError> {
+        self.assign(network, endpoint, ip).await
+    }
+
+    /// Sets the name to which the addresses of an endpoint return after [`Driver::release`].
+    #[doc(hidden)]
+    async fn set_holder(&self, _endpoint: &Endpoint, _name: &str) -> Result<(), DetachError> {
+        Ok(())
     }
 
     /// Returns another MAC address for a new endpoint, if the MAC address derived from its IP address is taken.

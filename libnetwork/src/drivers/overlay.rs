@@ -27,7 +27,7 @@ use super::macs::{self, Macs};
 use super::records::{further_keys, publish_names, record_keys};
 use super::{Change, Driver, Gateway, Knock, Network, RefusedPorts, blocking, open, port_name};
 use crate::attach_error::{AttachError, DetachError};
-use crate::cluster::leases::{Addresses, Disconnected, disk};
+use crate::cluster::leases::{Addresses, Asker, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
 use crate::definitions::NetworkSpec;
 use crate::discovery;
@@ -304,10 +304,25 @@ impl Driver for Overlay {
         endpoint: &Key,
         ip: Option<IpAddr>,
     ) -> Result<Option<Vec<IpNet>>, AttachError> {
+        let asker = Asker::Container(endpoint.to_string());
+        self.assign_for(network, (endpoint, &asker), ip).await
+    }
+
+    async fn assign_for(
+        &self,
+        network: &Network,
+        user: (&Key, &Asker),
+        ip: Option<IpAddr>,
+    ) -> Result<Option<Vec<IpNet>>, AttachError> {
         let id = &network.id;
-        let subnets = self.definition(&network.id)?.subnets;
-        let assigned = self.addresses.assign(id, subnets, endpoint, ip).await?;
+        let subnets = self.definition(id)?.subnets;
+        let assigned = self.addresses.assign_for(id, subnets, user, ip).await?;
         Ok(Some(assigned))
+    }
+
+    async fn set_holder(&self, endpoint: &Endpoint, name: &str) -> Result<(), DetachError> {
+        let Endpoint { network, id, .. } = endpoint;
+        Ok(self.addresses.set_holder(network, id, name).await?)
     }
 
     fn other_mac(&self, endpoint: &Endpoint) -> Option<Mac> {

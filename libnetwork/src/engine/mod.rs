@@ -14,12 +14,14 @@
 //! | `apply` | performs a step |
 //! | `reconciler` | the loop |
 //! | `requests` | what an engine asks while it creates a network, or starts or stops a container |
+//! | `asker` | finds the container that such a request is for |
 //!
 //! **To connect another engine**, implement [`Engine`], run [`Reconciler::run`] in a task, and pass the calls of the
 //! engine to the other methods of the reconciler. Use [`Reconciler::reserve`] if the engine configures interfaces
 //! itself, and [`Reconciler::plug`] otherwise.
 
 mod apply;
+mod asker;
 mod notes;
 mod plan;
 mod reconciler;
@@ -62,6 +64,19 @@ pub trait Engine: fmt::Debug + Send + Sync {
 
     /// Waits until the next snapshot may differ from the last one. Must be safe to cancel.
     async fn changed(&self);
+
+    /// Returns the containers as they are now, also while one of them is locked. They need only their ids, names, states
+    /// and attachments. Without this list, no container gets its earlier address back.
+    #[doc(hidden)]
+    async fn list_containers(&self) -> Option<Vec<Container>> {
+        None
+    }
+
+    /// Waits while the engine starts a container or connects it to a network. Returns false if it cannot tell.
+    #[doc(hidden)]
+    async fn await_unlocked(&self, _container: &str) -> bool {
+        false
+    }
 
     /// Creates the copy of a network with its [local name](NetworkDefinition::local_name), and returns its id. Fails if a network
     /// has that name.

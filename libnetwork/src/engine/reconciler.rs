@@ -63,6 +63,8 @@ pub(super) struct Shared {
     pub(super) progress: watch::Sender<Progress>,
     /// The lock of a network is held while that network is removed from the cluster.
     pub(super) removals: Locks,
+    /// The lock of a network is held during a search for the container that requests an address there.
+    pub(super) searches: Locks,
     state: Mutex<State>,
     start: Instant,
 }
@@ -123,6 +125,7 @@ impl Reconciler {
             wake: Notify::new(),
             progress: watch::Sender::default(),
             removals: Locks::default(),
+            searches: Locks::default(),
             state: Mutex::default(),
             start: now(),
             engine,

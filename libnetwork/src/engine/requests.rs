@@ -19,6 +19,7 @@ use super::plan::{Creation, Pool, Requested};
 use super::reconciler::State;
 use super::{Reconciler, Settings};
 use crate::addresses::{Subnets, SubnetsError};
+use crate::cluster::leases::Asker;
 use crate::cluster::{CreateError, EncryptionError, RemovedNetwork};
 use crate::controller::{AttachError, DetachError, Endpoint, EndpointChange, PlugRequest};
 use crate::definitions::{Conflict, Name, NetworkSpec, OptionsError};
@@ -218,8 +219,12 @@ impl Reconciler {
                 controller.delete_endpoint(earlier).await?;
             }
         }
+        let asker = match ip {
+            Some(_) => Asker::Unknown,
+            None => self.find_asker(pool, &network).await,
+        };
         let endpoint = controller
-            .reserve(self.0.engine.name(), &network, ip)
+            .reserve(self.0.engine.name(), &network, ip, asker)
             .await?;
         self.state().memory.starting.insert(endpoint.id.clone());
         Ok(endpoint)
@@ -230,7 +235,9 @@ impl Reconciler {
     pub async fn try_endpoint(&self, network: &NetworkId) -> Result<(), RequestError> {
         let controller = &self.0.controller;
         let engine = self.0.engine.name();
-        let endpoint = controller.reserve(engine, network, None).await?;
+        // No container can have this name.
+        let asker = Asker::Agent("@trial".to_owned());
+        let endpoint = controller.reserve(engine, network, None, asker).await?;
         Ok(controller.delete_endpoint(&endpoint).await?)
     }
 

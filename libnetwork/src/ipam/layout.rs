@@ -10,6 +10,10 @@ use crate::addresses::{Block, Subnets};
 use crate::definitions::{NetworkDefinition, NetworkOptions, NetworkSpec, is_default_subnet};
 use crate::pool::FixedAddressError;
 
+/// Number of addresses at the start of a range that containers get in order. The number is limited, because each of
+/// these addresses needs a lease of its own.
+pub(crate) const SEQUENTIAL_MAX: u32 = 256;
+
 /// Use of the offsets of a network.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
@@ -89,6 +93,20 @@ impl Layout {
     /// Returns the offsets that a host may choose by itself, the lowest first.
     pub(crate) fn automatic(&self) -> impl Iterator<Item = u32> {
         self.range.clone().filter(|offset| self.is_usable(*offset))
+    }
+
+    /// Returns the automatic offsets in the order in which the agent takes them for itself: downwards from the last
+    /// sixteenth, and that at the end. Compose files fix addresses at both ends of a subnet.
+    pub(crate) fn highest(&self) -> impl Iterator<Item = u32> {
+        let Range { start, end } = self.range;
+        let top = self.subnets.containers().end.min(end).max(start);
+        let offsets = (start..top).rev().chain(top..end);
+        offsets.filter(|offset| self.is_usable(*offset))
+    }
+
+    /// Returns true for the offsets at the start of the subnet, which Compose files usually fix.
+    pub(crate) fn is_low(&self, offset: u32) -> bool {
+        offset < SEQUENTIAL_MAX.min(self.subnets.size() / 2)
     }
 
     /// Returns the number of automatic offsets, not counting the offsets of the addresses in `used`.

@@ -18,6 +18,10 @@ use networkdb::{Key, NameError, NetworkId, NodeId};
 
 use crate::addresses::Block;
 
+/// Value of a request for a single address that only an unused one fulfils. A member that has freed the address rejects
+/// it. Other leases have no value.
+pub(crate) const IF_UNUSED: &[u8] = b"unused";
+
 /// A lease, or a request for a lease, in a network. Older leases sort first.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Lease {
@@ -38,7 +42,7 @@ pub struct Taken {
 }
 
 impl Lease {
-    /// Returns the table key of a lease: `NETWORK/OFFSET/LENGTH/NODE`. The record has no value. `NODE` is the tag of
+    /// Returns the table key of a lease: `NETWORK/OFFSET/LENGTH/NODE`. `NODE` is the tag of
     /// the host's node. A host that loses its disk gets a new tag, and so no longer owns its earlier leases.
     pub fn key(network: &NetworkId, block: Block, host: &NodeId) -> Result<Key, NameError> {
         let offsets = block.offsets();

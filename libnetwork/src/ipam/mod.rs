@@ -5,6 +5,7 @@
 //! | [`layout`] | the addresses of a network that can be assigned |
 //! | [`leases`] | which host has a block or a single address |
 //! | [`pool`] | which addresses a host can assign, and when it releases a lease |
+//! | [`history`] | which addresses clients may still remember |
 //! | [`allocation`] | the address of the next container, service or balancer |
 //! | [`overlaps`] | which host keeps an address that several hosts have |
 //!
@@ -12,6 +13,7 @@
 //! crate exports the public modules.
 
 pub(crate) mod allocation;
+pub(crate) mod history;
 pub(crate) mod layout;
 pub mod leases;
 pub mod overlaps;

@@ -18,6 +18,10 @@ pub const UNUSED_TIME: Duration = Duration::from_secs(600);
 /// delivered the leases that other hosts have for these addresses, so the list is no longer needed.
 const SYNC_TIME: Duration = Duration::from_secs(600);
 
+/// The end of a refusal whose address belongs to a host that is down.
+const DOWN_ADVICE: &str =
+    "; that host is down, and if it stays so, `networkdb node rm` frees the address";
+
 /// A lease that a host has been granted. The host keeps it on disk.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Grant {
@@ -94,24 +98,33 @@ pub enum FixedAddressError {
         service: String,
     },
     /// An endpoint has it.
-    #[error(
-        "host {owner} has the address {ip}; if that host is down for good, `networkdb node rm` frees it"
-    )]
+    #[error("host {owner} has the address {ip}")]
     InUse {
         /// The address.
         ip: IpAddr,
         /// Host of the endpoint.
         owner: NodeId,
     },
+    /// An endpoint has it, and this host knows more than [`FixedAddressError::InUse`] says.
+    #[error("{user} has the address {ip}{}", if *.is_down { DOWN_ADVICE } else { "" })]
+    #[non_exhaustive]
+    UsedBy {
+        /// The address.
+        ip: IpAddr,
+        /// The endpoint and its host, in words.
+        user: String,
+        /// The host is down.
+        is_down: bool,
+    },
 }
 
 impl Pool<'_> {
     /// Returns a lease that the host can delete, or `None` if it needs all its leases. That is a single lease without
     /// an endpoint, or a block that was unused for [`UNUSED_TIME`] and is not needed as a reserve. A host without
-    /// endpoints needs no reserve.
+    /// endpoints needs no reserve. Others need one of `free` addresses, and one of those that are `fresh`, too.
     pub(crate) fn unneeded_lease(
         &self,
-        free: &BTreeSet<u32>,
+        (free, fresh): (&BTreeSet<u32>, &BTreeSet<u32>),
         released: &BTreeMap<u32, Duration>,
     ) -> Option<Block> {
         let is_unneeded = |(block, grant): &(&Block, &Grant)| {
@@ -123,8 +136,11 @@ impl Pool<'_> {
             // Times in the future are ignored; they are from before the clock was set back.
             let uses = uses.chain([grant.time]).filter(|time| *time <= self.now);
             let unused = self.now.saturating_sub(uses.max().unwrap_or_default());
-            let rest = free.len() - free.range(offsets).count();
-            let is_reserve = !self.endpoints.is_empty() && !self.has_reserve(rest);
+            let rest = free.len() - free.range(offsets.clone()).count();
+            let fresh_inside = fresh.range(offsets).count();
+            let is_missed = !self.has_reserve(rest)
+                || fresh_inside > 0 && !self.has_reserve(fresh.len() - fresh_inside);
+            let is_reserve = !self.endpoints.is_empty() && is_missed;
             block.is_single() || (unused >= UNUSED_TIME && !is_reserve)
         };
         let mut granted = self.granted.iter();

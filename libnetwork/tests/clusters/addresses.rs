@@ -207,12 +207,55 @@ async fn only_container_of_a_host_gets_its_address_back() -> Result<()> {
         a.release("first").await?;
         // All its leases end in the meantime.
         sleep(Duration::from_secs(700)).await;
-        assert_eq!(a.run("second", None).await?, ip, "{subnet}");
+        assert_ne!(b.run("stranger", None).await?, ip, "{subnet}");
+        assert_eq!(a.run("first", None).await?, ip, "{subnet}");
         cluster.crash("b").await;
-        a.release("second").await?;
+        a.release("first").await?;
         sleep(WRITTEN).await;
-        assert_eq!(a.run("third", None).await?, ip, "{subnet}");
+        assert_eq!(a.run("first", None).await?, ip, "{subnet}");
     }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn address_that_was_freed_in_the_block_of_another_host_comes_after_its_unused_ones()
+-> Result<()> {
+    let (_cluster, a, b) = plain(5, "172.28.0.0/28").await?;
+    a.run("kept", None).await?;
+    // The only block of the subnet is now the reserve of that host.
+    sleep(WRITTEN).await;
+    let freed = a.run("freed", None).await?;
+    a.release("freed").await?;
+    for number in 0..11 {
+        assert_ne!(b.run(&format!("e{number}"), None).await?, freed);
+    }
+    assert_eq!(b.run("last", None).await?, freed);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn network_that_is_created_again_gives_out_the_same_addresses() -> Result<()> {
+    for subnet in ["172.28.0.0/24", "10.7.0.0/20"] {
+        let (_cluster, a, _b) = plain(5, subnet).await?;
+        let ip = a.run("old", None).await?;
+        a.release("old").await?;
+        sleep(WRITTEN).await;
+        a.definitions.remove_network("app").await?;
+        a.create(subnet, &NetworkOptions::default()).await?;
+        assert_eq!(a.run("new", None).await?, ip, "{subnet}");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_advises_removing_a_host_only_if_it_is_down() -> Result<()> {
+    let (cluster, a, b) = plain(5, "172.28.0.0/24").await?;
+    let ip = b.run("x", None).await?;
+    let refusal = async || a.run("y", Some(&ip)).await.unwrap_err().to_string();
+    assert_eq!(refusal().await, format!("host b has the address {ip}"));
+    cluster.crash("b").await;
+    sleep(DETECTION).await;
+    ensure!(refusal().await.contains("`networkdb node rm`"));
     Ok(())
 }
 
@@ -251,7 +294,7 @@ async fn containers_services_and_balancers_do_not_get_each_others_addresses() ->
     let balancer = a.balancer(Some(&vip)).await?;
     assert_eq!(
         [&container, &vip, &balancer],
-        ["172.28.0.2", "172.28.0.3", "172.28.0.4"]
+        ["172.28.0.2", "172.28.0.6", "172.28.0.5"]
     );
     assert_eq!(a.addresses.endpoints().len(), 1);
     refused(a.run("y", Some(&vip)).await, "service web has the VIP");
@@ -259,8 +302,8 @@ async fn containers_services_and_balancers_do_not_get_each_others_addresses() ->
         refused(b.run("y", Some(ip)).await, "host a has the address");
         refused(b.service("db", Some(ip)).await, "host a has the address");
     }
-    assert_eq!(b.balancer(Some("172.28.0.6")).await?, "172.28.0.6");
-    let last = "172.28.0.5";
+    assert_eq!(b.balancer(Some("172.28.0.4")).await?, "172.28.0.4");
+    let last = "172.28.0.3";
     let (one, two) = tokio::join!(a.run("y", Some(last)), b.service("db", Some(last)));
     ensure!(one.is_ok() != two.is_ok(), "{one:?} {two:?}");
     Ok(())

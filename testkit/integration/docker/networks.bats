@@ -58,6 +58,45 @@ teardown() {
     eventually answers 2 proxy api "$address"
 }
 
+@test "a freed address returns only to the same name" {
+    net 1 --subnet 172.28.4.0/24 app
+    net 1 other
+    everywhere app other
+    launch 1 shop app
+    launch 1 blog app
+    launch 1 wiki other
+    shop=$(address_of 1 shop) blog=$(address_of 1 blog)
+    at 1 docker stop shop
+    at 1 docker stop blog
+    launch 1 new app
+    launch 2 far app
+    at 1 docker network connect app wiki
+    taken=$(address_of 1 new; address_of 2 far; at 1 docker inspect -f '{{.NetworkSettings.Networks.app.IPAddress}}' wiki)
+    prints_no "^($shop|$blog)\$" echo "$taken"
+    at 1 docker start shop blog
+    [ "$(address_of 1 shop) $(address_of 1 blog)" = "$shop $blog" ]
+    at 1 docker rm -f shop
+    launch 1 shop app
+    [ "$(address_of 1 shop)" = "$shop" ]
+    # Docker restarts both at once, so their requests cannot be told apart.
+    at 1 docker restart shop 3>&- &
+    at 1 docker restart blog
+    wait $!
+    [[ $(address_of 1 shop) != "$blog" && $(address_of 1 blog) != "$shop" ]]
+}
+
+@test "the agent leaves the low addresses to --ip, and a refusal names who has an address" {
+    net 1 --subnet 172.28.5.0/24 meet
+    everywhere meet
+    at 1 networkdb expose meet | grep -F 172.28.5.239
+    at 1 networkdb service create --network meet web
+    for number in 2 3 4 5; do launch $((number % 2 + 1)) "c$number" meet --ip "172.28.5.$number"; done
+    fails_with 'container c3 on host host2 has the address' launch 1 twin meet --ip 172.28.5.3
+    fails_with 'expose` on host host1 has the address' launch 2 twin meet --ip 172.28.5.239
+    at 1 networkdb service rm --network meet web
+    at 1 networkdb unexpose meet
+}
+
 @test "a subnet that another network has is refused, with the name of that network" {
     net 1 --subnet 172.29.0.0/17 earlier
     everywhere earlier

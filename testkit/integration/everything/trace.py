@@ -41,8 +41,8 @@ KEPT = [
     r"^record _host-\S+ last-lists ",
     # It dates the last contact with another host.
     r"^record _host-\S+ contact ",
-    # A restarted container gets the address that was released last.
-    r"^record _host-\S+ addresses \S+ .Released",
+    # A freed address returns only to the same name.
+    r"^record _host-\S+ addresses \S+ .(Released|Freed)",
     # These say where the host has joined, and with which address. The state file has the present addresses of its members.
     r"^file (agent.json .join|address.json .(inner.members|contacts))|^record _cluster members \S+ .origin",
     # A container keeps the MAC address that it has requested or got, until it is removed.
@@ -100,6 +100,9 @@ def flat(value: Any, path: str = "") -> Iterator[str]:
 def words(table: str, value: bytes) -> list[str]:
     if table in ("endpoint_table", "overlay_peer_table"):
         return [" ".join(sorted(masked(it) for it in texts(value) if it and it.isprintable()))]
+    if table == "addresses":
+        # A host stores the name of an address's holder only if the request has named it.
+        value = re.sub(rb'"Held":\[("[^"]*"),.*\]', rb'"Endpoint":\1', value)
     try:
         return list(flat(json.loads(value)))
     except ValueError:

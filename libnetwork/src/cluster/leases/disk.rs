@@ -4,7 +4,6 @@
 //! returns, and a restarted agent finds the entries again. The name of the network contains the tag of the node's key,
 //! so a host that has lost its disk starts without leases.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -18,9 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Place;
 use crate::addresses::{Block, Subnets};
-use crate::ipam::allocation::History;
+use crate::ipam::history::{Freed, History};
 use crate::leases::Lease;
-use crate::pool::{Grant, UNUSED_TIME};
+use crate::pool::Grant;
 
 /// Key of the only entry in the table `contact`.
 const LAST: &str = "last";
@@ -52,10 +51,38 @@ pub struct Disconnected {
 /// Use of an address within the leases of this host.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 enum Use {
-    /// An endpoint has the address.
+    /// An endpoint has the address. Its key is also the name to which the address returns.
     Endpoint(Key),
-    /// The address was released at this time.
+    /// An endpoint has the address for the [`Asker`](super::Asker) with this name.
+    Held(Key, String),
+    /// The address was released at this time, and returns to no name.
     Released(Duration),
+    /// The address was released at this time, and returns to this name.
+    Freed(Duration, String),
+}
+
+impl Use {
+    fn new(endpoint: &Key, holder: Option<&str>) -> Self {
+        match holder.filter(|it| *it != endpoint.as_str()) {
+            Some(holder) => Self::Held(endpoint.clone(), holder.to_owned()),
+            None => Self::Endpoint(endpoint.clone()),
+        }
+    }
+
+    fn endpoint(&self) -> Option<&Key> {
+        match self {
+            Self::Endpoint(endpoint) | Self::Held(endpoint, _) => Some(endpoint),
+            Self::Released(_) | Self::Freed(..) => None,
+        }
+    }
+
+    fn holder(&self) -> Option<String> {
+        match self {
+            Self::Endpoint(endpoint) => Some(endpoint.to_string()),
+            Self::Held(_, holder) | Self::Freed(_, holder) => Some(holder.clone()),
+            Self::Released(_) => None,
+        }
+    }
 }
 
 /// Tables that only this host has.
@@ -69,7 +96,7 @@ pub(super) struct Disk {
     grants: Table<Grant>,
     /// Uses of addresses. Keys: `NETWORK/OFFSET`.
     uses: Table<Use>,
-    /// Addresses that were last used as a fixed address or by the balancer. Keys: `NETWORK/OFFSET`.
+    /// Addresses that were last used as a fixed address. Keys: `NETWORK/OFFSET`.
     fixed: Table<()>,
     /// Endpoints that have lost their address to another host. Keys: `NETWORK/ENDPOINT`.
     disconnected: Table<Disconnected>,
@@ -112,12 +139,29 @@ fn by_offset<C: networkdb::Codec>(
 
 /// Returns true if an endpoint of this host has an address.
 pub(super) fn has_endpoint(store: &Store, me: &NodeId, network: &NetworkId, offset: u32) -> bool {
-    let Ok(key) = Key::new(use_key(network, offset)) else {
-        return false;
-    };
+    use_of(store, me, network, offset).is_some_and(|(it, _)| it.endpoint().is_some())
+}
+
+/// Returns the table time at which an endpoint of this host has last got or freed an address.
+pub(super) fn last_use(
+    store: &Store,
+    me: &NodeId,
+    network: &NetworkId,
+    offset: u32,
+) -> Option<LamportTime> {
+    use_of(store, me, network, offset).map(|(_, time)| time)
+}
+
+fn use_of(
+    store: &Store,
+    me: &NodeId,
+    network: &NetworkId,
+    offset: u32,
+) -> Option<(Use, LamportTime)> {
+    let key = Key::new(use_key(network, offset)).ok()?;
     match store.lookup(&network_of(me), &table("addresses"), &key) {
-        Lookup::Visible { value, .. } => matches!(Use::decode(&value), Ok(Use::Endpoint(_))),
-        Lookup::Deleted | Lookup::Hidden | Lookup::Absent => false,
+        Lookup::Visible { value, version } => Some((Use::decode(&value).ok()?, version.time)),
+        Lookup::Deleted | Lookup::Hidden | Lookup::Absent => None,
     }
 }
 
@@ -200,35 +244,27 @@ impl Disk {
 
     /// Forgets a network in which this host has no leases, and the addresses that it has used there.
     pub(super) async fn forget_network(&self, network: &NetworkId) -> Result<(), WriteError> {
-        for offset in self.history(network).released.into_keys() {
+        for offset in self.history(network).freed.into_keys() {
             self.forget_use(network, offset).await?;
         }
         delete(&self.subnets, network.as_str()).await
     }
 
-    /// Forgets the addresses that were released long ago, except the last one.
-    pub(super) async fn shorten_history(
+    /// Forgets a freed address, unless an endpoint has got it again.
+    pub(super) async fn forget_use(
         &self,
         network: &NetworkId,
-        now: Duration,
+        offset: u32,
     ) -> Result<(), WriteError> {
-        let History {
-            released,
-            order,
-            fixed,
-        } = self.history(network);
-        let last = order.iter().find(|offset| !fixed.contains(offset));
-        for (offset, time) in released {
-            if Some(&offset) != last && now.abs_diff(time) >= UNUSED_TIME {
-                self.forget_use(network, offset).await?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn forget_use(&self, network: &NetworkId, offset: u32) -> Result<(), WriteError> {
+        let found = self.uses.get(&use_key(network, offset)).ok().flatten();
+        let Some(freed) = found.filter(|it| it.value.endpoint().is_none()) else {
+            return Ok(());
+        };
         self.set_fixed(network, offset, false).await?;
-        delete(&self.uses.unsynced(), &use_key(network, offset)).await
+        match self.uses.unsynced().delete_if(&freed).await {
+            Ok(_) | Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Records whether an address is fixed. This only changes the order of later addresses, so it does not wait for the disk.
@@ -252,11 +288,9 @@ impl Disk {
 
     /// Returns the endpoints in a network, by the offset of their addresses.
     pub(super) fn endpoints(&self, network: &NetworkId) -> BTreeMap<u32, Key> {
-        let endpoints = by_offset(&self.uses, network).filter_map(|(offset, of)| match of.value {
-            Use::Endpoint(endpoint) => Some((offset, endpoint)),
-            Use::Released(_) => None,
-        });
-        endpoints.collect()
+        let uses = by_offset(&self.uses, network);
+        uses.filter_map(|(offset, of)| Some((offset, of.value.endpoint()?.clone())))
+            .collect()
     }
 
     /// Returns the endpoints in all networks.
@@ -274,19 +308,23 @@ impl Disk {
         all
     }
 
-    /// Returns the earlier uses of addresses. They are ordered by the Lamport times of their entries, because the wall
-    /// clock can be set back.
+    /// Returns the part of the history that is about the endpoints of this host.
     pub(super) fn history(&self, network: &NetworkId) -> History {
-        let mut uses: Vec<_> = by_offset(&self.uses, network).collect();
-        uses.sort_by_cached_key(|(_, entry)| Reverse(entry.full_version().time));
-        let released = uses.iter().filter_map(|(offset, entry)| match entry.value {
-            Use::Endpoint(_) => None,
-            Use::Released(time) => Some((*offset, time)),
+        let freed = by_offset(&self.uses, network).filter_map(|(offset, entry)| {
+            let (Use::Released(time) | Use::Freed(time, _)) = entry.value else {
+                return None;
+            };
+            let freed = Freed {
+                time,
+                order: entry.full_version().time,
+                holder: entry.value.holder(),
+            };
+            Some((offset, freed))
         });
         History {
-            released: released.collect(),
-            order: uses.iter().map(|(offset, _)| *offset).collect(),
+            freed: freed.collect(),
             fixed: by_offset(&self.fixed, network).map(|it| it.0).collect(),
+            ..History::default()
         }
     }
 
@@ -302,12 +340,12 @@ impl Disk {
         &self,
         network: &NetworkId,
         offset: u32,
-        endpoint: &Key,
+        (endpoint, holder): (&Key, Option<&str>),
     ) -> Result<bool, WriteError> {
         let key = use_key(network, offset);
-        let new = Use::Endpoint(endpoint.clone());
+        let new = Use::new(endpoint, holder);
         let written = match self.uses.get(&key).ok().flatten() {
-            Some(before) if matches!(before.value, Use::Endpoint(_)) => return Ok(false),
+            Some(before) if before.value.endpoint().is_some() => return Ok(false),
             Some(before) => self.uses.update_if(&before, &new).await,
             None => self.uses.create(&key, &new).await,
         };
@@ -316,6 +354,25 @@ impl Disk {
             Err(
                 WriteError::Exists { .. } | WriteError::Changed { .. } | WriteError::Missing { .. },
             ) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sets the name to which the address of an endpoint returns. Does not wait for the disk.
+    pub(super) async fn set_holder(
+        &self,
+        network: &NetworkId,
+        endpoint: &Key,
+        holder: &str,
+    ) -> Result<(), WriteError> {
+        let new = Use::new(endpoint, Some(holder));
+        let found =
+            by_offset(&self.uses, network).find(|it| it.1.value.endpoint() == Some(endpoint));
+        let Some((_, before)) = found.filter(|it| it.1.value != new) else {
+            return Ok(());
+        };
+        match self.uses.unsynced().update_if(&before, &new).await {
+            Ok(_) | Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -331,7 +388,10 @@ impl Disk {
         let key = use_key(network, offset);
         let unsynced = self.uses.unsynced();
         let uses = if is_synced { &self.uses } else { &unsynced };
-        uses.put(&key, &Use::Released(now)).await?;
+        let before = self.uses.get(&key).ok().flatten();
+        let holder = before.and_then(|it| it.value.holder());
+        let new = holder.map_or(Use::Released(now), |holder| Use::Freed(now, holder));
+        uses.put(&key, &new).await?;
         Ok(())
     }
 

@@ -14,14 +14,17 @@ use overlay_sync::service::source::is_balancer;
 use serde::Deserialize;
 
 use super::disk::{self, Disk};
-use super::{Place, table};
+use super::{Place, earlier, table};
 use crate::addresses::{BLOCK_MAX, Block, Subnets};
 use crate::cluster::copies::COPY_TABLE;
 use crate::cluster::{NETWORKS, SERVICES, cluster, each_record, hosts, table_name};
+use crate::controller::EXPOSED_NAME;
 use crate::definitions::NetworkSpec;
-use crate::ipam::allocation::{Allocation, History, Reach};
+use crate::fault::foreign;
+use crate::ipam::allocation::{Allocation, Reach};
+use crate::ipam::history::{Asker, History};
 use crate::ipam::layout::Layout;
-use crate::leases::{Lease, answer_with_vips, silent_holder, vip_answer, vip_holder};
+use crate::leases::{IF_UNUSED, Lease, answer_with_vips, silent_holder, vip_answer, vip_holder};
 use crate::membership::life::failed_owners;
 use crate::pool::{FixedAddressError, Grant, Pool};
 use crate::services::ServiceSpec;
@@ -39,6 +42,9 @@ pub(crate) struct Known<'a> {
     pub(super) vips: BTreeMap<u32, String>,
     pub(in crate::cluster) freed: Vec<(u32, String)>,
     pub(super) history: History,
+    pub(super) asker: Asker,
+    /// See [`Allocation::reuses`].
+    pub(super) reuses: bool,
 }
 
 /// The part of a service's record that leases need.
@@ -94,7 +100,9 @@ impl<'a> Known<'a> {
             endpoints,
             others,
             vips,
-            history: disk.history(place.network),
+            history: earlier::history(db, disk, place.network),
+            asker: Asker::Unknown,
+            reuses: false,
         }
     }
 
@@ -117,6 +125,8 @@ impl<'a> Known<'a> {
             vips: &self.vips,
             freed: &self.freed,
             history: &self.history,
+            asker: &self.asker,
+            reuses: self.reuses,
         }
     }
 }
@@ -185,8 +195,14 @@ pub(crate) fn accept_vip(
     let offset = Layout::of(&defined).offset_of(ip)?;
     let is_own = disk::has_endpoint(store, me, network, offset).then_some(me);
     let leases = leases_in(store, network);
-    let owner = is_own.or_else(|| vip_holder(offset, &leases, &failed_owners(store)));
+    let failed = failed_owners(store);
+    let owner = is_own.or_else(|| vip_holder(offset, &leases, &failed));
     match owner.cloned() {
+        Some(owner) if failed.contains(&owner) => Err(FixedAddressError::UsedBy {
+            ip,
+            user: format!("host {owner}"),
+            is_down: true,
+        }),
         Some(owner) => Err(FixedAddressError::InUse { ip, owner }),
         None => Ok(vip_answer(offset, &leases)),
     }
@@ -204,7 +220,47 @@ pub(crate) fn unasked_owner(
     let offset = definition(db.store(), network)?.subnets.offset_of(ip)?;
     let leases = leases_in(db.store(), network);
     let owner = silent_holder(offset, &leases, db.id(), answers)?;
-    Some(FixedAddressError::InUse { ip, owner })
+    Some(name_user(
+        db,
+        network,
+        FixedAddressError::InUse { ip, owner },
+    ))
+}
+
+/// Adds to the refusal of a used address who has it, as far as the records of the network show that.
+pub(crate) fn name_user(
+    db: &NetworkDb,
+    network: &NetworkId,
+    error: FixedAddressError,
+) -> FixedAddressError {
+    let FixedAddressError::InUse { ip, owner } = error else {
+        return error;
+    };
+    let mut user = format!("host {owner}");
+    // The records of a container have the same offset in each subnet, but a balancer has only one of the addresses.
+    let subnets = definition(db.store(), network).map(|it| it.subnets);
+    let offset_of = |ip| subnets.and_then(|it| it.offset_of(ip));
+    let is_same =
+        |other| other == ip || offset_of(other).is_some_and(|it| Some(it) == offset_of(ip));
+    walk_peers(db, network, |key, record, of| {
+        if *of == owner && is_same(record.endpoint.addr()) && is_balancer(of.name(), key) {
+            user = format!("the balancer of host {owner}");
+        }
+    });
+    let table = TableName::new(ENDPOINT_TABLE).expect("a short name");
+    db.walk(network, &table, |_, value, of| {
+        if let Ok(record) = EndpointRecord::decode(value)
+            && *of == owner
+            && is_same(record.endpoint_ip)
+        {
+            user = match record.name == EXPOSED_NAME {
+                true => format!("`networkdb expose` on host {owner}"),
+                false => format!("container {} on host {owner}", foreign(&record.name)),
+            };
+        }
+    });
+    let is_down = owner != *db.id() && db.cluster_peers().iter().all(|it| it.id != owner);
+    FixedAddressError::UsedBy { ip, user, is_down }
 }
 
 /// Returns the leases in a network, those of failed hosts included.
@@ -229,6 +285,12 @@ pub(super) fn consent_rule(db: &NetworkDb) -> ConsentRule {
             return Decision::Reject("the entry is no lease of its writer".to_owned());
         };
         let offset = request.block.offsets().start;
+        if new.value == IF_UNUSED
+            && disk::last_use(&store, &me, &network, offset)
+                .is_some_and(|time| time > earlier::created(&store, &network))
+        {
+            return Decision::Reject(format!("host {me} has used the address"));
+        }
         let has_endpoint = disk::has_endpoint(&store, &me, &network, offset);
         let endpoints = has_endpoint.then_some((offset, true)).into_iter().collect();
         let prefixes = prefixes_near(&network, request.block);

@@ -7,6 +7,7 @@
 //! | file | content |
 //! |---|---|
 //! | `known` | the host reads leases, endpoints and VIPs, and answers the requests of others |
+//! | `earlier` | the host reads which addresses were in use before |
 //! | `balancer` | the balancer of the host gets its addresses like a container |
 //! | `requests` | a container gets an address, if necessary after a request to the other hosts |
 //! | `upkeep` | the host requests the next block, releases what it does not need, and resolves conflicts |
@@ -27,6 +28,7 @@
 mod balancer;
 mod concerns;
 pub(crate) mod disk;
+mod earlier;
 mod known;
 mod requests;
 mod upkeep;
@@ -43,16 +45,20 @@ use tokio::sync::{Mutex, mpsc};
 
 use self::disk::Disk;
 pub use self::disk::{Assigned, Disconnected};
+pub(crate) use self::earlier::former_holders;
 use self::known::consent_rule;
 pub use self::known::{Held, held_by_down_hosts};
 pub(super) use self::known::{
-    Known, accept_vip, container_addresses, leases_in, reach, unasked_owner,
+    Known, accept_vip, container_addresses, leases_in, name_user, reach, unasked_owner,
 };
 pub use self::requests::AssignError;
+use self::requests::Request;
 use self::upkeep::Upkeep;
 use super::{cluster, each_record};
 use crate::addresses::Subnets;
 use crate::fault::Registry;
+#[doc(hidden)]
+pub use crate::ipam::history::Asker;
 use crate::membership::life::{delete_profiles, end_leases_of};
 use crate::tables::lease_table as table;
 
@@ -117,8 +123,9 @@ impl Addresses {
 
     /// Gives an endpoint a free address, or `ip`. Returns one address for each subnet, with its prefix length.
     ///
-    /// The choice of a free address obeys the [options](crate::definitions::NetworkOptions) of the network, and prefers
-    /// the address that this host has released last. `ip` can be any unused address.
+    /// The choice of a free address obeys the [options](crate::definitions::NetworkOptions) of the network. An
+    /// address that was released returns only to the same `endpoint`, until the network has no other. `ip` can be any
+    /// free address.
     ///
     /// An endpoint that already has an address keeps it. When this function returns, the address is on the disk of this
     /// host. Do not call the function twice at the same time for one endpoint.
@@ -129,10 +136,46 @@ impl Addresses {
         endpoint: &Key,
         ip: Option<IpAddr>,
     ) -> Result<Vec<IpNet>, AssignError> {
-        let place = Place { network, subnets };
-        let offset = self.host.assign(place, endpoint, ip).await?;
+        let asker = match self.host.is_balancer(endpoint) {
+            true => Asker::Agent(endpoint.to_string()),
+            false => Asker::Container(endpoint.to_string()),
+        };
+        self.assign_for(network, subnets, (endpoint, &asker), ip)
+            .await
+    }
+
+    /// Works like [`Addresses::assign`] for an endpoint whose key changes with each start.
+    #[doc(hidden)]
+    pub async fn assign_for(
+        &self,
+        network: &NetworkId,
+        subnets: Subnets,
+        (endpoint, asker): (&Key, &Asker),
+        ip: Option<IpAddr>,
+    ) -> Result<Vec<IpNet>, AssignError> {
+        let request = Request {
+            place: Place { network, subnets },
+            endpoint,
+            asker,
+            reuses: false,
+        };
+        let offset = match self.host.assign(request, ip).await {
+            Err(AssignError::Fixed(error)) => Err(name_user(&self.host.db, network, error).into()),
+            assigned => assigned,
+        }?;
         self.notify_upkeep(network);
         Ok(subnets.addresses(offset).collect())
+    }
+
+    /// Sets the name to which the address of an endpoint returns after its release.
+    #[doc(hidden)]
+    pub async fn set_holder(
+        &self,
+        network: &NetworkId,
+        endpoint: &Key,
+        name: &str,
+    ) -> Result<(), WriteError> {
+        self.host.disk.set_holder(network, endpoint, name).await
     }
 
     /// Frees the address of an endpoint that was deleted. Does nothing if it has none.

@@ -13,11 +13,11 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::known::{Known, held_by_down_hosts, leases_in, reach};
-use super::{Host, Place, end_leases_of};
+use super::{Asker, Host, Place, end_leases_of};
 use crate::addresses::Block;
 use crate::cluster::vips;
 use crate::ipam::allocation::Allocation;
-use crate::leases::{Lease, check_grant};
+use crate::leases::{IF_UNUSED, Lease, check_grant};
 use crate::membership::life;
 use crate::pool::{FixedAddress, FixedAddressError, Grant};
 
@@ -31,6 +31,16 @@ const FIXED_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_m
 /// Further pauses before a fixed address is requested again. They apply if another host still has the lease for the
 /// address, but no container is known to use the address. If that host is busy, it needs this time to delete its lease.
 const UNUSED_PAUSES: [Duration; 5] = [Duration::from_millis(500); 5];
+
+/// An endpoint that needs an address.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request<'a> {
+    pub(super) place: Place<'a>,
+    pub(super) endpoint: &'a Key,
+    pub(super) asker: &'a Asker,
+    /// See [`Allocation::reuses`].
+    pub(super) reuses: bool,
+}
 
 /// Why an endpoint did not get an address. After the error the endpoint has no address, unless the error is
 /// [`WriteError::NotStored`].
@@ -98,10 +108,12 @@ impl Host {
     /// Gives a free address, or `ip`, to an endpoint that has none. Returns the offset of its address.
     pub(super) async fn assign(
         &self,
-        place: Place<'_>,
-        endpoint: &Key,
+        request: Request<'_>,
         ip: Option<IpAddr>,
     ) -> Result<u32, AssignError> {
+        let Request {
+            place, endpoint, ..
+        } = request;
         self.resume_after_absence().await?;
         if let Some(offset) = self.disk.offset_of(place.network, endpoint) {
             let mut addresses = place.subnets.addresses(offset);
@@ -113,60 +125,83 @@ impl Host {
             };
         }
         let offset = match ip {
-            Some(ip) => self.assign_fixed(place, endpoint, ip).await?,
-            None => self.assign_any(place, endpoint).await?,
+            Some(ip) => self.assign_fixed(request, ip).await?,
+            None => self.assign_automatic(request).await?,
         };
         let disk = &self.disk;
-        let is_fixed = ip.is_some() || self.is_balancer(endpoint);
-        disk.set_fixed(place.network, offset, is_fixed).await?;
+        disk.set_fixed(place.network, offset, ip.is_some()).await?;
         disk.forget_disconnected(place.network, endpoint).await?;
         Ok(offset)
     }
 
-    async fn assign_any(&self, place: Place<'_>, endpoint: &Key) -> Result<u32, AssignError> {
-        let known = self.known_for(place, endpoint);
+    /// Gives an endpoint its earlier address or an unused one. Failing that, takes the one that has been free longest.
+    async fn assign_automatic(&self, request: Request<'_>) -> Result<u32, AssignError> {
+        let reusing = Request {
+            reuses: true,
+            ..request
+        };
+        match self.assign_any(request).await {
+            Err(AssignError::Exhausted | AssignError::Held { .. }) => {
+                self.assign_any(reusing).await
+            }
+            Err(error @ AssignError::Request(_)) => self.assign_own(reusing).await?.ok_or(error),
+            assigned => assigned,
+        }
+    }
+
+    async fn assign_any(&self, request: Request<'_>) -> Result<u32, AssignError> {
+        let known = self.known_for(request);
         let first = match (known.allocation().patience(), known.allocation().next_own()) {
-            (Some(patience), _) => self.assign_preferred(place, endpoint, patience).await?,
-            (None, Some(own)) => self.give_out(place, own, endpoint).await?.then_some(own),
+            (Some(patience), _) => self.assign_preferred(request, patience).await?,
+            (None, Some(own)) => self.give_out(request, own).await?.then_some(own),
             (None, None) => None,
         };
         if let Some(offset) = first {
             return Ok(offset);
         }
         loop {
-            while let Some(offset) = self.next_own(place, endpoint) {
-                if self.give_out(place, offset, endpoint).await? {
-                    return Ok(offset);
-                }
+            if let Some(offset) = self.assign_own(request).await? {
+                return Ok(offset);
             }
             let _requests = self.requests.lock().await;
+            let known = || self.known_for(request);
             // Another caller may have got a block in the meantime.
-            if self.next_own(place, endpoint).is_some() || self.request_block(place).await? {
+            if self.next_own(request).is_some() || self.request_block(request.place, known).await? {
                 continue;
             }
-            let offset = match self.request_single(place).await {
+            let offset = match self.request_single(request).await {
                 Err(AssignError::Exhausted | AssignError::Held { .. })
-                    if vips::forget_oldest(&self.db, place.network).await? =>
+                    if request.reuses
+                        && vips::forget_oldest(&self.db, request.place.network).await? =>
                 {
                     continue;
                 }
                 single => single?.offsets().start,
             };
-            let disk = &self.disk;
-            if disk.set_endpoint(place.network, offset, endpoint).await? {
+            if self.set_endpoint(request, offset).await? {
                 return Ok(offset);
             }
         }
     }
 
-    /// Gives an endpoint the preferred address: the one released last, or the lowest. Returns `None` if there is no
+    /// Gives an endpoint an address of the host's own blocks. Returns `None` if they have none for it.
+    async fn assign_own(&self, request: Request<'_>) -> Result<Option<u32>, WriteError> {
+        while let Some(offset) = self.next_own(request) {
+            if self.give_out(request, offset).await? {
+                return Ok(Some(offset));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Gives an endpoint the preferred address: its earlier one, or the next in order. Returns `None` if there is no
     /// preference, or if the other hosts do not agree within `patience`. The caller then uses the host's own blocks.
     async fn assign_preferred(
         &self,
-        place: Place<'_>,
-        endpoint: &Key,
+        request: Request<'_>,
         patience: Duration,
     ) -> Result<Option<u32>, AssignError> {
+        let place = request.place;
         let mut deadline = pin!(sleep(patience));
         let _requests = tokio::select! {
             biased;
@@ -179,29 +214,32 @@ impl Host {
         reach.are_all_up &= self.db.slowdown() == 1;
         let mut rejected = BTreeSet::new();
         while rejected.len() < REJECTED_MAX && !deadline.is_elapsed() {
-            let known = self.known_for(place, endpoint);
+            let mut known = self.known_for(request);
+            // Hosts that have rejected each other leave tombstones, although none of them has used the address.
+            for single in &rejected {
+                known.history.ended.remove(single);
+                known.history.ended_elsewhere.remove(single);
+            }
             let single = match known.allocation().next_preferred(&reach, &tried) {
                 None => break,
-                Some(FixedAddress::Own(offset)) => {
-                    match self.give_out(place, offset, endpoint).await? {
-                        true => return Ok(Some(offset)),
-                        false => continue,
-                    }
-                }
+                Some(FixedAddress::Own(offset)) => match self.give_out(request, offset).await? {
+                    true => return Ok(Some(offset)),
+                    false => continue,
+                },
                 Some(FixedAddress::Request(single)) => single,
             };
+            let if_unused = known.allocation().wants_unused(single);
             let leased = tokio::select! {
                 biased;
-                leased = self.hold_lease(place, single) => leased,
+                leased = self.hold_lease(place, single, if_unused) => leased,
                 () = &mut deadline => {
                     self.delete_lease(place, single).await?;
                     break;
                 }
             };
-            let disk = &self.disk;
             let offset = single.offsets().start;
             match leased {
-                Ok(()) if disk.set_endpoint(place.network, offset, endpoint).await? => {
+                Ok(()) if self.set_endpoint(request, offset).await? => {
                     return Ok(Some(offset));
                 }
                 Err(AssignError::Taken(_)) if rejected.insert(single) => {
@@ -216,14 +254,12 @@ impl Host {
     }
 
     /// Gives the address `ip` to an endpoint. A refusal is retried, because another host may have just released it.
-    async fn assign_fixed(
-        &self,
-        place: Place<'_>,
-        endpoint: &Key,
-        ip: IpAddr,
-    ) -> Result<u32, AssignError> {
+    async fn assign_fixed(&self, request: Request<'_>, ip: IpAddr) -> Result<u32, AssignError> {
+        let Request {
+            place, endpoint, ..
+        } = request;
         for pause in FIXED_PAUSES {
-            match self.try_fixed(place, endpoint, ip).await {
+            match self.try_fixed(request, ip).await {
                 Err(AssignError::Fixed(FixedAddressError::InUse { owner, .. }))
                     if owner != *self.db.id() => {}
                 Err(AssignError::Taken(_)) => {}
@@ -238,7 +274,7 @@ impl Host {
         };
         let is_up = |node: &NodeId| self.db.cluster_peers().iter().any(|it| it.id == *node);
         for pause in UNUSED_PAUSES {
-            match self.try_fixed(place, endpoint, ip).await {
+            match self.try_fixed(request, ip).await {
                 Err(AssignError::Fixed(FixedAddressError::InUse { owner, .. }))
                     if owner != *self.db.id()
                         && !self.is_balancer(endpoint)
@@ -248,29 +284,23 @@ impl Host {
             }
             sleep(pause).await;
         }
-        self.try_fixed(place, endpoint, ip).await
+        self.try_fixed(request, ip).await
     }
 
-    async fn try_fixed(
-        &self,
-        place: Place<'_>,
-        endpoint: &Key,
-        ip: IpAddr,
-    ) -> Result<u32, AssignError> {
+    async fn try_fixed(&self, request: Request<'_>, ip: IpAddr) -> Result<u32, AssignError> {
         loop {
-            let known = self.known_for(place, endpoint);
+            let known = self.known_for(request);
             match known.allocation().fixed(ip)? {
                 FixedAddress::Own(offset) => {
-                    if self.give_out(place, offset, endpoint).await? {
+                    if self.give_out(request, offset).await? {
                         return Ok(offset);
                     }
                 }
                 FixedAddress::Request(single) => {
-                    let disk = &self.disk;
                     let offset = single.offsets().start;
                     let _requests = self.requests.lock().await;
-                    self.hold_lease(place, single).await?;
-                    if disk.set_endpoint(place.network, offset, endpoint).await? {
+                    self.hold_lease(request.place, single, false).await?;
+                    if self.set_endpoint(request, offset).await? {
                         return Ok(offset);
                     }
                 }
@@ -298,13 +328,15 @@ impl Host {
         Ok(())
     }
 
-    /// Reads the addresses of a network for an endpoint. For the balancer, addresses that containers have released are
-    /// not preferred, and its own record does not count as a use.
-    fn known_for(&self, place: Place<'_>, endpoint: &Key) -> Known<'_> {
+    /// Reads the addresses of a network for an endpoint. For the balancer, its own record does not count as a use.
+    fn known_for(&self, request: Request<'_>) -> Known<'_> {
+        let Request {
+            place, endpoint, ..
+        } = request;
         let mut known = self.known(place);
+        known.asker.clone_from(request.asker);
+        known.reuses = request.reuses;
         if self.is_balancer(endpoint) {
-            let released = std::mem::take(&mut known.history.order);
-            known.history.fixed.extend(released);
             let own = self.published_offset(place, endpoint);
             let only_me = BTreeSet::from([self.db.id().clone()]);
             known
@@ -315,19 +347,21 @@ impl Host {
     }
 
     /// Returns a free address of the own blocks.
-    fn next_own(&self, place: Place<'_>, endpoint: &Key) -> Option<u32> {
-        self.known_for(place, endpoint).allocation().next_own()
+    fn next_own(&self, request: Request<'_>) -> Option<u32> {
+        self.known_for(request).allocation().next_own()
+    }
+
+    /// Writes to the disk that an endpoint has an address. Returns false if another endpoint has it.
+    async fn set_endpoint(&self, request: Request<'_>, offset: u32) -> Result<bool, WriteError> {
+        let user = (request.endpoint, request.asker.name());
+        let network = request.place.network;
+        self.disk.set_endpoint(network, offset, user).await
     }
 
     /// Gives the address at `offset` in one of the host's blocks to an endpoint. Returns false if it is no longer free.
-    async fn give_out(
-        &self,
-        place: Place<'_>,
-        offset: u32,
-        endpoint: &Key,
-    ) -> Result<bool, WriteError> {
-        let disk = &self.disk;
-        if !disk.set_endpoint(place.network, offset, endpoint).await? {
+    async fn give_out(&self, request: Request<'_>, offset: u32) -> Result<bool, WriteError> {
+        let (disk, place) = (&self.disk, request.place);
+        if !self.set_endpoint(request, offset).await? {
             return Ok(false);
         }
         // Check again, because another host may have leased the address or made it a VIP, or this host may have
@@ -342,10 +376,12 @@ impl Host {
     }
 
     /// Requests any single address. The caller holds the lock `requests`.
-    async fn request_single(&self, place: Place<'_>) -> Result<Block, AssignError> {
+    async fn request_single(&self, request: Request<'_>) -> Result<Block, AssignError> {
+        let place = request.place;
+        let known = || self.known_for(request);
         let reach = reach(&self.db).await?;
         let next = |it: Allocation<'_>, tried: &BTreeSet<Block>| it.next_single(&reach, tried);
-        if let Some(single) = self.request_first(place, next).await? {
+        if let Some(single) = self.request_first(place, known, next).await? {
             return Ok(single);
         }
         let held = held_by_down_hosts(&self.db, place.network);
@@ -355,27 +391,35 @@ impl Host {
         })
     }
 
-    /// Requests the next block. Returns false if there is none. The caller holds the lock `requests`.
-    pub(super) async fn request_block(&self, place: Place<'_>) -> Result<bool, AssignError> {
+    /// Requests the next block that `known` offers. Returns false if there is none. The caller holds the lock `requests`.
+    pub(super) async fn request_block<'a>(
+        &self,
+        place: Place<'_>,
+        known: impl Fn() -> Known<'a>,
+    ) -> Result<bool, AssignError> {
         let members = self.db.members().await?.into_iter();
         let hosts = members.filter(|member| member.state != MemberState::Left);
         let hosts: BTreeSet<NodeId> = hosts.map(|member| member.id).collect();
         let next = |it: Allocation<'_>, tried: &BTreeSet<Block>| it.next_block(&hosts, tried);
-        Ok(self.request_first(place, next).await?.is_some())
+        Ok(self.request_first(place, known, next).await?.is_some())
     }
 
     /// Requests leases until one is granted. `next` gets the blocks that were rejected so far, and returns the next
     /// block to request.
-    async fn request_first(
+    async fn request_first<'a>(
         &self,
         place: Place<'_>,
+        known: impl Fn() -> Known<'a>,
         next: impl Fn(Allocation<'_>, &BTreeSet<Block>) -> Option<Block>,
     ) -> Result<Option<Block>, AssignError> {
         let mut tried = BTreeSet::new();
-        while tried.len() < REJECTED_MAX
-            && let Some(block) = next(self.known(place).allocation(), &tried)
-        {
-            match self.hold_lease(place, block).await {
+        while tried.len() < REJECTED_MAX {
+            let known = known();
+            let Some(block) = next(known.allocation(), &tried) else {
+                break;
+            };
+            let if_unused = known.allocation().wants_unused(block);
+            match self.hold_lease(place, block, if_unused).await {
                 Ok(()) => return Ok(Some(block)),
                 Err(AssignError::Taken(reason)) => {
                     debug!(network = %place.network, ?block, reason, "lease rejected");
@@ -389,18 +433,32 @@ impl Host {
 
     /// Requests a lease, unless this host still holds it. That happens just after the last endpoint with an address of
     /// the lease was deleted.
-    async fn hold_lease(&self, place: Place<'_>, block: Block) -> Result<(), AssignError> {
+    async fn hold_lease(
+        &self,
+        place: Place<'_>,
+        block: Block,
+        if_unused: bool,
+    ) -> Result<(), AssignError> {
         match self.known(place).granted.contains_key(&block) {
             true => Ok(()),
-            false => self.request_lease(place, block).await,
+            false => self.request_lease(place, block, if_unused).await,
         }
     }
 
-    /// Requests a lease from all live hosts.
-    async fn request_lease(&self, place: Place<'_>, block: Block) -> Result<(), AssignError> {
+    /// Requests a lease from all live hosts. With `if_unused`, a host that has freed the address rejects it.
+    async fn request_lease(
+        &self,
+        place: Place<'_>,
+        block: Block,
+        if_unused: bool,
+    ) -> Result<(), AssignError> {
         let me = self.db.id();
         let key = Lease::key(place.network, block, me)?;
-        let value = Vec::new();
+        let value = if if_unused {
+            IF_UNUSED.to_vec()
+        } else {
+            Vec::new()
+        };
         // No sync is needed here, because `Disk::set_endpoint` syncs the disk later.
         let leases = self.leases.unsynced();
         let answers = loop {

@@ -167,21 +167,31 @@ impl Upkeep {
             host.delete_lease(place, block).await?;
             known = host.known(place);
         }
-        if host.disk.grants(network).is_empty() {
-            return match definition(host.db.store(), network) {
-                // Keep the last released address, because its container may return.
-                Some(_) => {
-                    host.disk
-                        .shorten_history(network, host.db.unix_time())
-                        .await
-                }
-                None => host.disk.forget_network(network).await,
-            };
+        let grants = host.disk.grants(network);
+        if grants.is_empty() && definition(host.db.store(), network).is_none() {
+            return host.disk.forget_network(network).await;
         }
-        if known.allocation().needs_block()
-            && let Err(error) = host.request_block(place).await
-        {
-            self.reserved = Err(error);
+        let is_leased = |offset| grants.keys().any(|it| it.offsets().contains(&offset));
+        for offset in known.history.surplus(is_leased) {
+            host.disk.forget_use(network, offset).await?;
+        }
+        // Addresses that were used before make a reserve only if no block has unused ones.
+        for reuses in [false, true] {
+            known.reuses = reuses;
+            if grants.is_empty() || !known.allocation().needs_block() {
+                break;
+            }
+            let current = || {
+                let mut known = host.known(place);
+                known.reuses = reuses;
+                known
+            };
+            match host.request_block(place, current).await {
+                Ok(false) => continue,
+                Ok(true) => {}
+                Err(error) => self.reserved = Err(error),
+            }
+            break;
         }
         Ok(())
     }

@@ -3,6 +3,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::definitions::options::tests::options;
 use crate::definitions::tests::name;
+use crate::ipam::history::Freed;
 use crate::leases::Lease;
 use crate::leases::tests::{host, lease};
 use crate::pool::tests::TestPool;
@@ -14,6 +15,9 @@ struct Rig {
     vips: BTreeMap<u32, String>,
     history: History,
     reach: Reach,
+    asker: Asker,
+    holders: BTreeMap<u32, Asker>,
+    clock: LamportTime,
 }
 
 impl Rig {
@@ -24,6 +28,9 @@ impl Rig {
             pool,
             vips: BTreeMap::new(),
             history: History::default(),
+            asker: Asker::Unknown,
+            holders: BTreeMap::new(),
+            clock: LamportTime::default(),
             reach: Reach {
                 live: [host(1), host(2)].into(),
                 are_all_up: true,
@@ -38,14 +45,37 @@ impl Rig {
             vips: &self.vips,
             freed: &[],
             history: &self.history,
+            asker: &self.asker,
+            reuses: false,
         }
     }
 
-    /// Starts a container while the other host accepts every request.
+    /// Starts a container that its engine does not name.
     fn run(&mut self) -> Option<u32> {
+        self.ask(Asker::Unknown)
+    }
+
+    fn named(&mut self, name: &str) -> u32 {
+        self.ask(Asker::Container(name.to_owned())).unwrap()
+    }
+
+    /// Takes an address while the other host accepts every request.
+    fn ask(&mut self, asker: Asker) -> Option<u32> {
+        self.asker = asker;
+        let offset = self.take(false).or_else(|| self.take(true))?;
+        assert_eq!(self.pool.endpoints.insert(offset, true), None);
+        self.history.freed.remove(&offset);
+        self.holders.insert(offset, self.asker.clone());
+        Some(offset)
+    }
+
+    fn take(&mut self, reuses: bool) -> Option<u32> {
         let none = BTreeSet::new();
-        let offset = loop {
-            let it = self.get();
+        Some(loop {
+            let it = Allocation {
+                reuses,
+                ..self.get()
+            };
             let preferred = it
                 .patience()
                 .and_then(|_| it.next_preferred(&self.reach, &none));
@@ -63,11 +93,7 @@ impl Rig {
             if block.is_single() {
                 break block.offsets().start;
             }
-        };
-        assert_eq!(self.pool.endpoints.insert(offset, true), None);
-        self.history.released.remove(&offset);
-        self.note(offset);
-        Some(offset)
+        })
     }
 
     fn release(&mut self, offset: u32) {
@@ -76,13 +102,14 @@ impl Rig {
         self.pool
             .leases
             .retain(|it| it.block != Block::single(offset));
-        self.history.released.insert(offset, self.pool.now);
-        self.note(offset);
-    }
-
-    fn note(&mut self, offset: u32) {
-        self.history.order.retain(|other| *other != offset);
-        self.history.order.insert(0, offset);
+        self.clock = self.clock.next();
+        let holder = self.holders.remove(&offset);
+        let freed = Freed {
+            time: self.pool.now,
+            order: self.clock,
+            holder: holder.and_then(|it| it.name().map(str::to_owned)),
+        };
+        self.history.freed.insert(offset, freed);
     }
 
     fn run_all(&mut self) -> Vec<u32> {
@@ -147,37 +174,78 @@ fn lowest_address_is_not_preferred_while_a_host_is_down() {
 }
 
 #[test]
-fn address_that_was_released_last_is_assigned_first() {
+fn freed_address_returns_only_to_its_name() {
     for is_sequential in [false, true] {
         let mut rig = Rig::new("10.0.0.0/24", "", is_sequential);
-        let [a, b, c] = [(); 3].map(|()| rig.run().unwrap());
-        for offset in [a, c, b] {
+        let freed = ["a", "b", "c"].map(|name| rig.named(name));
+        freed.into_iter().for_each(|offset| rig.release(offset));
+        assert!(!freed.contains(&rig.run().unwrap()));
+        assert!(!freed.contains(&rig.named("d")));
+        rig.pool.now += RESTART_TIME;
+        assert_eq!(["a", "b", "c"].map(|name| rig.named(name)), freed);
+    }
+}
+
+#[test]
+fn freed_addresses_come_last_in_the_order_of_their_release_and_fixed_ones_after_them() {
+    for is_sequential in [false, true] {
+        let mut rig = Rig::new("10.0.0.0/27", "", is_sequential);
+        let [fixed, a, b, c] = [(); 4].map(|()| rig.run().unwrap());
+        rig.history.fixed.insert(fixed);
+        for offset in [fixed, b, c, a] {
             rig.release(offset);
         }
-        rig.reach.are_all_up = false;
-        assert_eq!([(); 3].map(|()| rig.run().unwrap()), [b, c, a]);
+        assert_eq!(rig.run_all()[25..], [b, c, a, fixed]);
     }
 }
 
 #[test]
-fn only_the_last_of_the_addresses_that_were_released_long_ago_comes_before_lower_ones() {
+fn address_of_an_ended_lease_of_another_host_is_not_unused_and_does_not_return() {
     let mut rig = Rig::new("10.0.0.0/24", "", true);
-    for offset in [(); 4].map(|()| rig.run().unwrap()) {
-        rig.release(offset);
-    }
-    rig.pool.now += RESTART_TIME;
-    assert_eq!([(); 3].map(|()| rig.run().unwrap()), [5, 2, 3]);
+    let earlier = rig.named("a");
+    rig.release(earlier);
+    let ended = [Block::new(0, 8).unwrap(), Block::single(8)];
+    rig.history.ended_elsewhere = ended.map(|it| (it, rig.clock.next())).into();
+    assert_eq!(rig.named("a"), 9);
 }
 
 #[test]
-fn released_fixed_address_is_left_for_its_container() {
+fn uses_in_an_earlier_network_with_the_id_do_not_count() {
+    let mut rig = Rig::new("10.0.0.0/20", "", false);
+    let first = [(); 3].map(|()| rig.run().unwrap());
+    first.into_iter().for_each(|offset| rig.release(offset));
+    rig.history.since = rig.clock.next();
+    assert_eq!([(); 3].map(|()| rig.run().unwrap()), first);
+}
+
+#[test]
+fn block_with_the_only_unused_addresses_stays_as_the_reserve() {
     let mut rig = Rig::new("10.0.0.0/24", "", false);
     rig.pool.grant(lease(1, 1, 8, 8));
-    for offset in [8, 254] {
-        rig.history.fixed.insert(offset);
+    for offset in [(); 8].map(|()| rig.run().unwrap()).into_iter().skip(1) {
         rig.release(offset);
     }
-    assert_eq!(rig.run_all()[..8], [9, 10, 11, 12, 13, 14, 15, 8]);
+    assert!(rig.get().needs_block());
+    rig.pool.grant(lease(1, 1, 16, 8));
+    rig.pool.now += crate::pool::UNUSED_TIME;
+    assert_eq!(rig.get().next_release(), None);
+}
+
+#[test]
+fn agent_leaves_both_ends_of_the_subnet_to_fixed_addresses() {
+    let agent = || Asker::Agent("expose".to_owned());
+    let mut rig = Rig::new("10.0.0.0/24", "", true);
+    assert_eq!([rig.ask(agent()), rig.vip("web")], [239, 238].map(Some));
+    rig.release(239);
+    assert_eq!(rig.ask(agent()), Some(239));
+
+    // Neither its own block nor its earlier address counts if that is low.
+    let mut rig = Rig::new("10.0.0.0/24", "", true);
+    rig.pool.grant(lease(1, 1, 0, 8));
+    rig.holders.insert(2, agent());
+    rig.release(2);
+    rig.reach.are_all_up = false;
+    assert!(rig.ask(agent()) >= Some(128) && rig.vip("web") >= Some(128));
 }
 
 #[test]
@@ -185,7 +253,7 @@ fn vip_is_where_no_planned_address_is() {
     let mut rig = Rig::new("10.0.0.0/24", "range=10.0.0.64/26", true);
     assert_eq!(
         [rig.run(), rig.vip("web"), rig.run()],
-        [64, 65, 66].map(Some)
+        [64, 127, 65].map(Some)
     );
     let mut rig = Rig::new("10.0.0.0/20", "", false);
     assert!((3_840..4_095).contains(&rig.vip("web").unwrap()));
@@ -197,7 +265,7 @@ fn vip_is_not_in_the_block_of_a_failed_host() {
     rig.pool.leases.push(lease(1, 3, 0, 8));
     assert_eq!(rig.vip("web"), None);
     rig.reach.live.insert(host(3));
-    assert_eq!(rig.vip("web"), Some(2));
+    assert_eq!(rig.vip("web"), Some(7));
 }
 
 proptest! {

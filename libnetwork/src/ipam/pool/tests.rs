@@ -192,7 +192,7 @@ fn unused_lease_is_released_if_enough_addresses_are_left() {
     let [first, second] = [8, 16].map(|first| Block::new(first, 8));
     let release = |pool: &TestPool, now| {
         let pool = Pool { now, ..pool.get() };
-        pool.unneeded_lease(&pool.free(), &released)
+        pool.unneeded_lease((&pool.free(), &pool.free()), &released)
     };
     let (early, late) = (UNUSED_TIME * 2 - Duration::from_secs(1), UNUSED_TIME * 2);
     assert_eq!(release(&pool, early), None);

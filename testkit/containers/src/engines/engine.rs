@@ -413,6 +413,16 @@ impl Engine for MemoryEngine {
         self.changed.notified().await;
     }
 
+    async fn list_containers(&self) -> Option<Vec<Container>> {
+        self.receive().await.ok()?;
+        Some(self.state.lock().now.containers.clone())
+    }
+
+    async fn await_unlocked(&self, container: &str) -> bool {
+        drop(self.lock_of(container).lock_owned().await);
+        self.receive().await.is_ok()
+    }
+
     async fn create_network(&self, definition: &NetworkDefinition) -> Result<String, EngineError> {
         self.receive().await?;
         let mut network = Network::default();

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use ipnet::IpNet;
-use libnetwork::cluster::leases::Disconnected;
+use libnetwork::cluster::leases::{Asker, Disconnected};
 use libnetwork::controller::{AttachError, DetachError, Endpoint, Inside, Namespaces, Sender};
 use libnetwork::discovery;
 use libnetwork::drivers::{
@@ -337,20 +337,23 @@ impl Driver for Overlay {
         Ok(self.change_links(|links| links.retain(|_, it| it.network != *network))?)
     }
 
-    async fn assign(
+    async fn assign_for(
         &self,
         network: &Network,
-        endpoint: &Key,
+        user: (&Key, &Asker),
         ip: Option<IpAddr>,
     ) -> Result<Option<Vec<IpNet>>, AttachError> {
         let subnets = network
             .subnets
             .expect("networks of the cluster have subnets");
-        let assigned = self
-            .agent
-            .addresses
-            .assign(&network.id, subnets, endpoint, ip);
+        let addresses = &self.agent.addresses;
+        let assigned = addresses.assign_for(&network.id, subnets, user, ip);
         Ok(Some(assigned.await?))
+    }
+
+    async fn set_holder(&self, endpoint: &Endpoint, name: &str) -> Result<(), DetachError> {
+        let Endpoint { network, id, .. } = endpoint;
+        Ok(self.agent.addresses.set_holder(network, id, name).await?)
     }
 
     async fn connect(

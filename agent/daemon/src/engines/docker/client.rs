@@ -8,11 +8,12 @@ use bollard::errors::Error;
 use bollard::models::{
     EndpointSettings, NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest,
 };
+use bollard::query_parameters::ListContainersOptions;
 use bollard::{API_DEFAULT_VERSION, body_full};
 use bytes::Bytes;
 use ipnet::IpNet;
 use libnetwork::cluster::Definitions;
-use libnetwork::engine::{Engine, EngineError, Snapshot, SwarmChange};
+use libnetwork::engine::{Container, Engine, EngineError, Snapshot, SwarmChange};
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, NetworkDefinition};
 use networkdb::Table;
@@ -157,6 +158,30 @@ impl Engine for Client {
         while process().is_none() {
             sleep(until_beat(unix_time(), SEARCH_PERIOD)).await;
         }
+    }
+
+    async fn list_containers(&self) -> Option<Vec<Container>> {
+        let options = ListContainersOptions {
+            all: true,
+            ..ListContainersOptions::default()
+        };
+        let listed = self.daemon().ok()?.api.list_containers(Some(options)).await;
+        Some(listed.ok()?.into_iter().map(describe::listed).collect())
+    }
+
+    async fn await_unlocked(&self, container: &str) -> bool {
+        let Some(daemon) = self.observer.lock().clone() else {
+            return false;
+        };
+        // An inspection takes the lock of the container (`ContainerInspect` in moby's `daemon/inspect.go`).
+        matches!(
+            daemon.api.inspect_container(container, None).await,
+            Ok(_)
+                | Err(Error::DockerResponseServerError {
+                    status_code: 404,
+                    ..
+                })
+        )
     }
 
     async fn create_network(&self, network: &NetworkDefinition) -> Result<String, EngineError> {
