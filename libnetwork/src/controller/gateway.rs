@@ -16,6 +16,7 @@ use super::{
     AttachError, ControllerState, DetachError, Endpoint, GATEWAY, NewEndpoint, NewNetwork, Stored,
 };
 use crate::addresses::Subnets;
+use crate::cluster::leases::Asker;
 use crate::controller::CreateError;
 use crate::definitions::Name;
 use crate::drivers::{Driver, Gateway, Network, port_name};
@@ -91,7 +92,10 @@ impl ControllerState {
             ..self.new_endpoint(&network, new, container.namespace_id, NewOwner::Caller)
         };
         let of = (&network, &*driver);
-        match self.connect(of, &mut endpoint, None).await {
+        match self
+            .connect(of, &mut endpoint, (None, &Asker::Unknown))
+            .await
+        {
             Ok(()) => {
                 let attached = Stored::Attached(endpoint);
                 self.endpoints.set(&key, attached).await?;

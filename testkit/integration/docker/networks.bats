@@ -93,7 +93,7 @@ teardown() {
     for number in 2 3 4 5; do launch $((number % 2 + 1)) "c$number" meet --ip "172.28.5.$number"; done
     fails_with 'container c3 on host host2 has the address' launch 1 twin meet --ip 172.28.5.3
     fails_with 'expose` on host host1 has the address' launch 2 twin meet --ip 172.28.5.239
-    at 1 networkdb service rm --network meet web
+    at 1 networkdb service rm web
     at 1 networkdb unexpose meet
 }
 
