@@ -5,7 +5,8 @@
 //! requests a subnet before it reports the name.
 //!
 //! * Docker 25 and later lock the name while they create a network. The agent finds the locked one among the names of
-//!   the removed networks.
+//!   the removed networks. Requests that arrive together differ in nothing, so their networks get new subnets. A guess
+//!   would give one network the addresses that programs have stored for another.
 //! * With an earlier Docker, a host takes the first free subnet in an order of its own. So it repeats its choices if
 //!   its networks are created in the same order, and two hosts seldom choose the same subnet at the same moment.
 
@@ -124,19 +125,21 @@ impl Docker {
         Ok(major.is_none_or(|major: u32| major >= LOCKING_VERSION))
     }
 
-    /// Returns the removed network whose name Docker has locked. Returns `None` if it has locked several of these
-    /// names, because the request can then belong to any of them.
+    /// Returns the removed network whose name Docker has locked. Returns `None` while it has locked several of these
+    /// names or waits for several subnets, because a name can then belong to another request.
     async fn returning_network(&self) -> Result<Option<RemovedNetwork>> {
         let daemon = self.client.daemon()?;
         let mut networks = self.reconciler.removed_networks();
         networks.truncate(NAMES_MAX);
         for _ in 0..ATTEMPTS_MAX {
+            let was_alone = self.ipam.is_only_request();
             let tried = networks.into_iter().map(async |network| {
                 let is_locked = is_locked(&daemon.api, &network.name).await;
                 is_locked.then_some(network)
             });
             networks = join_all(tried).await.into_iter().flatten().collect();
-            if networks.len() <= 1 {
+            let is_alone = was_alone && self.ipam.is_only_request();
+            if networks.len() <= usize::from(is_alone) {
                 return Ok(networks.pop());
             }
         }
