@@ -55,6 +55,7 @@ mod cluster;
 mod cost;
 mod crowd;
 mod datapath;
+mod definitions;
 mod detect;
 mod docker;
 mod encrypted;

@@ -6,9 +6,10 @@ use anyhow::Result;
 
 use crate::figure::Report;
 use crate::{
-    addresses, attach, bulk, busy, crowd, datapath, detect, docker, encrypted, failover, fast_path,
-    fdb, floor, growth, idle, isolation, join, joins, many_hosts, many_services, memory, names,
-    nat, ops, podman, propagate, ps, rate, repair, scale, services, starts, synced, traffic,
+    addresses, attach, bulk, busy, crowd, datapath, definitions, detect, docker, encrypted,
+    failover, fast_path, fdb, floor, growth, idle, isolation, join, joins, many_hosts,
+    many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair, scale, services,
+    starts, synced, traffic,
 };
 
 /// Amount of work of a row.
@@ -95,6 +96,11 @@ pub(crate) const ROWS: &[Row] = &[
         "5,000 services of 50 (root)",
         many_services::run,
     ),
+    Row::new(
+        "apply",
+        "the last of 1,000 services (root)",
+        definitions::run,
+    ),
     Row::new("failover", "a replica ends (root)", failover::run),
     Row::new("traffic", "speed between containers (root)", traffic::run),
     Row::new("fast-path", "BPF and our rules (root)", fast_path::run),
@@ -167,7 +173,8 @@ pub(crate) const FLOOR_ROWS: [&str; 10] = [
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 24] = [
+pub(crate) const ROOT_ROWS: [&str; 25] = [
+    "apply",
     "ps",
     "fdb",
     "services",
@@ -195,7 +202,8 @@ pub(crate) const ROOT_ROWS: [&str; 24] = [
 ];
 
 /// Rows that start many hosts or engines, and get more time than the others.
-pub(crate) const LONG_ROWS: [&str; 12] = [
+pub(crate) const LONG_ROWS: [&str; 13] = [
+    "apply",
     "failover",
     "starts",
     "docker",
