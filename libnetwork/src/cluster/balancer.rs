@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::leases::disk;
 use super::near::{Surveyor, way_to};
-use super::{Feed, Troubles, services_of};
+use super::{Feed, Troubles};
 use crate::fault::{Fault, Subject, codes};
 use crate::services::{Handover, HostPort, ServiceSpec, host_port, host_port_text, port_owners};
 use crate::tables::delete;
@@ -112,7 +112,7 @@ impl Feed {
     }
 
     async fn follow_services(&self, path: DataPath) -> Result<(), Closed> {
-        let mut mirror = self.services.watch().await?;
+        let mut watch = self.services.watch().await?;
         let mut troubles = self.backends.trouble_table().mirror("").await?;
         let mut observed = self.backends.observed.subscribe();
         let own = self.node.advertised_addr().ip();
@@ -123,7 +123,7 @@ impl Feed {
         let mut hosts = self.membership.watch();
         let mut surveyor = Surveyor::default();
         loop {
-            let services = services_of(&mirror);
+            let services = watch.services();
             let published: BTreeSet<HostPort> =
                 services.iter().flat_map(ServiceSpec::host_ports).collect();
             self.look_for_rivals(&mut rivals, &published, &stored)
@@ -148,7 +148,7 @@ impl Feed {
                 }
                 tokio::select! {
                     biased;
-                    changed = mirror.changed() => break changed?,
+                    changed = watch.changed() => break changed?,
                     changed = troubles.changed() => break changed?,
                     _ = observed.changed() => break,
                     () = hosts.changed_in(way_to), if has_near => break,

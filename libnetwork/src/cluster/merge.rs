@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use networkdb::internal::Version;
 use networkdb::internal::engine::Digest;
 use networkdb::internal::node::{CheckOutcome, PeerCheck};
 use networkdb::{NodeId, WriteError};
@@ -11,15 +12,22 @@ use tracing::info;
 use super::changes::{ChangeLog, Held, Stored};
 use crate::changes::Set;
 use crate::definitions::NetworkSpecs;
-use crate::tables::{NETWORKS, cluster, delete, table};
+use crate::tables::{NETWORKS, cluster, delete, table, table_name};
 
 /// Time limit for each answer of a host whose tables are compared.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
+
+/// For each definition, the versions of its record, its changes and its ends. The flag is false for a dead entry.
+type Versions = BTreeMap<String, Vec<(Version, bool)>>;
 
 /// Result of the last search for changes that are not applied.
 #[derive(Debug, Default)]
 pub(super) struct CheckedChanges {
     digests: [Option<Digest>; 4],
+    /// The entries that each definition had. One that has the same again is not read.
+    versions: Versions,
+    /// The definitions that can need a repair although their entries stay the same.
+    open: Set,
     /// For each definition that needs a repair, the number of consecutive searches that have found it.
     due: BTreeMap<String, usize>,
     /// True if one of these repairs needs a comparison with the other hosts.
@@ -74,21 +82,32 @@ impl ChangeLog {
         let comparison = comparison.map(Comparison);
         let _changing = self.changing.lock().await;
         let changes = table(&self.node, T::CHANGES).unsynced();
-        let keys = changes
-            .iter()
-            .filter_map(|it| Some(it.key.as_str().rsplit_once('/')?.0.to_owned()));
+        let versions = self.versions::<T>();
+        let keys = Vec::from_iter(
+            versions
+                .iter()
+                .filter(|(key, it)| {
+                    checked.open.contains(*key) || checked.versions.get(*key) != Some(*it)
+                })
+                .map(|(key, _)| key.clone()),
+        );
         let mut next = CheckedChanges {
             digests,
+            versions,
             ..CheckedChanges::default()
         };
         let mut faults = Vec::new();
-        for key in keys.collect::<Set>() {
+        for key in keys {
             let held = self.held::<T>(&key);
             let describe = |it| T::describe(it, held.record.is_some(), networks);
             faults.extend(held.disputes().iter().filter_map(describe));
             let is_complete = held.changes.ids().is_subset(&held.included);
             let mut unneeded = held.changes.obsolete();
             let mut excess = held.changes.excess();
+            let is_done = is_complete && unneeded.is_empty() && excess.is_empty();
+            if !is_done || !held.disputes().is_empty() {
+                next.open.insert(key.clone());
+            }
             if !excess.is_empty() && !self.are_all_up(comparison.as_ref()).await? {
                 excess.clear();
             }
@@ -117,6 +136,30 @@ impl ChangeLog {
         );
         *checked = next;
         Ok(())
+    }
+
+    /// Returns the versions of the definitions that have changes, without decoding any entry.
+    fn versions<T: Stored>(&self) -> Versions {
+        let mut all = Versions::new();
+        let tables = self.node.store().network(&cluster());
+        for name in [T::CHANGES, T::ENDS, T::RECORDS] {
+            let Some(table) = tables.as_ref().and_then(|it| it.table(&table_name(name))) else {
+                continue;
+            };
+            table.walk(|entry| {
+                let key = match entry.key().rsplit_once('/') {
+                    Some((key, _)) if name != T::RECORDS => key,
+                    Some(_) | None => entry.key(),
+                };
+                let version = (entry.version(), entry.value().is_some());
+                match all.get_mut(key) {
+                    Some(versions) => versions.push(version),
+                    None if name == T::CHANGES => drop(all.insert(key.to_owned(), vec![version])),
+                    None => {}
+                }
+            });
+        }
+        all
     }
 
     /// Returns true if every host of the cluster is up, and has answered if there was a comparison.

@@ -9,7 +9,7 @@
 //! | part | files | job |
 //! |---|---|---|
 //! | `NetworkStore` | `networks`, `encryption`, `copies` | reads, creates and changes networks |
-//! | `ServiceStore` | `services`, `vips` | does the same for services |
+//! | `ServiceStore` | `services`, `service_index`, `vips` | does the same for services |
 //! | `ChangeLog` | `commands`, `changes`, `merge` | writes a command once it has passed `check`, and merges concurrent ones |
 //! | `Backends` | `backends`, `service_records` | knows the containers of services, and their health |
 //! | `Feed` | `feed`, `balancer`, `near` | passes networks and services to the data path |
@@ -37,6 +37,7 @@ mod near;
 mod networks;
 #[doc(hidden)]
 pub mod rotation;
+mod service_index;
 mod service_records;
 mod services;
 mod trial;
@@ -48,8 +49,8 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
-use networkdb::internal::engine::Decision;
-use networkdb::{Closed, Entry, Mirror, NetworkId, Raw, Table};
+use networkdb::internal::engine::{ConsentRule, Decision, Proposal};
+use networkdb::{Closed, Entry, Mirror, NetworkId};
 use overlay_sync::DataPath;
 use tokio::sync::watch;
 
@@ -62,9 +63,10 @@ pub use self::copies::COPY_TABLE;
 pub use self::errors::{ChangeError, CreateError, EncryptionError, Undefined};
 pub(crate) use self::near::NearServices;
 pub(crate) use self::networks::{Remover, routes};
+use self::service_index::ServiceIndex;
+pub(crate) use self::service_index::ServiceWatch;
 pub use self::service_records::ServiceRecord;
 pub use self::services::VipRequest;
-pub(crate) use self::services::services_of;
 #[doc(hidden)]
 pub use self::{
     aside::{Aside, AsideKind, set_aside},
@@ -132,7 +134,8 @@ impl Definitions {
     /// attached to [`CLUSTER`]. Run [`Definitions::maintain`] in a task as well.
     pub async fn open(node: &NetworkDb) -> Result<Self, Closed> {
         let decoded = Decoded::default();
-        set_consent_rules(node, &decoded).await?;
+        let index = ServiceIndex::new(node, "");
+        set_consent_rules(node, &decoded, index.clone()).await?;
         let resumed = node.networks().into();
         let faults = Registry::default();
         let membership = Membership::open(node, decoded.clone(), faults.clone()).await?;
@@ -153,6 +156,7 @@ impl Definitions {
         let service_store = ServiceStore {
             node: node.clone(),
             records: table(node, SERVICES),
+            index,
             networks: network_store.clone(),
             log,
         };
@@ -355,7 +359,11 @@ impl Definitions {
 }
 
 /// Sets the rules by which this host accepts or rejects the networks and services that other hosts propose.
-async fn set_consent_rules(node: &NetworkDb, decoded: &Decoded) -> Result<(), Closed> {
+async fn set_consent_rules(
+    node: &NetworkDb,
+    decoded: &Decoded,
+    services: ServiceIndex,
+) -> Result<(), Closed> {
     let known = decoded.clone();
     let store = Arc::clone(node.store());
     let me = node.id().clone();
@@ -372,22 +380,20 @@ async fn set_consent_rules(node: &NetworkDb, decoded: &Decoded) -> Result<(), Cl
     table(node, NETWORKS).set_consent_rule(rule).await?;
     let store = Arc::clone(node.store());
     let me = node.id().clone();
-    let rule = move |new: &Entry<Vec<u8>>, others: &[Entry<Vec<u8>>]| {
+    let rule = ConsentRule::new(move |new: &Proposal| {
         let new = ServiceSpec::decode(&new.key, &new.value);
         decide(new.map(|new| {
-            let prefix = format!("{}/", new.network);
-            let port =
-                new.port_conflict(new.ports.published(), others.iter().filter_map(service_in));
-            let others = others.iter();
-            let others = others.filter(|other| other.key.as_str().starts_with(&prefix));
-            let conflict = new.conflict(&others.filter_map(service_in).collect::<Vec<_>>());
-            match conflict.or(port) {
+            let mut rivals = services.rivals(&new);
+            rivals.retain(|it| it.key() != new.key());
+            let conflict = new.conflict(&rivals);
+            match conflict.or_else(|| new.port_conflict(new.ports.published(), rivals)) {
                 Some(conflict) => Err(conflict.to_string()),
                 None => leases::accept_vip(&store, &me, &new).map_err(|it| it.to_string()),
             }
         }))
-    };
-    table(node, SERVICES).set_consent_rule(rule).await
+    });
+    node.set_consent_rule(&cluster(), &table_name(SERVICES), rule)
+        .await
 }
 
 /// Returns the networks that a host knows, without waiting for the others.
@@ -403,21 +409,14 @@ pub fn network_specs(node: &NetworkDb) -> NetworkSpecs {
 #[doc(hidden)]
 #[must_use]
 pub fn service_specs(node: &NetworkDb) -> Vec<ServiceSpec> {
-    services_in(&table(node, SERVICES))
+    let records = table(node, SERVICES).iter();
+    records.filter_map(|record| service_in(&record)).collect()
 }
 
 /// Follows the definitions of a network's services.
-pub(crate) async fn watch_services(
-    node: &NetworkDb,
-    network: &NetworkId,
-) -> Option<Mirror<Vec<u8>>> {
-    let prefix = format!("{network}/");
-    table(node, SERVICES).mirror(&prefix).await.ok()
-}
-
-fn services_in(table: &Table<Raw>) -> Vec<ServiceSpec> {
-    let records = table.iter();
-    records.filter_map(|record| service_in(&record)).collect()
+pub(crate) async fn watch_services(node: &NetworkDb, network: &NetworkId) -> Option<ServiceWatch> {
+    let index = ServiceIndex::new(node, &format!("{network}/"));
+    index.watch(node).await.ok()
 }
 
 /// Decodes the record of a service. Ignores invalid ones.

@@ -4,18 +4,17 @@ use std::net::IpAddr;
 
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::ConsentError;
-use networkdb::{Closed, Mirror, NetworkError, NetworkId, Raw, Table, WriteError};
+use networkdb::{Closed, NetworkError, NetworkId, Raw, Table, WriteError};
 use parking_lot::Mutex;
 
 use super::changes::ChangeLog;
 use super::check::check_service;
 use super::commands::{Checked, Proposal, Run};
 use super::leases::{Known, name_user, reach, unasked_owner};
-use super::{
-    ChangeError, CreateError, Created, NetworkStore, Undefined, network_in, service_in, services_in,
-};
+use super::service_index::{ServiceIndex, ServiceWatch};
+use super::{ChangeError, CreateError, Created, NetworkStore, Undefined, network_in, service_in};
 use crate::changes::{Mergeable as _, Set};
-use crate::definitions::{Gains, Name};
+use crate::definitions::{Gains, Name, NetworkSpec};
 use crate::ipam::allocation::{Allocation, Reach};
 use crate::pool::FixedAddressError;
 use crate::services::{ENDPOINT_MODE, Handover, Ports, ServiceSpec, VIP};
@@ -26,6 +25,7 @@ use crate::services::{ENDPOINT_MODE, Handover, Ports, ServiceSpec, VIP};
 pub struct ServiceStore {
     pub(super) node: NetworkDb,
     pub(super) records: Table<Raw>,
+    pub(super) index: ServiceIndex,
     pub(super) networks: NetworkStore,
     pub(super) log: ChangeLog,
 }
@@ -86,15 +86,13 @@ impl ServiceStore {
     /// Returns all services by network and name, as soon as this host has the tables of its cluster.
     pub async fn all(&self) -> Result<Vec<ServiceSpec>, NetworkError> {
         self.log.membership.attach().await?;
-        let mut services = self.known();
-        services.sort_by_key(ServiceSpec::key);
-        Ok(services)
+        Ok(self.known())
     }
 
-    /// Returns the services that this host knows, in no particular order.
+    /// Returns the services that this host knows, sorted by key.
     #[must_use]
     pub fn known(&self) -> Vec<ServiceSpec> {
-        services_in(&self.records)
+        self.index.with_prefix("")
     }
 
     /// Returns a service of a network, which is given by id or name.
@@ -126,12 +124,11 @@ impl ServiceStore {
         };
         let propose = |attempt| {
             let (_, network) = self.networks.record(wanted.network.as_str())?;
-            let siblings = self.of_network(&wanted.network);
-            let existing = siblings.iter().find(|it| it.name == wanted.name);
+            let existing = self.with_key(&wanted.key());
             if let Some(it) = existing.filter(|it| wanted.is_from_labels || vip.is_met_by(it.vip)) {
-                return Ok(Proposal::Exists(it.clone()));
+                return Ok(Proposal::Exists(it));
             }
-            let mut known = Known::of(&self.node, &network);
+            let mut known = self.addresses(&network);
             let named = |error| name_user(&self.node, &wanted.network, error);
             let choose = |known: &Known<'_>| {
                 vip.choose(&wanted.name, known.allocation(), (attempt, &reach), named)
@@ -142,7 +139,7 @@ impl ServiceStore {
                 known.freed.clear();
                 choose(&known)
             })?;
-            if let Some(conflict) = service.conflict(&siblings) {
+            if let Some(conflict) = service.conflict(&self.index.rivals(&service)) {
                 return Err(conflict.into());
             }
             self.check(&Ports::default(), &service)?;
@@ -266,13 +263,21 @@ impl ServiceStore {
     /// Calls [`check_service`] with what this host knows.
     fn check(&self, held: &Ports, after: &ServiceSpec) -> Result<(), CreateError> {
         let networks = self.networks.known();
-        let others = self.records.iter().filter_map(|it| service_in(&it));
+        let others = self.index.rivals(after);
         Ok(check_service(
             held,
             after,
             networks.get(&after.network),
             others,
         )?)
+    }
+
+    /// Reads the addresses of a network.
+    pub(super) fn addresses(&self, network: &NetworkSpec) -> Known<'_> {
+        let vip =
+            |it: &ServiceSpec| Some((network.subnets.offset_of(it.vip?)?, it.name.to_string()));
+        let vips = self.index.select(&format!("{}/", network.id()), vip);
+        Known::of(&self.node, network, vips.into_iter().collect())
     }
 
     /// Returns a service by its key, without waiting for the other hosts.
@@ -283,21 +288,19 @@ impl ServiceStore {
     /// Returns the service with a name that a container has requested. The name is compared without regard to case.
     pub(crate) fn named_like(&self, network: &NetworkId, name: &Name) -> Option<ServiceSpec> {
         self.with_key(&format!("{network}/{name}")).or_else(|| {
-            let all = self.of_network(network).into_iter();
-            let equal = all.filter(|it| it.name.as_str().eq_ignore_ascii_case(name.as_str()));
-            equal.min_by(|one, two| one.name.cmp(&two.name))
+            let bare = ServiceSpec::new(network.clone(), name.clone());
+            self.index.rivals(&bare).into_iter().next()
         })
     }
 
-    /// Returns the services of a network, in no particular order.
+    /// Returns the services of a network, sorted by key.
     pub(crate) fn of_network(&self, network: &NetworkId) -> Vec<ServiceSpec> {
-        let records = self.records.prefix(&format!("{network}/"));
-        records.filter_map(|record| service_in(&record)).collect()
+        self.index.with_prefix(&format!("{network}/"))
     }
 
-    /// Follows the records of all services.
-    pub(crate) async fn watch(&self) -> Result<Mirror<Vec<u8>>, Closed> {
-        self.records.mirror("").await
+    /// Follows all services.
+    pub(crate) async fn watch(&self) -> Result<ServiceWatch, Closed> {
+        self.index.watch(&self.node).await
     }
 
     /// Returns the key of a service. The network is given by name, or by id if it is not defined.
@@ -311,12 +314,6 @@ impl ServiceStore {
             None => format!("{network}/{name}"),
         }
     }
-}
-
-/// Decodes the services in a mirror of their records.
-pub(crate) fn services_of(mirror: &Mirror<Vec<u8>>) -> Vec<ServiceSpec> {
-    let records = mirror.current();
-    records.values().filter_map(|it| service_in(it)).collect()
 }
 
 fn undefined(name: &str) -> Undefined {

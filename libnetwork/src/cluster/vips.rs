@@ -13,7 +13,7 @@ use networkdb::{Entry, NetworkId, WriteError};
 use tracing::info;
 
 use super::commands::await_creation;
-use super::leases::{Known, container_addresses, reach};
+use super::leases::{container_addresses, reach};
 use super::{ServiceStore, cluster, service_in, table};
 use crate::overlaps::REQUEST_TIME_MAX;
 use crate::services::{ServiceSpec, with_shared_vip};
@@ -159,7 +159,7 @@ impl ServiceStore {
         else {
             return Ok(());
         };
-        let known = Known::of(&self.node, &network);
+        let known = self.addresses(&network);
         let offset = known.allocation().next_vip(&service.name, 1, &reach);
         let Some(vip) = offset.and_then(|offset| network.subnets.addresses(offset).next()) else {
             return Ok(());

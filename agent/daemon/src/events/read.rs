@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use libnetwork::cluster::{self, CLUSTER, Definitions};
+use libnetwork::cluster::{CLUSTER, Definitions};
 use libnetwork::inventory::Inventory;
 use libnetwork::life::Life;
 use libnetwork::membership::HostMap;
@@ -85,7 +85,7 @@ pub(super) async fn view(
         view.definitions.insert(key, definition);
     }
     let mut services: BTreeMap<NetworkId, Vec<ServiceSpec>> = BTreeMap::new();
-    for service in cluster::service_specs(db) {
+    for service in definitions.service_store.known() {
         let definition = Definition {
             name: service.name.to_string(),
             network: Some(directory.network(service.network.as_str()).to_owned()),

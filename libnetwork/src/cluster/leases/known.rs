@@ -55,16 +55,30 @@ struct Vip {
 }
 
 impl<'a> Known<'a> {
-    /// Reads a defined network.
-    pub(crate) fn of(db: &'a NetworkDb, definition: &NetworkSpec) -> Self {
+    /// Reads a defined network, whose services have the VIPs `defined`.
+    pub(crate) fn of(
+        db: &'a NetworkDb,
+        definition: &NetworkSpec,
+        defined: BTreeMap<u32, String>,
+    ) -> Self {
         let network = &definition.id();
         let subnets = definition.subnets;
-        Self::read(db, &Disk::new(db), Place { network, subnets })
+        Self::with_vips(db, &Disk::new(db), Place { network, subnets }, defined)
     }
 
     /// Reads the addresses of a network. Ignores a grant on this host's disk if another host has deleted the record of
     /// its lease.
     pub(super) fn read(db: &'a NetworkDb, disk: &Disk, place: Place<'_>) -> Self {
+        let defined = defined_vips(db.store(), place.network, place.subnets);
+        Self::with_vips(db, disk, place, defined)
+    }
+
+    fn with_vips(
+        db: &'a NetworkDb,
+        disk: &Disk,
+        place: Place<'_>,
+        mut vips: BTreeMap<u32, String>,
+    ) -> Self {
         let me = db.id();
         let mut others = running(db, place);
         let leases = leases_in(db.store(), place.network);
@@ -85,8 +99,9 @@ impl<'a> Known<'a> {
         others.retain(|_, hosts| !hosts.is_empty());
         let defined = definition(db.store(), place.network);
         let defined = defined.filter(|defined| defined.subnets == place.subnets);
-        let mut vips = served_vips(db, place);
-        vips.extend(defined_vips(db.store(), place.network, place.subnets));
+        for (offset, service) in served_vips(db, place) {
+            vips.entry(offset).or_insert(service);
+        }
         let freed = crate::cluster::vips::freed(db, place.network).into_iter();
         Self {
             freed: freed

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use networkdb::internal::tasks;
 use networkdb::{Mirror, NetworkId};
 use overlay_sync::record::EndpointRecord;
@@ -15,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{Lines, Names};
-use crate::cluster::{self, Definitions, NearServices};
+use crate::cluster::{self, Definitions, NearServices, ServiceWatch};
 use crate::controller::NAMES;
 use crate::dns::{self, ZoneText};
 use crate::drivers::{Driver, Network};
@@ -174,7 +175,7 @@ async fn follow(
         };
         tokio::select! {
             () = changed(records.as_mut()) => {}
-            () = changed(services.as_mut()) => of_services = lines_of_services(services.as_ref()),
+            Some(Ok(())) = OptionFuture::from(services.as_mut().map(ServiceWatch::changed)) => of_services = lines_of_services(services.as_ref()),
             () = own_changed => {}
             _ = near.changed(), if records.is_some() => {}
             () = &mut period, if !earlier.is_empty() || !is_published => {
@@ -192,8 +193,8 @@ async fn follow(
     }
 }
 
-fn lines_of_services(services: Option<&Mirror<Vec<u8>>>) -> Lines {
-    let services = services.into_iter().flat_map(cluster::services_of);
+fn lines_of_services(services: Option<&ServiceWatch>) -> Lines {
+    let services = services.into_iter().flat_map(ServiceWatch::services);
     services.flat_map(dns::lines_of_service).collect()
 }
 

@@ -33,8 +33,8 @@ use super::services::{Backend, Counter, HOLDER, Known};
 use super::{
     Controller, ControllerState, Drivers, ENDPOINTS, Endpoints, LocalNetworks, Namespaces,
 };
+use crate::cluster::Definitions;
 use crate::cluster::leases::disk;
-use crate::cluster::{Definitions, services_of};
 use crate::drivers::{Change, Driver};
 use crate::inventory::Inventory;
 use crate::schedule::Schedule;
@@ -474,7 +474,7 @@ impl Controller {
         let executor = &self.0.executor;
         let mut services = definitions.service_store.watch().await?;
         loop {
-            let known = Arc::new(Known::new(services_of(&services)));
+            let known = Arc::new(Known::new(services.services()));
             *executor.services.lock() = Some((known, balances));
             executor.wake.notify_one();
             services.changed().await?;

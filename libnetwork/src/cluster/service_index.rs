@@ -1,0 +1,193 @@
+//! The decoded services, indexed by what only one of them may have.
+//!
+//! Only the records that have changed are decoded, and the check of a service reads only its rivals. So neither
+//! depends on the number of services.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::{Bookmark, RecordRef, Store};
+use networkdb::internal::tasks::now;
+use networkdb::{Closed, Key, Mirror, NetworkId};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep_until};
+
+use crate::services::{HostPort, ServiceSpec};
+use crate::tables::{SERVICES, cluster, table, table_name};
+
+/// Number of services up to which a [`ServiceWatch`] reports each change at once.
+const FEW: usize = 100;
+
+/// Time for which a [`ServiceWatch`] collects further changes, for each service beyond [`FEW`].
+const BATCH_EACH: Duration = Duration::from_millis(1);
+
+/// Longest time for which a [`ServiceWatch`] collects changes.
+const BATCH_MAX: Duration = Duration::from_secs(2);
+
+/// The services whose keys have a prefix. Each call first reads the changes of the table. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct ServiceIndex {
+    /// Not the node, because a consent rule with an index would then keep it from stopping.
+    store: Arc<Store>,
+    prefix: Arc<str>,
+    content: Arc<Mutex<Content>>,
+}
+
+/// Follows services for a reader that passes over all of them, such as one that configures the kernel.
+///
+/// The first change is reported at once. Later ones are collected for a time that grows like the cost of a pass, so
+/// a burst costs the same among few and among many services.
+#[derive(Debug)]
+pub(crate) struct ServiceWatch {
+    index: ServiceIndex,
+    mirror: Mirror<Vec<u8>>,
+    due: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Content {
+    read: Bookmark,
+    /// The valid records, each with its value.
+    services: BTreeMap<Key, (Vec<u8>, ServiceSpec)>,
+    claims: BTreeMap<Claim, BTreeSet<Key>>,
+}
+
+/// Something that only one service may have. Several can have it after a partition.
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum Claim {
+    /// The key in lower case.
+    Name(String),
+    Vip(NetworkId, IpAddr),
+    Port(HostPort),
+}
+
+impl ServiceIndex {
+    pub(crate) fn new(node: &NetworkDb, prefix: &str) -> Self {
+        Self {
+            store: Arc::clone(node.store()),
+            prefix: prefix.into(),
+            content: Arc::default(),
+        }
+    }
+
+    /// Returns the services whose keys begin with `prefix`, sorted by key.
+    pub(crate) fn with_prefix(&self, prefix: &str) -> Vec<ServiceSpec> {
+        self.select(prefix, |it| Some(it.clone()))
+    }
+
+    /// Returns what `select` finds in the services whose keys begin with `prefix`.
+    pub(crate) fn select<T>(
+        &self,
+        prefix: &str,
+        select: impl FnMut(&ServiceSpec) -> Option<T>,
+    ) -> Vec<T> {
+        let content = self.current();
+        let from = (
+            std::ops::Bound::Included(prefix),
+            std::ops::Bound::Unbounded,
+        );
+        let later = content.services.range::<str, _>(from);
+        let inside = later.take_while(|(key, _)| key.as_str().starts_with(prefix));
+        inside.map(|(_, it)| &it.1).filter_map(select).collect()
+    }
+
+    /// Returns the services that have the name of `service` in any case, its VIP or one of its ports. They are sorted by
+    /// key, and include the stored form of `service` itself.
+    pub(crate) fn rivals(&self, service: &ServiceSpec) -> Vec<ServiceSpec> {
+        let content = self.current();
+        let keys = claims(service).filter_map(|it| content.claims.get(&it));
+        let keys = BTreeSet::from_iter(keys.flatten());
+        let rivals = keys.into_iter().map(|key| &content.services[key].1);
+        rivals.cloned().collect()
+    }
+
+    pub(crate) async fn watch(&self, node: &NetworkDb) -> Result<ServiceWatch, Closed> {
+        Ok(ServiceWatch {
+            index: self.clone(),
+            mirror: table(node, SERVICES).mirror(&self.prefix).await?,
+            due: now(),
+        })
+    }
+
+    fn current(&self) -> MutexGuard<'_, Content> {
+        let mut content = self.content.lock();
+        let tables = self.store.network(&cluster());
+        let Some(table) = tables.and_then(|it| it.table(&table_name(SERVICES))) else {
+            *content = Content::default();
+            return content;
+        };
+        let changed = table.changed_keys(&mut content.read).unwrap_or_else(|| {
+            let mut all = Vec::from_iter(content.services.keys().cloned());
+            table.walk_prefix(&self.prefix, |it| all.extend(Key::new(it.key())));
+            all
+        });
+        for key in changed {
+            if key.as_str().starts_with(&*self.prefix) {
+                let value = |it: &RecordRef<'_>| it.value().map(<[u8]>::to_vec);
+                let value = table.inspect(key.as_str(), value).flatten();
+                content.set(key, value);
+            }
+        }
+        content
+    }
+}
+
+impl ServiceWatch {
+    /// Returns the services, sorted by key.
+    pub(crate) fn services(&self) -> Vec<ServiceSpec> {
+        self.index.with_prefix("")
+    }
+
+    /// Waits until services have changed. Safe to cancel.
+    pub(crate) async fn changed(&mut self) -> Result<(), Closed> {
+        if now() < self.due {
+            sleep_until(self.due).await;
+        }
+        self.mirror.changed().await?;
+        let many = self.mirror.current().len().saturating_sub(FEW);
+        let batch = BATCH_EACH.saturating_mul(u32::try_from(many).unwrap_or(u32::MAX));
+        self.due = now() + batch.min(BATCH_MAX);
+        Ok(())
+    }
+}
+
+impl Content {
+    /// Replaces or removes the record under a key.
+    fn set(&mut self, key: Key, value: Option<Vec<u8>>) {
+        if self.services.get(&key).map(|it| &it.0) == value.as_ref() {
+            return;
+        }
+        for claim in self
+            .services
+            .remove(&key)
+            .iter()
+            .flat_map(|it| claims(&it.1))
+        {
+            let keys = self.claims.get_mut(&claim).expect("set with the service");
+            keys.remove(&key);
+            if keys.is_empty() {
+                self.claims.remove(&claim);
+            }
+        }
+        if let Some(value) = value
+            && let Ok(service) = ServiceSpec::decode(&key, &value)
+        {
+            for claim in claims(&service) {
+                self.claims.entry(claim).or_default().insert(key.clone());
+            }
+            self.services.insert(key, (value, service));
+        }
+    }
+}
+
+fn claims(service: &ServiceSpec) -> impl Iterator<Item = Claim> + use<> {
+    let name = Claim::Name(service.key().to_ascii_lowercase());
+    let vip = service
+        .vip
+        .map(|it| Claim::Vip(service.network.clone(), it));
+    let ports = service.host_ports().into_iter().map(Claim::Port);
+    [name].into_iter().chain(vip).chain(ports)
+}
