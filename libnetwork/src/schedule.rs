@@ -129,6 +129,10 @@ impl<S: Step> Schedule<S> {
         self.0.remove(key);
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

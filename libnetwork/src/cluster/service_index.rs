@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,11 +22,14 @@ use crate::tables::{SERVICES, cluster, table, table_name};
 /// Number of services up to which a [`ServiceWatch`] reports each change at once.
 const FEW: usize = 100;
 
-/// Time for which a [`ServiceWatch`] collects further changes, for each service beyond [`FEW`].
-const BATCH_EACH: Duration = Duration::from_millis(1);
+/// Time without a change that ends a burst, for each service beyond [`FEW`].
+const QUIET_EACH: Duration = Duration::from_millis(1);
 
-/// Longest time for which a [`ServiceWatch`] collects changes.
-const BATCH_MAX: Duration = Duration::from_secs(2);
+/// Longest time without a change that ends a burst.
+const QUIET_MAX: Duration = Duration::from_secs(1);
+
+/// Interval between two reports during a burst, as a multiple of the time that ends it.
+const QUIETS_PER_REPORT: u32 = 5;
 
 /// The services whose keys have a prefix. Each call first reads the changes of the table. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -38,13 +42,16 @@ pub(crate) struct ServiceIndex {
 
 /// Follows services for a reader that passes over all of them, such as one that configures the kernel.
 ///
-/// The first change is reported at once. Later ones are collected for a time that grows like the cost of a pass, so
-/// a burst costs the same among few and among many services.
+/// A single change is reported at once. Those of a burst are collected for a time that grows like the cost of a pass, so
+/// the burst costs the same among few and among many services.
 #[derive(Debug)]
 pub(crate) struct ServiceWatch {
     index: ServiceIndex,
     mirror: Mirror<Vec<u8>>,
+    /// The time from which a change is reported at once.
     due: Instant,
+    /// If changes are collected, the time at which their burst counts as ended.
+    burst_end: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -85,10 +92,7 @@ impl ServiceIndex {
         select: impl FnMut(&ServiceSpec) -> Option<T>,
     ) -> Vec<T> {
         let content = self.current();
-        let from = (
-            std::ops::Bound::Included(prefix),
-            std::ops::Bound::Unbounded,
-        );
+        let from = (Bound::Included(prefix), Bound::Unbounded);
         let later = content.services.range::<str, _>(from);
         let inside = later.take_while(|(key, _)| key.as_str().starts_with(prefix));
         inside.map(|(_, it)| &it.1).filter_map(select).collect()
@@ -109,6 +113,7 @@ impl ServiceIndex {
             index: self.clone(),
             mirror: table(node, SERVICES).mirror(&self.prefix).await?,
             due: now(),
+            burst_end: None,
         })
     }
 
@@ -143,14 +148,27 @@ impl ServiceWatch {
 
     /// Waits until services have changed. Safe to cancel.
     pub(crate) async fn changed(&mut self) -> Result<(), Closed> {
-        if now() < self.due {
-            sleep_until(self.due).await;
+        loop {
+            let report = self.burst_end.map(|end| end.min(self.due));
+            if report.is_some_and(|time| time <= now()) {
+                self.burst_end = None;
+                self.due = now() + self.quiet_time() * QUIETS_PER_REPORT;
+                return Ok(());
+            }
+            tokio::select! {
+                biased;
+                changed = self.mirror.changed() => {
+                    changed?;
+                    self.burst_end = Some(now() + self.quiet_time());
+                }
+                () = sleep_until(report.unwrap_or(self.due)), if report.is_some() => {}
+            }
         }
-        self.mirror.changed().await?;
+    }
+
+    fn quiet_time(&self) -> Duration {
         let many = self.mirror.current().len().saturating_sub(FEW);
-        let batch = BATCH_EACH.saturating_mul(u32::try_from(many).unwrap_or(u32::MAX));
-        self.due = now() + batch.min(BATCH_MAX);
-        Ok(())
+        QUIET_MAX.min(QUIET_EACH * u32::try_from(many).unwrap_or(u32::MAX))
     }
 }
 

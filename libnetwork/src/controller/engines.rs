@@ -38,6 +38,17 @@ impl Controller {
         former_holders(&self.0.db, network)
     }
 
+    /// Sets the name to which the address of an endpoint returns.
+    pub(crate) async fn set_holder(
+        &self,
+        endpoint: &Endpoint,
+        name: &str,
+    ) -> Result<(), DetachError> {
+        let driver = self.0.drivers.of(&endpoint.network).await;
+        let driver = driver.map_err(|error| DetachError::Other(error.into()))?;
+        driver.set_holder(endpoint, name).await
+    }
+
     /// Creates an endpoint for a container that runs and has an address already.
     pub(crate) async fn reclaim(
         &self,

@@ -1,6 +1,6 @@
 //! Finds the container for which an engine requests an address, although the request names none.
 //!
-//! Docker locks a container while it starts it or connects it to a network, and waits for the address meanwhile. So a
+//! Docker locks a container while it starts it or connects it to a network, also while it waits for the address. So a
 //! container that Docker describes during the request is not the asker. If only one other is left, that is the asker.
 //! A wrong guess would give the clients of one container to another, so any doubt ends the search.
 
@@ -12,8 +12,9 @@ use ipnet::IpNet;
 use networkdb::NetworkId;
 use tokio::time::timeout;
 
-use super::{Attachment, Container, Network, Reconciler};
+use super::{Attachment, Container, Network, Reconciler, RequestError};
 use crate::cluster::leases::Asker;
+use crate::controller::Endpoint;
 
 /// Longest wait for the next answer of the engine. Another container may be locked for as long as its own start takes.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
@@ -35,6 +36,13 @@ impl Reconciler {
         }
         let found = self.only_locked(pool, &holders).await;
         found.map_or(Asker::Unknown, Asker::Container)
+    }
+
+    /// Stores the name of the container of a reserved endpoint, so that its address returns even if it ends before the
+    /// engine has reported it.
+    #[doc(hidden)]
+    pub async fn set_holder(&self, endpoint: &Endpoint, name: &str) -> Result<(), RequestError> {
+        Ok(self.0.controller.set_holder(endpoint, name).await?)
     }
 
     async fn only_locked(&self, pool: IpNet, holders: &BTreeSet<String>) -> Option<String> {

@@ -72,7 +72,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Waits while the engine starts a container or connects it to a network. Returns false if it cannot tell.
+    /// Waits while the engine starts a container or connects it to a network. Returns false if that is unknown.
     #[doc(hidden)]
     async fn await_unlocked(&self, _container: &str) -> bool {
         false

@@ -268,13 +268,18 @@ impl Allocation<'_> {
         }
         let among_highest = |count: usize, closed: BTreeSet<u32>| {
             let is_open = |it: &u32| is_untaken(*it) && !closed.contains(&self.pool.index(*it));
-            let mut free = Vec::from_iter(layout.highest().filter(is_open).take(CANDIDATES_MAX));
+            let open = || layout.highest().filter(is_open).take(CANDIDATES_MAX);
             let rank = |offset: &u32| (self.last_use(*offset), layout.is_low(*offset));
-            free.sort_by_cached_key(rank);
-            // A later attempt needs other candidates, even if they are worse.
-            let best = free.first().map(rank);
-            free.retain(|offset| attempt > 1 || Some(rank(offset)) == best);
-            free.truncate(count);
+            let ideal = open().filter(|offset| rank(offset) == (None, false));
+            let mut free = Vec::from_iter(ideal.take(count));
+            if free.is_empty() {
+                free.extend(open());
+                free.sort_by_cached_key(rank);
+                // Only a later attempt needs other candidates than the best.
+                let best = free.first().map(rank);
+                free.retain(|offset| attempt > 1 || Some(rank(offset)) == best);
+                free.truncate(count);
+            }
             let chosen = name.candidates(u32::try_from(free.len()).ok()?).next()?;
             free.get(chosen as usize).copied()
         };

@@ -14,7 +14,7 @@ use crate::addresses::{Block, Subnets};
 /// Number of freed addresses that a host remembers outside of its leases.
 const FREED_MAX: usize = 256;
 
-/// The party that asks for an address.
+/// The party that requests an address.
 #[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Asker {
@@ -37,7 +37,7 @@ pub(crate) struct Freed {
     pub(crate) holder: Option<String>,
 }
 
-/// What a host knows about earlier uses.
+/// The earlier uses that a host knows.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     /// Table time at which the network was last created.

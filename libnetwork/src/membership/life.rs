@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use networkdb::internal::engine::{Lookup, MemberState, MemberStatus, RemovalError, Store};
 use networkdb::internal::{NetworkDb, NodeTag};
-use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, TableName, WriteError};
+use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, Raw, TableName, WriteError};
 use overlay_sync::record::PEER_TABLE;
 use parking_lot::Mutex;
 use tracing::info;
@@ -260,6 +260,16 @@ impl LifeWriter {
     /// host.
     pub async fn end_own_life(&self) -> Result<(), WriteError> {
         self.is_leaving.store(true, Ordering::Relaxed);
+        // The leases would end anyway, but only their tombstones keep other hosts from reusing the addresses soon.
+        let leases = self
+            .node
+            .typed_table::<Raw>(&cluster(), &lease_table())
+            .unsynced();
+        let own = Vec::from_iter(leases.iter().filter(|it| it.owner == *self.node.id()));
+        for lease in own {
+            // The departure matters more than a tombstone.
+            drop(leases.delete(lease.key.as_str()).await);
+        }
         self.end_host(self.node.id(), End::Removed, SEEN_MAX).await
     }
 

@@ -260,6 +260,22 @@ async fn refusal_advises_removing_a_host_only_if_it_is_down() -> Result<()> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_service_decodes_no_untouched_ones() -> Result<()> {
+    let (_cluster, a, _b) = plain(5, "10.7.0.0/20").await?;
+    let mut counts = Vec::new();
+    for numbers in [0..5, 5..55, 55..60] {
+        let before = overlay_sync::work::decoded();
+        for number in numbers {
+            a.service(&format!("s{number}"), None).await?;
+        }
+        sleep(WRITTEN * 2).await;
+        counts.push(overlay_sync::work::decoded() - before);
+    }
+    ensure!(counts[2] <= 2 * counts[0], "{counts:?}");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn stopped_container_finds_its_fixed_address_free() -> Result<()> {
     let (_cluster, a, _b) = plain(6, "172.28.0.0/24").await?;
     a.run("dns", Some("172.28.0.254")).await?;

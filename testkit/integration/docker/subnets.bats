@@ -34,6 +34,12 @@ project() {
     at "$1" docker-compose -p "$2" -f "$BATS_TEST_TMPDIR/compose.yaml" "${@:3}"
 }
 
+# Starts a project so that its networks are created one at a time, also by Compose 5.4 and later: up_in_turn HOST NAME
+up_in_turn() {
+    project "$1" "$2" up -d db
+    project "$1" "$2" up -d
+}
+
 # Prints the name and the subnets of each network of the cluster.
 subnets() {
     at 1 networkdb network ls | awk '$3 == "overlay" { print $2, $4 }' | sort
@@ -62,17 +68,17 @@ needs_names() {
 }
 
 @test "each network of a stack gets its subnets back, also after a restart of the agent" {
-    project 1 shop up -d
+    up_in_turn 1 shop
     before=$(subnets)
     [[ $before == 'shop_back 10.'*,fd*'shop_front 10.'* ]]
     project 1 shop down
-    project 1 shop up -d
+    up_in_turn 1 shop
     eventually has_subnets 1 "$before"
     project 1 shop down
     are_gone shop_
     at 1 networkdb down
     at 1 networkdb up 3>&-
-    project 1 shop up -d
+    up_in_turn 1 shop
     has_subnets 1 "$before"
     eventually answers 1 "$(container_of 1 web)" db
     all_is_good
@@ -131,4 +137,22 @@ needs_names() {
     [ "$(at 2 docker network ls --filter driver=null --format '{{.Name}}')" = none ]
     prints_no 'configuration network' cat "$BATS_FILE_TMPDIR/engine2/log"
     all_is_good
+}
+
+# bats test_tags=docker28
+@test "a network that is created together with a returning one never gets its subnet" {
+    needs_names
+    net 1 old
+    everywhere old
+    read -r _ earlier < <(subnets)
+    at 1 docker network rm old
+    are_gone old
+    pids=()
+    for name in new{1..4} old; do
+        net 1 "$name" 3>&- &
+        pids+=($!)
+    done
+    for pid in "${pids[@]}"; do wait "$pid"; done
+    everywhere new{1..4} old
+    prints_no "^new. $earlier" subnets
 }

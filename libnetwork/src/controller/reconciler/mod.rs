@@ -46,6 +46,9 @@ const TICK: Duration = Duration::from_secs(1);
 /// retries the name servers that failed to open.
 const SLOW_TICKS: usize = 5;
 
+/// Number of pending steps up to which each tick makes a plan. Each published service without containers has a note.
+const STEPS_PER_TICK: usize = 100;
+
 /// Number of ticks between two inspections of all networks, for each [`ENDPOINTS_PER_TICK`] endpoints.
 const INSPECTION_TICKS: usize = 30;
 
@@ -342,8 +345,8 @@ impl Reconciler {
 
     fn report_faults(&self, now: Duration) {
         let state = &self.controller.0;
-        // Skip the faults that are due after the next tick. A later round reports them, because a round runs at every
-        // tick while steps are pending.
+        // Skip the faults that are due after the next tick. A later round reports them, because rounds keep running
+        // while steps are pending.
         let due = self
             .schedule
             .faults()
@@ -425,7 +428,7 @@ impl Reconciler {
             || has_services
             || has_senders
             || !ended.is_empty()
-            || !self.schedule.is_empty()
+            || !self.schedule.is_empty() && (is_slow || self.schedule.len() <= STEPS_PER_TICK)
             || state.executor.has_left()
     }
 }

@@ -225,7 +225,10 @@ impl MemoryEngine {
         let path = container.namespace.clone().ok_or("it does not run")?;
         let mut attachment = Attachment::default();
         network.clone_into(&mut attachment.network_name);
-        if let Err(error) = self.join(&mut attachment, &path, None).await {
+        if let Err(error) = self
+            .join(&mut attachment, (&container.name, &path), None)
+            .await
+        {
             self.leave(&mut attachment, &path, true);
             return Err(error);
         }
@@ -250,7 +253,9 @@ impl MemoryEngine {
         let mut started = Ok(());
         for attachment in &mut container.attachments {
             if started.is_ok() {
-                started = self.join(attachment, &path, offset).await;
+                started = self
+                    .join(attachment, (&container.name, &path), offset)
+                    .await;
             }
         }
         (
@@ -270,7 +275,7 @@ impl MemoryEngine {
     async fn join(
         &self,
         attachment: &mut Attachment,
-        path: &Path,
+        (name, path): (&str, &Path),
         offset: Option<usize>,
     ) -> Result<(), String> {
         let network = self.state.lock().network_of(attachment).cloned();
@@ -285,6 +290,8 @@ impl MemoryEngine {
         (attachment.address, attachment.mac) =
             (Some(endpoint.addresses[0].addr()), Some(endpoint.mac()));
         sleep(CALL_TIME).await;
+        // Without it, the container at most gets another address next time.
+        drop(ask(driver.set_holder(&endpoint, name)).await);
         if !self.kernel.hand_over(&endpoint.id, path) {
             return Err("the interface is missing".to_owned());
         }

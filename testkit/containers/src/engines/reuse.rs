@@ -3,7 +3,7 @@
 //! | | |
 //! |---|---|
 //! | R1 | An address never passes to a container of another name, unless the subnet has run out of unused addresses. |
-//! | R2 | A container that restarts alone keeps its address while all agents run, also beside stopped containers. |
+//! | R2 | A container that restarts alone keeps its address while all agents run, also next to stopped containers. |
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -113,17 +113,14 @@ impl World {
         self.history
             .push(format!("h{index}: {done}, then {pause} ms"));
         sleep(Duration::from_millis(pause)).await;
-        for container in self
-            .hosts
+        let containers = self.hosts.iter().flat_map(Host::containers);
+        let mut running =
+            Vec::from_iter(containers.filter_map(|it| Some((address_of(&it)?, it.name))));
+        // Of containers that start together, some can take the last unused addresses.
+        running.sort_by_key(|(address, _)| self.remembered.contains_key(address));
+        running
             .iter()
-            .flat_map(Host::containers)
-            .collect::<Vec<_>>()
-        {
-            if let Some(address) = address_of(&container) {
-                self.remember(address, &container.name)?;
-            }
-        }
-        Ok(())
+            .try_for_each(|(address, name)| self.remember(*address, name))
     }
 
     /// Checks R1 for a container that runs.

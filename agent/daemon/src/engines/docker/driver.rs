@@ -205,7 +205,8 @@ impl Docker {
         });
         let labels = timeout(CLAIM_MAX, self.read_access(&request)).await;
         match labels.context("Docker does not answer").flatten() {
-            Ok((id, networks, claimed)) => {
+            Ok((id, name, networks, claimed)) => {
+                self.reconciler.set_holder(&endpoint, &name).await?;
                 let container = (id.as_str(), &networks[..]);
                 self.reconciler.claim(&endpoint, container, claimed).await?;
             }
@@ -223,9 +224,9 @@ impl Docker {
         })
     }
 
-    /// Returns the id, the networks and the access labels of a joining container. They come from the container list,
+    /// Returns the id, the name, the networks and the access labels of a joining container. They come from the container list,
     /// because Docker does not answer an inspection while it starts the container.
-    async fn read_access(&self, request: &Join) -> Result<(String, Vec<String>, Claimed)> {
+    async fn read_access(&self, request: &Join) -> Result<(String, String, Vec<String>, Claimed)> {
         let daemon = self.client.daemon()?;
         let name = name_of(&daemon, request).await?;
         let options = ListContainersOptions {
@@ -246,7 +247,8 @@ impl Docker {
         let networks = found.network_settings.and_then(|it| it.networks);
         let networks = networks.into_iter().flatten().map(|(name, _)| name);
         let id = found.id.unwrap_or_default();
-        Ok((id, networks.collect(), claimed.named(&name)))
+        let claimed = claimed.named(&name);
+        Ok((id, name, networks.collect(), claimed))
     }
 
     /// Adds the multicast routes of a container as soon as Docker has moved the interface into it, because a program

@@ -79,8 +79,8 @@ pub(super) struct Ipam {
     new: Arc<Mutex<BTreeMap<IpNet, NewPool>>>,
     /// Held from the choice of a subnet until it is in `new`, so that concurrent requests get different subnets.
     choosing: Arc<tokio::sync::Mutex<()>>,
-    /// Each request that waits for the choice of a subnet holds a clone of the inner value.
-    waiting: Arc<Arc<()>>,
+    /// Each request that waits for the choice of a subnet holds a weak reference to this.
+    waiting: Arc<()>,
     /// Lock that pairs a container's IPv4 request with its IPv6 request, because nothing in the two requests links
     /// them. Docker sends the IPv6 request directly after the IPv4 request. The lock is held from the first request to
     /// the second, so the IPv4 request of the next container has to wait.
@@ -123,7 +123,7 @@ impl Docker {
         let (subnet, choosing) = match given.filter(|_| any.is_none()) {
             Some(subnet) => (subnet, None),
             None => {
-                let _waiting = Arc::clone(&*self.ipam.waiting);
+                let _waiting = Arc::downgrade(&self.ipam.waiting);
                 let preference = self.preference().await?;
                 let choosing = self.ipam.choosing.lock().await;
                 let subnet = self.choose_subnet(preference, request.v6, length).await?;
@@ -251,7 +251,7 @@ impl Ipam {
 
     /// Returns true if no other request waits for the choice of a subnet.
     pub(super) fn is_only_request(&self) -> bool {
-        Arc::strong_count(&*self.waiting) <= 2
+        Arc::weak_count(&self.waiting) <= 1
     }
 
     /// Returns the stored state of a new network's subnet.
