@@ -66,6 +66,8 @@ pub(super) struct Shared {
     pub(super) progress: watch::Sender<Progress>,
     /// The lock of a network is held while that network is removed from the cluster.
     pub(super) removals: Locks,
+    /// The lock of a network is held during a search for the container that requests an address there.
+    pub(super) searches: Locks,
     state: Mutex<State>,
     start: Instant,
 }
@@ -127,6 +129,7 @@ impl Reconciler {
             wake: Notify::new(),
             progress: watch::Sender::default(),
             removals: Locks::default(),
+            searches: Locks::default(),
             state: Mutex::default(),
             start: now(),
             engine,

@@ -1,6 +1,6 @@
 //! An engine in memory that treats its driver as Docker does. It can be late, refuse calls, and restart.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -59,6 +59,8 @@ pub(super) struct State {
     unreported: VecDeque<(Instant, Vec<Container>)>,
     /// Addresses that the shim has not passed on yet.
     releases: VecDeque<(IpNet, IpAddr)>,
+    /// The lock of a container is held while it starts or is connected.
+    locks: BTreeMap<String, Arc<tokio::sync::Mutex<()>>>,
     ids: u32,
 }
 
@@ -196,6 +198,51 @@ impl MemoryEngine {
     /// Starts a container, with a certain offset in each subnet if one is given.
     pub(super) async fn start(&self, id: &str, offset: Option<usize>) -> Result<(), String> {
         let _busy = self.busy.lock().await;
+        self.run(id, offset).await
+    }
+
+    /// Starts all stopped containers at the same time.
+    pub(super) async fn start_all(&self) -> Vec<Result<(), String>> {
+        let _busy = self.busy.lock().await;
+        let containers = self.state.lock().now.containers.clone();
+        let starts = containers.into_iter().map(|container| {
+            let engine = self.clone();
+            tokio::spawn(async move { engine.run(&container.id, None).await })
+        });
+        let mut results = Vec::new();
+        for start in Vec::from_iter(starts) {
+            results.push(start.await.expect("starts do not panic"));
+        }
+        results
+    }
+
+    /// Connects a running container to a further network.
+    pub(super) async fn connect(&self, id: &str, network: &str) -> Result<(), String> {
+        let _busy = self.busy.lock().await;
+        let _locked = self.lock_of(id).lock_owned().await;
+        let found = self.state.lock().container(id).cloned();
+        let mut container = found.ok_or("no such container")?;
+        let path = container.namespace.clone().ok_or("it does not run")?;
+        let mut attachment = Attachment::default();
+        network.clone_into(&mut attachment.network_name);
+        if let Err(error) = self
+            .join(&mut attachment, (&container.name, &path), None)
+            .await
+        {
+            self.leave(&mut attachment, &path, true);
+            return Err(error);
+        }
+        container.attachments.push(attachment);
+        self.replace(container);
+        Ok(())
+    }
+
+    fn lock_of(&self, id: &str) -> Arc<tokio::sync::Mutex<()>> {
+        Arc::clone(self.state.lock().locks.entry(id.to_owned()).or_default())
+    }
+
+    async fn run(&self, id: &str, offset: Option<usize>) -> Result<(), String> {
+        let _locked = self.lock_of(id).lock_owned().await;
         let found = self.state.lock().container(id).cloned();
         let Some(mut container) = found.filter(|it| !it.is_running) else {
             return Ok(());
@@ -206,7 +253,9 @@ impl MemoryEngine {
         let mut started = Ok(());
         for attachment in &mut container.attachments {
             if started.is_ok() {
-                started = self.join(attachment, &path, offset).await;
+                started = self
+                    .join(attachment, (&container.name, &path), offset)
+                    .await;
             }
         }
         (
@@ -226,7 +275,7 @@ impl MemoryEngine {
     async fn join(
         &self,
         attachment: &mut Attachment,
-        path: &Path,
+        (name, path): (&str, &Path),
         offset: Option<usize>,
     ) -> Result<(), String> {
         let network = self.state.lock().network_of(attachment).cloned();
@@ -241,6 +290,8 @@ impl MemoryEngine {
         (attachment.address, attachment.mac) =
             (Some(endpoint.addresses[0].addr()), Some(endpoint.mac()));
         sleep(CALL_TIME).await;
+        // Without it, the container at most gets another address next time.
+        drop(ask(driver.set_holder(&endpoint, name)).await);
         if !self.kernel.hand_over(&endpoint.id, path) {
             return Err("the interface is missing".to_owned());
         }
@@ -367,6 +418,16 @@ impl Engine for MemoryEngine {
 
     async fn changed(&self) {
         self.changed.notified().await;
+    }
+
+    async fn list_containers(&self) -> Option<Vec<Container>> {
+        self.receive().await.ok()?;
+        Some(self.state.lock().now.containers.clone())
+    }
+
+    async fn await_unlocked(&self, container: &str) -> bool {
+        drop(self.lock_of(container).lock_owned().await);
+        self.receive().await.is_ok()
     }
 
     async fn create_network(&self, definition: &NetworkDefinition) -> Result<String, EngineError> {
