@@ -50,6 +50,9 @@ pub struct Contacts {
     /// join that cluster through this host.
     #[serde(default)]
     pub never_joined: bool,
+    /// True if this host is new, and has reached no member that has the tables of a cluster.
+    #[serde(default)]
+    pub is_searching: bool,
     /// The member addresses that a join token of this host contains. Inner addresses are reachable only through
     /// WireGuard, so the list includes them only if no directly reachable member is up.
     #[serde(default)]

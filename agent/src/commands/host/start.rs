@@ -89,7 +89,7 @@ pub(super) async fn start(
         && is_running
         && !is_left_out
         && has_member(home, &[]).await
-        && !super::contacts(home).await?.never_joined;
+        && !super::contacts(home).await?.is_searching;
     let joining = token.filter(|_| !is_member);
     let config = before
         .clone()
