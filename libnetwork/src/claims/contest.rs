@@ -2,7 +2,8 @@
 //!
 //! * Data get a name unless other data hold it. Only data that have a container, running or not, hold a name.
 //! * Replicas share a name, and so do data that have shared it before the upgrade.
-//! * A refusal lasts when the holder goes, because the holder's container may only be being created again.
+//! * A refusal lasts when the holder goes, because the holder's container may only be being created again. But a
+//!   container that replaces the holder in its own engine gets the name then.
 //! * Hosts decide alone. If two have granted a name without knowing of each other, the later one gives it up.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use networkdb::NodeId;
 
-use super::{Claim, Decision, Standing, is_same_data};
+use super::{Claim, Decision, Standing, volume};
 
 /// Time in which a claim reaches the other hosts. Data that lose a name sooner have only started at the same moment as
 /// its holder.
@@ -78,7 +79,15 @@ impl Contest<'_> {
                     None => claim.upgraded = self.take_upgrade(&wanted),
                 }
                 let holders = self.holders(me, &key);
-                judge((me, claim), occasion(want, earlier), &holders, now);
+                let occasion = occasion(want, earlier, holders.is_empty());
+                judge((me, claim), occasion, &holders, now);
+                decision.has_served = claim.standing == Standing::Later
+                    && earlier.is_some_and(|it| it.has_served || it.claim.holds());
+                decision.is_successor = !claim.holds()
+                    && match holders.is_empty() {
+                        true => earlier.is_some_and(|it| it.is_successor),
+                        false => self.is_replaced_by(&key, &want.facts),
+                    };
                 decision.has_container = true;
                 self.decisions.insert(key, decision);
             }
@@ -89,10 +98,25 @@ impl Contest<'_> {
 
     /// Returns the claims that hold the name, except the one with a key.
     pub(crate) fn holders<'a>(&'a self, me: &'a NodeId, key: &str) -> Vec<(&'a NodeId, &'a Claim)> {
-        let own = self.decisions.iter();
-        let own = own.filter(|(other, it)| *other != key && it.has_container && it.claim.holds());
-        let own = own.map(|(_, it)| (me, &it.claim));
+        let own = self.own_holders(key).map(|it| (me, &it.claim));
         self.others.iter().copied().chain(own).collect()
+    }
+
+    fn own_holders(&self, key: &str) -> impl Iterator<Item = &Decision> {
+        let others = self.decisions.iter().filter(move |it| it.0 != key);
+        others
+            .map(|it| it.1)
+            .filter(|it| it.has_container && it.claim.holds())
+    }
+
+    /// Returns true if a container replaces all holders, as in a rolling update or after an edit of the Compose file.
+    fn is_replaced_by(&self, key: &str, new: &Decision) -> bool {
+        let composed = &new.claim.composed;
+        self.others.is_empty()
+            && self.own_holders(key).all(|it| {
+                it.claim.composed == *composed
+                    && (composed.is_some() || volume::are_alike(&it.volumes, &new.volumes))
+            })
     }
 
     /// Returns the key of the decision for a container's data.
@@ -102,7 +126,15 @@ impl Contest<'_> {
         let own = all
             .clone()
             .find(|it| it.1.container_id == facts.container_id);
-        let found = own.or_else(|| all.find(|it| is_same_data(&it.1.volumes, &facts.volumes)));
+        let is_present = |it: &Decision| {
+            let mut wants = self.wants.iter();
+            wants.any(|want| want.facts.container_id == it.container_id)
+        };
+        let is_same = |it: &Decision| match is_present(it) {
+            true => volume::are_same(&it.volumes, &facts.volumes),
+            false => volume::continues(&it.volumes, &facts.volumes),
+        };
+        let found = own.or_else(|| all.find(|it| is_same(it.1)));
         found.map(|(key, _)| key.clone())
     }
 
@@ -123,7 +155,7 @@ impl Claim {
     }
 }
 
-fn occasion(want: &Want, earlier: Option<&Decision>) -> Occasion {
+fn occasion(want: &Want, earlier: Option<&Decision>, is_vacant: bool) -> Occasion {
     let Some(earlier) = earlier else {
         return match want.is_from_upgrade {
             true => Occasion::Upgrade,
@@ -134,10 +166,15 @@ fn occasion(want: &Want, earlier: Option<&Decision>) -> Occasion {
     let has_new_label = !services.is_empty() && *services != earlier.claim.services;
     let is_new_container = want.facts.container_id != earlier.container_id;
     match earlier.claim.standing {
+        refusal if earlier.is_successor && is_vacant && want.is_running => {
+            Occasion::Request(refusal)
+        }
         Standing::Holds if !earlier.has_container => Occasion::Request(Standing::Displaced),
         Standing::Displaced if is_new_container => Occasion::Request(Standing::Displaced),
         Standing::Later if has_new_label => Occasion::Request(Standing::Later),
-        Standing::Holds | Standing::Displaced | Standing::Later => Occasion::Review,
+        Standing::Holds | Standing::Displaced | Standing::Later | Standing::Reserves => {
+            Occasion::Review
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 mod contest;
 #[cfg(test)]
 mod tests;
+mod volume;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,23 +17,13 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 pub(crate) use self::contest::{Contest, Want};
+pub use self::volume::Volume;
 use crate::definitions::Name;
 use crate::tables::{cluster, delete, table_name};
 
 /// Table of the published claims. Its keys are `NETWORK/HOST/ID`. The network is given by name, because its id can
 /// change when Compose creates it again.
 const CLAIMS: &str = "name-claims";
-
-/// A volume or a folder of its host to which a container writes.
-#[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub struct Volume {
-    /// Hash of the path on the host.
-    path: String,
-    /// Tells the folder from an earlier one with the same path. `None` while the folder does not exist.
-    birth: Option<i64>,
-    /// The engine has named the volume, so a new container gets another one.
-    is_anonymous: bool,
-}
 
 /// The claim of one set of data to one name in one network.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -45,7 +36,8 @@ pub(crate) struct Claim {
     pub(crate) container: String,
     /// The container's Compose service, as `PROJECT/SERVICE`.
     pub(crate) composed: Option<String>,
-    /// The services in the container's label `networkdb.service`, in lower case.
+    /// The services in the container's label `networkdb.service`, in lower case. For the name or an alias of one of them,
+    /// only that one.
     pub(crate) services: BTreeSet<String>,
     pub(crate) standing: Standing,
     /// Unix time at which the claim was last granted or refused.
@@ -67,6 +59,8 @@ pub(crate) enum Standing {
     Later,
     /// The data have had the name, and other data have got it.
     Displaced,
+    /// The data have no container, and the name must not lead to other data. Only a published claim has this standing.
+    Reserves,
 }
 
 /// A claim with the facts that only its host needs.
@@ -84,6 +78,12 @@ pub(crate) struct Decision {
     /// True for the form of a name that most clients do not use: `NAME` in an isolated network, and `NAME@PROJECT` in
     /// any other.
     pub(crate) is_minor: bool,
+    /// The data have got the name at the same moment as its holder, and lost it again.
+    pub(crate) has_served: bool,
+    /// The container replaces those that hold the name, and gets it when they are removed.
+    pub(crate) is_successor: bool,
+    /// The container is removed, and the clients in its project must not turn to the data of another one.
+    pub(crate) reserves: bool,
 }
 
 /// The names of an endpoint that lead to other data.
@@ -94,26 +94,6 @@ pub(crate) struct Withheld {
     pub(crate) names: BTreeSet<String>,
     /// Those that the clients in the container's project still resolve to it, as `NAME@PROJECT`.
     pub(crate) in_project: BTreeSet<String>,
-}
-
-impl Volume {
-    /// Describes the folder at a path of the host. `birth` is a number that changes when the folder is created again.
-    #[must_use]
-    pub fn new(path: &str, birth: Option<i64>) -> Self {
-        let name = path.strip_suffix("/_data");
-        let name = name.and_then(|it| it.rsplit('/').next());
-        let is_id = |it: &str| it.len() == 64 && it.bytes().all(|it| it.is_ascii_hexdigit());
-        Self {
-            path: digits(path),
-            birth,
-            is_anonymous: name.is_some_and(is_id),
-        }
-    }
-
-    fn is(&self, other: &Self) -> bool {
-        let births = self.birth.zip(other.birth);
-        self.path == other.path && births.is_none_or(|(one, other)| one == other)
-    }
 }
 
 impl Claim {
@@ -128,7 +108,7 @@ impl Claim {
 
     /// Returns true if labels declare both containers to be replicas.
     pub(crate) fn is_replica_of(&self, other: &Self) -> bool {
-        !self.services.is_disjoint(&other.services)
+        are_replicas(&self.services, &other.services)
     }
 
     /// Returns true if these data may have the name together with those of `holder`.
@@ -139,6 +119,15 @@ impl Claim {
 }
 
 impl Decision {
+    /// Returns the claim that the other hosts see.
+    pub(crate) fn published(&self) -> Option<Claim> {
+        let mut claim = self.claim.clone();
+        if !self.has_container {
+            claim.standing = self.reserves.then_some(Standing::Reserves)?;
+        }
+        Some(claim)
+    }
+
     /// Returns the key for a new decision of a host. The claim is published under the same key.
     fn key(&self, host: NodeTag) -> String {
         let Claim { engine, name, .. } = &self.claim;
@@ -157,6 +146,11 @@ impl Withheld {
     }
 }
 
+/// Returns true if one container has all services of the other. Unrelated ones can have one in common, such as `metrics`.
+pub(crate) fn are_replicas(one: &BTreeSet<String>, other: &BTreeSet<String>) -> bool {
+    !one.is_disjoint(other) && (one.is_subset(other) || other.is_subset(one))
+}
+
 /// Returns the claims of all hosts. The cluster owns them, so they last however long a host is down.
 pub(crate) fn table(db: &NetworkDb) -> Table<Claim> {
     db.typed_table(&cluster(), &table_name(CLAIMS))
@@ -173,15 +167,14 @@ pub(crate) fn holders(db: &NetworkDb, network: &str) -> Vec<Claim> {
     all.filter(Claim::holds).collect()
 }
 
-/// Returns the one among `holders` that keeps a service with data from getting an alias.
+/// Returns the one among `holders` that keeps a service from getting an alias.
 pub(crate) fn rival_of_alias<'a>(
     holders: &'a [Claim],
     service: &Name,
     alias: &Name,
 ) -> Option<&'a Claim> {
     let service = service.as_str().to_ascii_lowercase();
-    let member = holders.iter().find(|it| it.services.contains(&service))?;
-    let mut others = holders.iter().filter(|it| !it.is_replica_of(member));
+    let mut others = holders.iter().filter(|it| !it.services.contains(&service));
     others.find(|it| it.name.eq_ignore_ascii_case(alias.as_str()))
 }
 
@@ -213,17 +206,6 @@ pub(crate) fn reserved_names<'a>(
     };
     let reserved = claims.filter(is_reserved);
     reserved.map(|(_, it)| it.name.as_str()).collect()
-}
-
-/// Returns true if two containers have the same data: one has all volumes of the other. Anonymous volumes count only
-/// for a container without others, because many images add one beside the volume with the data.
-fn is_same_data(one: &[Volume], other: &[Volume]) -> bool {
-    let is_within = |part: &[Volume], all: &[Volume]| {
-        let has_names = part.iter().any(|it| !it.is_anonymous);
-        let mut counted = part.iter().filter(|it| it.is_anonymous != has_names);
-        counted.all(|it| all.iter().any(|other| it.is(other)))
-    };
-    is_within(one, other) || is_within(other, one)
 }
 
 fn digits(text: &str) -> String {

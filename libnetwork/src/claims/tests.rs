@@ -157,6 +157,49 @@ fn containers_of_one_host_share_a_name_only_with_the_same_data() {
 }
 
 #[test]
+fn anonymous_volume_counts_beside_a_common_folder() {
+    let mut cluster = Cluster::default();
+    cluster.add(0, &[named(0), anonymous(1)]);
+    cluster.add(0, &[named(0), anonymous(2)]);
+    assert_eq!(cluster.settle(), "HL  ");
+}
+
+#[test]
+fn name_passes_to_a_container_that_replaces_the_holder_on_its_host() {
+    for (old, new, is_composed, expected) in [
+        (vec![anonymous(1)], vec![anonymous(2)], false, "H  "),
+        (
+            vec![named(0), anonymous(1)],
+            vec![named(0), anonymous(2)],
+            false,
+            "H  ",
+        ),
+        (vec![named(0)], vec![named(1)], true, "H  "),
+        (vec![named(0)], vec![named(1)], false, "L  "),
+        (vec![anonymous(1)], vec![named(1)], false, "L  "),
+    ] {
+        let mut cluster = Cluster::default();
+        let composed = is_composed.then(|| "shop/db".to_owned());
+        cluster.add(0, &old).facts.claim.composed = composed.clone();
+        // The second round is a rollback.
+        for volumes in [&new, &old].into_iter().take(1 + usize::from(is_composed)) {
+            cluster.add(0, volumes).facts.claim.composed = composed.clone();
+            assert_eq!(cluster.settle().matches('H').count(), 1);
+            cluster.hosts[0].containers.remove(0);
+            assert_eq!(cluster.settle(), expected, "{old:?} {new:?}");
+        }
+    }
+}
+
+#[test]
+fn name_does_not_pass_to_refused_data_of_another_host() {
+    let mut cluster = Cluster::default();
+    cluster.up(0, &[anonymous(1)]);
+    cluster.up(1, &[anonymous(2)]);
+    assert_eq!(cluster.down(0), " L ");
+}
+
+#[test]
 fn name_that_is_shared_at_the_upgrade_stays_shared() {
     for is_first_old in [true, false] {
         let mut cluster = Cluster::default();

@@ -6,7 +6,7 @@ use networkdb::{NetworkId, NodeId, Table, WriteError};
 
 use super::plan::{Claims, MoveFacts, chain, network_in};
 use super::{Reconciler, Snapshot};
-use crate::claims::{self, Claim, Decision};
+use crate::claims::{self, Claim, Decision, Volume};
 use crate::controller::Controller;
 use crate::definitions::{Name, NetworkSpec, NetworkSpecs};
 use crate::tables::{delete, made};
@@ -66,6 +66,7 @@ impl Reconciler {
             me,
             decisions,
             published,
+            deleted: BTreeSet::new(),
             aliases: BTreeMap::new(),
         }
     }
@@ -76,6 +77,7 @@ impl Reconciler {
         let may_have_data = containers.any(|it| !it.volumes.is_empty() || it.is_undescribed);
         let networks = definitions.iter().filter(|_| may_have_data);
         let mut claims = self.claims(networks.map(|it| it.name.as_str()));
+        claims.deleted = deleted(&claims);
         let containers = snapshot.containers.iter().filter(|_| may_have_data);
         for container in containers.filter(|it| !it.labels.is_empty()) {
             // The labels of a sidecar count in the networks of its owner.
@@ -115,7 +117,7 @@ impl Reconciler {
         facts.holders = all.map(|(_, (host, it))| (is_own(host, &it), it)).collect();
     }
 
-    /// Stores a decision, and publishes its claim while it has a container. `None` forgets the decision.
+    /// Stores a decision, and publishes or withdraws its claim. `None` forgets the decision.
     pub(super) async fn decide(
         &self,
         key: &str,
@@ -129,8 +131,8 @@ impl Reconciler {
             Some(decision) => made(decisions.put(key, decision).await.map(drop))?,
             None => made(delete(&decisions, key).await)?,
         }
-        match decision.filter(|it| it.has_container) {
-            Some(decision) => made(published.put(key, &decision.claim).await.map(drop))?,
+        match decision.and_then(Decision::published) {
+            Some(claim) => made(published.put(key, &claim).await.map(drop))?,
             None => made(delete(&published, key).await)?,
         }
         made(self.0.controller.node().flush_to_disk().await)
@@ -156,4 +158,15 @@ impl Reconciler {
         }
         Ok(())
     }
+}
+
+/// Returns the value of [`Claims::deleted`].
+fn deleted(claims: &Claims) -> BTreeSet<String> {
+    let claimed = BTreeSet::from_iter(claims.published.values().map(|(_, it)| it.bare_name()));
+    let is_deleted = |it: &Decision| {
+        let is_contested = !it.has_container && claimed.contains(it.claim.bare_name());
+        is_contested && it.volumes.iter().all(Volume::is_deleted)
+    };
+    let found = claims.decisions.iter().filter(|(_, it)| is_deleted(it));
+    found.map(|(key, _)| key.clone()).collect()
 }

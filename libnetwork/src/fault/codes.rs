@@ -338,10 +338,15 @@ crate::codes! {
     name_withheld(container: Text, names: Phrase, network: Text) in "note":
         "container {container} does not get the names {names} in network {network}, because they belonged to other data, which have no container now",
         tell("start the container with those data again"),
-        tell("create this container again with a new volume, or with the label networkdb.service=NAME").when("to give it the names instead");
+        tell("create this container again without its present volumes and folders, or with the label networkdb.service=NAME").when("to give it the names instead");
     name_passed(names: Phrase, network: Text, container: Text, holder: Phrase) in "note":
         "in network {network}, the names {names} have passed from the removed container {container} to {holder}, which has other data",
-        tell("remove that container, and create {container} again").when("unless you have moved the data");
+        tell("remove that container, and create {container} again").when("unless you have moved the data"),
+        tell("remove the volumes of {container}").when("if you no longer need its data");
+    name_reserved(names: Phrase, network: Text, container: Text) in "note":
+        "in network {network}, the names {names} lead nowhere for the project of the removed container {container}, because its data still exist",
+        tell("create {container} again"),
+        tell("remove the volumes of {container}").when("to let its project reach the container of another project instead");
     name_lost(container: Text, names: Phrase, network: Text, holder: Phrase) in "endpoint" after 1:
         "container {container} has lost the names {names} in network {network} to {holder}, so clients do not see its data",
         tell("remove this container").when("if the data have moved"),

@@ -77,6 +77,19 @@ upgrade() {
     done
     at 1 docker stop wiki-sql
     eventually fails_with "bad address 'sql'" at 2 docker exec wiki-app nc -w 2 sql 80
+    launch 1 wiki-job shop_default --label networkdb.identity=wiki/job
+    at 1 docker rm wiki-sql
+    eventually reports name-reserved 0
+    fails_with "bad address 'sql'" at 2 docker exec wiki-app nc -w 2 sql 80
+    at 1 docker volume rm wiki
+    eventually --within 60 answers 2 wiki-app blog-sql sql
+}
+
+@test "a container that replaces another on its host gets the name" {
+    for name in old new; do launch 1 $name shop_default --network-alias site --volume /cache; done
+    eventually answers 2 cache2 old site
+    at 1 docker rm --force old
+    eventually answers 2 cache2 new site
 }
 
 @test "neither an alias of a service nor engine move leads a name to other data" {

@@ -107,7 +107,7 @@ listening() {
     blames name '' 'has the name "wbe"' client wbe:80
     [[ $REMEDY == 'a similar name is "web"'* ]]
     blames name '' 'no container in the cluster has the name "clinet"' clinet web
-    blames name '' "has the address \"$OUTSIDE\"" client "$OUTSIDE:80"
+    blames name '' "has the address $OUTSIDE, which is outside of its networks" client "$OUTSIDE:80"
     blames network 1 'client is in network app, and apart in network other' client apart
     filter client output 'ip daddr 127.0.0.11 drop'
     blames name 1 'client does not resolve server' client server

@@ -48,7 +48,7 @@ changes() {
     fails_with 'has not joined its cluster' on 1 networkdb token
     on 1 networkdb token --force | grep 'up --join'
     on 2 "${start[@]}" 3>&-
-    eventually on 2 sh -c 'networkdb node ls | grep "host1.* up"'
+    eventually on 2 sh -c 'networkdb node ls | grep -cw up | grep -x 2'
     on 3 networkdb up --key-file "$KEY" 3>&-
     on 3 networkdb network create app
     on 3 networkdb token | on 2 networkdb up --join - 3>&-

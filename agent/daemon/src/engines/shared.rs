@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use libnetwork::engine::Volume;
-use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 
 /// Prefix of the error that a plugin returns if the agent does not answer.
 pub const NO_AGENT: &str = "the networkdb agent of this host does not answer";
@@ -45,25 +44,10 @@ pub(super) fn volumes<'a>(written: impl Iterator<Item = &'a str>) -> Vec<Volume>
         let path = Path::new(path);
         path.is_absolute() && !WITHOUT_DATA.iter().any(|it| path.starts_with(it))
     };
-    written.filter(may_have_data).filter_map(volume).collect()
-}
-
-/// Describes a folder. Returns `None` for a single file, which is a socket or a setting.
-fn volume(path: &str) -> Option<Volume> {
-    // The server of a network file system may not answer.
-    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
-    let wanted = StatxFlags::TYPE | StatxFlags::INO | StatxFlags::BTIME;
-    let Ok(found) = statx(CWD, path, flags, wanted) else {
-        // The engine may create the folder only at the start, or have a mount namespace of its own.
-        return Some(Volume::new(path, None));
-    };
-    let time = found.stx_btime;
-    let birth = match found.stx_mask & StatxFlags::BTIME.bits() {
-        0 => found.stx_ino.cast_signed(),
-        _ => time.tv_sec.wrapping_shl(30) | i64::from(time.tv_nsec),
-    };
-    let is_folder = FileType::from_raw_mode(found.stx_mode.into()) == FileType::Directory;
-    is_folder.then(|| Volume::new(path, Some(birth)))
+    written
+        .filter(may_have_data)
+        .filter_map(Volume::at)
+        .collect()
 }
 
 #[cfg(test)]

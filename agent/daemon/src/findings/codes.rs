@@ -313,7 +313,9 @@ libnetwork::codes! {
         tell("give each project its own value of the label networkdb.service");
     services_lost_with_host(network: Text, hosts: Phrase, services: Phrase) in "note":
         "these services of network {network} lost their last container when {hosts} went down: {services}",
-        tell("bring the host back, or run their containers on another host");
+        tell("bring the host back"),
+        tell("run their containers on another host").when("if they keep no data on that host"),
+        tell("remove the host from the cluster, and then restore a backup on another host").when("if they do, and the host is lost");
     secret_in_name(network: Word) in "definition":
         "the name of the network with the id {network} contains a token, which every account of every host can read",
         run("networkdb key rotate").when("to revoke all tokens").on(ANY),

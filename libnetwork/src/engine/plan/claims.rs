@@ -11,7 +11,7 @@ use std::time::Duration;
 use networkdb::{NetworkId, NodeId};
 
 use super::{Action, Facts, Plan, groups};
-use crate::claims::{Claim, Contest, Decision, Volume, Want, Withheld};
+use crate::claims::{Claim, Contest, Decision, Standing, Volume, Want, Withheld};
 use crate::definitions::{Name, NetworkSpec};
 use crate::engine::{Attachment, Container};
 use crate::fault::Subject;
@@ -36,6 +36,8 @@ pub(in crate::engine) struct Claims {
     pub(in crate::engine) decisions: BTreeMap<String, Decision>,
     /// The published claims by key, each with its host. Those of hosts that are gone for good are left out.
     pub(in crate::engine) published: BTreeMap<String, (NodeId, Claim)>,
+    /// The keys of the decisions without a container whose volumes are deleted. Only contested names are examined.
+    pub(in crate::engine) deleted: BTreeSet<String>,
     /// The aliases of the services in the labels of the engine's containers, by network and lower-case service.
     pub(in crate::engine) aliases: BTreeMap<(NetworkId, String), Vec<Name>>,
 }
@@ -105,7 +107,11 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
             withheld.in_project.extend(is_needed.then(|| name.clone()));
             withheld.names.extend((!claim.holds()).then_some(bare));
         }
-        reports.add(facts.claims, contest, &keys);
+        for (key, it) in &mut contest.decisions {
+            let was_needed = it.is_minor && name.contains('@') && !it.claim.is_spare;
+            it.reserves = was_needed && !it.has_container && !facts.claims.deleted.contains(key);
+        }
+        reports.add(facts, contest, &keys);
         decisions.append(&mut contest.decisions);
     }
     reports.plan(plan);
@@ -168,8 +174,9 @@ fn gather<'a>(facts: Facts<'a>, plan: &Plan) -> (Contests<'a>, BTreeSet<&'a str>
     }
     let claims = facts.claims;
     for (key, decision) in &claims.decisions {
+        let published = claims.own(facts.engine, key);
         let decision = Decision {
-            has_container: claims.own(facts.engine, key).is_some(),
+            has_container: published.is_some_and(|it| it.standing != Standing::Reserves),
             ..decision.clone()
         };
         let place = (decision.network.clone(), decision.claim.name.clone());
@@ -212,10 +219,12 @@ fn wants(
 ) -> Vec<Want> {
     let services = container.services();
     let id = network.id();
-    let of_services = services
-        .iter()
-        .flat_map(|it| facts.claims.names_of_service(&id, it));
-    let of_services = BTreeSet::from_iter(of_services);
+    let mut of_services: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for service in &services {
+        for name in facts.claims.names_of_service(&id, service) {
+            of_services.entry(name).or_default().insert(service.clone());
+        }
+    }
     let is_isolated = network.is_isolated();
     let project = container.project(is_isolated);
     let names = attachment.names.iter().chain([&container.name]);
@@ -223,11 +232,11 @@ fn wants(
     let is_short_id = |it: &str| it.len() >= 12 && container.id.starts_with(it);
     let names = names.filter(|it| !is_short_id(it) && !it.contains('@'));
     let names = names.map(|it| it.to_ascii_lowercase());
-    let names = BTreeSet::from_iter(names.chain(of_services.clone()));
+    let names = BTreeSet::from_iter(names.chain(of_services.keys().cloned()));
     let label = |key| container.details.labels.get(key);
     let composed = label("com.docker.compose.project").zip(label("com.docker.compose.service"));
     let upgraded = facts.memory.upgraded.as_ref();
-    let want = |name: String, is_minor| Want {
+    let want = |name: String, services: &BTreeSet<String>, is_minor| Want {
         is_running: container.is_running,
         is_from_upgrade: upgraded.is_some_and(|it| it.contains(&container.id)),
         facts: Decision {
@@ -244,14 +253,17 @@ fn wants(
             container_id: container.id.clone(),
             has_container: true,
             is_minor,
+            ..Decision::default()
         },
     };
     let mut wants = Vec::new();
     for name in names {
-        wants.push(want(format!("{name}@{project}"), !is_isolated));
+        let of_name = of_services.get(&name);
+        let services = of_name.unwrap_or(&services);
+        wants.push(want(format!("{name}@{project}"), services, !is_isolated));
         // In an isolated network, a service has a rank of its own.
-        if !(is_isolated && of_services.contains(&name)) {
-            wants.push(want(name, is_isolated));
+        if !(is_isolated && of_name.is_some()) {
+            wants.push(want(name, services, is_isolated));
         }
     }
     wants
@@ -278,8 +290,9 @@ fn store(facts: Facts<'_>, decisions: &BTreeMap<String, Decision>, plan: &mut Pl
     let count = plan.steps.len();
     for key in BTreeSet::from_iter(keys.chain(published)) {
         let decision = decisions.get(key);
-        let claim = decision.filter(|it| it.has_container).map(|it| &it.claim);
-        if decision != claims.decisions.get(key) || claim != claims.own(facts.engine, key) {
+        let claim = decision.and_then(Decision::published);
+        if decision != claims.decisions.get(key) || claim.as_ref() != claims.own(facts.engine, key)
+        {
             let subject = Subject::Network(network_in(key).to_owned());
             let action = Action::Decide(key.clone(), decision.cloned().map(Box::new));
             plan.add(format!("decision/{key}"), subject, action, Duration::ZERO);

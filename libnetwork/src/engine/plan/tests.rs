@@ -60,6 +60,7 @@ impl Host {
                 now: Duration::from_secs(1_000),
                 decisions: BTreeMap::new(),
                 published: BTreeMap::new(),
+                deleted: BTreeSet::new(),
                 aliases: BTreeMap::new(),
             },
             memory: Memory::default(),

@@ -6,9 +6,8 @@ use std::time::Duration;
 use networkdb::NodeId;
 use networkdb::internal::input::abridged;
 
-use super::Claims;
 use crate::claims::{Claim, Contest, Decision, Standing};
-use crate::engine::plan::Plan;
+use crate::engine::plan::{Facts, Plan};
 use crate::fault::{Coded, Subject, codes, foreign, shown};
 
 /// Time for which the former holder's host reports that a name has passed to other data.
@@ -32,12 +31,16 @@ enum Kind {
     Shared,
     /// The container is removed, and other data have got the name.
     Passed,
+    /// The container is removed, and its project has running clients.
+    Reserved,
 }
 
 /// The names of one container that have the same fate.
 #[derive(Debug)]
 struct Report {
     names: BTreeSet<String>,
+    /// Clients may have reached the container by one of them.
+    has_served: bool,
     /// The claim of this host for one of the names.
     own: (NodeId, Claim),
     /// The other holders of that name, the earliest first.
@@ -46,7 +49,8 @@ struct Report {
 
 impl Reports {
     /// Adds a contest that is decided. `keys` has the key of the decision for each of its wants.
-    pub(super) fn add(&mut self, claims: &Claims, contest: &Contest<'_>, keys: &[Option<String>]) {
+    pub(super) fn add(&mut self, facts: Facts<'_>, contest: &Contest<'_>, keys: &[Option<String>]) {
+        let claims = facts.claims;
         let running = contest.wants.iter().zip(keys).filter(|it| it.0.is_running);
         let running = BTreeSet::from_iter(running.filter_map(|(_, key)| key.as_ref()));
         for (key, decision) in &contest.decisions {
@@ -54,6 +58,9 @@ impl Reports {
             let mut holders = match decision.has_container {
                 true if running.contains(key) => contest.holders(&claims.me, key),
                 true => continue,
+                false if claims.deleted.contains(key) => continue,
+                false if decision.reserves && !has_clients(facts, claim) => continue,
+                false if decision.reserves => contest.holders(&claims.me, key),
                 false => contest.others.clone(),
             };
             holders.retain(|(_, it)| !claim.holds() || !claim.is_replica_of(it));
@@ -69,9 +76,11 @@ impl Reports {
             );
             let report = self.0.entry(place).or_insert_with(|| Report {
                 names: BTreeSet::new(),
+                has_served: false,
                 own: owned(&(&claims.me, claim)),
                 holders: holders.iter().map(owned).collect(),
             });
+            report.has_served |= decision.has_served;
             report.names.insert(claim.bare_name().to_owned());
         }
     }
@@ -101,7 +110,9 @@ impl Report {
         let mut all = Vec::from_iter(self.holders.iter().chain([&self.own]));
         // All hosts that share a name have the same text, so `status --all` prints it once.
         all.sort_by_key(|(host, it)| (!it.holds(), it.since, host));
-        let hosts = abridged(all.iter().map(|it| foreign(it.0.as_str())), LISTED_MAX);
+        let mut hosts = Vec::from_iter(all.iter().map(|it| foreign(it.0.as_str())));
+        hosts.dedup();
+        let hosts = abridged(hosts, LISTED_MAX);
         let composed = self.own.1.composed.as_ref();
         let is_common = |it: &&String| all.iter().all(|of| of.1.composed.as_ref() == Some(*it));
         let what = match composed.filter(is_common) {
@@ -113,6 +124,10 @@ impl Report {
             codes::volume_on_several_hosts(&what, &hosts, effect)
         };
         match kind {
+            Kind::Later if self.has_served => several(format!(
+                "only {holder} has the names {names}, but {} had them for a moment, so clients may have written to it",
+                place(&self.own)
+            )),
             Kind::Later if is_in_project => several(format!(
                 "only {holder} has the names {names}, except in the project of {}",
                 foreign(container)
@@ -121,9 +136,17 @@ impl Report {
             Kind::Shared => several(format!("the names {names} lead to each of them")),
             Kind::Vacant => codes::name_withheld(container, &names, network),
             Kind::Displaced => codes::name_lost(container, &names, network, holder),
+            Kind::Reserved => codes::name_reserved(&names, network, container),
             Kind::Passed => codes::name_passed(&names, network, container, holder),
         }
     }
+}
+
+/// Returns true if a container of the project in a claim's name runs.
+fn has_clients(facts: Facts<'_>, claim: &Claim) -> bool {
+    let project = claim.name.rsplit('@').next().unwrap_or_default();
+    let mut containers = facts.snapshot.containers.iter();
+    containers.any(|it| it.is_running && it.project(false) == project)
 }
 
 fn kind(decision: &Decision, holders: &[(&NodeId, &Claim)], now: Duration) -> Option<Kind> {
@@ -135,12 +158,13 @@ fn kind(decision: &Decision, holders: &[(&NodeId, &Claim)], now: Duration) -> Op
         (true, Standing::Later | Standing::Displaced) if decision.is_minor => {
             (holders.is_empty() && claim.name == claim.bare_name()).then_some(Kind::Vacant)
         }
+        _ if decision.reserves => holders.is_empty().then_some(Kind::Reserved),
         _ if decision.is_minor => None,
         (true, Standing::Later) if holders.is_empty() => Some(Kind::Vacant),
         (true, Standing::Later) => Some(Kind::Later),
         (true, Standing::Displaced) => Some(Kind::Displaced),
         (true, Standing::Holds) => holders.iter().any(is_shared).then_some(Kind::Shared),
         (false, Standing::Holds) => holders.iter().any(is_news).then_some(Kind::Passed),
-        (false, Standing::Later | Standing::Displaced) => None,
+        (false, Standing::Later | Standing::Displaced) | (_, Standing::Reserves) => None,
     }
 }

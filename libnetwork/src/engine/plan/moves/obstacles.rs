@@ -6,6 +6,7 @@ use overlay_sync::Isolation;
 
 use super::{Bridge, MoveFacts};
 use crate::addresses::Subnets;
+use crate::claims::are_replicas;
 use crate::definitions::NetworkSpec;
 use crate::engine::{Container, Network, Settings};
 use crate::fault::foreign;
@@ -174,7 +175,7 @@ impl<'a> Bridge<'a> {
             let names = Vec::from_iter(names);
             let (_, holder) = facts.holders.iter().find(|(is_own, it)| {
                 let is_itself = *is_own && it.container == container.name;
-                !is_itself && names.contains(&it.name) && it.services.is_disjoint(&services)
+                !is_itself && names.contains(&it.name) && !are_replicas(&it.services, &services)
             })?;
             Some(format!(
                 "Container {} would lose the name {} to container {} of the cluster, which has other data. \

@@ -24,10 +24,8 @@ impl Host {
         for step in steps.into_values() {
             if let Action::Decide(key, Some(decision)) = step.action {
                 claims.published.remove(&key);
-                let claim = (claims.me.clone(), decision.claim.clone());
-                claims
-                    .published
-                    .extend(decision.has_container.then(|| (key.clone(), claim)));
+                let claim = decision.published().map(|it| (claims.me.clone(), it));
+                claims.published.extend(claim.map(|it| (key.clone(), it)));
                 claims.decisions.insert(key, *decision);
             }
         }
@@ -87,6 +85,18 @@ fn later_container_lacks_each_name_that_both_have() {
     host.claims.published.retain(|_, (of, _)| *of == me);
     assert_eq!(host.withheld_names(), "db shop-db-1");
     assert_eq!(host.codes(), ["name-withheld"]);
+}
+
+#[test]
+fn loser_of_a_simultaneous_start_says_that_it_had_the_names() {
+    let mut host = Host::new();
+    host.run_db("shop");
+    host.store();
+    let mut first = second_host().claims.published;
+    host.claims.published.append(&mut first);
+    host.store();
+    let text = &host.reports()[0].text;
+    assert!(text.ends_with("may have written to it"), "{text}");
 }
 
 #[test]
@@ -169,18 +179,48 @@ fn former_holder_reports_that_its_name_has_passed_and_then_that_it_is_lost() {
     assert_eq!(host.claims.published, BTreeMap::new());
     host.claims.published = second_host().claims.published;
     assert_eq!(host.codes(), ["name-passed"]);
+    host.claims.deleted = host.claims.decisions.keys().cloned().collect();
+    assert_eq!(host.reports(), Vec::new());
+    host.claims.deleted.clear();
     host.claims.now += Duration::from_secs(25 * 3_600);
     assert_eq!(host.reports(), Vec::new());
     host.snapshot.containers.push(container);
     assert_eq!(host.codes(), ["name-lost"]);
 }
 
+fn reserved(host: &Host) -> String {
+    let claims = host.claims.published.values().map(|(of, it)| (of, it));
+    Vec::from_iter(reserved_names(claims, &host.claims.me)).join(" ")
+}
+
+#[test]
+fn project_keeps_its_name_from_another_project_until_its_volume_is_deleted() {
+    let mut host = second_host();
+    host.run_db("wiki");
+    host.store();
+    host.snapshot.containers[0].volumes.clear();
+    host.store();
+    assert_eq!(reserved(&host), "db db@wiki shop-db-1");
+    assert_eq!(host.codes(), ["name-reserved"]);
+    host.snapshot.containers.clear();
+    assert_eq!(host.reports(), Vec::new());
+    host.claims.deleted = host.claims.decisions.keys().cloned().collect();
+    host.store();
+    assert_eq!(reserved(&host), "db shop-db-1");
+}
+
+#[test]
+fn containers_with_one_of_two_services_in_common_share_only_that() {
+    let label = |it: &str| [("networkdb.service".to_owned(), it.to_owned())].into();
+    let mut host = Host::new();
+    host.run_db("shop").labels = label("orders,metrics");
+    host.store();
+    host.run_db("wiki").labels = label("users,metrics");
+    assert_eq!(host.withheld_names(), "db db@wiki");
+}
+
 #[test]
 fn name_server_reserves_a_name_unless_only_this_host_has_it() {
-    let reserved = |host: &Host| {
-        let claims = host.claims.published.values().map(|(of, it)| (of, it));
-        Vec::from_iter(reserved_names(claims, &host.claims.me)).join(" ")
-    };
     let mut host = Host::new();
     host.run_db("shop");
     host.store();
