@@ -66,8 +66,8 @@ upgrade() {
 
 @test "two projects in one network each reach their own database" {
     for project in blog wiki; do
-        launch 1 "$project-sql" shop_default --network-alias sql --volume "$project:/data" --label "networkdb.identity=$project/sql"
-        launch 2 "$project-app" shop_default --label "networkdb.identity=$project/app"
+        launch 1 "$project-sql" shop_default --network-alias sql --volume "$project:/data" --label "com.docker.compose.project=$project" --label com.docker.compose.service=sql
+        launch 2 "$project-app" shop_default --label "com.docker.compose.project=$project" --label com.docker.compose.service=app
         eventually answers 2 "$project-app" "$project-sql" sql
     done
     for _ in {1..10}; do
@@ -77,7 +77,7 @@ upgrade() {
     done
     at 1 docker stop wiki-sql
     eventually fails_with "bad address 'sql'" at 2 docker exec wiki-app nc -w 2 sql 80
-    launch 1 wiki-job shop_default --label networkdb.identity=wiki/job
+    launch 1 wiki-job shop_default --label "com.docker.compose.project=wiki" --label com.docker.compose.service=job
     at 1 docker rm wiki-sql
     eventually reports name-reserved 0
     fails_with "bad address 'sql'" at 2 docker exec wiki-app nc -w 2 sql 80
