@@ -21,6 +21,9 @@ use crate::ports::PublishedPort;
 use crate::services::access::Claimed;
 use crate::services::{Labels, Member};
 
+/// Name of the endpoint that a host has in an exposed network.
+pub const EXPOSED_NAME: &str = "networkdb-host";
+
 /// Network namespace of this host.
 pub(crate) const HOST: &str = "/proc/self/ns/net";
 

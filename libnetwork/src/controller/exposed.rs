@@ -20,10 +20,8 @@ use super::{
 use crate::definitions::Name;
 use crate::dns::Scope;
 use crate::drivers::{Network, blocking, port_name};
+use crate::endpoint::EXPOSED_NAME;
 use crate::fault::{Subject, codes};
-
-/// Name of the endpoint, the same on all hosts.
-pub const EXPOSED_NAME: &str = "networkdb-host";
 
 /// A network that the programs of this host use.
 #[derive(Clone, Debug)]

@@ -38,7 +38,7 @@ use self::drivers::Drivers;
 use self::endpoints::{Endpoints, Stored};
 pub(crate) use self::engines::temporary_name;
 #[doc(hidden)]
-pub use self::exposed::{EXPOSED_NAME, Exposure};
+pub use self::exposed::Exposure;
 use self::local::LocalNetworks;
 pub use self::local::NewNetwork;
 pub use self::names::HeldByShim;
@@ -55,6 +55,7 @@ use crate::cluster::leases::Asker;
 use crate::cluster::leases::disk;
 pub(crate) use crate::drivers::GATEWAY;
 use crate::drivers::{Driver, Network};
+pub use crate::endpoint::EXPOSED_NAME;
 use crate::endpoint::HOST;
 pub use crate::endpoint::{Endpoint, EndpointRecords, NewEndpoint, Plug};
 use crate::fault::{Fault, Registry};
