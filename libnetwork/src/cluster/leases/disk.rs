@@ -206,6 +206,19 @@ impl Disk {
         entry.map(|entry| entry.value)
     }
 
+    /// Returns the table time since which the disk has each use of an address in a network.
+    pub(super) fn history_start(&self, network: &NetworkId) -> Option<LamportTime> {
+        let entry = self.subnets.get(network.as_str()).ok().flatten();
+        entry.map(|entry| entry.full_version().time)
+    }
+
+    /// Records that the disk may lack uses from before now.
+    pub(super) async fn start_history(&self, place: Place<'_>) -> Result<(), WriteError> {
+        let subnets = self.subnets.unsynced();
+        subnets.put(place.network.as_str(), &place.subnets).await?;
+        Ok(())
+    }
+
     /// Returns the granted leases in a network.
     pub(super) fn grants(&self, network: &NetworkId) -> BTreeMap<Block, Grant> {
         let entries = self.grants.prefix(&format!("{network}/"));
@@ -224,9 +237,7 @@ impl Disk {
         grant: &Grant,
     ) -> Result<(), WriteError> {
         if self.subnets(place.network) != Some(place.subnets) {
-            let key = place.network.as_str();
-            let subnets = self.subnets.unsynced();
-            subnets.put(key, &place.subnets).await?;
+            self.start_history(place).await?;
         }
         let key = self.grant_key(place.network, block)?;
         self.grants.unsynced().put(key.as_str(), grant).await?;

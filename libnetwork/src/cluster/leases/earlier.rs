@@ -41,13 +41,16 @@ pub(super) fn history(db: &NetworkDb, disk: &Disk, network: &NetworkId) -> Histo
         return history;
     };
     let own = format!("/{}", db.id().tag());
+    // A host that has lost its state knows no more of its earlier leases than the others do.
+    let start = disk.history_start(network);
     leases.walk_prefix(&format!("{network}/"), |record| {
         if record.kept_value().is_none()
             && let Ok(key) = Key::new(record.key())
             && let Some((of, block)) = Lease::place_in(&key)
             && of == *network
         {
-            let ended = match record.key().ends_with(&own) {
+            let is_remembered = start.is_some_and(|it| it < record.time());
+            let ended = match record.key().ends_with(&own) && is_remembered {
                 true => &mut history.ended,
                 false => &mut history.ended_elsewhere,
             };

@@ -273,7 +273,12 @@ impl Host {
         let known = self.known(place);
         let mut changes = known.pool().resume(is_current);
         changes.write.extend(known.pool().missing_leases());
+        let is_forgotten = |it: &Block| !it.is_single() && !known.granted.contains_key(it);
+        let has_gap = changes.delete.iter().any(is_forgotten);
         self.apply(place, &changes).await?;
+        if has_gap {
+            self.disk.start_history(place).await?;
+        }
         for block in self.disk.grants(place.network).into_keys() {
             if !self.known(place).granted.contains_key(&block) {
                 self.disk.delete_grant(place.network, block).await?;
