@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
-use networkdb::internal::input::{decode_lossy, shell_word, shorten};
+use networkdb::internal::input::{shell_word, shorten};
 use sha2::{Digest as _, Sha256};
 
 use crate::socket_owner::socket_owner;
@@ -382,7 +382,6 @@ fn check_site(head: &Parts) -> Result<(), AccessDenied> {
 impl Tokens {
     /// Parses tokens, one per line. Empty lines and lines that start with `#` are skipped.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        let text = decode_lossy(text.as_bytes());
         let mut tokens = Vec::new();
         for (line, token) in (1..).zip(text.lines().map(str::trim)) {
             if token.is_empty() || token.starts_with('#') {

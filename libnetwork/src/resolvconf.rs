@@ -26,7 +26,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
-use networkdb::internal::input::decode_lossy;
+use networkdb::internal::input::decode_unchecked;
 use tracing::warn;
 
 pub(crate) use file::read;
@@ -80,7 +80,7 @@ impl ResolvConf {
     #[must_use]
     pub fn parse(content: &[u8]) -> Self {
         let mut conf = Self::default();
-        for line in decode_lossy(content).lines() {
+        for line in decode_unchecked(content).lines() {
             let line = line.split(['#', ';']).next().unwrap_or_default();
             let words: Vec<&str> = line.split_whitespace().collect();
             match words.as_slice() {

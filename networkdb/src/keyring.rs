@@ -137,7 +137,8 @@ impl Keyring {
     /// and `#` comments are skipped.
     pub fn parse(text: &str) -> Result<Self, KeyFileError> {
         let mut keys: Vec<GossipKey> = Vec::new();
-        let text = crate::input::decode_lossy(text.as_bytes());
+        // `read_to_string` keeps the byte order mark of a file.
+        let text = text.trim_start_matches('\u{feff}');
         for (index, line) in text.lines().enumerate() {
             let line = line.split('#').next().unwrap_or("").trim();
             let number = index + 1;
@@ -212,6 +213,16 @@ mod tests {
         let ring = Keyring::parse(text).unwrap();
         assert_eq!(ring.ids().count(), 2);
         assert_eq!(ring.primary().secret.len(), 16);
+    }
+
+    #[test]
+    fn file_from_windows_has_the_same_keys() {
+        let text = "# primary\nAAAAAAAAAAAAAAAAAAAAAA==\n";
+        let saved = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        assert_eq!(
+            Keyring::parse(&saved).unwrap(),
+            Keyring::parse(text).unwrap()
+        );
     }
 
     #[test]

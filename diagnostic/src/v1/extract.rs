@@ -163,7 +163,11 @@ pub(crate) async fn body(request: Request) -> Bytes {
 /// Parses JSON. Invalid JSON gets status 400, valid JSON that does not match the type 422.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     // Skip a byte order mark, because editors add one to files that clients then send (RFC 8259, section 8.1).
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    let (text, has_errors) = encoding_rs::UTF_8.decode_with_bom_removal(body);
+    if has_errors {
+        return Err(Problem::bad_request("the body is not UTF-8"));
+    }
+    let body = text.as_bytes();
     let mut parsed = objects::from_slice(body);
     let mut body = Cow::Borrowed(body);
     for _ in 0..ZERO_FRACTIONS_MAX {
@@ -380,6 +384,14 @@ mod tests {
         assert_eq!(value.to_string(), r#"[1.0,"2.0"]"#);
         for number in ["60.5", "60.50", "60.", "-1.0", "\"60.0\"", "1.0e-10"] {
             assert_eq!(read(&format!("[{number}, 1, 1]")), None, "{number}");
+        }
+    }
+
+    #[test]
+    fn body_is_utf8_with_or_without_a_mark() {
+        assert_eq!(parse::<Vec<u8>>(b"\xef\xbb\xbf[1]\r\n").unwrap(), [1]);
+        for body in [&b"\"caf\xe9\""[..], b"\xff\xfe\"\0\"\0"] {
+            assert_eq!(parse::<String>(body).unwrap_err().status(), 400);
         }
     }
 

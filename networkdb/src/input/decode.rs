@@ -1,17 +1,16 @@
-//! Decodes text as editors save it: UTF-8, UTF-16 or UTF-32, with or without a byte order mark, with any line ends.
+//! Decodes text as editors save it: UTF-8 with or without a byte order mark, or UTF-16 with one, with any line ends.
 
-use std::borrow::Cow;
 use std::char::REPLACEMENT_CHARACTER;
 use std::io::{self, ErrorKind};
 
-/// The byte order mark.
-const MARK: char = '\u{feff}';
+const ZERO_BYTES: &str = "it contains zero bytes, so it is UTF-32, UTF-16 without a byte order mark, or damaged; save it as UTF-8";
 
-/// Returns the text without byte order marks, with a line feed for each line end. An error names the first invalid line.
+/// Returns the text without its byte order mark, with a line feed for each line end. An error names the first invalid
+/// line, or the encodings that are not supported.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
-    let (text, is_valid) = unicode(bytes);
-    let text = normalize(&text);
-    if is_valid {
+    let (text, has_errors) = to_text(bytes);
+    let text = refuse_zeros(text)?;
+    if !has_errors {
         return Ok(text);
     }
     let valid = text.split(REPLACEMENT_CHARACTER).next().unwrap_or_default();
@@ -22,49 +21,30 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
 
 /// Decodes like [`decode`], but replaces invalid bytes. Use it for formats whose values are ASCII, where a replacement
 /// can only affect comments.
+pub fn decode_lossy(bytes: &[u8]) -> io::Result<String> {
+    refuse_zeros(decode_unchecked(bytes))
+}
+
+/// Decodes like [`decode_lossy`], but keeps zero bytes. Use it for formats whose readers must skip every invalid line.
 #[must_use]
-pub fn decode_lossy(bytes: &[u8]) -> String {
-    normalize(&unicode(bytes).0)
+pub fn decode_unchecked(bytes: &[u8]) -> String {
+    to_text(bytes).0
 }
 
-/// Decodes the bytes, and replaces invalid ones by the replacement character. Returns the text, and true if all bytes
-/// were valid.
-fn unicode(bytes: &[u8]) -> (Cow<'_, str>, bool) {
-    // Without a byte order mark, the zero bytes in the first two characters show the encoding (RFC 4627, section 3).
-    let chars: Vec<Option<char>> = match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [1..=127, 0, 0, 0, 1..=127, 0, 0, 0, ..] => {
-            utf32(bytes, u32::from_le_bytes)
-        }
-        [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=127, ..] => utf32(bytes, u32::from_be_bytes),
-        [0xff, 0xfe, ..] | [1..=127, 0, 1..=127, 0, ..] => utf16(bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=127, 0, 1..=127, ..] => utf16(bytes, u16::from_be_bytes),
-        _ => {
-            let text = String::from_utf8_lossy(bytes);
-            let is_valid = matches!(text, Cow::Borrowed(_));
-            return (text, is_valid);
-        }
-    };
-    let text = chars.iter().map(|it| it.unwrap_or(REPLACEMENT_CHARACTER));
-    (text.collect(), !chars.contains(&None))
+/// Returns the text, and true if it has replacements for invalid bytes.
+fn to_text(bytes: &[u8]) -> (String, bool) {
+    // A byte order mark overrides the encoding, and is removed.
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    (text.replace("\r\n", "\n").replace('\r', "\n"), has_errors)
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<Option<char>> {
-    let (units, rest) = bytes.as_chunks();
-    let chars = char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok);
-    chars.chain(rest.first().map(|_| None)).collect()
-}
-
-fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Vec<Option<char>> {
-    let (units, rest) = bytes.as_chunks();
-    let chars = units.iter().copied().map(unit).map(char::from_u32);
-    chars.chain(rest.first().map(|_| None)).collect()
-}
-
-fn normalize(text: &str) -> String {
-    let text = text.replace("\r\n", "\n").replace('\r', "\n");
-    // Strip marks from every line, because a file that was appended to another one brings its own mark.
-    let lines = text.split_inclusive('\n');
-    lines.map(|line| line.trim_start_matches(MARK)).collect()
+/// Refuses a text with a zero. The unsupported encodings decode without an error, but with zeros beside each ASCII
+/// character.
+fn refuse_zeros(text: String) -> io::Result<String> {
+    match text.contains('\0') {
+        true => Err(io::Error::new(ErrorKind::InvalidData, ZERO_BYTES)),
+        false => Ok(text),
+    }
 }
 
 #[cfg(test)]
@@ -73,40 +53,44 @@ mod tests {
 
     use super::*;
 
-    fn encodings(text: &str) -> [Vec<u8>; 5] {
-        let wide = || text.chars().map(u32::from);
-        [
-            text.into(),
-            text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-            text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
-            wide().flat_map(u32::to_le_bytes).collect(),
-            wide().flat_map(u32::to_be_bytes).collect(),
-        ]
+    const TEXT: &str = "[!-~][ -~\né€🦀]{0,40}";
+
+    fn utf16(text: &str) -> [Vec<u8>; 2] {
+        [u16::to_le_bytes, u16::to_be_bytes].map(|it| text.encode_utf16().flat_map(it).collect())
+    }
+
+    fn utf32(text: &str) -> [Vec<u8>; 2] {
+        let units = || text.chars().map(u32::from);
+        [u32::to_le_bytes, u32::to_be_bytes].map(|it| units().flat_map(it).collect())
     }
 
     proptest! {
         #[test]
-        fn every_way_to_save_a_text_gives_that_text(text in "[!-~]{2}[ -~\né€🦀]{0,40}") {
-            for mark in ["", "\u{feff}"] {
-                for end in ["\n", "\r\n", "\r"] {
-                    for bytes in encodings(&format!("{mark}{}", text.replace('\n', end))) {
-                        prop_assert_eq!(&decode(&bytes).unwrap(), &text);
-                    }
+        fn every_supported_way_to_save_a_text_gives_that_text(text in TEXT) {
+            for end in ["\n", "\r\n", "\r"] {
+                let plain = text.replace('\n', end);
+                let marked = format!("\u{feff}{plain}");
+                for bytes in utf16(&marked).into_iter().chain([plain, marked].map(String::into_bytes)) {
+                    prop_assert_eq!(&decode(&bytes).unwrap(), &text);
                 }
             }
         }
 
         #[test]
-        fn both_decoders_agree_on_any_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..20)) {
-            let lossy = decode_lossy(&bytes);
-            let is_replaced = lossy.contains(char::REPLACEMENT_CHARACTER);
-            prop_assert!(decode(&bytes).map_or(is_replaced, |text| text == lossy));
+        fn other_encodings_are_refused_with_their_names(text in TEXT) {
+            for bytes in [utf16(&text), utf32(&text), utf32(&format!("\u{feff}{text}"))].concat() {
+                prop_assert_eq!(decode(&bytes).unwrap_err().to_string(), ZERO_BYTES);
+                prop_assert_eq!(decode_lossy(&bytes).unwrap_err().to_string(), ZERO_BYTES);
+            }
         }
-    }
 
-    #[test]
-    fn appended_file_loses_its_mark() {
-        assert_eq!(decode_lossy("\u{feff}a\r\n\u{feff}b".as_bytes()), "a\nb");
+        #[test]
+        fn decoders_agree_on_any_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..20)) {
+            let all = decode_unchecked(&bytes);
+            let is_suspect = all.contains([REPLACEMENT_CHARACTER, '\0']);
+            prop_assert!(decode(&bytes).map_or(is_suspect, |text| text == all));
+            prop_assert!(decode_lossy(&bytes).map_or(all.contains('\0'), |text| text == all));
+        }
     }
 
     #[test]

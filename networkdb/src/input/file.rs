@@ -61,7 +61,7 @@ impl SmallFile {
 
     /// Returns the text; see [`decode_lossy`].
     pub fn text_lossy(self) -> io::Result<String> {
-        Ok(decode_lossy(&self.bytes()?))
+        decode_lossy(&self.bytes()?)
     }
 
     /// Returns the bytes.

@@ -7,7 +7,7 @@ mod file;
 mod secret;
 mod show;
 
-pub use decode::{decode, decode_lossy};
+pub use decode::{decode, decode_lossy, decode_unchecked};
 #[cfg(feature = "node")]
 pub use file::{FILE_BYTES_MAX, SmallFile};
 pub use secret::{HIDDEN, SECRET_REFUSED, has_secret, hide_secrets};

@@ -290,7 +290,10 @@ impl StateDir {
         };
         let too_large = |error| damaged(serde_json::Error::custom(error));
         let bytes = read(&path, STATE_BYTES_MAX, too_large)?;
-        let parse = |bytes| serde_json::from_str::<State>(&decode_lossy(bytes));
+        let parse = |bytes| {
+            let text = decode_lossy(bytes).map_err(serde_json::Error::custom)?;
+            serde_json::from_str::<State>(&text)
+        };
         let state = bytes.as_deref().map(parse).transpose().map_err(damaged)?;
         Ok((state_dir, state))
     }

@@ -61,6 +61,19 @@ EOF
     done
 }
 
+@test "UTF-32, and UTF-16 without a mark, are refused with the cause" {
+    local encoding cause='UTF-32, UTF-16 without a byte order mark'
+    # Only the name UTF-32 makes iconv write a mark.
+    for encoding in UTF-16LE UTF-16BE UTF-32 UTF-32LE UTF-32BE; do
+        echo '{}' | iconv -f UTF-8 -t "$encoding" >config
+        networkdb keygen | iconv -f UTF-8 -t "$encoding" >keys
+        refuses "$cause" agent --config "$PWD/config"
+        refuses "$cause" agent --key-file "$PWD/keys"
+        refuses "$cause" status --token-file "$PWD/keys"
+        refuses "$cause" join - <keys
+    done
+}
+
 @test "a container gets the search domains of such a resolv.conf" {
     printf 'search one.example\nnameserver 192.0.2.53\n' | save resolv.conf utf-8 $'\r'
     on 1 unshare --mount sh -c "mount --bind '$PWD/resolv.conf' /etc/resolv.conf

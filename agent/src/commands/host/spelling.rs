@@ -18,11 +18,9 @@ pub(super) fn write(version: char, mut bytes: Vec<u8>) -> String {
 /// Returns the version, and the data if it is complete. The text may be wrapped or quoted, or may be the whole printed
 /// command.
 pub(super) fn read(text: &str) -> (Option<char>, Option<Vec<u8>>) {
-    // Drop zero bytes, which UTF-16 input has next to each character.
-    let text = text.replace('\0', "");
     let text = ["--join", "networkdb join"]
         .iter()
-        .fold(&*text, |text, command| {
+        .fold(text, |text, command| {
             text.rsplit(command).next().unwrap_or_default()
         });
     let is_separator = |it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it);

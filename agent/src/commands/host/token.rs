@@ -243,7 +243,6 @@ mod tests {
             format!("\u{201c}{text}\u{201d}"),
             format!("'{start}\n  {end}'"),
             format!("{start}\\\n{end} --advertise-addr eth1"),
-            text.chars().flat_map(|it| [it, '\0']).collect(),
         ] {
             assert_eq!(copy.parse(), Ok(token()), "{copy}");
         }

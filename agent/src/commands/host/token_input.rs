@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use daemon::process::print_error;
+use networkdb::internal::input::decode_lossy;
 use rustix::process::geteuid;
 
 use super::token::{Pass, TokenError};
@@ -16,6 +17,8 @@ use crate::commands::root::sudo;
 
 /// Limit on the input from which a token is read, in bytes.
 const INPUT_MAX: u64 = 16 * 1_024;
+
+const UNREADABLE: &str = "cannot read the token from standard input";
 
 const NO_SUDO: &str = "this changes the network of the host, so run it as root; cannot run sudo";
 
@@ -85,13 +88,12 @@ fn read(form: Form) -> Result<Pass> {
     let mut input = io::stdin().lock().take(INPUT_MAX);
     let mut bytes = Vec::new();
     loop {
-        let read = input.read_until(b'\n', &mut bytes);
-        let read = read.context("cannot read the token from standard input")?;
+        let read = input.read_until(b'\n', &mut bytes).context(UNREADABLE)?;
         ensure!(
             input.limit() > 0,
             "the input is longer than 16 KiB, so it is not a token"
         );
-        let token = parse(&String::from_utf8_lossy(&bytes), form);
+        let token = parse(&decode_lossy(&bytes).context(UNREADABLE)?, form);
         // At a terminal, an incomplete token may continue on the next line, so keep reading until the token is complete
         // or a line is empty.
         if read == 0 || (is_terminal && (token.is_ok() || read == 1)) {
