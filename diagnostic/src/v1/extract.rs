@@ -1,8 +1,5 @@
 //! Extractors that convert paths, queries, bodies and conditions to typed values, or reject them with a problem.
 
-use std::borrow::Cow;
-use std::ops::Range;
-
 use axum::extract::path::ErrorKind;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
@@ -129,10 +126,6 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     }
 }
 
-/// Maximum number of integers in a body that may be written with a zero fraction, such as `60.0`. The number is limited
-/// because each such integer makes us parse the body again.
-const ZERO_FRACTIONS_MAX: usize = 8;
-
 /// A reduced size limit for [`JsonBody`], in bytes. It bounds memory, because parsed JSON can take 30 times its size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BodyLimit(pub(crate) usize);
@@ -167,37 +160,13 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     if has_errors {
         return Err(Problem::bad_request("the body is not UTF-8"));
     }
-    let body = text.as_bytes();
-    let mut parsed = objects::from_slice(body);
-    let mut body = Cow::Borrowed(body);
-    for _ in 0..ZERO_FRACTIONS_MAX {
-        let Some(fraction) = parsed
-            .as_ref()
-            .err()
-            .and_then(|it| zero_fraction(&body, it))
-        else {
-            break;
-        };
-        body.to_mut()[fraction].fill(b' ');
-        parsed = objects::from_slice(&body);
-    }
-    parsed.map_err(|error| {
+    objects::from_slice(text.as_bytes()).map_err(|error| {
         let reason = shorten(&error.to_string(), REASON_BYTES_MAX).into_owned();
         match error.classify() {
             Category::Data => Problem::shape(reason),
             Category::Io | Category::Syntax | Category::Eof => Problem::bad_request(reason),
         }
     })
-}
-
-/// Returns the byte range of the `.0` in a number that the parser has refused. JSON Schema counts `60.0` as an integer
-/// but serde does not, so the caller removes the `.0` and parses again.
-fn zero_fraction(body: &[u8], error: &serde_json::Error) -> Option<Range<usize>> {
-    let lines = body.split_inclusive(|it| *it == b'\n');
-    let earlier = lines.take(error.line().checked_sub(1)?).map(<[u8]>::len);
-    let end = earlier.sum::<usize>() + error.column();
-    let point = body.get(..end)?.iter().rposition(|it| *it != b'0')?;
-    (error.is_data() && body[point] == b'.').then_some(point..end)
 }
 
 /// Bytes that JSON represents as base64.
@@ -376,13 +345,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integer_may_have_a_zero_fraction() {
+    fn integer_has_no_fraction() {
         let read =
             |text: &str| parse::<(u64, serde_json::Value, Option<u16>)>(text.as_bytes()).ok();
-        let (first, value, last) = read("[60.0, [1.0, \"2.0\"],\r\n 100.00\n]").unwrap();
+        let (first, value, last) = read("[60, [1.0, \"2.0\"],\r\n 100\n]").unwrap();
         assert_eq!((first, last), (60, Some(100)));
         assert_eq!(value.to_string(), r#"[1.0,"2.0"]"#);
-        for number in ["60.5", "60.50", "60.", "-1.0", "\"60.0\"", "1.0e-10"] {
+        for number in [
+            "60.0", "60.5", "60.50", "60.", "-1.0", "\"60.0\"", "1.0e-10",
+        ] {
             assert_eq!(read(&format!("[{number}, 1, 1]")), None, "{number}");
         }
     }
