@@ -249,5 +249,6 @@ mod tests {
         }
         assert!(parse_time("2001-09-09T01:46:40.2Z") > parse_time("2001-09-09T01:46:40.19Z"));
         assert_eq!(parse_time("üüüü"), None);
+        assert_eq!(parse_time("0001-01-01T00:00:00Z"), None);
     }
 }

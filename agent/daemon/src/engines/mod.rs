@@ -13,23 +13,14 @@ mod shared;
 mod stopped;
 pub mod users;
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
+
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// Returns the Unix time of a text such as `2026-01-02T03:04:05.6+02:00`. Podman uses the local time zone.
+/// Returns `None` for a time before 1970, which the engines give for an event that has not happened.
 pub(crate) fn parse_time(text: &str) -> Option<Duration> {
-    let (local, zone) = match text.strip_suffix('Z') {
-        Some(local) => (local, "+00:00"),
-        None => text.split_at_checked(text.len().checked_sub(6)?)?,
-    };
-    let local = humantime::parse_rfc3339_weak(local)
-        .ok()?
-        .duration_since(UNIX_EPOCH)
-        .ok()?;
-    let (hours, minutes) = zone.get(1..)?.split_once(':')?;
-    let offset =
-        Duration::from_secs(hours.parse::<u64>().ok()? * 3_600 + minutes.parse::<u64>().ok()? * 60);
-    match zone.starts_with('-') {
-        true => local.checked_add(offset),
-        false => local.checked_sub(offset),
-    }
+    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+    (time - OffsetDateTime::UNIX_EPOCH).try_into().ok()
 }

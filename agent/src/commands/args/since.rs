@@ -1,6 +1,7 @@
 //! The value of `--since`, in the forms that `docker events` takes.
 
-use std::time::UNIX_EPOCH;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// The start of a list of events.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -13,23 +14,9 @@ pub(crate) enum Since {
     Local(i64),
 }
 
-/// The units of a duration with their nanoseconds. Docker lacks `d`.
-const UNITS: [(&str, i128); 9] = [
-    ("ns", 1),
-    ("us", 1_000),
-    ("µs", 1_000),
-    ("μs", 1_000),
-    ("ms", 1_000_000),
-    ("s", 1_000_000_000),
-    ("m", 60_000_000_000),
-    ("h", 3_600_000_000_000),
-    ("d", 86_400_000_000_000),
-];
-
 impl Since {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let unix = || scaled(text, 1_000)?.try_into().ok().map(Self::Unix);
-        let parsed = unix().or_else(|| duration(text)).or_else(|| date(text));
+        let parsed = unix(text).or_else(|| duration(text)).or_else(|| date(text));
         parsed.ok_or_else(|| {
             "expected a duration such as 1h30m, a time such as 2027-01-04 or 2027-01-04T03:00:00+01:00, or a Unix time".to_owned()
         })
@@ -48,31 +35,27 @@ impl Since {
     }
 }
 
-/// Multiplies a decimal number without a sign, such as `1.5`, by a factor.
-fn scaled(number: &str, factor: i128) -> Option<i128> {
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits = format!("{whole}{fraction}");
-    let is_number = !digits.is_empty() && digits.bytes().all(|it| it.is_ascii_digit());
-    let nanos = format!("{whole}{fraction:0<9.9}").parse::<i128>().ok();
-    Some(nanos.filter(|_| is_number)?.checked_mul(factor)? / 1_000_000_000)
+/// Parses a number of seconds without a sign, such as `1799020800.25`.
+fn unix(text: &str) -> Option<Since> {
+    let is_number = text.bytes().all(|it| it.is_ascii_digit() || it == b'.');
+    let ms = millis(&format!("{text}s")).filter(|_| is_number);
+    ms.map(Since::Unix)
 }
 
-/// Parses a duration as Go writes it, such as `1h30m` or `-1.5h`.
+/// Parses a duration with an optional sign, such as `1h30m` or `-1.5h`.
 fn duration(text: &str) -> Option<Since> {
     let sign = if text.starts_with('-') { -1 } else { 1 };
-    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let is_digit = |it: char| it.is_ascii_digit() || it == '.';
-    let mut nanos = 0_i128;
-    loop {
-        let (number, tail) = rest.split_at(rest.find(|it| !is_digit(it))?);
-        let (unit, tail) = tail.split_at(tail.find(is_digit).unwrap_or(tail.len()));
-        let (_, factor) = UNITS.iter().find(|it| it.0 == unit)?;
-        nanos = nanos.checked_add(scaled(number, *factor)?)?;
-        rest = tail;
-        if rest.is_empty() {
-            return (sign * nanos / 1_000_000).try_into().ok().map(Since::Ago);
-        }
-    }
+    let ms = millis(text.strip_prefix(['+', '-']).unwrap_or(text))?;
+    Some(Since::Ago(sign * ms))
+}
+
+/// Returns the milliseconds of a duration without a sign.
+fn millis(text: &str) -> Option<i64> {
+    // Docker also takes `.5s`, and the Greek letter in the place of the micro sign.
+    let zero = if text.starts_with('.') { "0" } else { "" };
+    let text = format!("{zero}{text}").replace('\u{3bc}', "\u{b5}");
+    let duration = humantime::parse_duration(&text).ok()?;
+    duration.as_millis().try_into().ok()
 }
 
 /// Parses a time of RFC 3339. The zone, the seconds, the minutes or the whole time of day can be missing.
@@ -80,23 +63,14 @@ fn date(text: &str) -> Option<Since> {
     let (day, rest) = text.split_at_checked("2027-01-04".len())?;
     let (clock, zone) = rest.split_at(rest.find(['Z', '+', '-']).unwrap_or(rest.len()));
     let missing = "T00:00:00".get(clock.len()..).unwrap_or_default();
-    let time = humantime::parse_rfc3339(&format!("{day}{clock}{missing}Z")).ok();
-    let time = time.filter(|_| missing.len() % 3 == 0)?;
-    let ms = i64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()?;
-    let minutes = match zone {
-        "" => return Some(Since::Local(ms)),
-        "Z" => 0,
-        _ => {
-            let (hours, minutes) = zone
-                .split_once(':')
-                .filter(|_| zone.len() == "+01:00".len())?;
-            let sign = if zone.starts_with('-') { -1 } else { 1 };
-            let hours = hours.parse::<i64>().ok().filter(|it| it.abs() < 24)?;
-            let minutes = minutes.parse::<u8>().ok().filter(|it| *it < 60)?;
-            hours * 60 + sign * i64::from(minutes)
-        }
+    let (zone, since): (_, fn(i64) -> Since) = match zone {
+        "" => ("Z", Since::Local),
+        zone => (zone, Since::Unix),
     };
-    Some(Since::Unix(ms - minutes * 60_000))
+    let time = OffsetDateTime::parse(&format!("{day}{clock}{missing}{zone}"), &Rfc3339).ok();
+    let time = time.filter(|_| missing.len() % 3 == 0)?;
+    let ms = time.unix_timestamp() * 1_000 + i64::from(time.millisecond());
+    Some(since(ms))
 }
 
 #[cfg(test)]
@@ -115,6 +89,7 @@ mod tests {
             ("1.5h", DAY - 90 * 60_000),
             (".5s300ms", DAY - 800),
             ("2000µs", DAY - 2),
+            ("2000\u{3bc}s", DAY - 2),
             ("-1h", DAY + HOUR),
             ("7d", DAY - 168 * HOUR),
             ("999999h", 0),
