@@ -32,10 +32,8 @@ pub struct File {
 
 impl File {
     fn new(content: Vec<u8>) -> Self {
-        let hash = Sha256::digest(&content);
-        let digits = hash.iter().map(|byte| format!("{byte:02x}"));
         Self {
-            hash: format!("sha256:{}", digits.collect::<String>()),
+            hash: format!("sha256:{}", hex::encode(Sha256::digest(&content))),
             content,
         }
     }

@@ -217,9 +217,7 @@ fn parse(lines: &[String]) -> Option<Actual> {
 }
 
 fn parse_key(text: &str) -> Option<[u8; 32]> {
-    let bytes = (0..text.len()).step_by(2);
-    let bytes = bytes.map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok());
-    bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()
+    hex::decode(text).ok()?.try_into().ok()
 }
 
 #[cfg(test)]
