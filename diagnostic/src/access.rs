@@ -15,10 +15,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use base::quote::{shell_word, shorten};
 use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
-use networkdb::internal::input::{shell_word, shorten};
 use sha2::{Digest as _, Sha256};
 
 use crate::socket_owner::socket_owner;

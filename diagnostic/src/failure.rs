@@ -4,9 +4,9 @@
 
 use std::fmt::{self, Write};
 
+use base::quote::shorten;
 use bytes::Bytes;
 use networkdb::internal::engine::Lookup;
-use networkdb::internal::input::shorten;
 use networkdb::internal::node::JoinError;
 use networkdb::{NetworkError, WriteError};
 

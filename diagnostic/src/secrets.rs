@@ -3,10 +3,10 @@
 
 use std::ffi::OsString;
 
+use base::secret::{HIDDEN, SECRET_REFUSED, has_secret, hide_secrets};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Command};
 use hyper::Uri;
-use networkdb::internal::input::{HIDDEN, SECRET_REFUSED, has_secret, hide_secrets};
 
 use crate::params::{decode_part, decode_path};
 

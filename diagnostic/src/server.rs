@@ -193,7 +193,7 @@ impl<A: Clone> Server<A> {
         };
         let (release, released) = oneshot::channel();
         let serving = run(self.listener, site, Arc::clone(&tls), stopped, release);
-        let task = networkdb::internal::tasks::spawn("api", serving);
+        let task = base::tasks::spawn("api", serving);
         Running {
             addr: self.addr,
             access,

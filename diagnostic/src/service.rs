@@ -9,12 +9,12 @@ use std::task::{Context, Poll};
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::response::{IntoResponse as _, Response};
+use base::secret::SECRET_REFUSED;
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::header::{CONNECTION, HeaderValue, WWW_AUTHENTICATE};
 use hyper::http::request::Parts;
 use hyper::{Request, StatusCode};
-use networkdb::internal::input::SECRET_REFUSED;
 use parking_lot::RwLock;
 use tower_service::Service as _;
 

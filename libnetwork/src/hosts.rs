@@ -12,11 +12,11 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
+use base::quote::abridged;
 use ipnet::IpNet;
 use networkdb::NodeId;
 use networkdb::internal::Epoch;
 use networkdb::internal::engine::{MemberState, MemberStatus};
-use networkdb::internal::input::abridged;
 use serde::{Deserialize, Serialize};
 
 use crate::encryption_default::{Bootstrap, Trial};

@@ -69,13 +69,13 @@ pub mod underlay;
 mod unknown;
 
 pub use addresses::{Block, Subnets};
+pub use base::tasks::{TaskFailure, failed as task_failed};
 pub use controller::Controller;
 pub use definitions::{Name, NetworkDefinition, Networks};
 #[doc(inline)]
 pub use fault::{Fault, Subject};
 pub use ipam::{leases, overlaps, pool};
 pub use leases::Lease;
-pub use networkdb::internal::tasks::{TaskFailure, failed as task_failed};
 pub use pool::Pool;
 pub use sandbox::Sandbox;
 pub use services::ServiceDefinition;

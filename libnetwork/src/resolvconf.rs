@@ -25,8 +25,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
+use base::input::decode_unchecked;
 use ipnet::IpNet;
-use networkdb::internal::input::decode_unchecked;
 use tracing::warn;
 
 pub(crate) use file::read;

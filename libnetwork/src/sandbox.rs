@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::{fs, io};
 
-use networkdb::internal::input::SmallFile;
+use base::input::SmallFile;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::netns::HostView;
 pub use overlay_sync::kernel::netns::{

@@ -4,8 +4,6 @@
 //! * `engine` is the protocol without I/O: plain inputs and outputs, with the time as an argument.
 //! * `wire` converts between bytes and checked types, and encrypts datagrams and streams.
 //! * `id` has names and versions, `identity` the keys of nodes, `config` the settings, `stats` and `histogram` the metrics.
-//! * `tasks` starts long-running tasks and threads, and reports their panics.
-//! * `input` reads files that users supply, and displays their text safely.
 
 pub use crate::config::{CheckedConfig, Config, ConfigError};
 pub use crate::histogram::Histogram;
@@ -30,9 +28,6 @@ pub mod id {
 pub mod identity {
     pub use crate::identity::*;
 }
-pub mod input {
-    pub use crate::input::*;
-}
 pub mod keyring {
     pub use crate::keyring::*;
 }
@@ -42,10 +37,6 @@ pub mod node {
 }
 pub mod stats {
     pub use crate::stats::*;
-}
-#[cfg(feature = "node")]
-pub mod tasks {
-    pub use crate::tasks::*;
 }
 pub mod wire {
     pub use crate::wire::*;

@@ -62,7 +62,6 @@ mod engine;
 mod histogram;
 mod id;
 mod identity;
-mod input;
 #[doc(hidden)]
 pub mod internal;
 mod keyring;
@@ -71,8 +70,6 @@ mod node;
 mod record;
 mod stats;
 mod sync;
-#[cfg(feature = "node")]
-mod tasks;
 mod wire;
 
 #[cfg(feature = "node")]

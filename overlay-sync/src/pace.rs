@@ -9,8 +9,8 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use base::tasks::now;
 use networkdb::internal::NetworkDb;
-use networkdb::internal::tasks::now;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 

@@ -242,7 +242,7 @@ fn check(name: &str, text: &str) -> Vec<String> {
             && !in_tests
             && UNOWNED.iter().any(|it| names(code, it))
         {
-            find(number, "start tasks with networkdb::internal::tasks".into());
+            find(number, "start tasks with base::tasks".into());
         }
         if !is_below(&NETLINK_PATHS) && NETLINK.iter().any(|word| names(code, word)) {
             let paths = NETLINK_PATHS.join(" and ");

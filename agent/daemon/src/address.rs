@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
+use base::secret::has_secret;
 use libnetwork::membership::address::{
     AddressFile, AddressSettings, HostView, Interfaces, Local, Machine, OwnAddress, Stored,
 };
 use networkdb::BoxError;
 use networkdb::internal::NodeConfig;
-use networkdb::internal::input::has_secret;
 use overlay_sync::kernel::host_addresses::{self, AddressWatch};
 use tokio::sync::Mutex;
 use tracing::warn;

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use base::tasks;
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::HeldByShim;
 use libnetwork::membership::address::OwnAddress;
 use libnetwork::services::image::ImageLabels;
 use networkdb::NetworkId;
-use networkdb::internal::{NetworkDb, tasks};
+use networkdb::internal::NetworkDb;
 use overlay_sync::driver::{Balancing, DataPathThread, KernelAccess};
 use overlay_sync::kernel::balancer::{Balancer, BalancerKind, KernelBalancer};
 use overlay_sync::kernel::check::check;

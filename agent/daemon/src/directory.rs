@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
+use base::quote::abridged;
 use diagnostic::Client;
 use libnetwork::definitions::NetworkSpecs;
 use libnetwork::fault::mask_quoted;
 use networkdb::NodeId;
-use networkdb::internal::input::abridged;
 use parking_lot::RwLock;
 
 use crate::api::hosts::Hosts;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use base::tasks;
 use libnetwork::cluster::Definitions;
 use libnetwork::definitions::NetworkSpec;
 use libnetwork::fault::foreign;
 use libnetwork::hosts::Host;
 use networkdb::NetworkId;
-use networkdb::internal::tasks;
 use overlay_sync::kernel::firewall::isolation_obstacle;
 use overlay_sync::kernel::wireguard;
 use overlay_sync::{DataPath, Isolation};

@@ -1,8 +1,8 @@
 //! Finds what only this host has, before it leaves, and what only other hosts have, before they are removed.
 
+use base::quote::abridged;
 use diagnostic::api::{check_copied, is_agent_network};
 use libnetwork::cluster::set_aside;
-use networkdb::internal::input::abridged;
 use networkdb::internal::node::Leaving;
 use networkdb::{NetworkId, NodeId};
 

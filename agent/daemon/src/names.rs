@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
+pub use base::quote::{one_line as line, shell_word as argument};
 pub use libnetwork::fault::{foreign, phrase, shown};
-pub use networkdb::internal::input::{one_line as line, shell_word as argument};
 use sha2::{Digest, Sha256};
 
 /// Longest file name; the end of a longer one is replaced by a hash.

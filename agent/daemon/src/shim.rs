@@ -9,10 +9,10 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base::tasks::{self, now};
 use diagnostic::Families;
 use libnetwork::dns::NameServer;
-use networkdb::internal::tasks::now;
-use networkdb::internal::{NetworkDb, tasks};
+use networkdb::internal::NetworkDb;
 use overlay_sync::pace::Pace;
 use overlay_sync::shim::Shim;
 use tokio::sync::watch;

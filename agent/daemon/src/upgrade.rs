@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Result;
-use networkdb::internal::input::SmallFile;
+use base::input::SmallFile;
 use serde_json::{Map, Value};
 
 use crate::HOME;

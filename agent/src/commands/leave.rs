@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use base::quote::abridged;
 use daemon::api;
 use daemon::api::hosts::{Host, Hosts};
 use daemon::directory;
@@ -10,7 +11,6 @@ use daemon::names::{argument, line};
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use networkdb::NodeName;
-use networkdb::internal::input::abridged;
 
 use crate::commands::args::{LeaveArgs, PruneArgs, RemoveArgs};
 use crate::commands::report::{Refused, exit_code, is_made, no_answer, refusal};

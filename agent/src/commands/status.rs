@@ -4,6 +4,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use base::quote::abridged;
+use base::tasks::now;
 use daemon::api::cluster::{Cluster, HostState};
 use daemon::api::{CodedStatus, Finding, Note, RemedyStep};
 use daemon::directory;
@@ -11,8 +13,6 @@ use daemon::names::{foreign, line, phrase};
 use daemon::process::print_line;
 use daemon::process::sudo::for_reader;
 use diagnostic::Client;
-use networkdb::internal::input::abridged;
-use networkdb::internal::tasks::now;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 

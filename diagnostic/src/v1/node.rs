@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use networkdb::internal::input::hide_secrets;
+use base::secret::hide_secrets;
 use networkdb::internal::node::{MemberState, MemberStatus};
 use networkdb::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use networkdb::internal::tasks;
+use base::tasks;
 use networkdb::{BoxError, Closed, Table};
 use overlay_sync::DataPath;
 use overlay_sync::kernel::container::Namespace;

@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use base::tasks::{blocking, now};
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
-use networkdb::internal::tasks::{blocking, now};
 use networkdb::{NetworkId, WriteError};
 use overlay_sync::driver::{BrokenTunnels, Ended};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};

@@ -9,9 +9,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks::now;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::{Bookmark, RecordRef, Store};
-use networkdb::internal::tasks::now;
 use networkdb::{Closed, Key, Mirror, NetworkId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use networkdb::internal::tasks::now;
+use base::tasks::now;
 use networkdb::{Closed, NetworkError, NetworkId};
 use overlay_sync::pace::{Pace, Turn};
 use tokio::time::{MissedTickBehavior, interval};

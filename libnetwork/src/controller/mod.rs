@@ -28,7 +28,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use networkdb::internal::{NetworkDb, tasks};
+use base::tasks;
+use networkdb::internal::NetworkDb;
 use networkdb::{Codec, Db, Key, Table};
 use sha2::{Digest as _, Sha256};
 

@@ -28,8 +28,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+pub(crate) use base::tasks::blocking;
 use ipnet::IpNet;
-pub(crate) use networkdb::internal::tasks::blocking;
 use networkdb::{Key, Mirror, NetworkId};
 use overlay_sync::Mac;
 use overlay_sync::kernel::KernelError;

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base::tasks;
 use ipnet::IpNet;
-use networkdb::internal::{NetworkDb, tasks};
+use networkdb::internal::NetworkDb;
 use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch, WriteError};
 use overlay_sync::driver::{Balancing, DataPathError, InterfaceWatch, RegisterError};
 use overlay_sync::kernel::container::{Interface, Namespace};

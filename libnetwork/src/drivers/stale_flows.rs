@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks::{blocking, spawn};
 use ipnet::IpNet;
-use networkdb::internal::tasks::{blocking, spawn};
 use networkdb::{Key, NetworkId};
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::host_bridge::sweep_flows;

@@ -5,8 +5,8 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks::now;
 use ipnet::IpNet;
-use networkdb::internal::tasks::now;
 use networkdb::{BoxError, Closed, Key, NetworkId, Table};
 use overlay_sync::kernel::netns::NamespaceId;
 use parking_lot::{Mutex, MutexGuard};

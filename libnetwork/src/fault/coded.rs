@@ -1,6 +1,6 @@
 //! The cause of a fault is a code with typed arguments. It becomes a sentence only when a person is to read it.
 
-use networkdb::internal::input::{one_line, shell_word};
+use base::quote::{one_line, shell_word};
 
 use super::remedy::{Advice, Step, in_one_line};
 use super::{foreign, phrase, shown};

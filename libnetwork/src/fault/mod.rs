@@ -7,7 +7,7 @@ mod quote;
 mod registry;
 pub mod remedy;
 
-use networkdb::internal::input::shell_word;
+use base::quote::shell_word;
 
 pub use self::coded::{Code, Coded, Role};
 pub use self::quote::{foreign, mask_quoted, phrase, shown};

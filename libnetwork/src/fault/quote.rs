@@ -1,6 +1,6 @@
 //! Quotes *foreign* text, which comes from images, containers or other hosts, so that it cannot pass for our own words.
 
-use networkdb::internal::input::{is_plain, one_line};
+use base::quote::{is_plain, one_line};
 
 /// Largest number of characters of a name in a line.
 const SHOWN_MAX: usize = 128;

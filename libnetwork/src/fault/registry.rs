@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::internal::tasks::now;
+use base::tasks::now;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::debug;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks::now;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Store;
-use networkdb::internal::tasks::now;
 use networkdb::{Closed, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};

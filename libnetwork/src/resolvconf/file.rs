@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use networkdb::internal::input::SmallFile;
+use base::input::SmallFile;
 use sha2::{Digest as _, Sha256};
 
 use super::{NameServer, ResolvConf};

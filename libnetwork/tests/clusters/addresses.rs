@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use base::tasks;
 use libnetwork::NetworkDefinition;
 use libnetwork::cluster::leases::{Addresses, end_leases};
 use libnetwork::cluster::{
@@ -13,7 +14,7 @@ use libnetwork::cluster::{
 use libnetwork::definitions::{NetworkOptions, NetworkSpec};
 use libnetwork::hosts::Hosts;
 use libnetwork::pool::UNUSED_TIME;
-use networkdb::internal::{NetworkDb, NodeConfig, tasks};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
 use overlay_sync::driver::{Balancing, KernelAccess};

@@ -222,7 +222,7 @@ async fn is_seed(node: &NetworkDb, seeds: &[String]) -> bool {
         lookups.spawn(async move { node.resolve_member(&seed).await.unwrap_or_default() });
     }
     while let Some(addrs) = lookups.join_next().await {
-        let addrs = crate::tasks::joined(addrs).await;
+        let addrs = base::tasks::joined(addrs).await;
         if addrs.into_iter().any(|addr| is_own(node, addr)) {
             return true;
         }

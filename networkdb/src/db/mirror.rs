@@ -76,7 +76,7 @@ impl<T: Send + Sync + 'static> Mirror<T> {
             }
         }
         let (sender, content) = channel(content);
-        crate::tasks::spawn("mirror", follow(watch, sender));
+        base::tasks::spawn("mirror", follow(watch, sender));
         Ok(Self { content })
     }
 }

@@ -23,6 +23,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use base::tasks::run_thread;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -42,7 +43,6 @@ use crate::id::TableOptions;
 use crate::id::{NodeId, NodeName};
 use crate::identity::NodeKey;
 use crate::sync::Mutex;
-use crate::tasks::run_thread;
 
 /// Time for which changes are collected before they are written. If the machine crashes, the collected writes are lost
 /// unless another node has them.

@@ -177,7 +177,7 @@ pub(crate) struct State {
 
 /// Reads the monotonic clock, which tests can pause.
 pub(crate) fn now() -> Instant {
-    crate::tasks::now().into_std()
+    base::tasks::now().into_std()
 }
 
 /// Waits until a deadline, or forever.

@@ -80,7 +80,7 @@ impl NetworkDb {
                 );
             }
             match lookups.join_next().await {
-                Some(ended) => found.push(crate::tasks::joined(ended).await),
+                Some(ended) => found.push(base::tasks::joined(ended).await),
                 None => break,
             }
         }

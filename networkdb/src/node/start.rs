@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use base::tasks::{self, named};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -27,7 +28,6 @@ use crate::id::{NameError, NodeName};
 use crate::identity::NodeKey;
 use crate::keyring::Keyring;
 use crate::sync::{Mutex, RwLock};
-use crate::tasks::{self, named};
 use crate::wire::frame::DatagramSeal;
 
 /// Failure to start a node. Sockets and locks are released.

@@ -13,6 +13,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use base::input::{FILE_BYTES_MAX, SmallFile, decode_lossy};
+use base::quote::shorten;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -20,7 +22,6 @@ use super::belonging::{FileStamp, aside};
 use crate::engine::Persistent;
 use crate::id::{NetworkId, NodeName, NodeTag, Stamp};
 use crate::identity::NodeKey;
-use crate::input::{FILE_BYTES_MAX, SmallFile, decode_lossy, shorten};
 
 /// The state directory cannot be used. Nothing has changed.
 #[derive(Debug, thiserror::Error)]

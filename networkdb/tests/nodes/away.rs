@@ -136,7 +136,7 @@ async fn network_waits_while_entries_arrive() {
     let second = cluster.start("b").await;
     let latency = Duration::from_millis(60);
     cluster.set_latency(latency..=latency);
-    let began = networkdb::internal::tasks::now();
+    let began = base::tasks::now();
     let network = second.network("app").await.unwrap();
     assert!(began.elapsed() > Config::lan().join_network_timeout);
     assert_eq!(network.table::<Raw>("t").unwrap().len(), 300);

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use networkdb::internal::tasks::spawn_thread;
+use base::tasks::spawn_thread;
 use networkdb::internal::{NetworkDb, NodeTag};
 use networkdb::{NetworkId, NodeId, NodeName, Raw, Table, TableName};
 use tokio::runtime::Builder;

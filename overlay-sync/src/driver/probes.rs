@@ -12,9 +12,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use base::tasks::spawn_thread;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::Closed;
-use networkdb::internal::tasks::spawn_thread;
 use networkdb::{NetworkId, NodeId};
 use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};

@@ -578,7 +578,7 @@ mod tests {
     #[test]
     fn of_two_hosts_only_one_probes_at_once() {
         let [low, high] = [1, 2].map(|it| IpAddr::from([192, 0, 2, it]));
-        let now = networkdb::internal::tasks::now().into_std();
+        let now = base::tasks::now().into_std();
         let first = [(low, high), (high, low)].map(|(local, other)| {
             let mut table = ProbeTable::new(1_450);
             table.set_hosts(1_450, ([other].into_iter(), Some(local)), now);

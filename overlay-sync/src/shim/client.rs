@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{mem, thread};
 
-use networkdb::internal::tasks::spawn_thread;
+use base::tasks::spawn_thread;
 use parking_lot::Mutex;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{Shutdown, shutdown};

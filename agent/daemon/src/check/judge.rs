@@ -10,7 +10,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use networkdb::internal::input::abridged;
+use base::quote::abridged;
 use overlay_sync::record::Protocol;
 
 use super::ends::Flow;

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use base::tasks::named;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -31,7 +32,6 @@ use libnetwork::connections::Connections;
 use libnetwork::definitions::NetworkSpec;
 use libnetwork::fault::{Coded, codes};
 use libnetwork::{Controller, Subject};
-use networkdb::internal::tasks::named;
 use networkdb::{BoxError, NetworkId};
 use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};

@@ -1,7 +1,7 @@
 //! Creates events. Every text passes through here, so none has a secret or a control character.
 
+use base::secret::hide_secrets;
 use libnetwork::fault::mask_quoted;
-use networkdb::internal::input::hide_secrets;
 use sha2::{Digest as _, Sha256};
 
 use crate::api::events::{Event, EventKind};

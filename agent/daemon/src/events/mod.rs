@@ -23,10 +23,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks::{self, now};
 use libnetwork::cluster::CLUSTER;
 use libnetwork::cluster::invitations::Activity;
 use networkdb::internal::node::Closed;
-use networkdb::internal::tasks::{self, now};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::time::Duration;
 
-use networkdb::internal::input::abridged;
+use base::quote::abridged;
 use serde::{Deserialize, Serialize};
 
 use super::event::with_name;

@@ -18,11 +18,11 @@ mod tracker;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use base::tasks::{self, now};
 use clap::ValueEnum as _;
 use diagnostic::Families;
 use libnetwork::membership::HostEntry;
 use networkdb::internal::node::{Closed, MemberState};
-use networkdb::internal::tasks::{self, now};
 use overlay_sync::pace::{Pace, Turn, until_beat};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;

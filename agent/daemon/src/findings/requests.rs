@@ -1,8 +1,8 @@
 //! Builds the remedy commands that change or read the tables. A remedy uses `curl` only if `networkdb` has no command
 //! for it.
 
+use base::quote::shell_word;
 use diagnostic::UNRESERVED;
-use networkdb::internal::input::shell_word;
 use percent_encoding::utf8_percent_encode;
 
 /// Returns the command that deletes an entry.

@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
-use networkdb::internal::input::hide_secrets;
+use base::secret::hide_secrets;
 use rustix::process::{Resource, geteuid, getrlimit, setrlimit};
 
 /// The limit on open files that the agent's unit sets.

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
-use networkdb::internal::tasks;
+use base::tasks;
 use sd_notify::{NotifyState, notify, watchdog_enabled};
 use tokio::time::{Sleep, sleep};
 

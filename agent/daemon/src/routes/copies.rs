@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use axum::extract::State;
+use base::tasks::now;
 use diagnostic::api::{Json, JsonBody, NetworkPath, OpenApiRouter, PathParams, Problem};
-use networkdb::internal::tasks::now;
 use utoipa_axum::routes;
 
 use crate::api::copies::{Copies, CopyRequest};

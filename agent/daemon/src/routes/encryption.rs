@@ -3,9 +3,9 @@
 
 use axum::extract::State;
 use axum::middleware::from_fn;
+use base::tasks;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, Problem, no_query};
 use libnetwork::cluster::Run;
-use networkdb::internal::tasks;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;

@@ -2,10 +2,10 @@
 
 use axum::extract::State;
 use axum::middleware::from_fn;
+use base::tasks;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
 use libnetwork::Name;
 use networkdb::WriteError;
-use networkdb::internal::tasks;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;

@@ -9,10 +9,10 @@ use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use base::secret::hide_secrets;
 use diagnostic::{Extras, Reply, Route};
 use libnetwork::membership::address::Wanted;
 use networkdb::NetworkId;
-use networkdb::internal::input::hide_secrets;
 use overlay_sync::NetworkConfig;
 use serde::Serialize;
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use axum::extract::State;
+use base::tasks;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::cluster::invitations::{End, Issued, Record, show};
 use libnetwork::membership::HostEntry;
 use networkdb::NodeId;
-use networkdb::internal::tasks;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;

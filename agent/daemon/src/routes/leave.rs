@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use base::quote::abridged;
 use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
 use libnetwork::membership::life::RemoveError;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::RemovalError;
-use networkdb::internal::input::abridged;
 use networkdb::internal::node::Leaving;
 use networkdb::{Key, NodeName, TableName};
 use overlay_sync::DataPath;

@@ -12,6 +12,7 @@ mod report;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks::{self, now};
 use futures_util::future::join_all;
 use libnetwork::cluster::LastingWrite;
 use libnetwork::cluster::rotation::Step;
@@ -24,8 +25,6 @@ use libnetwork::services::{PortRule, Ports};
 use networkdb::NodeId;
 use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, MemberStatus, NetworkDb, Peer};
-use networkdb::internal::tasks;
-use networkdb::internal::tasks::now;
 use overlay_sync::record::{PortConfig, Protocol};
 use rand::TryRng as _;
 use rand::rngs::SysRng;

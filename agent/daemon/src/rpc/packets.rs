@@ -8,7 +8,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use networkdb::internal::tasks::now;
+use base::tasks::now;
 use overlay_sync::kernel::container::Namespace;
 use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use base::tasks;
 use libnetwork::controller::Endpoint;
 use libnetwork::dns;
 use networkdb::NetworkId;
-use networkdb::internal::tasks;
 use overlay_sync::driver::Balancing;
 use overlay_sync::kernel::RowKey;
 use overlay_sync::kernel::balancer::forgo_second_attempt;

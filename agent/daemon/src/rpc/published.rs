@@ -4,11 +4,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use base::tasks;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use libnetwork::cluster::Definitions;
 use libnetwork::services::ServiceSpec;
 use libnetwork::services::{Port, Ports};
-use networkdb::internal::tasks;
 use overlay_sync::kernel::firewall::open_ports;
 use overlay_sync::record::Protocol;
 use serde::{Deserialize, Serialize};

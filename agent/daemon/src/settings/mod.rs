@@ -10,7 +10,9 @@ pub mod values;
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail};
-use networkdb::internal::input::{SmallFile, hide_secrets, one_line, shorten};
+use base::input::SmallFile;
+use base::quote::{one_line, shorten};
+use base::secret::hide_secrets;
 use serde_json::{Value, json};
 
 use self::args::AgentArgs;

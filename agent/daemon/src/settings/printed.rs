@@ -10,7 +10,7 @@
 use std::path::Path;
 
 use anyhow::Result;
-use networkdb::internal::input::SmallFile;
+use base::input::SmallFile;
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 

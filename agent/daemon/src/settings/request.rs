@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result};
-use networkdb::internal::input::SmallFile;
+use base::input::SmallFile;
 use serde_json::{Map, Value};
 
 use super::{parse_config, read_config};

@@ -4,7 +4,8 @@
 use std::path::Path;
 
 use anyhow::{Result, bail};
-use networkdb::internal::input::{SECRET_REFUSED, SmallFile, has_secret};
+use base::input::SmallFile;
+use base::secret::{SECRET_REFUSED, has_secret};
 use serde_json::{Map, Value};
 
 use super::args::AgentArgs;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
+use base::tasks::{self, named};
 use futures_util::FutureExt as _;
 use libnetwork::cluster::Definitions;
 use libnetwork::cluster::invitations::Invitations;
@@ -26,7 +27,6 @@ use libnetwork::membership::Membership;
 use libnetwork::membership::address::{OwnAddress, Restart};
 use libnetwork::{Controller, Subject};
 use networkdb::internal::node::{NetworkDb, NodeConfig, StartError};
-use networkdb::internal::tasks::{self, named};
 use networkdb::{NetworkError, NetworkId, StopReason};
 use overlay_sync::DataPath;
 use overlay_sync::driver::Balancing;

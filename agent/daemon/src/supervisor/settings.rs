@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use base::input::SmallFile;
 use libnetwork::membership::address::AddressSettings;
 use networkdb::internal::Config;
-use networkdb::internal::input::SmallFile;
 use networkdb::internal::node::NodeConfig;
 use networkdb::{Keyring, NetworkId};
 use overlay_sync::kernel::firewall::can_rewrite_headers;

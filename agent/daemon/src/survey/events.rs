@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use base::tasks::{self, now};
 use futures_util::future::join_all;
 use libnetwork::hosts::Host;
 use libnetwork::membership::HostMap;
 use networkdb::internal::node::{Channel, Closed, Peer};
-use networkdb::internal::tasks::{self, now};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks::{self, now};
 use networkdb::internal::node::{Channel, NetworkDb, Peer};
-use networkdb::internal::tasks;
-use networkdb::internal::tasks::now;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 
-use networkdb::internal::input::shell_word;
+use base::quote::shell_word;
 use overlay_sync::Mac;
 use overlay_sync::kernel::diagnosis::Tunnel;
 

@@ -3,10 +3,10 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, bail};
+use base::quote::one_line;
 use bollard::Docker;
 use daemon::swarm_overlays::nodes::{self, Comparison};
 use daemon::swarm_overlays::{self, Overlay, Report};
-use networkdb::internal::input::one_line;
 use serde_json::json;
 
 use crate::args::{Args, Command};

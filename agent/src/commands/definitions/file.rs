@@ -6,13 +6,15 @@ use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::path::Path;
 
+use base::input::{SmallFile, decode};
+use base::quote::shorten;
+use base::secret::{SECRET_REFUSED, has_secret};
 use daemon::api::definitions::EndpointMode;
 use daemon::api::networks::{NetworkDetails, NetworkRequest};
 use daemon::api::services::ServiceDetails;
 use ipnet::IpNet;
 use libnetwork::services::{self, Check, Port, PortRule, Selection, parse_ports, ports_text};
 use libnetwork::{Name, Subnets};
-use networkdb::internal::input::{SECRET_REFUSED, SmallFile, decode, has_secret, shorten};
 use overlay_sync::record::PortConfig;
 use overlay_sync::{Isolation, Vni};
 use serde::de::IgnoredAny;

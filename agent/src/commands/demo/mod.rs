@@ -16,11 +16,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use base::quote::shell_word;
+use base::tasks::now;
 use daemon::process::signals::Signals;
 use daemon::process::{block_on, print_error};
 use libnetwork::sandbox::{enter_namespaces, enter_user_namespace, is_root, run_as_first_process};
-use networkdb::internal::input::shell_word;
-use networkdb::internal::tasks::now;
 use overlay_sync::kernel::check::check;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;

@@ -4,12 +4,12 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail};
+use base::secret::has_secret;
 use daemon::address::{read_host, read_stored};
 use diagnostic::api::{Node, StateName};
 use libnetwork::membership::address::{
     Address, Choice, HostView, Local, Named, Stored, Wanted, no_address,
 };
-use networkdb::internal::input::has_secret;
 use overlay_sync::relay::is_inner;
 
 use super::home::{Config, Home};

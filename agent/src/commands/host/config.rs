@@ -6,6 +6,8 @@ use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use base::input::SmallFile;
+use base::secret::hide_secrets;
 use daemon::address::read_stored;
 use daemon::names::{line, shown};
 use daemon::private_file::sync_parent;
@@ -14,7 +16,6 @@ use daemon::settings::args::AgentArgs;
 use daemon::settings::{canonical, parse_config, printed, read_config, secrets};
 use daemon::supervisor::check_settings;
 use daemon::turn::Turn;
-use networkdb::internal::input::{SmallFile, hide_secrets};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 use tempfile::NamedTempFile;

@@ -6,6 +6,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use base::input::SmallFile;
+use base::quote::shell_word;
 use daemon::HOME;
 use daemon::address::stored_path;
 use daemon::datapath::WIREGUARD_PORT;
@@ -18,7 +20,6 @@ use daemon::settings::{self, request};
 use daemon::upgrade;
 use diagnostic::{Client, ServerAddr, default_socket};
 use libnetwork::cluster::rotation::{Ring, TokenFit};
-use networkdb::internal::input::{SmallFile, shell_word};
 use serde_json::{Map, Value, json};
 
 use super::prepared::PreparedKey;

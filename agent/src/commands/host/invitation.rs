@@ -111,8 +111,8 @@ impl fmt::Display for Invitation {
 
 #[cfg(test)]
 mod tests {
+    use base::secret::has_secret;
     use networkdb::GossipKey;
-    use networkdb::internal::input::has_secret;
     use proptest::collection::vec;
     use proptest::prelude::*;
 

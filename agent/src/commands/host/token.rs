@@ -196,7 +196,7 @@ impl FromStr for Pass {
 
 #[cfg(test)]
 mod tests {
-    use networkdb::internal::input::{has_secret, hide_secrets};
+    use base::secret::{has_secret, hide_secrets};
     use proptest::prelude::*;
 
     use super::*;

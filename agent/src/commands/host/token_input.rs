@@ -7,8 +7,8 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use base::input::decode_lossy;
 use daemon::process::print_error;
-use networkdb::internal::input::decode_lossy;
 use rustix::process::geteuid;
 
 use super::token::{Pass, TokenError};

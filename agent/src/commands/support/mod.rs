@@ -20,6 +20,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use archive::{Archive, Piece};
+use base::input::SmallFile;
+use base::tasks::now;
 use collect::Collector;
 use command::{CommandResult, Outcome, Spec};
 use daemon::names;
@@ -28,8 +30,6 @@ use daemon::process::{print_line, unix_time};
 use daemon::routes::info::PublicSettings;
 use daemon::settings::{read_config, system_hostname};
 use futures_util::future::join_all;
-use networkdb::internal::input::SmallFile;
-use networkdb::internal::tasks::now;
 use scrub::Scrubber;
 use summary::Facts;
 use time::OffsetDateTime;

@@ -2,9 +2,9 @@
 //!
 //! The kernel and its tools print keys of IPsec and TCP Fast Open, and the secrets of stable IPv6 addresses.
 
+use base::secret::hide_secrets;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use networkdb::internal::input::hide_secrets;
 
 use super::user_data::{Detail, clean_line};
 

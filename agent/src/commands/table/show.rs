@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::io::{self, BufWriter, Write};
 
+use base::quote::is_plain;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use networkdb::internal::input::is_plain;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord, PortConfig};
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -37,8 +37,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use base::tasks;
 use ipnet::IpNet;
-use networkdb::internal::{NetworkDb, tasks};
+use networkdb::internal::NetworkDb;
 use networkdb::{Closed, Key, NetworkError, NetworkId, NodeName, Raw, Table, Watch, WriteError};
 use overlay_sync::service::source::is_balancer;
 use tokio::sync::{Mutex, mpsc};

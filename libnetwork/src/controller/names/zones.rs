@@ -7,8 +7,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks;
 use futures_util::future::OptionFuture;
-use networkdb::internal::tasks;
 use networkdb::{Mirror, NetworkId, NodeId};
 use overlay_sync::record::EndpointRecord;
 use overlay_sync::shim::Entry;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use networkdb::internal::tasks::named;
+use base::tasks::named;
 use networkdb::{BoxError, Key, NetworkId};
 use tokio::task::JoinSet;
 use tracing::info;

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::internal::tasks::now;
-use networkdb::internal::{NetworkDb, tasks};
+use base::tasks::{self, now};
+use networkdb::internal::NetworkDb;
 use networkdb::{Closed, Key, NetworkId};
 use overlay_sync::DataPath;
 use overlay_sync::kernel::container::Kept;

@@ -16,8 +16,8 @@ use std::sync::mpsc as std_mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use base::tasks::spawn_thread;
 use networkdb::NetworkId;
-use networkdb::internal::tasks::spawn_thread;
 use rustix::buffer::spare_capacity;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
 use rustix::time::{

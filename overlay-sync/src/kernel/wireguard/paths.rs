@@ -7,9 +7,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use base::tasks::now;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::Tunnel;
-use networkdb::internal::tasks::now;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};

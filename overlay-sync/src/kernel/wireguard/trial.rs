@@ -5,7 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use networkdb::internal::tasks::now;
+use base::tasks::now;
 use tokio::time::{interval, timeout};
 
 use super::WireGuard;

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use base::quote::shell_word;
 use networkdb::Key;
-use networkdb::internal::input::shell_word;
 use tracing::warn;
 
 use super::Network;

@@ -108,7 +108,7 @@ impl World {
             rng,
             cluster: Cluster::new(seed),
             protocol,
-            started: networkdb::internal::tasks::now(),
+            started: base::tasks::now(),
             identities: 0,
             clock_error,
             history,

@@ -7,8 +7,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use networkdb::internal::input::shorten;
-use networkdb::internal::tasks;
+use base::quote::shorten;
+use base::tasks;
 use overlay_sync::shim::Entry;
 use rustix::fs::{Mode, OFlags, open};
 use serde::Serialize;

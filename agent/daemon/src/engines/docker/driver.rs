@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use base::tasks;
 use bollard::query_parameters::ListContainersOptions;
 use ipnet::IpNet;
 use libnetwork::controller::Endpoint;
@@ -17,7 +18,6 @@ use libnetwork::plugin::{
     CreateEndpoint, CreateNetwork, CreatedEndpoint, EndpointInterface, InterfaceName, Join, Joined,
 };
 use libnetwork::services::access::Claimed;
-use networkdb::internal::tasks;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::firewall::needs_advertisements;
 use overlay_sync::kernel::routes::RouteWatch;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use base::tasks;
 use ipnet::IpNet;
 use libnetwork::controller::Endpoint;
 use libnetwork::engine::Engine as _;
-use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use rand::TryRng as _;
 use rand::rngs::SysRng;

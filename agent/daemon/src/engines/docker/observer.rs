@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks;
 use bollard::errors::Error;
 use bollard::models::{EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::{EventsOptions, ListContainersOptions};
 use futures_util::StreamExt as _;
 use libnetwork::engine::{Container, Health, Network, Snapshot};
-use networkdb::internal::tasks;
 use overlay_sync::kernel::firewall::Assigned;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};

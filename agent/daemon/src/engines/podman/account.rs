@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use base::tasks;
 use bytes::Bytes;
 use diagnostic::{Answer, Method};
 use libnetwork::Name;
 use libnetwork::engine::Rights;
-use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, open};
 use rustix::net::sockopt::socket_peercred;

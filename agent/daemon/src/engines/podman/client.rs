@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use base::tasks::now;
 use bytes::Bytes;
 use diagnostic::Method;
 use libnetwork::cluster::Definitions;
@@ -14,7 +15,6 @@ use libnetwork::engine::{Engine, EngineError, Rights, Settings, Snapshot, SwarmC
 use libnetwork::fault::{Reporting, codes};
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, Fault, NetworkDefinition, Subject};
-use networkdb::internal::tasks::now;
 use overlay_sync::pace::{Pace, Turn};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use base::tasks::now;
 use libnetwork::engine::EngineError;
 use libnetwork::fault::codes;
 use libnetwork::services::access::Claimed;
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Fault, Name, Subject};
-use networkdb::internal::tasks::now;
 use tokio::time::Instant;
 
 use super::describe::{self, Image, Inspected, Listed};

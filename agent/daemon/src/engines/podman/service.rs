@@ -9,10 +9,10 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks;
 use bytes::Bytes;
 use diagnostic::{Answer, Client, ClientError, Method, ServerAddr};
 use libnetwork::engine::EngineError;
-use networkdb::internal::tasks;
 use overlay_sync::kernel::netns::NamespaceId;
 use rustix::process::geteuid;
 use serde::Deserialize;

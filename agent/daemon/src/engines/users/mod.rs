@@ -20,12 +20,12 @@ use std::fs;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use base::tasks;
 use libnetwork::cluster::Definitions;
 use libnetwork::engine::Rights;
 use libnetwork::fault::codes;
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, Name, Subject};
-use networkdb::internal::tasks;
 use networkdb::{NetworkId, Table};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use base::tasks::{now, spawn_thread};
 use ipnet::IpNet;
 use libnetwork::Name;
-use networkdb::internal::tasks::{now, spawn_thread};
 use rustix::fs::{XattrFlags, setxattr};
 use rustix::net::sockopt::socket_peercred;
 use rustix::net::{

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use base::tasks;
 use libnetwork::controller::PlugRequest;
 use libnetwork::{Controller, Name};
 use networkdb::NetworkId;
-use networkdb::internal::tasks;
 use nix::unistd;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_addresses;

@@ -5,8 +5,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use networkdb::internal::input::{hide_secrets, shorten};
-use networkdb::internal::tasks;
+use base::quote::shorten;
+use base::secret::hide_secrets;
+use base::tasks;
 
 use crate::findings::facts::SettingsFault;
 use crate::settings::args::AgentArgs;

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use base::tasks::now;
 use networkdb::NetworkId;
-use networkdb::internal::tasks::now;
 use overlay_sync::driver::{Balancing, Ended};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use tokio::time::{Instant, timeout};

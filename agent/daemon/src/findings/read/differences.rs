@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use networkdb::internal::tasks::now;
+use base::tasks::now;
 use overlay_sync::DataPath;
 use overlay_sync::reconcile::report::{State, SyncReport};
 use tokio::time::Instant;

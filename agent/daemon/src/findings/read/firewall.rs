@@ -6,8 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::internal::tasks;
-use networkdb::internal::tasks::now;
+use base::tasks::{self, now};
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::firewall::{
     Obstacle, OtherRules, Owner, can_rewrite_headers, generation, may_read_rules,

@@ -5,9 +5,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use base::tasks::{self, now};
 use libnetwork::controller::Endpoint;
 use networkdb::NetworkId;
-use networkdb::internal::tasks::{self, now};
 use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use tokio::time::Instant;

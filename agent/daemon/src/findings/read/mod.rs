@@ -25,6 +25,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base::tasks::{self, now};
 use libnetwork::cluster::rotation::Keys;
 use libnetwork::hosts::{Hosts, is_up};
 use libnetwork::membership::address::AddressState;
@@ -34,7 +35,6 @@ use networkdb::internal::engine::Digest;
 use networkdb::internal::node::{
     Closed, JoinProgress, MemberState, MemberStatus, NetworkDb, NodeStatus,
 };
-use networkdb::internal::tasks::{self, now};
 use networkdb::{NetworkId, NodeId};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use tokio::sync::watch;

@@ -122,7 +122,7 @@ impl Returns {
 
 #[cfg(test)]
 mod tests {
-    use networkdb::internal::tasks;
+    use base::tasks;
 
     use super::*;
     use crate::findings::tests::member;

@@ -29,7 +29,7 @@ mod tests {
     #[test]
     fn silence_counts_among_many_members_until_a_datagram_arrives() {
         let mut silence = Silence::default();
-        let start = networkdb::internal::tasks::now();
+        let start = base::tasks::now();
         for (second, received, members, expected) in [
             (0, 7, 20, false),
             (2, 7, 20, false),

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks::{self, now};
 use libnetwork::controller::{Endpoint, PublishedPort};
 use networkdb::NetworkId;
-use networkdb::internal::tasks::{self, now};
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::firewall::OtherRules;
 use overlay_sync::kernel::firewall::ways::{Needs, Tester, Translated, namespace_of};

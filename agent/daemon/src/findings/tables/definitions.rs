@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use base::quote::shell_word;
+use base::secret::has_secret;
 use libnetwork::cluster::leases::Disconnected;
 use libnetwork::definitions::Conflict;
 use libnetwork::definitions::NetworkSpec;
 use libnetwork::definitions::NetworkSpecs;
 use libnetwork::services::ServiceSpec;
-use networkdb::internal::input::{has_secret, shell_word};
 
 use super::records::{Records, address};
 use crate::findings::codes;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use networkdb::internal::input::shell_word;
+use base::quote::shell_word;
 
 use super::super::kernel::{Balancer, Kernel, Rules, option};
 use super::super::view::{Service, Tasks, View};

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use base::quote::abridged;
 use networkdb::NodeId;
-use networkdb::internal::input::abridged;
 
 use super::Claims;
 use crate::claims::{Claim, Contest, Decision, Standing};

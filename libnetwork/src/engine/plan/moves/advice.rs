@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
+use base::quote::shell_word;
 use ipnet::IpNet;
-use networkdb::internal::input::shell_word;
 use overlay_sync::Isolation;
 
 use super::obstacles::fixed_address_problem;

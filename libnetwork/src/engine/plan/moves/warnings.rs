@@ -118,6 +118,6 @@ fn yaml(text: &str) -> String {
         && !YAML_WORDS.contains(&text.to_ascii_lowercase().as_str());
     match is_plain {
         true => text.to_owned(),
-        false => networkdb::internal::input::one_line(&json!(text).to_string()),
+        false => base::quote::one_line(&json!(text).to_string()),
     }
 }

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::tasks;
 use bollard::errors::Error;
 use bollard::models::ServiceSpec;
 use bollard::models::{LocalNodeState, Node, NodeState};
 use libnetwork::definitions::NetworkSpec;
 use libnetwork::engine::{EngineError, Role, Swarm, SwarmChange, SwarmService};
 use libnetwork::services::{is_for_containers, is_own_label};
-use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};

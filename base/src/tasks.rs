@@ -75,7 +75,7 @@ pub fn spawn_thread<T: Send + 'static>(
 }
 
 /// Runs a blocking function as a long-running task on the current thread, so that its panic is reported.
-pub(crate) fn run_thread<T>(name: &'static str, run: impl FnOnce() -> T) -> T {
+pub fn run_thread<T>(name: &'static str, run: impl FnOnce() -> T) -> T {
     guard(name, true, run)
 }
 

@@ -1,0 +1,7 @@
+//! Reads the files that users supply, and decodes their text.
+
+mod decode;
+mod file;
+
+pub use decode::{decode, decode_lossy, decode_unchecked};
+pub use file::{FILE_BYTES_MAX, SmallFile};
