@@ -1,6 +1,7 @@
 //! Small helpers that the crates of NetworkDB share. They can change in each version, so other programs should depend on
 //! `networkdb` instead.
 
+pub mod file;
 pub mod input;
 pub mod quote;
 pub mod secret;

@@ -31,9 +31,7 @@ pub(crate) fn write_private_with<T: AsRef<[u8]>>(
         let turn = Turn::take(&new, || {})?;
         let mut file = turn.file();
         file.write_all(text(&new).as_ref())?;
-        file.sync_all()?;
-        fs::rename(&new, path)?;
-        sync_parent(path)
+        base::file::replace(file, &new, path)
     };
     write().with_context(|| format!("cannot write {}", path.display()))
 }
@@ -65,15 +63,7 @@ pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
 
 /// Moves a file that was just written into its place, durably.
 pub(crate) fn replace(new: &Path, path: &Path) -> io::Result<()> {
-    File::open(new)?.sync_all()?;
-    fs::rename(new, path)?;
-    sync_parent(path)
-}
-
-/// Makes the creation, renaming or removal of a file durable; see fsync(2).
-pub fn sync_parent(path: &Path) -> io::Result<()> {
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+    base::file::replace(&File::open(new)?, new, path)
 }
 
 /// Reads a file of keys or tokens. Refuses a file that other users may access.

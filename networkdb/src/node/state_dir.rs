@@ -13,6 +13,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use base::file::{replace, sync_parent};
 use base::input::{FILE_BYTES_MAX, SmallFile, decode_lossy};
 use base::quote::shorten;
 use serde::de::Error as _;
@@ -253,14 +254,6 @@ pub(super) fn create_private(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Syncs the directory of a file that was created or renamed.
-pub(super) fn sync_dir(file: &Path) -> io::Result<()> {
-    match file.parent() {
-        Some(dir) => File::open(dir)?.sync_all(),
-        None => Ok(()),
-    }
-}
-
 /// Opens and locks the lock file. If the file already exists, other users lose their access to it.
 fn lock(path: PathBuf) -> Result<File, StateDirError> {
     let lock = create_private(&path).map_err(at(&path))?;
@@ -315,7 +308,7 @@ impl StateDir {
         if !self.dir.exists() {
             // Create no parents, which may be those of a file system that is no longer mounted.
             let created = DirBuilder::new().mode(0o700).create(&self.dir);
-            let synced = created.and_then(|()| sync_dir(&std::path::absolute(&self.dir)?));
+            let synced = created.and_then(|()| sync_parent(&std::path::absolute(&self.dir)?));
             synced.map_err(at(&self.dir))?;
         }
         self.lock = lock(path)?;
@@ -363,7 +356,7 @@ impl StateDir {
     /// Removes the node's key.
     pub(super) fn remove_key(&self) -> Result<(), StateDirError> {
         let path = self.path(KEY_FILE);
-        match fs::remove_file(&path).and_then(|()| sync_dir(&path)) {
+        match fs::remove_file(&path).and_then(|()| sync_parent(&path)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(at(&path)(error)),
             Ok(()) | Err(_) => Ok(()),
         }
@@ -387,9 +380,7 @@ impl StateDir {
         let write = || {
             let mut file = create_private(&temporary)?;
             file.write_all(bytes)?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            sync_dir(&path)
+            replace(&file, &temporary, &path)
         };
         write().map_err(at(&path))
     }

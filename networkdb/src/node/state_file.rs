@@ -13,6 +13,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base::file::sync_parent;
 use bytes::Bytes;
 use redb::{
     Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _, Table,
@@ -22,7 +23,7 @@ use redb::{
 use super::belonging::FileStamp;
 use super::disk::{Changes, IDLE_PERIOD};
 use super::preview::Preview;
-use super::state_dir::{DATABASE_FILE, StateDir, StateDirError, at, create_private, sync_dir};
+use super::state_dir::{DATABASE_FILE, StateDir, StateDirError, at, create_private};
 use crate::engine::{Body, Persistent, Store, TableRecord, Unsaved};
 use crate::id::{NodeId, NodeName, NodeTag};
 use crate::wire::{self, Message};
@@ -410,7 +411,7 @@ fn open(path: &Path, is_checked: bool) -> Result<Database, redb::Error> {
     drop::<File>(create_private(&new)?);
     let db = builder.create(&new)?;
     fs::rename(&new, path)?;
-    sync_dir(path)?;
+    sync_parent(path)?;
     Ok(db)
 }
 

@@ -10,7 +10,6 @@ use base::input::SmallFile;
 use base::secret::hide_secrets;
 use daemon::address::read_stored;
 use daemon::names::{line, shown};
-use daemon::private_file::sync_parent;
 use daemon::process::print_line;
 use daemon::settings::args::AgentArgs;
 use daemon::settings::{canonical, parse_config, printed, read_config, secrets};
@@ -261,9 +260,9 @@ fn replace(path: &Path, text: &str) -> Result<()> {
     fchown(&new, Some(old.uid()), Some(old.gid()))?;
     new.as_file().set_permissions(old.permissions())?;
     new.write_all(text.as_bytes())?;
-    new.as_file().sync_all()?;
-    new.persist(&path)?;
-    Ok(sync_parent(&path)?)
+    base::file::replace(new.as_file(), new.path(), &path)?;
+    new.disable_cleanup(true);
+    Ok(())
 }
 
 /// Returns the reason why a setting of this host must not change; `None` if the change is allowed. Most refused changes

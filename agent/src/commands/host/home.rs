@@ -6,13 +6,14 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use base::file::sync_parent;
 use base::input::SmallFile;
 use base::quote::shell_word;
 use daemon::HOME;
 use daemon::address::stored_path;
 use daemon::datapath::WIREGUARD_PORT;
 use daemon::keys::{self, fresh_key};
-use daemon::private_file::{sync_parent, write_private};
+use daemon::private_file::write_private;
 use daemon::process::print_error;
 use daemon::process::sudo::for_reader;
 use daemon::settings::args::AgentArgs;

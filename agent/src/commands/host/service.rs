@@ -10,7 +10,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use daemon::private_file;
+use base::file::sync_parent;
 pub(super) use daemon::private_file::remove_file;
 use daemon::process::install::{AGENT_UNIT, DIR, install_program, is_written, link_for_sudo};
 use daemon::process::print_error;
@@ -167,7 +167,7 @@ pub(super) fn start(home: &Home) -> Result<Started> {
                 }
                 let written = fs::write(&path, text)
                     .and_then(|()| File::open(&path)?.sync_all())
-                    .and_then(|()| private_file::sync_parent(&path));
+                    .and_then(|()| sync_parent(&path));
                 written.with_context(|| format!("cannot write {}", path.display()))?;
             }
             run("systemctl", &["daemon-reload"])?;
