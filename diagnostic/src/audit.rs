@@ -1,35 +1,15 @@
 //! Request log: records the client, endpoint, URL and outcome of each request, but never the value of an entry.
 
-use std::borrow::Cow;
-
 use axum::response::Response;
 use hyper::{Method, Uri};
 use tracing::info;
 
 use crate::access::Remote;
-use crate::params::decode_part;
+use crate::http::Outcome;
+use crate::http::percent::decode_part;
 
 /// Longest URL in the log: twice the length of four fully escaped names of maximum length.
 const URL_BYTES_MAX: usize = 8_192;
-
-/// The endpoint and the outcome of a request, for the log. A handler attaches this value to its response as an
-/// extension. If a response has no such extension, the log shows the method and the status instead.
-#[derive(Clone, Debug)]
-pub(crate) struct Outcome {
-    endpoint: Cow<'static, str>,
-    outcome: Cow<'static, str>,
-}
-
-impl Outcome {
-    pub(crate) fn new(
-        endpoint: impl Into<Cow<'static, str>>,
-        outcome: impl Into<Cow<'static, str>>,
-    ) -> Self {
-        let endpoint = endpoint.into();
-        let outcome = outcome.into();
-        Self { endpoint, outcome }
-    }
-}
 
 /// Logs one request.
 pub(crate) fn log(remote: &Remote, method: &Method, uri: &Uri, response: &Response) {

@@ -30,62 +30,56 @@
 //! requests that [`Access`] rejects get 401 or 403. Every request is logged in one line, which never contains a value.
 //!
 //! [`Client`] sends requests to such servers; [`api`] has the types of `/v1/` for both directions.
+//!
+//! | module | has |
+//! |---|---|
+//! | `server` | the listeners and their connections, and the way of a request to its endpoint |
+//! | `docker`, `v1`, `metrics`, `ui` | the endpoints: Docker's API, `/v1/`, `/metrics` and `/ui` |
+//! | `client` | the client, and the proxy of `networkdb ui` |
+//! | `access`, `audit` | who may send a request, and its line in the log |
+//! | `http`, `transport` | what the modules above share: problems, escapes and bodies; TLS and Unix sockets |
+//! | `flags`, `logfmt` | the command lines and the log of the programs that use the client |
 
 mod access;
 mod audit;
 mod client;
-mod cluster;
-mod connections;
 mod docker;
-mod entries;
-mod extras;
-mod failure;
 pub mod flags;
-mod json;
-mod listing;
+mod http;
 pub mod logfmt;
 mod metrics;
-mod params;
-mod reply;
-#[doc(hidden)]
-pub mod restart;
-mod routes;
-mod secrets;
 mod server;
-mod service;
-mod socket_owner;
-mod tls;
+mod transport;
 mod ui;
-mod unix;
-mod upload;
 mod v1;
-mod value;
-mod web;
 
 pub use access::{Access, TokenError, Tokens};
-pub use client::{Answer, Call, Client, ClientError, ClientFileError, ServerAddr, UNRESERVED};
+pub use client::{Answer, Call, Client, ClientError, ClientFileError, ServerAddr};
 #[doc(hidden)]
 pub use client::{Event, Events};
-#[doc(hidden)]
-pub use connections::release_memory;
-pub use extras::Extras;
-pub use failure::Failure;
+pub use docker::failure::Failure;
+pub use docker::params::Params;
+pub use docker::reply::Reply;
+pub use docker::routes::Route;
+pub use http::percent::UNRESERVED;
 pub use hyper::Method;
 pub use metrics::{Families, Labels};
-pub use params::Params;
-pub use reply::Reply;
-pub use routes::Route;
+#[doc(hidden)]
+pub use server::connections::release_memory;
+pub use server::extras::Extras;
 pub use server::{BindError, Running, Server};
-pub use tls::{ClientFiles, Tls, TlsError, TlsFiles};
-pub use unix::{GROUP, UnixSocketError, default_socket};
+pub use transport::restart;
+pub use transport::tls::{ClientFiles, Tls, TlsError, TlsFiles};
+pub use transport::unix::{GROUP, UnixSocketError, default_socket};
 
 /// Resources of `/v1/`, and building blocks for endpoints that other layers add with [`Extras`].
 pub mod api {
+    pub use crate::http::Problem;
     pub use crate::v1::{
         Base64, CheckedPeer, Consistency, Digest, Entry, HeldVersion, Holders, Json, JsonBody,
         KeyDifference, Member, Members, Network, NetworkPath, Networks, NoQuery, Node, OutcomeName,
-        Page, PathParams, Peer, Peers, Problem, QueryParams, Readiness, ReadyState, StateName,
-        Stats, Sync, Syncs, Table, Tables, attach, check_copied, is_agent_network, no_query,
+        Page, PathParams, Peer, Peers, QueryParams, Readiness, ReadyState, StateName, Stats, Sync,
+        Syncs, Table, Tables, attach, check_copied, is_agent_network, no_query,
     };
     pub use utoipa_axum::router::OpenApiRouter;
 }

@@ -55,7 +55,10 @@ const NETLINK: [&str; 3] = [
 ];
 
 /// Paths that may name the netlink libraries.
-const NETLINK_PATHS: [&str; 2] = ["overlay-sync/src/kernel/", "diagnostic/src/socket_owner.rs"];
+const NETLINK_PATHS: [&str; 2] = [
+    "overlay-sync/src/kernel/",
+    "diagnostic/src/access/socket_owner.rs",
+];
 
 /// Calls that start a task whose panic no one learns of.
 const UNOWNED: [&str; 3] = ["tokio::spawn", "thread::spawn", "thread::Builder"];
@@ -69,8 +72,9 @@ const NOT_OWNED: [&str; 3] = [
 ];
 
 /// Directories whose top-level modules must import each other without a cycle.
-const ACYCLIC: [&str; 5] = [
+const ACYCLIC: [&str; 6] = [
     "agent/src",
+    "diagnostic/src",
     "overlay-sync/src",
     "agent/daemon/src",
     "libnetwork/src",

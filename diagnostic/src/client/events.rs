@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::body::Incoming;
 
 use super::{Call, Client, ClientError, Connection};
-use crate::v1::Problem;
+use crate::http::Problem;
 
 /// Maximum size of an event. An event has up to two values of at most 1 MiB each, in base64.
 const EVENT_BYTES_MAX: usize = 4 << 20;

@@ -22,8 +22,7 @@ use tokio::sync::Semaphore;
 
 use super::{Client, ClientError};
 use crate::access::Tokens;
-use crate::v1::Problem;
-use crate::web;
+use crate::http::{Problem, web};
 
 /// Limit on the open connections. Further ones wait. A connection without a request is closed after 30 s.
 const CONNECTIONS_MAX: usize = 256;

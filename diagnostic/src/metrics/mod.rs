@@ -5,6 +5,7 @@
 //! milliseconds for a million entries. The walk runs on a blocking thread, so it delays no other request.
 
 mod family;
+mod layers;
 mod process;
 
 use std::collections::BTreeSet;
@@ -21,10 +22,10 @@ use networkdb::internal::node::{Closed, MemberState, NetworkDb, TableStats, Timi
 use networkdb::internal::{NodeTag, Stats};
 use prometheus::{TEXT_FORMAT, TextEncoder};
 
-use crate::v1::{Problem, run_blocking};
+use crate::http::Problem;
+use crate::v1::run_blocking;
 pub use family::{Families, Labels};
-
-use crate::extras::Extras;
+pub(crate) use layers::Layers;
 
 /// Values of one network.
 #[derive(Debug)]
@@ -43,23 +44,23 @@ struct Network {
 #[derive(Clone, Debug)]
 struct Sources {
     db: NetworkDb,
-    extras: Extras,
+    layers: Layers,
 }
 
 /// Creates the router of `/metrics`.
-pub(crate) fn router(db: &NetworkDb, extras: &Extras) -> Router {
+pub(crate) fn router(db: &NetworkDb, layers: Layers) -> Router {
     let only_get = async || Problem::method("/metrics supports only GET");
     Router::new()
         .route("/metrics", get(metrics).fallback(only_get))
         .with_state(Sources {
             db: db.clone(),
-            extras: extras.clone(),
+            layers,
         })
 }
 
-async fn metrics(State(Sources { db, extras }): State<Sources>) -> Result<Response, Problem> {
+async fn metrics(State(Sources { db, layers }): State<Sources>) -> Result<Response, Problem> {
     let mut families = Families::default();
-    let ended = extras.ended_nodes();
+    let ended = layers.ended_nodes();
     node(&mut families, &db, &ended).await?;
     let timings = db.timings().await?;
     networks(&mut families, &networks_of(&db, &timings, ended).await);
@@ -78,7 +79,7 @@ async fn metrics(State(Sources { db, extras }): State<Sources>) -> Result<Respon
         "Time from a change of a network until a peer was known to hold the same data, including the delay before digests.",
         &timings.convergence,
     );
-    for layer in extras.families().await {
+    for layer in layers.families().await {
         families.extend(layer.into_inner());
     }
     process::add(&mut families);

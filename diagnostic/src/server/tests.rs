@@ -6,9 +6,9 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 use super::*;
-use crate::connections::CONNECTIONS_MAX;
-use crate::reply::Reply;
-use crate::routes::Route;
+use crate::docker::reply::Reply;
+use crate::docker::routes::Route;
+use crate::server::connections::CONNECTIONS_MAX;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 

@@ -9,8 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{PartialSchema, ToSchema};
 
 use super::extract::{Base64, JsonBody, PathParams, TablePath};
-use super::problem::Problem;
 use super::{Api, Json, networks, writes};
+use crate::http::Problem;
 
 /// Largest number of writes in a request.
 const WRITES_MAX: usize = 10_000;

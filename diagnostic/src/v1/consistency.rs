@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{NetworkPath, PathParams, QueryParams};
-use super::problem::Problem;
 use super::{Api, Json, networks, run_blocking};
 use crate::client::Call;
+use crate::http::Problem;
 
 /// Default time limit for each peer, in seconds.
 const WITHIN: u8 = 5;

@@ -5,8 +5,8 @@ use utoipa::openapi::schema::{SchemaType, Type};
 use utoipa::openapi::{OpenApi as Document, Ref, RefOr, Schema};
 use utoipa::{OpenApi, ToResponse};
 
-use super::problem::Problem;
 use super::watch;
+use crate::http::Problem;
 
 /// Document to which the endpoints are added.
 #[derive(OpenApi)]

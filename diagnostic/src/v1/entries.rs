@@ -17,9 +17,9 @@ use utoipa::{IntoParams, PartialSchema, ToSchema};
 use super::extract::{
     Base64, Condition, EntryPath, IfNoneMatch, PathParams, QueryParams, body, parse, tags,
 };
-use super::problem::Problem;
 use super::{Api, Json, networks, writes};
-use crate::upload::media_type;
+use crate::http::Problem;
+use crate::http::upload::media_type;
 
 /// Media type of a raw value.
 const RAW: &str = "application/octet-stream";

@@ -20,9 +20,8 @@ use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Schema, Type};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use super::objects;
-use super::problem::Problem;
-use crate::upload::{BODY_BYTES_MAX, media_type};
-use crate::value;
+use crate::http::upload::{BODY_BYTES_MAX, media_type};
+use crate::http::{Problem, value};
 
 /// Maximum length of the parser's error text, which can quote the body.
 const REASON_BYTES_MAX: usize = 512;

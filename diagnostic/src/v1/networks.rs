@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{NetworkPath, PathParams, QueryParams, TablePath};
-use super::problem::Problem;
 use super::writes::is_definition;
 use super::{Api, Json, is_agent_network, run_blocking};
 use crate::client::Call;
+use crate::http::Problem;
 
 /// Table in which an agent marks that it is attached to a network only to keep the lasting entries.
 const IDLE_TABLE: &str = "idle_hosts";

@@ -12,9 +12,9 @@ use utoipa::ToSchema;
 
 use super::extract::{QueryParams, json};
 use super::networks::{DetachQuery, check_all_copied};
-use super::problem::Problem;
 use super::{Api, Json};
 use crate::client::Call;
+use crate::http::Problem;
 
 /// Limit on the body of a join.
 const JOIN_BYTES_MAX: usize = 1 << 20;

@@ -15,9 +15,9 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::entries::Entry;
 use super::extract::{PathParams, QueryParams, TablePath};
-use super::problem::Problem;
 use super::{Api, Json, networks, run_blocking};
 use crate::client::Call;
+use crate::http::Problem;
 
 /// Default number of entries in a page.
 const LIMIT: u16 = 100;

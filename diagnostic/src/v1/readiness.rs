@@ -11,9 +11,9 @@ use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::extract::{NetworkPath, PathParams};
-use super::problem::Problem;
 use super::{Api, Json};
 use crate::client::Call;
+use crate::http::Problem;
 
 /// Length of the search phase after a node starts. During this phase, a node without live members counts as still
 /// searching for members.

@@ -33,8 +33,9 @@ use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{Base64, NetworkPath, PathParams, QueryParams, TablePath};
-use super::problem::Problem;
-use super::{Api, ShutdownSignal, networks};
+use super::{Api, networks};
+use crate::http::Problem;
+use crate::http::shutdown::ShutdownSignal;
 
 /// Largest number of open watches.
 const WATCHES_MAX: usize = 200;

@@ -4,7 +4,7 @@ use networkdb::internal::engine::Tenure;
 use networkdb::internal::node::{Accepted, NetworkDb, Write, WriteAction};
 use networkdb::{NetworkId, TableName, WriteError};
 
-use super::problem::Problem;
+use crate::http::Problem;
 
 /// Returns true for a network in which the agents keep their own state.
 #[must_use]

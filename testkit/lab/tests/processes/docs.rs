@@ -131,7 +131,7 @@ fn every_http_path_is_documented() -> Result<()> {
 
 #[test]
 fn every_problem_type_is_documented() -> Result<()> {
-    let source = read("diagnostic/src/v1/problem.rs")?;
+    let source = read("diagnostic/src/http/problem.rs")?;
     let kinds = source
         .split_once("kinds! {")
         .context("the list of problems")?;

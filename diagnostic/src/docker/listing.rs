@@ -13,8 +13,8 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use networkdb::{Entry, Raw, Table};
 
-use crate::json::Writer;
-use crate::reply::{Format, entry_line, entry_members};
+use super::json::Writer;
+use super::reply::{Format, entry_line, entry_members};
 
 /// Target size of a part in bytes. A part can exceed this size by at most one entry.
 const PART_BYTES: usize = 64 << 10;

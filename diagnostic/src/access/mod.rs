@@ -11,6 +11,8 @@
 //!   refused when the browser reports another site as its origin (`Sec-Fetch-Site`, `Origin`; Fetch Metadata, W3C).
 //!   Clients other than browsers send neither header, so this check does not affect them.
 
+pub(crate) mod socket_owner;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -21,7 +23,7 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
 use sha2::{Digest as _, Sha256};
 
-use crate::socket_owner::socket_owner;
+use self::socket_owner::socket_owner;
 
 /// Relation between this server and the page that sent the request; set by all current browsers.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");

@@ -12,8 +12,8 @@ use networkdb::{NetworkError, WriteError};
 
 use percent_encoding::utf8_percent_encode;
 
-use crate::client::UNRESERVED;
-use crate::entries::EntryAddress;
+use super::entries::EntryAddress;
+use crate::http::percent::UNRESERVED;
 
 /// Maximum length of a member's address in an error text. Every valid `HOST:PORT` fits into this length.
 const MEMBER_BYTES_MAX: usize = 260;

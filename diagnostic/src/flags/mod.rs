@@ -1,5 +1,7 @@
 //! Command-line flags: the syntax of Docker's tools, and the flags for connecting to an agent.
 
+mod secrets;
+
 use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
@@ -13,8 +15,8 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command, Parser};
 
 #[doc(hidden)]
-pub use crate::secrets::refuse_secrets;
-use crate::unix::find_agent;
+pub use self::secrets::refuse_secrets;
+use crate::transport::unix::find_agent;
 use crate::{Client, ClientFileError, ClientFiles};
 
 /// Heading of these flags in `--help`.

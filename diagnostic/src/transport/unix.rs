@@ -12,8 +12,7 @@ use nix::unistd::{Gid, Group, getegid, geteuid};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::restart;
-use crate::server::BACKLOG;
+use super::{BACKLOG, restart};
 
 /// The socket of an agent that runs as root.
 const SYSTEM_SOCKET: &str = "/run/networkdb/networkdb.sock";

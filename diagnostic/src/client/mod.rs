@@ -22,10 +22,9 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::utf8_percent_encode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -34,18 +33,11 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 pub use self::events::{Event, Events};
 use crate::access::REQUESTED_WITH;
-use crate::restart;
-use crate::tls::{ClientFiles, TlsError, client_config};
-use crate::unix::GROUP;
-use crate::v1::Problem;
-
-/// Characters to escape in a segment of a path and in a value of a query: all except the unreserved characters (RFC
-/// 3986, 2.3).
-pub const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
+use crate::http::Problem;
+use crate::http::percent::UNRESERVED;
+use crate::transport::tls::{ClientFiles, TlsError, client_config};
+use crate::transport::unix::GROUP;
+use crate::transport::{Stream, restart};
 
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -581,11 +573,6 @@ impl Drop for Connection {
         self.task.abort();
     }
 }
-
-/// A TCP, TLS or Unix stream.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 #[cfg(test)]
 mod tests {

@@ -12,9 +12,10 @@ use std::sync::Arc;
 
 use networkdb::NetworkId;
 
-use crate::failure::Failure;
-use crate::params::{Params, decode_path};
-use crate::reply::Reply;
+use super::failure::Failure;
+use super::params::Params;
+use super::reply::Reply;
+use crate::http::percent::decode_path;
 
 type Handler =
     dyn Fn(Params) -> Pin<Box<dyn Future<Output = Result<Reply, Failure>> + Send>> + Send + Sync;

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use axum::Extension;
@@ -14,13 +13,9 @@ use networkdb::NetworkId;
 use networkdb::internal::NodeTag;
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::metrics::Families;
-use crate::routes::{NetworkNames, Route, Routes};
+use crate::docker::routes::{NetworkNames, Route, Routes};
+use crate::metrics::{Families, Layers};
 use crate::v1::BodyLimit;
-
-type FamiliesFuture = Pin<Box<dyn Future<Output = Families> + Send>>;
-type MetricsSource = Arc<dyn Fn() -> FamiliesFuture + Send + Sync>;
-type EndedNodes = Arc<dyn Fn() -> BTreeSet<NodeTag> + Send + Sync>;
 
 /// Endpoints and metrics of other layers. Cheap to clone.
 #[derive(Clone, Default)]
@@ -28,9 +23,8 @@ pub struct Extras {
     /// The added endpoints. Clones share them, because their OpenAPI document takes megabytes.
     endpoints: Arc<OpenApiRouter>,
     routes: Vec<Route>,
-    metrics: Vec<MetricsSource>,
+    metrics: Layers,
     names: Option<Arc<NetworkNames>>,
-    ended: Option<EndedNodes>,
     body_limit: Option<BodyLimit>,
 }
 
@@ -74,7 +68,9 @@ impl Extras {
         F: Fn() -> A + Send + Sync + 'static,
         A: Future<Output = Families> + Send + 'static,
     {
-        self.metrics.push(Arc::new(move || Box::pin(read())));
+        self.metrics
+            .sources
+            .push(Arc::new(move || Box::pin(read())));
         self
     }
 
@@ -85,12 +81,12 @@ impl Extras {
         mut self,
         ended: impl Fn() -> BTreeSet<NodeTag> + Send + Sync + 'static,
     ) -> Self {
-        self.ended = Some(Arc::new(ended));
+        self.metrics.ended = Some(Arc::new(ended));
         self
     }
 
-    pub(crate) fn ended_nodes(&self) -> BTreeSet<NodeTag> {
-        self.ended.as_ref().map(|read| read()).unwrap_or_default()
+    pub(crate) fn metrics(&self) -> Layers {
+        self.metrics.clone()
     }
 
     pub(crate) fn endpoints(&self) -> OpenApiRouter {
@@ -109,22 +105,13 @@ impl Extras {
             .for_each(|route| routes.add(route));
         routes
     }
-
-    /// Collects the families of all layers.
-    pub(crate) async fn families(&self) -> Vec<Families> {
-        let mut all = Vec::new();
-        for read in &self.metrics {
-            all.push(read().await);
-        }
-        all
-    }
 }
 
 impl fmt::Debug for Extras {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Extras")
             .field("routes", &self.routes)
-            .field("metrics", &self.metrics.len())
+            .field("metrics", &self.metrics.sources.len())
             .finish_non_exhaustive()
     }
 }

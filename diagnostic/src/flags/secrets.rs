@@ -1,14 +1,10 @@
-//! Refuses a join token or an invitation that a user gives by mistake as a name or an address. The checks cover both
-//! inputs: the command line and HTTP requests.
+//! Refuses a join token or an invitation that a command line gives by mistake as a name or an address.
 
 use std::ffi::OsString;
 
 use base::secret::{HIDDEN, SECRET_REFUSED, has_secret, hide_secrets};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Command};
-use hyper::Uri;
-
-use crate::params::{decode_part, decode_path};
 
 /// Returns an error if an argument contains a secret. No error message shows the secret, because the secret is replaced
 /// by [`HIDDEN`] before parsing.
@@ -64,26 +60,4 @@ fn find(command: &Command, matches: &ArgMatches, path: &str, allowed: &[&str]) -
             allowed,
         )
     })
-}
-
-/// Returns true if a request contains a secret. Keys and values of entries are not checked, because they are user data.
-pub(crate) fn is_in_request(uri: &Uri, body: &[u8]) -> bool {
-    let has = |bytes: &[u8]| has_secret(&String::from_utf8_lossy(bytes));
-    let in_parameters = |text: &[u8]| {
-        let mut pairs = text.split(|it| *it == b'&').filter_map(decode_part);
-        pairs.any(|(name, value)| {
-            !matches!(&name[..], b"key" | b"value") && (has(&name) || has(&value))
-        })
-    };
-    let path = uri.path();
-    let query = uri.query().unwrap_or_default().as_bytes();
-    let in_path = |path: &str| decode_path(path).is_some_and(|it| has(&it));
-    match path.strip_prefix("/v1/networks/") {
-        // Check the path only up to the table name. The rest of the request has keys and values, which are user data.
-        Some(rest) if rest.split('/').nth(1) == Some("tables") => {
-            rest.split('/').take(3).any(in_path)
-        }
-        _ if path.starts_with("/v1/") => in_path(path) || in_parameters(query) || has(body),
-        _ => in_path(path) || in_parameters(query) || in_parameters(body),
-    }
 }

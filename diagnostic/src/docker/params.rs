@@ -7,9 +7,10 @@ use std::str::FromStr;
 
 use networkdb::NameError;
 
-use crate::failure::Failure;
-use crate::reply::Format;
-use crate::value;
+use super::failure::Failure;
+use super::reply::Format;
+use crate::http::percent::decode_part;
+use crate::http::value;
 
 /// Largest number of parameters in a request, so that a body of `&a&a&a` cannot exhaust memory.
 const PARAMS_MAX: usize = 1_000;
@@ -91,47 +92,6 @@ impl Params {
     pub(crate) fn format(&self) -> Format {
         self.format
     }
-}
-
-/// Decodes `name=value`; without an equals sign, the part is a name. Returns `None` if the part is empty or invalid.
-pub(crate) fn decode_part(part: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-    // Go ignores parts with a semicolon, because some servers treat a semicolon as a separator.
-    if part.is_empty() || part.contains(&b';') {
-        return None;
-    }
-    let mut halves = part.splitn(2, |&byte| byte == b'=');
-    let mut next = || unescape(halves.next().unwrap_or_default(), b' ');
-    Some((next()?, next()?))
-}
-
-/// Decodes the percent escapes of a path. Returns `None` if an escape is invalid.
-pub(crate) fn decode_path(path: &str) -> Option<Vec<u8>> {
-    unescape(path.as_bytes(), b'+')
-}
-
-/// Decodes percent escapes, and replaces each `+` with the byte `plus`. Returns `None` if an escape is invalid.
-fn unescape(text: &[u8], plus: u8) -> Option<Vec<u8>> {
-    // Fast path for text without escapes: these searches are many times faster than the loop, and a body can have
-    // megabytes.
-    if !text.contains(&b'%') && !text.contains(&b'+') {
-        return Some(text.to_vec());
-    }
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
-        match byte {
-            b'%' => {
-                let (digits, after) = rest.split_at_checked(2)?;
-                let digit = |at: usize| char::from(digits[at]).to_digit(16);
-                decoded.push(u8::try_from(digit(0)? << 4 | digit(1)?).ok()?);
-                rest = after;
-            }
-            b'+' => decoded.push(plus),
-            byte => decoded.push(byte),
-        }
-    }
-    Some(decoded)
 }
 
 #[cfg(test)]

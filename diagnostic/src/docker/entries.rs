@@ -3,9 +3,9 @@
 use networkdb::internal::node::{NetworkDb, Write, WriteAction};
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 
-use crate::failure::Failure;
-use crate::params::Params;
-use crate::reply::Reply;
+use super::failure::Failure;
+use super::params::Params;
+use super::reply::Reply;
 
 /// Usage of the endpoints that take a value.
 pub(crate) const WRITE: &str = "tname=table_name&nid=network_id&key=k&value=v";

@@ -8,22 +8,23 @@ use std::task::{Context, Poll};
 
 use axum::Router;
 use axum::body::{Body, HttpBody};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use base::secret::SECRET_REFUSED;
 use bytes::Bytes;
+use hyper::Request;
 use hyper::body::{Frame, Incoming, SizeHint};
-use hyper::header::{CONNECTION, HeaderValue, WWW_AUTHENTICATE};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Request, StatusCode};
 use parking_lot::RwLock;
 use tower_service::Service as _;
 
-use crate::access::{Access, AccessDenied};
-use crate::connections::{Connection, Phase};
-use crate::routes::Routes;
-use crate::upload::{Upload, UploadError, Uploads, is_large};
-use crate::v1::Problem;
-use crate::{audit, secrets, web};
+use super::connections::{Connection, Phase};
+use super::secrets;
+use crate::access::Access;
+use crate::audit;
+use crate::docker::routes::Routes;
+use crate::http::upload::{Upload, Uploads, is_large};
+use crate::http::{Refused, web};
 
 /// Endpoints and access rules of a listener. Clones share their state.
 #[derive(Clone, Debug)]
@@ -36,15 +37,6 @@ pub(crate) struct Site {
     pub(crate) uploads: Uploads,
     /// True while the server shuts down. Every response then closes its connection.
     pub(crate) is_closing: Arc<AtomicBool>,
-}
-
-/// Rejection of a request before it reached an endpoint.
-#[derive(Debug)]
-pub(crate) struct Refused {
-    status: StatusCode,
-    reason: String,
-    /// Advice for the client. The advice follows the reason in the response, but is not logged.
-    advice: String,
 }
 
 impl Site {
@@ -113,62 +105,6 @@ impl Site {
             )));
         }
         Ok(upload)
-    }
-}
-
-impl Refused {
-    pub(crate) fn bad_request(reason: impl ToString) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, reason)
-    }
-
-    fn new(status: StatusCode, reason: impl ToString) -> Self {
-        Self {
-            status,
-            reason: reason.to_string(),
-            advice: String::new(),
-        }
-    }
-
-    /// Returns the response for this rejection. The response closes the connection, because the unread rest of the
-    /// request may still follow.
-    pub(crate) fn into_response(self, is_web: bool) -> Response {
-        let outcome = format!("{}: {}", self.status.as_str(), self.reason);
-        let reason = self.reason + &self.advice;
-        let mut response = match is_web {
-            true => Problem::refused(self.status, reason).into_response(),
-            false => (self.status, format!("{}: {reason}\n", self.status)).into_response(),
-        };
-        response
-            .extensions_mut()
-            .insert(audit::Outcome::new("refused", outcome));
-        let headers = response.headers_mut();
-        if self.status == StatusCode::UNAUTHORIZED {
-            let scheme = HeaderValue::from_static("Bearer realm=\"networkdb\"");
-            headers.insert(WWW_AUTHENTICATE, scheme);
-        }
-        headers.insert(CONNECTION, HeaderValue::from_static("close"));
-        response
-    }
-}
-
-impl From<AccessDenied> for Refused {
-    fn from(denied: AccessDenied) -> Self {
-        Self {
-            status: denied.status,
-            reason: denied.reason,
-            advice: denied.advice,
-        }
-    }
-}
-
-impl From<UploadError> for Refused {
-    fn from(error: UploadError) -> Self {
-        let status = match error {
-            UploadError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            UploadError::TooSlow => StatusCode::REQUEST_TIMEOUT,
-            UploadError::Broken(_) => StatusCode::BAD_REQUEST,
-        };
-        Self::new(status, error)
     }
 }
 

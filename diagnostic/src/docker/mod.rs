@@ -1,5 +1,14 @@
 //! Docker's diagnostic API: its paths, and the form of requests and responses.
 
+mod cluster;
+mod entries;
+pub(crate) mod failure;
+mod json;
+mod listing;
+pub(crate) mod params;
+pub(crate) mod reply;
+pub(crate) mod routes;
+
 use std::future::{Future, ready};
 use std::sync::Arc;
 
@@ -14,15 +23,12 @@ use networkdb::NetworkId;
 use networkdb::internal::node::NetworkDb;
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::audit::Outcome;
-use crate::failure::Failure;
-use crate::params::Params;
-use crate::reply::{Format, Reply};
-use crate::routes::{Found, Route, Routes};
-use crate::service::Refused;
-use crate::upload::media_type;
-use crate::v1::Problem;
-use crate::{cluster, entries, web};
+use self::failure::Failure;
+use self::params::Params;
+use self::reply::{Format, Reply};
+use self::routes::{Found, Route, Routes};
+use crate::http::upload::media_type;
+use crate::http::{Outcome, Problem, Refused, web};
 
 /// Characters to escape in the path of a redirect. Escaping prevents redirects to other sites: for example, a browser
 /// would read an unescaped `/\host` as the address of another host.

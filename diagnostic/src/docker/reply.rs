@@ -10,10 +10,10 @@ use bytes::Bytes;
 use networkdb::internal::node::Peer;
 use networkdb::{Entry, Key, Raw, Table};
 
-use crate::failure::Failure;
-use crate::json::Writer;
-use crate::listing::Listing;
-use crate::value;
+use super::failure::Failure;
+use super::json::Writer;
+use super::listing::Listing;
+use crate::http::value;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const BINARY: &str = "application/octet-stream";

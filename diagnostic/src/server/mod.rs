@@ -1,5 +1,10 @@
 //! Listeners: binding, limits on connections, and shutdown.
 
+pub(crate) mod connections;
+pub(crate) mod extras;
+mod secrets;
+mod service;
+
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -25,16 +30,16 @@ use tokio::time::{sleep, timeout};
 use tokio_io_timeout::TimeoutStream;
 use tracing::{debug, warn};
 
+use self::connections::{Connection, Connections, limit_free_memory};
+use self::extras::Extras;
+use self::service::Site;
+use crate::access::socket_owner::inode;
 use crate::access::{Access, Remote};
-use crate::client::Stream;
-use crate::connections::{Connection, Connections, limit_free_memory};
-use crate::extras::Extras;
-use crate::service::Site;
-use crate::socket_owner::inode;
-use crate::tls::Tls;
-use crate::unix::{UnixSocket, UnixSocketError};
-use crate::v1::{self, ShutdownSignal};
-use crate::{docker, metrics, ui};
+use crate::http::shutdown::{Shutdown, ShutdownSignal};
+use crate::transport::tls::Tls;
+use crate::transport::unix::{UnixSocket, UnixSocketError};
+use crate::transport::{BACKLOG, Stream};
+use crate::{docker, metrics, ui, v1};
 
 /// Maximum size of a request line together with the headers. The HTTP library also limits the URI to 64 KiB, so a
 /// client has to send larger parameters in a form.
@@ -48,10 +53,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Longest time without progress while a response is sent.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Number of pending connections that the system queues. The number is high, because a client has to wait for one
-/// second or more when the queue is full.
-pub(crate) const BACKLOG: i32 = 4_096;
 
 /// Pause after the system refused to accept, for example without free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -92,15 +93,6 @@ pub struct Running<A = SocketAddr> {
     /// Completes when the address is released.
     released: oneshot::Receiver<()>,
     task: JoinHandle<()>,
-}
-
-/// Time limits of a shutdown.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Shutdown {
-    /// Time in which open connections may still send requests. Each response then closes its connection.
-    grace: Duration,
-    /// Time after `grace` within which running requests have to finish.
-    requests: Duration,
 }
 
 #[derive(Debug)]
@@ -178,9 +170,9 @@ impl<A: Clone> Server<A> {
             .merge(v1::router(
                 &db,
                 ShutdownSignal(stopped.clone()),
-                &self.extras,
+                self.extras.endpoints(),
             ))
-            .merge(metrics::router(&db, &self.extras))
+            .merge(metrics::router(&db, self.extras.metrics()))
             .merge(ui::router());
         let access = Arc::new(RwLock::new(Arc::new(self.access)));
         let tls = Arc::new(RwLock::new(self.tls));

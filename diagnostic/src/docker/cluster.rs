@@ -5,10 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use networkdb::internal::node::NetworkDb;
 use networkdb::{NetworkError, NetworkId};
 
-use crate::failure::Failure;
-use crate::params::Params;
-use crate::reply::Reply;
-use crate::v1::{Problem, attach, check_all_copied, check_detach};
+use super::failure::Failure;
+use super::params::Params;
+use super::reply::Reply;
+use crate::http::Problem;
+use crate::v1::{attach, check_all_copied, check_detach};
 
 /// Usage of `/join`.
 pub(crate) const MEMBERS: &str = "members=ip1,ip2,...";

@@ -9,12 +9,12 @@ use tokio::net::TcpStream;
 
 use super::*;
 use crate::access::Tokens;
-use crate::extras::Extras;
-use crate::params::Params;
-use crate::reply::Reply;
-use crate::routes::Route;
+use crate::docker::params::Params;
+use crate::docker::reply::Reply;
+use crate::docker::routes::Route;
+use crate::http::upload::BODY_BYTES_MAX;
+use crate::server::extras::Extras;
 use crate::server::{Running, Server};
-use crate::upload::BODY_BYTES_MAX;
 
 /// A form that both routes understand.
 const FORM: &str = "Content-Type: application/x-www-form-urlencoded";
