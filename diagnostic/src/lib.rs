@@ -55,7 +55,6 @@ mod v1;
 
 pub use access::{Access, TokenError, Tokens};
 pub use client::{Answer, Call, Client, ClientError, ClientFileError, ServerAddr};
-#[doc(hidden)]
 pub use client::{Event, Events};
 pub use docker::failure::Failure;
 pub use docker::params::Params;
@@ -64,7 +63,6 @@ pub use docker::routes::Route;
 pub use http::percent::UNRESERVED;
 pub use hyper::Method;
 pub use metrics::{Families, Labels};
-#[doc(hidden)]
 pub use server::connections::release_memory;
 pub use server::extras::Extras;
 pub use server::{BindError, Running, Server};

@@ -161,7 +161,6 @@ impl Access {
     }
 
     /// Lets a token of [`Self::allow_reading`] read everything, also from another machine and without TLS.
-    #[doc(hidden)]
     #[must_use]
     pub fn trust_the_network(mut self) -> Self {
         self.trusts_the_network = true;

@@ -32,7 +32,6 @@ pub struct Event {
 
 impl Client {
     /// Opens a watch.
-    #[doc(hidden)]
     pub async fn watch(&self, call: &Call<Events>) -> Result<Events, ClientError> {
         let request = self.request(call.method.clone(), &call.target, "", Bytes::new())?;
         let mut connection = self.connection().await?;

@@ -321,7 +321,6 @@ impl Client {
 
     /// Returns true if a request has failed because the agent is restarting. The agent may still have executed the
     /// request.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_restart(&self, error: &ClientError) -> bool {
         let is_closed = matches!(error, ClientError::Refused(it) if it.code() == "closed");

@@ -36,7 +36,6 @@ const PASSED: [HeaderName; 3] = [
 
 impl Client {
     /// Serves the page until the listener fails.
-    #[doc(hidden)]
     pub async fn serve_page(self, listener: TcpListener, secret: Tokens) -> io::Result<Infallible> {
         let shared = Arc::new((self, secret));
         let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));

@@ -14,7 +14,6 @@ use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command, Parser};
 
-#[doc(hidden)]
 pub use self::secrets::refuse_secrets;
 use crate::transport::unix::find_agent;
 use crate::{Client, ClientFileError, ClientFiles};

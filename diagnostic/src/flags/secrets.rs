@@ -11,7 +11,6 @@ use clap::{ArgMatches, Command};
 ///
 /// `allowed` lists the arguments that may contain a secret, each named by its subcommands followed by its argument id.
 /// For example, `invite revoke invitations` is the argument `invitations` of the command `invite revoke`.
-#[doc(hidden)]
 pub fn refuse_secrets(
     command: &Command,
     args: &[OsString],

@@ -75,7 +75,6 @@ impl Extras {
     }
 
     /// Keeps the metrics from counting nodes as failed that were removed or replaced. `ended` returns those nodes.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_ended_nodes(
         mut self,
