@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use diagnostic::Server;
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -1,43 +1,74 @@
 //! Items that the other crates of this repository need. They can change in each version.
 //!
-//! * `node` has the sockets, the clock and the handle [`NetworkDb`], which [`Db`](crate::Db) uses.
-//! * `engine` is the protocol without I/O: plain inputs and outputs, with the time as an argument.
-//! * `wire` converts between bytes and checked types, and encrypts datagrams and streams.
-//! * `id` has names and versions, `identity` the keys of nodes, `config` the settings, `stats` and `histogram` the metrics.
+//! Each item has one path. The documented items are only at the root of the crate. The types that most crates need are
+//! here, and the rest is in the module that defines it.
 
-pub use crate::config::{CheckedConfig, Config, ConfigError};
+pub use crate::config::{CheckedConfig, Config, ConfigError, Rule};
 pub use crate::histogram::Histogram;
-pub use crate::id::{Epoch, LamportTime, NodeTag, Stamp, Version};
+pub use crate::id::{Epoch, LamportTime, NAME_BYTES_MAX, NodeTag, Stamp, Version, VersionTagError};
 pub use crate::identity::NodeKey;
 #[cfg(feature = "node")]
 pub use crate::node::{NetworkDb, NodeConfig};
 pub use crate::stats::Stats;
 
-pub mod config {
-    pub use crate::config::*;
-}
+/// The protocol without I/O: plain inputs and outputs, with the time as an argument.
 pub mod engine {
-    pub use crate::engine::*;
+    #[cfg(feature = "simulation")]
+    pub use crate::engine::forged_packet;
+    pub use crate::engine::{
+        Accepted, Answers, AttachmentRecord, Audience, Barred, Body, Bookmark, ConsentError,
+        ConsentRule, Decision, Difference, Digest, Engine, HostProbe, Identity, Input,
+        InspectToken, Inspected, JoinProgress, JoinToken, Lookup, LostEntry, Member, MemberState,
+        MemberStatus, MergedStats, MergedTable, NetworkStats, NetworkTables, NodeRecord,
+        OWN_ADDRESS, Output, Owner, Persistent, Proposal, Question, RecordName, RecordRef,
+        RemovalError, RequestToken, Roster, Standing, StateHash, Store, StreamId, SwimTimer, Table,
+        TableChange, TableRecord, TableStats, Tenure, Timer, Unsaved, Write, WriteAction,
+        WriteKind, short_hash, value_hash,
+    };
 }
+
+/// The buckets of a [`Histogram`].
 pub mod histogram {
-    pub use crate::histogram::*;
+    pub use crate::histogram::BOUNDS;
 }
-pub mod id {
-    pub use crate::id::*;
-}
+
+/// What nodes sign with their [`NodeKey`].
 pub mod identity {
-    pub use crate::identity::*;
+    pub use crate::identity::{Attestation, ExchangeKey, NodeStatement, Signature, SignedNode};
 }
+
+/// The ids and the limit of gossip keys.
 pub mod keyring {
-    pub use crate::keyring::*;
+    pub use crate::keyring::{KEYS_MAX, KeyId};
 }
+
+/// The arguments and results of the handle [`NetworkDb`], which has the sockets and the clock. [`Db`](crate::Db) wraps it.
 #[cfg(feature = "node")]
 pub mod node {
-    pub use crate::node::*;
+    pub use crate::node::{
+        AdvertiseError, BindError, Channel, ChannelError, ChannelRequest, CheckError, CheckOutcome,
+        GOSSIP_PORT, Guest, GuestError, GuestRequest, HISTORY_BYTES, HISTORY_EVENTS, JoinError,
+        JoinFailure, LastingRecords, Leaving, NodeStatus, PENDING_BYTES_MAX, PENDING_EXACT,
+        PENDING_MAX, Peer, PeerCheck, Position, PositionError, RefusedNode, SetAside,
+        StateDirError, Timings, Tunnel, Watch, WatchEvent, WatchFilter, WatchItem, renew_identity,
+        resolve,
+    };
 }
-pub mod stats {
-    pub use crate::stats::*;
+
+/// What the simulators add to a [`Cluster`](crate::test::Cluster): a network of their own, and copies of disks.
+#[cfg(feature = "test-util")]
+pub mod test {
+    pub use crate::node::fabric::{Arrival, Fabric, NameAnswer, Packet};
+    pub use crate::node::test::simulation::Disk;
 }
+
+/// Converts between bytes and checked types, and encrypts datagrams and streams.
 pub mod wire {
-    pub use crate::wire::*;
+    pub use crate::wire::{
+        Answer, COMPOUND_OVERHEAD, Call, ConfirmRequest, ConfirmResponse, Counted, Decoded,
+        Digests, DigestsKind, Message, NARROW_BITS_MAX, NODE_RANGE_BITS_MAX, Narrow, NodeDigests,
+        NodeRanges, Offer, Proof, PushPull, RANGE_BITS_MAX, ROWS_MAX, Ranges, Refusal, Release,
+        STEP_BITS_MAX, StoreRequest, StoreResponse, TableDigest, TableNarrow, TableRanges,
+        WireError, compound, compressed, decode, decode_frame, frame, proto, sign_node,
+    };
 }

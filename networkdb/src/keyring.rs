@@ -174,29 +174,29 @@ impl Keyring {
         parts.sort_unstable();
         GossipKey::new(Sha256::digest(parts.as_flattened())[..16].into())
     }
+}
 
+/// Methods that the other crates of this repository need.
+#[doc(hidden)]
+impl Keyring {
     /// Returns the key that encrypts.
-    #[doc(hidden)]
     #[must_use]
     pub fn primary(&self) -> &GossipKey {
         &self.keys[0]
     }
 
     /// Returns the key with this id, if the keyring has it.
-    #[doc(hidden)]
     #[must_use]
     pub fn key(&self, id: KeyId) -> Option<&GossipKey> {
         self.keys.iter().find(|key| key.id == id)
     }
 
     /// Lists all keys, the primary first.
-    #[doc(hidden)]
     pub fn keys(&self) -> impl Iterator<Item = &GossipKey> {
         self.keys.iter()
     }
 
     /// Lists the ids of all keys, the primary first.
-    #[doc(hidden)]
     pub fn ids(&self) -> impl Iterator<Item = KeyId> + '_ {
         self.keys.iter().map(GossipKey::id)
     }

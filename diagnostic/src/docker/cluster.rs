@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use networkdb::internal::node::NetworkDb;
+use networkdb::internal::NetworkDb;
 use networkdb::{NetworkError, NetworkId};
 
 use super::failure::Failure;

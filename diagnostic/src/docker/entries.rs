@@ -1,6 +1,7 @@
 //! Endpoints that write and read entries.
 
-use networkdb::internal::node::{NetworkDb, Write, WriteAction};
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::{Write, WriteAction};
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 
 use super::failure::Failure;

@@ -20,7 +20,7 @@ use hyper::header::{CONTENT_TYPE, LOCATION};
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
 use networkdb::NetworkId;
-use networkdb::internal::node::NetworkDb;
+use networkdb::internal::NetworkDb;
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use self::failure::Failure;
@@ -187,7 +187,7 @@ fn redirect(path: &str, head: &Parts) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use networkdb::internal::node::NodeConfig;
+    use networkdb::internal::NodeConfig;
 
     use super::*;
 

@@ -10,8 +10,8 @@ use base::quote::shorten;
 use bytes::Bytes;
 use networkdb::internal::Version;
 use networkdb::internal::engine::Lookup;
-use networkdb::internal::node::{Closed, JoinError};
-use networkdb::{NetworkError, NetworkId, WriteError};
+use networkdb::internal::node::JoinError;
+use networkdb::{Closed, NetworkError, NetworkId, WriteError};
 use serde::{Deserialize, Serialize};
 use utoipa::{ToResponse, ToSchema};
 

@@ -17,9 +17,10 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use base::secret::hide_secrets;
-use networkdb::NetworkId;
-use networkdb::internal::node::{Closed, MemberState, NetworkDb, TableStats, Timings};
-use networkdb::internal::{NodeTag, Stats};
+use networkdb::internal::engine::{MemberState, TableStats};
+use networkdb::internal::node::Timings;
+use networkdb::internal::{NetworkDb, NodeTag, Stats};
+use networkdb::{Closed, NetworkId};
 use prometheus::{TEXT_FORMAT, TextEncoder};
 
 use crate::http::Problem;

@@ -20,7 +20,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use networkdb::internal::node::NetworkDb;
+use networkdb::internal::NetworkDb;
 use parking_lot::RwLock;
 use socket2::SockRef;
 use tokio::net::TcpListener;

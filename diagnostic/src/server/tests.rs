@@ -1,6 +1,6 @@
 //! Connections of a real server: shutdown, and limits against clients that block it.
 
-use networkdb::internal::node::NodeConfig;
+use networkdb::internal::NodeConfig;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;

@@ -2,8 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use networkdb::internal::engine::WriteKind;
-use networkdb::internal::node::{Accepted, Write, WriteAction};
+use networkdb::internal::engine::{Accepted, Write, WriteAction, WriteKind};
 use networkdb::{Key, VersionTag};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{PartialSchema, ToSchema};

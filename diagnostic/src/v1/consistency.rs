@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use axum::extract::State;
 use networkdb::internal::Version;
-use networkdb::internal::node::{CheckError, CheckOutcome, Difference, PeerCheck};
+use networkdb::internal::engine::Difference;
+use networkdb::internal::node::{CheckError, CheckOutcome, PeerCheck};
 use networkdb::{Key, NetworkId, NodeName, TableName};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use networkdb::internal::engine::{MergedTable, NetworkTables};
-use networkdb::internal::node::{JoinProgress, Leaving, NetworkDb};
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::{JoinProgress, MergedTable, NetworkTables};
+use networkdb::internal::node::Leaving;
 use networkdb::{NetworkError, NetworkId, NodeName, Raw, TableName};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};

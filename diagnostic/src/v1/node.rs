@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use base::secret::hide_secrets;
-use networkdb::internal::node::{MemberState, MemberStatus};
+use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

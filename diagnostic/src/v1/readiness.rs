@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use networkdb::internal::node::{CheckOutcome, MemberState, NetworkDb};
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::MemberState;
+use networkdb::internal::node::CheckOutcome;
 use networkdb::{NetworkId, TableName, TableOptions};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;

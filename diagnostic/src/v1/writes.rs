@@ -1,7 +1,7 @@
 //! Performs the writes of all endpoints. They go to the merged table, and are confirmed when the disk has them.
 
-use networkdb::internal::engine::Tenure;
-use networkdb::internal::node::{Accepted, NetworkDb, Write, WriteAction};
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::{Accepted, Tenure, Write, WriteAction};
 use networkdb::{NetworkId, TableName, WriteError};
 
 use crate::http::Problem;

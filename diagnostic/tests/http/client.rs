@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use diagnostic::{Access, Client, Running, Server, ServerAddr, Tls, Tokens};
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};

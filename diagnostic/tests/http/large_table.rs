@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use diagnostic::{Running, Server};
-use networkdb::internal::node::{NetworkDb, NodeConfig, Write, WriteAction};
+use networkdb::internal::engine::{Write, WriteAction};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::{Key, NetworkId, Raw, TableName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::process::{Command, Stdio};
 
 use diagnostic::{Client, Running, Server};
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::{NetworkId, Raw, TableName};
 use tokio::time::{Duration, sleep, timeout};
 

@@ -3,7 +3,7 @@
 use diagnostic::{
     Client, ClientError, ClientFiles, Running, Server, ServerAddr, Tls, TlsError, TlsFiles,
 };
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

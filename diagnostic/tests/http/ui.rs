@@ -1,7 +1,7 @@
 //! The web page for operators over a real connection: files, headers and access.
 
 use diagnostic::{Access, Running, Server, Tokens};
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

@@ -1,7 +1,7 @@
 //! The API under /v1 over a real connection: writes, reads, pages, watches and errors.
 
 use diagnostic::{Running, Server};
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -13,10 +13,11 @@ use std::time::Duration;
 use super::watch::{Feed, Watch};
 use super::{BoxError, Codec, Mirror, Written};
 use crate::engine::{
-    ConsentError, ConsentRule, Decision, Proposal, RecordName, RecordRef, SeenError, WriteError,
+    Accepted, ConsentError, ConsentRule, Decision, Proposal, RecordName, RecordRef, SeenError,
+    Write, WriteAction, WriteError,
 };
 use crate::id::{Key, LamportTime, NetworkId, NodeId, Stamp, TableName, Version, VersionTag};
-use crate::node::{Accepted, Closed, NetworkDb, Write, WriteAction};
+use crate::node::{Closed, NetworkDb};
 use crate::record::WriteKind;
 use crate::sync::RwLock;
 
@@ -370,19 +371,6 @@ impl<C: Codec> Table<C> {
         self.inner.write(read.key.clone(), action).await
     }
 
-    /// Works like [`Table::update_if`], but the entry keeps its place among the writes of its key. So a correction that
-    /// a program makes by itself never undoes a write or a delete that it has not seen. Only for the cluster-owned tables
-    /// of `libnetwork`, like [`internal`](crate::internal).
-    #[doc(hidden)]
-    pub async fn amend(&self, read: &Entry<C::Value>, value: &C::Value) -> Result<(), WriteError> {
-        assert!(self.inner.name.options().is_cluster_owned);
-        let action = WriteAction::Amend {
-            value: encode::<C>(value)?,
-            version: Box::new(read.full_version()),
-        };
-        self.inner.write(read.key.clone(), action).await.map(drop)
-    }
-
     /// Deletes an entry that was read before. Fails if this node knows a later version, like [`Table::update_if`].
     pub async fn delete_if(&self, read: &Entry<C::Value>) -> Result<Written, WriteError> {
         let versions = vec![read.version()];
@@ -418,9 +406,40 @@ impl<C: Codec> Table<C> {
             .await
     }
 
+    /// Watches the entries whose keys begin with `prefix`: reports the existing ones, then every change.
+    pub async fn watch(&self, prefix: &str) -> Result<Watch<C>, Closed> {
+        let it = &self.inner;
+        let feed = Feed::start(&it.node, (&it.network, &it.name), prefix).await?;
+        Ok(Watch::new(feed))
+    }
+
+    /// Returns a decoded copy of the entries whose keys begin with `prefix`. A task keeps it up to date.
+    pub async fn mirror(&self, prefix: &str) -> Result<Mirror<C::Value>, Closed>
+    where
+        C: 'static,
+        C::Value: Send + Sync + 'static,
+    {
+        Mirror::start(self.watch(prefix).await?, self.inner.caller).await
+    }
+}
+
+/// Methods that the other crates of this repository need.
+#[doc(hidden)]
+impl<C: Codec> Table<C> {
+    /// Works like [`Table::update_if`], but the entry keeps its place among the writes of its key. So a correction that
+    /// a program makes by itself never undoes a write or a delete that it has not seen. Only for the cluster-owned tables
+    /// of `libnetwork`, like [`internal`](crate::internal).
+    pub async fn amend(&self, read: &Entry<C::Value>, value: &C::Value) -> Result<(), WriteError> {
+        assert!(self.inner.name.options().is_cluster_owned);
+        let action = WriteAction::Amend {
+            value: encode::<C>(value)?,
+            version: Box::new(read.full_version()),
+        };
+        self.inner.write(read.key.clone(), action).await.map(drop)
+    }
+
     /// Returns a handle to the same table whose writes do not wait for the disk. Such a write reaches the disk at the
     /// latest with the next write that does wait. Only for `libnetwork`, like [`internal`](crate::internal).
-    #[doc(hidden)]
     #[must_use]
     pub fn unsynced(&self) -> Self {
         let it = &self.inner;
@@ -437,7 +456,6 @@ impl<C: Codec> Table<C> {
     /// This normally takes one round trip, and some seconds if a node fails at that moment. After an error there is no entry,
     /// except after [`WriteError::NotStored`]. If this node stops before the call returns, an entry can remain that not all
     /// nodes have accepted.
-    #[doc(hidden)]
     pub async fn create_with_consent(
         &self,
         key: &str,
@@ -453,7 +471,6 @@ impl<C: Codec> Table<C> {
     /// Waits for the outcome of a [`Table::create_with_consent`] that is running for this key on any node. The wait
     /// ends when all live nodes of the network hold the record under the key, and the creating node has their
     /// decisions. Afterwards the entry exists only if all nodes have accepted it.
-    #[doc(hidden)]
     pub async fn await_creation(&self, key: &str, timeout: Duration) -> Result<(), SeenError> {
         let Ok(key) = Key::new(key) else {
             return Ok(());
@@ -490,7 +507,6 @@ impl<C: Codec> Table<C> {
     /// # Ok(())
     /// # }
     /// ```
-    #[doc(hidden)]
     pub async fn set_consent_rule(
         &self,
         rule: impl Fn(&Entry<C::Value>, &[Entry<C::Value>]) -> Decision + Send + Sync + 'static,
@@ -508,22 +524,6 @@ impl<C: Codec> Table<C> {
         });
         let it = &self.inner;
         it.node.set_consent_rule(&it.network, &it.name, rule).await
-    }
-
-    /// Watches the entries whose keys begin with `prefix`: reports the existing ones, then every change.
-    pub async fn watch(&self, prefix: &str) -> Result<Watch<C>, Closed> {
-        let it = &self.inner;
-        let feed = Feed::start(&it.node, (&it.network, &it.name), prefix).await?;
-        Ok(Watch::new(feed))
-    }
-
-    /// Returns a decoded copy of the entries whose keys begin with `prefix`. A task keeps it up to date.
-    pub async fn mirror(&self, prefix: &str) -> Result<Mirror<C::Value>, Closed>
-    where
-        C: 'static,
-        C::Value: Send + Sync + 'static,
-    {
-        Mirror::start(self.watch(prefix).await?, self.inner.caller).await
     }
 }
 

@@ -26,8 +26,7 @@ use std::time::{Duration, Instant};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::config::CheckedConfig;
-pub use crate::config::Rule;
+use crate::config::{CheckedConfig, Rule};
 use crate::id::{NetworkId, NodeId, NodeName, Stamp};
 use crate::identity::NodeKey;
 

@@ -175,7 +175,6 @@ impl Channel {
     }
 }
 
-#[doc(hidden)]
 impl ChannelError {
     /// Returns true if no connection was established.
     #[must_use]

@@ -167,7 +167,6 @@ impl GuestRequest {
 impl NetworkDb {
     /// Returns a receiver for the requests of guests. It replaces the receiver of an earlier call. While there is no
     /// receiver, the connections of guests are closed.
-    #[doc(hidden)]
     pub async fn accept_guests(&self) -> Result<mpsc::Receiver<GuestRequest>, Closed> {
         let (sender, receiver) = mpsc::channel(REQUESTS_MAX);
         *self.request(Command::Context).await?.guests.write() = Some(sender);

@@ -13,7 +13,6 @@ impl NetworkDb {
 
     /// Returns true while this node receives nothing from any member of a large cluster, and shortly after that. This
     /// node's own link is then probably down, so callers should postpone tests of single hosts.
-    #[doc(hidden)]
     #[must_use]
     pub fn awaits_link(&self) -> bool {
         self.engine.awaits_link()

@@ -64,7 +64,6 @@ impl NetworkDb {
 
     /// Returns the addresses that have recently connected to this node outside of a tunnel, each with the time since
     /// its last connection. Connections without the gossip key count too.
-    #[doc(hidden)]
     #[must_use]
     pub fn last_connections(&self) -> BTreeMap<IpAddr, Duration> {
         self.inbound.lock().ages(now())

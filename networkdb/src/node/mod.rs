@@ -15,7 +15,10 @@ use tokio::sync::{mpsc, oneshot, watch as watch_channel};
 use tokio::task::coop::consume_budget;
 
 use crate::config::{CheckedConfig, Config};
-use crate::engine::{Lookup, NetworkError, OWN_ADDRESS, RemovalError, Roster, Store, WriteError};
+use crate::engine::{
+    Accepted, JoinProgress, Lookup, NetworkError, NetworkStats, OWN_ADDRESS, RemovalError, Roster,
+    Store, Write, WriteAction, WriteError,
+};
 use crate::id::{Key, NetworkId, NodeId, NodeName, TableName};
 use crate::identity::NodeKey;
 use crate::keyring::Keyring;
@@ -33,7 +36,7 @@ mod copy;
 mod disk;
 mod driver;
 #[cfg(feature = "test-util")]
-mod fabric;
+pub(crate) mod fabric;
 mod guest;
 mod history;
 mod host;
@@ -64,17 +67,12 @@ mod tunnel;
 mod udp;
 mod watch;
 
-pub use crate::engine::{
-    Accepted, Difference, JoinProgress, MemberState, MemberStatus, NetworkStats, TableStats, Write,
-    WriteAction,
-};
 pub use address::{AdvertiseError, GOSSIP_PORT, resolve};
 pub use aside::SetAside;
 pub use channel::{Channel, ChannelError, ChannelRequest};
 pub use check::{CheckError, CheckOutcome, PeerCheck};
 pub(crate) use consent::SeenRequests;
 pub use copy::renew_identity;
-#[doc(hidden)]
 pub use guest::{Guest, GuestError, GuestRequest};
 pub use history::{HISTORY_BYTES, HISTORY_EVENTS, Position, PositionError};
 pub use inspect::{NodeStatus, Timings};
@@ -494,7 +492,6 @@ impl NetworkDb {
 
     /// Returns the factor, up to 9, by which periodic work should slow down, because this node gets too little CPU
     /// time. The factor is always 1 in clusters of up to ten members.
-    #[doc(hidden)]
     #[must_use]
     pub fn slowdown(&self) -> u32 {
         self.engine.slowdown()

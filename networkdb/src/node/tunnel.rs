@@ -81,7 +81,6 @@ impl NetworkDb {
     }
 
     /// Connects like [`NetworkDb::connect`], but also works in a simulated network.
-    #[doc(hidden)]
     pub async fn connect_stream(
         &self,
         to: SocketAddr,
@@ -96,7 +95,6 @@ impl NetworkDb {
     }
 
     /// Makes the packets of this node fit a path with an MTU, as far as the protocol allows.
-    #[doc(hidden)]
     pub async fn fit_path(&self, mtu: u32) -> Result<(), Closed> {
         let ip = if self.advertised.is_ipv4() { 20 } else { 40 };
         let datagram = mtu.saturating_sub(ip + 8);

@@ -14,8 +14,7 @@ use std::time::{Duration, Instant};
 
 use base::tasks::spawn_thread;
 use networkdb::internal::NetworkDb;
-use networkdb::internal::node::Closed;
-use networkdb::{NetworkId, NodeId};
+use networkdb::{Closed, NetworkId, NodeId};
 use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt as _, SeedableRng as _};

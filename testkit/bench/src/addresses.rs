@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::{CLUSTER, Definitions, NetworkSettings, NewNetwork};
 use libnetwork::{Block, Lease, Name, NetworkDefinition, ServiceDefinition, Subnets};
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::{Key, NetworkId, Raw, TableName, TableOptions};
 use overlay_sync::Vni;
 use tokio::time::sleep;

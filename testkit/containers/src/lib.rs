@@ -33,7 +33,7 @@ mod work;
 mod world;
 mod years;
 
-use networkdb::internal::engine::Rule;
+use networkdb::internal::Rule;
 use tokio::runtime::Builder;
 
 use self::swarm::Swarm;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libnetwork::cluster::leases::end_leases;
-use networkdb::internal::engine::Rule;
-use networkdb::internal::{Config, NodeConfig};
-use networkdb::test::{Cluster, Disk};
+use networkdb::internal::test::Disk;
+use networkdb::internal::{Config, NodeConfig, Rule};
+use networkdb::test::Cluster;
 use networkdb::{Db, Key, NetworkId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

@@ -1,7 +1,7 @@
 //! The simulation finds what goes wrong without a rule.
 
 use clap::ValueEnum as _;
-use networkdb::internal::engine::Rule;
+use networkdb::internal::Rule;
 use simulate_containers::{Fault, run, run_years};
 
 /// Operations of a seed.

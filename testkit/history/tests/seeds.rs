@@ -2,7 +2,7 @@
 
 use history::Guarantee;
 use history::simulated::run;
-use networkdb::internal::engine::Rule;
+use networkdb::internal::Rule;
 
 const STEPS: usize = 80;
 

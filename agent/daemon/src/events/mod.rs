@@ -26,7 +26,7 @@ use std::time::Duration;
 use base::tasks::{self, now};
 use libnetwork::cluster::CLUSTER;
 use libnetwork::cluster::invitations::Activity;
-use networkdb::internal::node::Closed;
+use networkdb::Closed;
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};

@@ -8,9 +8,9 @@ use libnetwork::inventory::Inventory;
 use libnetwork::life::Life;
 use libnetwork::membership::HostMap;
 use libnetwork::services::ServiceSpec;
+use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Digest;
-use networkdb::internal::node::{Closed, NetworkDb};
-use networkdb::{NetworkId, NodeId, TableName};
+use networkdb::{Closed, NetworkId, NodeId, TableName};
 use overlay_sync::record::ENDPOINT_TABLE;
 
 use super::event::fingerprint;

@@ -7,7 +7,8 @@ use base::tasks::{self, now};
 use futures_util::future::join_all;
 use libnetwork::hosts::Host;
 use libnetwork::membership::HostMap;
-use networkdb::internal::node::{Channel, Closed, Peer};
+use networkdb::Closed;
+use networkdb::internal::node::{Channel, Peer};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::tasks::{self, now};
-use networkdb::internal::node::{Channel, NetworkDb, Peer};
+use networkdb::internal::NetworkDb;
+use networkdb::internal::node::{Channel, Peer};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 

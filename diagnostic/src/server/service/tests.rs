@@ -3,7 +3,7 @@
 use std::future::ready;
 use std::sync::atomic::AtomicUsize;
 
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

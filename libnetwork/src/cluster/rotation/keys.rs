@@ -211,8 +211,8 @@ fn text(error: impl fmt::Display) -> String {
 
 #[cfg(test)]
 mod tests {
+    use networkdb::internal::NodeConfig;
     use networkdb::internal::identity::Attestation;
-    use networkdb::internal::node::NodeConfig;
     use networkdb::test::Cluster;
 
     use super::*;

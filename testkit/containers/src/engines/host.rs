@@ -8,7 +8,8 @@ use libnetwork::engine::{Container, Reconciler};
 use libnetwork::fault::Registry;
 use libnetwork::{Controller, Fault};
 use networkdb::Db;
-use networkdb::test::{Cluster, Disk};
+use networkdb::internal::test::Disk;
+use networkdb::test::Cluster;
 use tokio::task::AbortHandle;
 
 use super::engine::MemoryEngine;

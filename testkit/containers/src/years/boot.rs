@@ -7,8 +7,8 @@ use std::time::Duration;
 use libnetwork::fault::Coded;
 use libnetwork::membership::address::{self, AddressSettings, OwnAddress, Restart, Wanted};
 use networkdb::NodeName;
+use networkdb::internal::test::Disk;
 use networkdb::internal::{Config, NodeConfig};
-use networkdb::test::Disk;
 use rand::RngExt as _;
 use tokio::time::{Instant, timeout};
 

@@ -16,7 +16,7 @@ use libnetwork::membership::Tunnels;
 use libnetwork::membership::address::{AddressFile, OwnAddress, Restart, Stored, Wanted};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::Peer;
-use networkdb::test::Disk;
+use networkdb::internal::test::Disk;
 use networkdb::{BoxError, GossipKey, NodeId, StopReason};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;

@@ -9,8 +9,7 @@ mod steps;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use networkdb::internal::engine::Rule;
-use networkdb::internal::{Config, NetworkDb, NodeConfig};
+use networkdb::internal::{Config, NetworkDb, NodeConfig, Rule};
 use networkdb::test::Cluster;
 use networkdb::{NetworkError, NodeName};
 use rand::rngs::StdRng;

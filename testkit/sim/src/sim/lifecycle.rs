@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use networkdb::Keyring;
-use networkdb::internal::NodeKey;
-use networkdb::internal::engine::{Engine, Identity, Persistent, Rule, TableRecord, Unsaved};
+use networkdb::internal::engine::{Engine, Identity, Persistent, TableRecord, Unsaved};
+use networkdb::internal::{NodeKey, Rule};
 use rand::RngExt as _;
 
 use super::Sim;

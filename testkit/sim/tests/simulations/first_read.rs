@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use networkdb::internal::engine::Rule;
+use networkdb::internal::Rule;
 use networkdb::internal::wire::{self, DigestsKind, Message};
 use simulate::check::{Failure, World};
 use simulate::sim::{Conditions, Setup, Sim};

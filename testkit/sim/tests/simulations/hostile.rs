@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use networkdb::internal::engine::Rule;
+use networkdb::internal::Rule;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use simulate::sim::{Seen, Setup, Sim};

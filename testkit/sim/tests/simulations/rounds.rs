@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use networkdb::internal::engine::{MemberState, Rule};
+use networkdb::internal::Rule;
+use networkdb::internal::engine::MemberState;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};

@@ -3,8 +3,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use networkdb::internal::Config;
-use networkdb::internal::engine::{MemberState, Rule};
+use networkdb::internal::engine::MemberState;
+use networkdb::internal::{Config, Rule};
 use networkdb::{NetworkId, TableName, TableOptions};
 use simulate::check::{Failure, World};
 use simulate::sim::{Conditions, Setup, Sim};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use networkdb::internal::engine::Rule;
+use networkdb::internal::Rule;
 use simulate::sim::{Setup, Sim};
 
 use crate::common::{BUDGET, agree, attached, is_visible, members_agree, write};

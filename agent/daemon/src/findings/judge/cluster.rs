@@ -6,7 +6,7 @@ use std::time::Duration;
 use libnetwork::cluster::CLUSTER;
 use libnetwork::cluster::rotation::Mismatch;
 use libnetwork::membership::address::Trouble;
-use networkdb::internal::node::{MemberState, MemberStatus};
+use networkdb::internal::engine::{MemberState, MemberStatus};
 use overlay_sync::record::Protocol;
 use overlay_sync::relay::is_inner;
 

@@ -16,8 +16,8 @@ use libnetwork::cluster::{self, Stranded, leases};
 use libnetwork::definitions::NetworkSpecs;
 use libnetwork::hosts::{Hosts, host_list};
 use libnetwork::membership::Revocations;
-use networkdb::internal::NodeTag;
-use networkdb::internal::node::{MemberState, MemberStatus, NetworkDb};
+use networkdb::internal::engine::{MemberState, MemberStatus};
+use networkdb::internal::{NetworkDb, NodeTag};
 use networkdb::{NetworkId, NodeId};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use ipnet::IpNet;
 use libnetwork::membership::address::{HostView, Interfaces, Local};
 use networkdb::BoxError;
-use networkdb::test::{Arrival, Fabric, NameAnswer, Packet};
+use networkdb::internal::test::{Arrival, Fabric, NameAnswer, Packet};
 use parking_lot::Mutex;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;

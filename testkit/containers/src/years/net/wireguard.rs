@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use libnetwork::membership::Device;
-use networkdb::test::{Arrival, Packet};
+use networkdb::internal::test::{Arrival, Packet};
 use overlay_sync::kernel::wireguard::{self, Config, Implementation, PublicKey, WireGuardError};
 use overlay_sync::relay::paths::{Path, Paths, Route};
 use overlay_sync::relay::{self, Number, Topology};
