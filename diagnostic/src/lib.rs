@@ -68,7 +68,7 @@ pub use server::extras::Extras;
 pub use server::{BindError, Running, Server};
 pub use transport::restart;
 pub use transport::tls::{ClientFiles, Tls, TlsError, TlsFiles};
-pub use transport::unix::{GROUP, UnixSocketError, default_socket};
+pub use transport::unix::{UnixSocketError, default_socket};
 
 /// Resources of `/v1/`, and building blocks for endpoints that other layers add with [`Extras`].
 pub mod api {

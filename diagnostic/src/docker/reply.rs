@@ -55,12 +55,12 @@ enum Content {
 impl Reply {
     /// Returns `OK` without details.
     #[must_use]
-    pub fn done() -> Self {
+    pub(crate) fn done() -> Self {
         Self(Content::Done)
     }
 
     /// Returns `OK` with a text.
-    pub fn info(text: impl Into<String>) -> Self {
+    pub(crate) fn info(text: impl Into<String>) -> Self {
         Self(Content::Info(text.into()))
     }
 

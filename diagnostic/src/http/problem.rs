@@ -60,10 +60,10 @@ struct FailedMember {
 }
 
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident, $status:ident, $urn:literal, $title:literal;)*) => {
+    ($($(#[$doc:meta])* $vis:vis $name:ident, $status:ident, $urn:literal, $title:literal;)*) => {
         $($(#[$doc])*
         #[must_use]
-        pub fn $name(detail: impl ToString) -> Self {
+        $vis fn $name(detail: impl ToString) -> Self {
             Self {
                 kind: concat!("urn:networkdb:problem:", $urn).into(),
                 title: $title.into(),
@@ -78,88 +78,88 @@ macro_rules! kinds {
 impl Problem {
     kinds! {
         /// The request cannot be understood.
-        bad_request, BAD_REQUEST, "bad-request", "The request cannot be understood";
+        pub bad_request, BAD_REQUEST, "bad-request", "The request cannot be understood";
         /// No endpoint has the path.
-        unknown_path, NOT_FOUND, "unknown-path", "There is no such endpoint";
+        pub(crate) unknown_path, NOT_FOUND, "unknown-path", "There is no such endpoint";
         /// A name in the request is empty or too long.
-        name, NOT_FOUND, "name", "Invalid name";
+        pub name, NOT_FOUND, "name", "Invalid name";
         /// This node is not attached to the network.
-        not_attached, NOT_FOUND, "not-attached", "This node is not attached to the network";
+        pub(crate) not_attached, NOT_FOUND, "not-attached", "This node is not attached to the network";
         /// No visible entry has the key.
-        unknown_entry, NOT_FOUND, "unknown-entry", "There is no such entry";
+        pub unknown_entry, NOT_FOUND, "unknown-entry", "There is no such entry";
         /// The entry was deleted.
-        deleted_entry, NOT_FOUND, "deleted-entry", "The entry was deleted";
+        pub(crate) deleted_entry, NOT_FOUND, "deleted-entry", "The entry was deleted";
         /// The owner of the entry failed.
-        hidden_entry, NOT_FOUND, "hidden-entry", "The owner of the entry has failed";
+        pub(crate) hidden_entry, NOT_FOUND, "hidden-entry", "The owner of the entry has failed";
         /// No network or service of the cluster has the id or the name.
-        undefined, NOT_FOUND, "undefined", "There is no such definition";
+        pub undefined, NOT_FOUND, "undefined", "There is no such definition";
         /// No container of this host has an endpoint with the name.
-        unknown_endpoint, NOT_FOUND, "unknown-endpoint", "There is no such endpoint on this host";
+        pub unknown_endpoint, NOT_FOUND, "unknown-endpoint", "There is no such endpoint on this host";
         /// No node with the id is known.
-        unknown_member, NOT_FOUND, "unknown-member", "There is no such node";
+        pub unknown_member, NOT_FOUND, "unknown-member", "There is no such node";
         /// The endpoint does not support the method.
-        method, METHOD_NOT_ALLOWED, "method-not-allowed", "The endpoint does not support the method";
+        pub(crate) method, METHOD_NOT_ALLOWED, "method-not-allowed", "The endpoint does not support the method";
         /// The body did not arrive.
-        timeout, REQUEST_TIMEOUT, "timeout", "The body did not arrive in time";
+        pub(crate) timeout, REQUEST_TIMEOUT, "timeout", "The body did not arrive in time";
         /// A visible entry has the key.
-        exists, CONFLICT, "exists", "The entry exists";
+        pub(crate) exists, CONFLICT, "exists", "The entry exists";
         /// A configured limit is reached.
-        limit, CONFLICT, "limit", "A configured limit is reached";
+        pub(crate) limit, CONFLICT, "limit", "A configured limit is reached";
         /// Only the agents may change the table.
-        read_only, CONFLICT, "read-only", "The table belongs to the agents";
+        pub(crate) read_only, CONFLICT, "read-only", "The table belongs to the agents";
         /// This node has the only copy of lasting entries.
-        last_copy, CONFLICT, "last-copy", "Lasting entries would be lost";
+        pub last_copy, CONFLICT, "last-copy", "Lasting entries would be lost";
         /// Containers use the networks of this host.
-        in_use, CONFLICT, "in-use", "Containers use the networks of this host";
+        pub in_use, CONFLICT, "in-use", "Containers use the networks of this host";
         /// Another network or service of the cluster already uses the name, the VNI or the address.
-        defined, CONFLICT, "defined", "Another definition is in the way";
+        pub defined, CONFLICT, "defined", "Another definition is in the way";
         /// Hosts or services use the network.
-        network_in_use, CONFLICT, "network-in-use", "Hosts or services use the network";
+        pub network_in_use, CONFLICT, "network-in-use", "Hosts or services use the network";
         /// Some hosts run an older version that cannot honour the request.
-        upgrade_needed, CONFLICT, "upgrade-needed", "Hosts need an upgrade first";
+        pub upgrade_needed, CONFLICT, "upgrade-needed", "Hosts need an upgrade first";
         /// The node to remove, or its host, is up.
-        member_up, CONFLICT, "member-up", "The node is not dead";
+        pub member_up, CONFLICT, "member-up", "The node is not dead";
         /// An id or an address belongs to another endpoint.
-        address_taken, CONFLICT, "address-taken", "Another endpoint has the id or the address";
+        pub address_taken, CONFLICT, "address-taken", "Another endpoint has the id or the address";
         /// No endpoint of the network can have the address.
-        unusable_address, UNPROCESSABLE_ENTITY, "unusable-address", "No endpoint of the network can have the address";
+        pub unusable_address, UNPROCESSABLE_ENTITY, "unusable-address", "No endpoint of the network can have the address";
         /// The network namespace of a container cannot be opened.
-        namespace, UNPROCESSABLE_ENTITY, "namespace", "The network namespace cannot be opened";
+        pub namespace, UNPROCESSABLE_ENTITY, "namespace", "The network namespace cannot be opened";
         /// The condition of the request does not hold.
-        precondition, PRECONDITION_FAILED, "precondition-failed", "The condition does not hold";
+        pub(crate) precondition, PRECONDITION_FAILED, "precondition-failed", "The condition does not hold";
         /// The body or the value is too large.
-        too_large, PAYLOAD_TOO_LARGE, "too-large", "The body is too large";
+        pub(crate) too_large, PAYLOAD_TOO_LARGE, "too-large", "The body is too large";
         /// The media type of the body is not supported.
-        media_type, UNSUPPORTED_MEDIA_TYPE, "media-type", "The media type is not supported";
+        pub(crate) media_type, UNSUPPORTED_MEDIA_TYPE, "media-type", "The media type is not supported";
         /// The body is valid JSON but does not match the schema.
-        shape, UNPROCESSABLE_ENTITY, "shape", "The body does not match the schema";
+        pub shape, UNPROCESSABLE_ENTITY, "shape", "The body does not match the schema";
         /// A limit on concurrent requests is reached.
-        busy, SERVICE_UNAVAILABLE, "busy", "Too many concurrent requests of this kind";
+        pub(crate) busy, SERVICE_UNAVAILABLE, "busy", "Too many concurrent requests of this kind";
         /// None of the given members responded. This is a client error, because the client chose the members.
-        join_failed, CONFLICT, "join-failed", "None of the members responded";
+        pub(crate) join_failed, CONFLICT, "join-failed", "None of the members responded";
         /// The network has no data path on this node.
-        no_data_path, CONFLICT, "no-data-path", "The network has no data path on this node";
+        pub no_data_path, CONFLICT, "no-data-path", "The network has no data path on this node";
         /// The node would forget the address when it restarts.
-        no_state_dir, CONFLICT, "no-state-dir", "This node has no state directory";
+        pub no_state_dir, CONFLICT, "no-state-dir", "This node has no state directory";
         /// A host cannot issue or revoke an invitation.
-        invitation, CONFLICT, "invitation", "The issuer has not confirmed the request";
+        pub invitation, CONFLICT, "invitation", "The issuer has not confirmed the request";
         /// The kernel rejected an operation.
-        kernel, INTERNAL_SERVER_ERROR, "kernel", "The kernel rejected the operation";
+        pub kernel, INTERNAL_SERVER_ERROR, "kernel", "The kernel rejected the operation";
         /// The tables have reached their memory limit.
-        memory, INSUFFICIENT_STORAGE, "memory", "The tables have reached their memory limit";
+        pub(crate) memory, INSUFFICIENT_STORAGE, "memory", "The tables have reached their memory limit";
         /// The change was made, but the disk has refused it.
-        not_stored, INSUFFICIENT_STORAGE, "not-stored", "The change is made, but not on the disk";
+        pub not_stored, INSUFFICIENT_STORAGE, "not-stored", "The change is made, but not on the disk";
         /// Some nodes that have to accept a definition have not replied.
-        no_consent, SERVICE_UNAVAILABLE, "no-consent", "Not all nodes have replied";
+        pub no_consent, SERVICE_UNAVAILABLE, "no-consent", "Not all nodes have replied";
         /// The node has just started and does not know the state of the others yet.
-        starting, SERVICE_UNAVAILABLE, "starting", "The node has just started";
+        pub starting, SERVICE_UNAVAILABLE, "starting", "The node has just started";
         /// The node is closed.
-        closed, SERVICE_UNAVAILABLE, "closed", "The node is closed";
+        pub closed, SERVICE_UNAVAILABLE, "closed", "The node is closed";
     }
 
     /// Creates the problem of a request that was rejected before it reached an endpoint.
     #[must_use]
-    pub fn refused(status: StatusCode, detail: String) -> Self {
+    pub(crate) fn refused(status: StatusCode, detail: String) -> Self {
         match status {
             StatusCode::BAD_REQUEST => return Self::bad_request(detail),
             StatusCode::REQUEST_TIMEOUT => return Self::timeout(detail),

@@ -84,7 +84,7 @@ impl Families {
     }
 
     /// Adds a histogram of durations in seconds.
-    pub fn histogram(&mut self, name: &str, help: &str, durations: &Histogram) {
+    pub(super) fn histogram(&mut self, name: &str, help: &str, durations: &Histogram) {
         let buckets = durations.cumulative().map(|(bound, count)| {
             let mut bucket = Bucket::default();
             bucket.set_upper_bound(bound.as_secs_f64());

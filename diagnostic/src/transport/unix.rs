@@ -21,7 +21,7 @@ const SYSTEM_SOCKET: &str = "/run/networkdb/networkdb.sock";
 const CRASH_PAUSES: u32 = 40;
 
 /// Group whose members may use the socket of an agent that runs as root.
-pub const GROUP: &str = "networkdb";
+pub(crate) const GROUP: &str = "networkdb";
 
 /// A Unix socket. Only one process serves a path at a time; the socket is removed on drop.
 #[derive(Debug)]
