@@ -102,7 +102,7 @@ impl Rig {
         self.pool
             .leases
             .retain(|it| it.block != Block::single(offset));
-        self.clock = self.clock.next();
+        self.clock.0 += 1;
         let holder = self.holders.remove(&offset);
         let freed = Freed {
             time: self.pool.now,
@@ -205,7 +205,7 @@ fn address_of_an_ended_lease_of_another_host_is_not_unused_and_does_not_return()
     let earlier = rig.named("a");
     rig.release(earlier);
     let ended = [Block::new(0, 8).unwrap(), Block::single(8)];
-    rig.history.ended_elsewhere = ended.map(|it| (it, rig.clock.next())).into();
+    rig.history.ended_elsewhere = ended.map(|it| (it, LamportTime(rig.clock.0 + 1))).into();
     assert_eq!(rig.named("a"), 9);
 }
 
@@ -214,7 +214,7 @@ fn uses_in_an_earlier_network_with_the_id_do_not_count() {
     let mut rig = Rig::new("10.0.0.0/20", "", false);
     let first = [(); 3].map(|()| rig.run().unwrap());
     first.into_iter().for_each(|offset| rig.release(offset));
-    rig.history.since = rig.clock.next();
+    rig.history.since = LamportTime(rig.clock.0 + 1);
     assert_eq!([(); 3].map(|()| rig.run().unwrap()), first);
 }
 

@@ -1,6 +1,7 @@
 use super::*;
 use crate::addresses::tests::subnets;
-use crate::ipam::allocation::{Allocation, History, Reach};
+use crate::ipam::allocation::{Allocation, Reach};
+use crate::ipam::history::{Asker, History};
 use crate::ipam::layout::Layout;
 use crate::leases::tests::{host, lease};
 
@@ -48,6 +49,8 @@ impl TestPool {
             vips: &BTreeMap::new(),
             freed: &[],
             history: &History::default(),
+            asker: &Asker::Unknown,
+            reuses: false,
         })
     }
 
