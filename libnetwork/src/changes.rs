@@ -296,9 +296,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::services::ServiceSpec;
+    use crate::services::ServiceDefinition;
 
-    fn web(ports: &[(u16, u16)]) -> ServiceSpec {
+    fn web(ports: &[(u16, u16)]) -> ServiceDefinition {
         let ports = ports.iter().map(|(port, target)| json!({"protocol": "tcp", "published_port": port, "target_port": target}));
         serde_json::from_value(
             json!({"network": "0123", "name": "web", "ports": Vec::from_iter(ports)}),

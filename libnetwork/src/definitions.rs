@@ -5,19 +5,17 @@
 //! network, they write the same record.
 //!
 //! Hosts create a network only if no live host knows a [`Conflict`]. During a partition two networks can get the same
-//! name or VNI. Afterwards the network with the lower id wins on all hosts, and [`NetworkSpecs::conflicts`] lists the
+//! name or VNI. Afterwards the network with the lower id wins on all hosts, and [`Networks::conflicts`] lists the
 //! other.
 //!
 //! | file | content |
 //! |---|---|
-//! | `spec`, `options`, `swarm` | the typed form of a network, which all current code uses |
-//! | `record` | the stored form, and the conversion between the two |
+//! | `spec`, `options`, `swarm` | the definition of a network |
+//! | `record` | the stored form of a definition |
 //! | `settings` | one row for each setting, for merging and comparing |
 //! | `draft` | a request for a new network |
 //! | `specs` | the set of all networks, and their conflicts |
-//! | `compat` | the methods of `NetworkDefinition` and `Networks`, which delegate to `NetworkSpec` and `NetworkSpecs` |
 
-mod compat;
 mod draft;
 pub(crate) mod options;
 pub(crate) mod record;
@@ -33,18 +31,15 @@ use networkdb::{NetworkId, NodeId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-pub use self::compat::Networks;
+pub use self::draft::NetworkDraft;
 pub use self::options::{NetworkOptions, OptionsError};
-pub use self::record::{DefinitionError, NetworkDefinition};
+pub use self::record::DefinitionError;
+#[doc(hidden)]
+pub use self::settings::{FEATURE_OPTIONS, Gains, Setting};
+pub use self::spec::NetworkDefinition;
+pub use self::specs::Networks;
 pub(crate) use self::specs::is_default_subnet;
 pub use self::swarm::{SwarmNameError, SwarmNetwork};
-#[doc(hidden)]
-pub use self::{
-    draft::NetworkDraft,
-    settings::{FEATURE_OPTIONS, Gains, Setting},
-    spec::NetworkSpec,
-    specs::NetworkSpecs,
-};
 #[doc(hidden)]
 pub use crate::changes::Difference;
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 
 /// Number of digits of a network id that a list stores. With this length, a list has room for over 5,000 networks.
 const ID_DIGITS: usize = 8;
@@ -98,7 +98,10 @@ impl View {
 
 impl Exemptions {
     /// Returns the list for a cluster that has these networks at a Unix time.
-    pub(crate) fn new<'a>(networks: impl Iterator<Item = &'a NetworkSpec>, now: Duration) -> Self {
+    pub(crate) fn new<'a>(
+        networks: impl Iterator<Item = &'a NetworkDefinition>,
+        now: Duration,
+    ) -> Self {
         let plain = networks.filter(|network| !network.options.encrypted);
         Self {
             since_ms: now.as_millis(),
@@ -107,12 +110,12 @@ impl Exemptions {
     }
 
     /// Returns true for a plain network that a host has created without knowing of the setting.
-    pub(crate) fn is_violated_by(&self, network: &NetworkSpec) -> bool {
+    pub(crate) fn is_violated_by(&self, network: &NetworkDefinition) -> bool {
         !network.options.encrypted && !self.plain.contains(&short_id(network))
     }
 }
 
-fn short_id(network: &NetworkSpec) -> String {
+fn short_id(network: &NetworkDefinition) -> String {
     network.id().as_str()[..ID_DIGITS].to_owned()
 }
 

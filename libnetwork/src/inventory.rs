@@ -13,7 +13,7 @@ use networkdb::{NetworkId, NodeId, Raw, Table, TableName, TableOptions};
 use overlay_sync::pace::is_large;
 use serde::{Deserialize, Serialize};
 
-use crate::definitions::NetworkSpecs;
+use crate::definitions::Networks;
 use crate::endpoint::Endpoint;
 use crate::tables::{cluster, each_record};
 
@@ -70,7 +70,7 @@ impl Inventory {
     pub(crate) fn outdated(
         db: &NetworkDb,
         endpoints: &[Endpoint],
-        networks: &NetworkSpecs,
+        networks: &Networks,
     ) -> Option<(Self, Duration)> {
         let is_listed =
             |it: &&Endpoint| it.is_of_container() && networks.get(&it.network).is_some();

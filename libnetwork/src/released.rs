@@ -11,14 +11,14 @@ use serde_json::Value;
 
 use crate::changes::Change;
 use crate::cluster::Trouble;
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 use crate::definitions::record;
 use crate::encryption_default::Exemptions;
 use crate::hosts::HostRecord;
 use crate::inventory::Inventory;
 use crate::life::{End, Profile};
 use crate::peers::Statement;
-use crate::services::ServiceSpec;
+use crate::services::ServiceDefinition;
 
 /// Name of the recorded clusters.
 const CLUSTER: &str = "default";
@@ -104,7 +104,7 @@ fn definitions_are_written_again_as_they_were() {
     let mut encrypted = Vec::new();
     let mut modes = Vec::new();
     for (key, value) in entries("_cluster/networks") {
-        let network = NetworkSpec::decode(&key.parse().unwrap(), value.as_bytes()).unwrap();
+        let network = NetworkDefinition::decode(&key.parse().unwrap(), value.as_bytes()).unwrap();
         assert_eq!(String::from_utf8(network.encode()).unwrap(), value);
         encrypted.extend(network.options.encrypted.then(|| network.name.to_string()));
         modes.extend(
@@ -122,7 +122,7 @@ fn definitions_are_written_again_as_they_were() {
         modes,
         ["walled true", "watched watch", "reopened false"].repeat(2)
     );
-    let services = assert_kept::<ServiceSpec>("_cluster/services");
+    let services = assert_kept::<ServiceDefinition>("_cluster/services");
     let private = services.iter().find(|it| it.name.as_str() == "private");
     let rules = private.unwrap().ports.rules.clone();
     assert_eq!(
@@ -135,9 +135,9 @@ fn definitions_are_written_again_as_they_were() {
 fn changes_and_troubles_are_read_whole() {
     for (_, value) in entries("_cluster/network-changes") {
         let json = value.as_bytes();
-        read_whole::<Change<NetworkSpec>>(record::unwrapped(json).unwrap_or(json));
+        read_whole::<Change<NetworkDefinition>>(record::unwrapped(json).unwrap_or(json));
     }
-    assert_kept::<Change<ServiceSpec>>("_cluster/service-changes");
+    assert_kept::<Change<ServiceDefinition>>("_cluster/service-changes");
     assert_kept::<Trouble>("_cluster/service-troubles");
     assert_kept::<Exemptions>("_cluster/security/plain");
 }
@@ -146,7 +146,7 @@ fn changes_and_troubles_are_read_whole() {
 fn removed_network_keeps_its_subnets() {
     let changes = entries("_cluster/network-changes").into_iter();
     let changes =
-        changes.filter_map(|(_, it)| serde_json::from_str::<Change<NetworkSpec>>(it).ok());
+        changes.filter_map(|(_, it)| serde_json::from_str::<Change<NetworkDefinition>>(it).ok());
     let removed = Vec::from_iter(changes.filter_map(|it| it.removed));
     assert_eq!(Vec::from_iter(removed.iter().map(|it| &it.name)), ["stack"]);
     let earlier = removed[0].subnet_instead_of("10.0.0.0/20".parse().unwrap(), &[]);

@@ -1,12 +1,11 @@
 //! Definitions of services: names with a virtual IP (VIP) in a network.
 //!
-//! The modules mirror those for [networks](crate::definitions). `spec` has the typed form of a service, and `record`
-//! has the stored form. `settings` merges and compares services. `compat` adapts `ServiceDefinition` to the typed form.
+//! The modules mirror those for [networks](crate::definitions). `spec` has the definition of a service, and `record`
+//! has its stored form. `settings` merges and compares services.
 
 #[doc(hidden)]
 pub mod access;
 mod check;
-mod compat;
 #[doc(hidden)]
 pub mod image;
 mod member;
@@ -21,22 +20,16 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 pub use self::check::{Check, CheckError};
-pub use self::compat::ServiceOptions;
 #[doc(hidden)]
 pub use self::member::{LABEL_PREFIX, is_for_containers, is_own_label};
 pub(crate) use self::member::{Labels, Member, UNPUBLISHED, read_labels};
 pub(crate) use self::ports::{HostPort, host_port, host_port_text, port_owners};
 pub use self::ports::{PortsError, checked_ports, parse_ports, ports_text};
-pub use self::record::ServiceDefinition;
-pub use self::rules::PortRule;
-#[doc(hidden)]
-pub use self::rules::{Port, Ports};
-#[doc(hidden)]
+pub use self::rules::{Port, PortRule, Ports};
 pub use self::selection::Selection;
 pub(crate) use self::settings::{ENDPOINT_MODE, VIP};
 pub(crate) use self::spec::Handover;
-#[doc(hidden)]
-pub use self::spec::ServiceSpec;
+pub use self::spec::ServiceDefinition;
 use crate::definitions::Name;
 
 /// Limit on the characters of a user's text in an error.
@@ -88,8 +81,8 @@ pub(crate) fn excerpt(text: &str) -> String {
 }
 
 /// Returns the services of a network that share their VIP with a service whose name sorts earlier.
-pub(crate) fn with_shared_vip(services: &[ServiceSpec]) -> Vec<&ServiceSpec> {
-    let mut sorted: Vec<&ServiceSpec> = services.iter().collect();
+pub(crate) fn with_shared_vip(services: &[ServiceDefinition]) -> Vec<&ServiceDefinition> {
+    let mut sorted: Vec<&ServiceDefinition> = services.iter().collect();
     sorted.sort_by_key(|service| &service.name);
     let mut kept = BTreeSet::new();
     sorted.retain(|service| service.vip.is_some_and(|vip| !kept.insert(vip)));
@@ -98,22 +91,15 @@ pub(crate) fn with_shared_vip(services: &[ServiceSpec]) -> Vec<&ServiceSpec> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use networkdb::{Key, NetworkId};
 
     use super::*;
     use crate::definitions::tests::name;
 
     fn service(text: &str, vip: Option<&str>) -> ServiceDefinition {
-        ServiceDefinition {
-            network: NetworkId::new("0123").unwrap(),
-            name: name(text),
-            aliases: Vec::new(),
-            vip: vip.map(|vip| vip.parse().unwrap()),
-            ports: Vec::new(),
-            unknown: BTreeMap::new(),
-        }
+        let mut service = ServiceDefinition::new(NetworkId::new("0123").unwrap(), name(text));
+        service.vip = vip.map(|vip| vip.parse().unwrap());
+        service
     }
 
     #[test]
@@ -155,7 +141,7 @@ mod tests {
 
     #[test]
     fn services_with_the_higher_names_lose_a_shared_vip() {
-        let services = ["web", "db", "cache"].map(|name| service(name, Some("10.0.15.7")).spec());
+        let services = ["web", "db", "cache"].map(|name| service(name, Some("10.0.15.7")));
         let losers = with_shared_vip(&services).into_iter();
         assert_eq!(
             Vec::from_iter(losers.map(|it| it.name.as_str())),

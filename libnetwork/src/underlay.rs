@@ -12,7 +12,7 @@ use overlay_sync::relay::is_inner;
 
 use crate::addresses::defaults::{CLUSTER_RANGES, SUBNET_PREFIX, is_default_route};
 use crate::addresses::{Subnets, overlap};
-use crate::definitions::{NetworkDefinition, NetworkSpec};
+use crate::definitions::NetworkDefinition;
 #[doc(inline)]
 pub use crate::hosts::Underlay;
 use crate::hosts::{Host, Hosts};
@@ -42,7 +42,7 @@ pub struct HiddenRoute<'a> {
 impl Underlay {
     /// Returns the largest MTU of a container in a network, in bytes. Returns `None` for an unencrypted network on a
     /// host with an inner address, because such a host can use only encrypted networks.
-    pub(crate) fn mtu_for(&self, network: &NetworkSpec) -> Option<u32> {
+    pub(crate) fn mtu_for(&self, network: &NetworkDefinition) -> Option<u32> {
         let mtu = self
             .mtu
             .filter(|_| network.options.encrypted || !self.address.is_some_and(is_inner))?;
@@ -50,7 +50,7 @@ impl Underlay {
     }
 
     /// Returns the bytes that encryption adds to the packets of a network.
-    pub(crate) fn encryption(&self, network: &NetworkSpec) -> u32 {
+    pub(crate) fn encryption(&self, network: &NetworkDefinition) -> u32 {
         let is_v6 = self.address.is_some_and(|ip| ip.is_ipv6());
         let overhead = network
             .options
@@ -88,7 +88,7 @@ impl Underlay {
     }
 }
 
-impl NetworkSpec {
+impl NetworkDefinition {
     /// Gives a network without an MTU the largest one that all hosts allow.
     pub fn choose_default_mtu(&mut self, hosts: &Hosts) {
         self.recorded_mtu = self.room_among(hosts).filter(|_| self.mtu.is_none());
@@ -107,7 +107,7 @@ impl NetworkSpec {
 
     /// Returns the largest MTU that all hosts allow, but not less than the subnets need.
     fn room_among(&self, hosts: &Hosts) -> Option<u32> {
-        let (_, mtu) = hosts.tightest(self)?;
+        let (_, mtu) = hosts.smallest_mtu(self)?;
         Some(mtu.max(self.subnets.mtu_min()))
     }
 }
@@ -116,30 +116,16 @@ impl Hosts {
     /// Returns the host that allows the smallest MTU for a network, with that MTU. Returns `None` if no host has published one.
     #[must_use]
     pub fn smallest_mtu(&self, network: &NetworkDefinition) -> Option<(&Host, u32)> {
-        self.tightest(&network.spec())
+        self.mtus(network).min_by_key(|(_, mtu)| *mtu)
     }
 
     /// Finds a host whose MTU is too small for a network. Returns the host that allows the smallest MTU, and that MTU,
     /// if the operator has set a larger MTU or another host uses a larger MTU.
     #[must_use]
     pub fn too_small_for(&self, network: &NetworkDefinition) -> Option<(&Host, u32)> {
-        self.too_tight(&network.spec())
-    }
-
-    /// Implements [`Self::smallest_mtu`] for the current form of a network.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn tightest(&self, network: &NetworkSpec) -> Option<(&Host, u32)> {
-        self.mtus(network).min_by_key(|(_, mtu)| *mtu)
-    }
-
-    /// Implements [`Self::too_small_for`] for the current form of a network.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn too_tight(&self, network: &NetworkSpec) -> Option<(&Host, u32)> {
         let used = self.mtus(network).map(|(_, mtu)| network.mtu_within(mtu));
         let largest = network.mtu.or(used.max())?;
-        self.tightest(network).filter(|(_, mtu)| *mtu < largest)
+        self.smallest_mtu(network).filter(|(_, mtu)| *mtu < largest)
     }
 
     /// Returns the routes that subnets hide. A wide route around a subnet is included only if `with_wide` is true.
@@ -182,7 +168,7 @@ impl Hosts {
         underlays.flat_map(|it| it.routes.iter().chain(&it.avoided).copied())
     }
 
-    fn mtus(&self, network: &NetworkSpec) -> impl Iterator<Item = (&Host, u32)> {
+    fn mtus(&self, network: &NetworkDefinition) -> impl Iterator<Item = (&Host, u32)> {
         let hosts = self.iter();
         hosts.filter_map(|host| Some((host, host.underlay.as_ref()?.mtu_for(network)?)))
     }

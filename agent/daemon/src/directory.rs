@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use diagnostic::Client;
-use libnetwork::definitions::NetworkSpecs;
+use libnetwork::definitions::Networks;
 use libnetwork::fault::mask_quoted;
 use networkdb::NodeId;
 use networkdb::internal::input::abridged;
@@ -52,7 +52,7 @@ pub fn named(text: &str) -> String {
 }
 
 /// Replaces the directory of this process, and returns the new directory.
-pub(crate) fn update(hosts: &libnetwork::hosts::Hosts, networks: &NetworkSpecs) -> Arc<Directory> {
+pub(crate) fn update(hosts: &libnetwork::hosts::Hosts, networks: &Networks) -> Arc<Directory> {
     let networks = networks.iter();
     replace(
         hosts
@@ -89,7 +89,7 @@ pub async fn load(client: &Client) -> Arc<Directory> {
         return current();
     };
     let networks = client.call(&NetworkList::get()).await.into_iter();
-    let networks = networks.flat_map(|it| it.networks).map(|it| it.definition);
+    let networks = networks.flat_map(|it| it.networks);
     replace(
         hosts
             .hosts

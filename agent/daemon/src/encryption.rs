@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use libnetwork::cluster::Definitions;
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::definitions::NetworkDefinition;
 use libnetwork::fault::foreign;
 use libnetwork::hosts::Host;
 use networkdb::NetworkId;
@@ -208,7 +208,7 @@ impl Question {
 async fn await_change<'a>(
     parts: &'a Parts,
     network: &NetworkId,
-    is_changed: impl Fn(&NetworkSpec) -> bool,
+    is_changed: impl Fn(&NetworkDefinition) -> bool,
 ) -> Result<Option<&'a DataPath>, String> {
     for _ in 0..LOOKS {
         if parts

@@ -21,7 +21,7 @@ use overlay_sync::kernel::wireguard::WireGuard;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use tokio::sync::watch;
 
-use crate::api::definitions::NetworkDefinition;
+use crate::api::networks::NetworkDetails;
 use crate::engines::docker::{Docker, ID_MIN};
 use crate::engines::plugged::Plugged;
 use crate::shim;
@@ -158,7 +158,7 @@ impl Parts {
             return None;
         }
         let defined = self.definitions.network_store.known();
-        let is_named = |network: &&libnetwork::definitions::NetworkSpec| {
+        let is_named = |network: &&libnetwork::definitions::NetworkDefinition| {
             network.swarm.as_ref().is_some_and(|swarm| {
                 let has_id =
                     name.len() >= ID_MIN && swarm.ids.iter().any(|id| id.starts_with(name));
@@ -171,7 +171,7 @@ impl Parts {
     }
 
     /// Returns the networks of this host.
-    pub(crate) fn networks(&self) -> Vec<NetworkDefinition> {
+    pub(crate) fn networks(&self) -> Vec<NetworkDetails> {
         let networks = self
             .started
             .borrow()
@@ -179,14 +179,14 @@ impl Parts {
             .as_ref()
             .map(Controller::networks);
         let networks = networks.unwrap_or_default().into_iter();
-        networks.filter_map(NetworkDefinition::of_host).collect()
+        networks.filter_map(NetworkDetails::of_host).collect()
     }
 
     /// Returns a network of this host, given by id or name.
-    pub(crate) fn network(&self, id_or_name: &str) -> Option<NetworkDefinition> {
+    pub(crate) fn network(&self, id_or_name: &str) -> Option<NetworkDetails> {
         let networks = self.networks().into_iter();
         let is_wanted =
-            |it: &NetworkDefinition| it.id.as_str() == id_or_name || it.name.as_str() == id_or_name;
+            |it: &NetworkDetails| it.id.as_str() == id_or_name || it.name.as_str() == id_or_name;
         networks.into_iter().find(is_wanted)
     }
 
@@ -227,7 +227,7 @@ impl Parts {
     fn definition_name(&self, id: &NetworkId) -> String {
         let of_host = self.network(id.as_str()).map(|network| network.name);
         let name = of_host.or_else(|| {
-            let defined = cluster::network_specs(&self.db);
+            let defined = cluster::known_networks(&self.db);
             defined
                 .find(id.as_str())
                 .map(|network| network.name.clone())

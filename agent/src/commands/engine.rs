@@ -204,7 +204,7 @@ async fn configure_cni(client: &Client, args: &CniArgs) -> Result<()> {
         return Ok(());
     }
     let found = daemon::call(client, &NetworkDetails::get(network)).await?;
-    let (file, is_first) = cni::write(found.definition.name.as_str(), args.default)?;
+    let (file, is_first) = cni::write(found.name.as_str(), args.default)?;
     let effect = match is_first {
         true => "It is the default network of containerd and of a kubelet.",
         false => "The default network is unchanged.",

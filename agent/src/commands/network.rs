@@ -5,8 +5,10 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
-use daemon::api::definitions::{NetworkDefinition, NetworkSettings, overlay};
-use daemon::api::networks::{NetworkChange, NetworkDetails, NetworkList, NetworkRequest};
+use daemon::api::definitions::overlay;
+use daemon::api::networks::{
+    NetworkChange, NetworkDetails, NetworkList, NetworkRequest, NetworkSettings,
+};
 use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
@@ -90,7 +92,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
         // Check the settings of an existing network before the request. With `--swarm`, the request would make that
         // network available to swarm, even if this command then failed because the network has other settings.
         let all = daemon::call(client, &NetworkList::get()).await?.networks;
-        let existing = all.iter().find(|it| it.definition.name == new.name);
+        let existing = all.iter().find(|it| it.name == new.name);
         if let Some(reason) = existing.and_then(|it| it.lacks(&wanted)) {
             return Err(Refused(reason).into());
         }
@@ -116,9 +118,9 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
 
 async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
     let network = daemon::call(client, &NetworkDetails::get(&args.network)).await?;
-    let NetworkDefinition {
+    let NetworkDetails {
         id, name, driver, ..
-    } = &network.definition;
+    } = &network;
     if *driver != overlay() {
         let reason = format!(
             "network {name} belongs to this host, and has no MTU, no labels and no traffic between hosts"
@@ -162,8 +164,8 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
 
 /// Tells the user how encrypting a network will affect its containers.
 fn announce_encryption(before: &NetworkDetails, after: &NetworkDetails) {
-    let name = &before.definition.name;
-    let mtu = |it: &NetworkDetails| it.definition.mtu.or(it.default_mtu);
+    let name = &before.name;
+    let mtu = |it: &NetworkDetails| it.mtu.or(it.default_mtu);
     let change = mtu(after).filter(|after| Some(*after) != mtu(before));
     let change = change.map(|after| format!(" Their MTU becomes {after}."));
     print_error(&format!(
@@ -179,7 +181,7 @@ fn print_written(network: &NetworkDetails, output: OutputFormat) -> Result<()> {
         print_error(&format!("warning: {}", line(warning)));
     }
     match output {
-        OutputFormat::Text => print_line(network.definition.id.as_str()),
+        OutputFormat::Text => print_line(network.id.as_str()),
         OutputFormat::Json => print_json(network)?,
     }
     Ok(())
@@ -199,9 +201,8 @@ async fn list(client: &Client, output: OutputFormat) -> Result<()> {
     // Scripts read `ENCRYPTED` at the end of a line, so only a cluster that uses isolation gets another column.
     let has_isolation = networks.iter().any(|it| it.isolated != Isolation::Off);
     let rows = networks.iter().map(|details| {
-        let network = &details.definition;
-        let name = network.name.to_string();
-        let driver = network.driver.clone();
+        let name = details.name.to_string();
+        let driver = details.driver.clone();
         let encrypted = match details.encrypted {
             true => "yes",
             false if driver == overlay() => "no",
@@ -214,10 +215,10 @@ async fn list(client: &Client, output: OutputFormat) -> Result<()> {
             (true, false) => "-".to_owned(),
         };
         [
-            network.id.to_string(),
+            details.id.to_string(),
             name,
             driver,
-            subnets(network),
+            subnets(details),
             encrypted.to_owned(),
             isolated,
         ]
@@ -239,7 +240,7 @@ async fn inspect(client: &Client, networks: &[String], output: OutputFormat) -> 
     cluster::warn_of_silent(cluster.hosts.iter());
     let all = cluster::listed(&cluster);
     let found = found.into_iter().map(|details| {
-        let id = details.definition.id.as_str();
+        let id = details.id.as_str();
         let network = cluster.networks.iter().find(|it| it.id == id);
         Inspected {
             free_addresses: network.and_then(|it| it.free_addresses),
@@ -259,14 +260,13 @@ async fn inspect(client: &Client, networks: &[String], output: OutputFormat) -> 
 impl Inspected<'_> {
     fn print(&self) {
         let details = &self.details;
-        let network = &self.details.definition;
-        print_line(&format!("{}:", network.name));
-        print_line(&format!("  id:       {}", network.id));
-        print_line(&format!("  driver:   {}", network.driver));
-        if let Some(vni) = network.vni {
+        print_line(&format!("{}:", details.name));
+        print_line(&format!("  id:       {}", details.id));
+        print_line(&format!("  driver:   {}", details.driver));
+        if let Some(vni) = details.vni {
             print_line(&format!("  VNI:      {}", vni.number()));
         }
-        print_line(&format!("  subnets:  {}", subnets(network)));
+        print_line(&format!("  subnets:  {}", subnets(details)));
         for range in &details.ip_ranges {
             print_line(&format!("  IP range: {range}"));
         }
@@ -279,11 +279,11 @@ impl Inspected<'_> {
         for (name, value) in &details.driver_options {
             print_line(&format!("  option:   {}={}", line(name), line(value)));
         }
-        if let Some(mtu) = network.mtu.or(details.default_mtu) {
+        if let Some(mtu) = details.mtu.or(details.default_mtu) {
             print_line(&format!("  MTU:      {mtu}"));
         }
-        print_line(&format!("  internal: {}", network.internal));
-        if network.driver == overlay() {
+        print_line(&format!("  internal: {}", details.internal));
+        if details.driver == overlay() {
             print_line(&format!("  encrypted: {}", details.encrypted));
         }
         if let (Some(swarm), Some(local)) = (&details.swarm_name, &details.local_name) {
@@ -301,10 +301,10 @@ impl Inspected<'_> {
                 details.discovery_prefixes.join(",")
             )));
         }
-        if !network.icc {
+        if !details.icc {
             print_line("  icc:      false");
         }
-        for (name, value) in &network.labels {
+        for (name, value) in &details.labels {
             print_line(&format!("  label:    {}={}", line(name), line(value)));
         }
         if let Some(free) = self.free_addresses {
@@ -339,7 +339,7 @@ async fn remove(client: &Client, networks: &[String], output: OutputFormat) -> R
     }
 }
 
-fn subnets(network: &NetworkDefinition) -> String {
+fn subnets(network: &NetworkDetails) -> String {
     let subnets = network.subnets.iter().map(|subnet| subnet.to_string());
     subnets.collect::<Vec<_>>().join(",")
 }

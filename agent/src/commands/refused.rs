@@ -17,8 +17,8 @@ use crate::commands::args::{ExposeArgs, OutputFormat};
 
 pub(super) async fn run(client: &Client, args: &ExposeArgs) -> Result<()> {
     let details = daemon::call(client, &NetworkDetails::get(&args.network)).await?;
-    let id = details.definition.id.as_str();
-    let name = &details.definition.name;
+    let id = details.id.as_str();
+    let name = &details.name;
     if details.isolated.is_off() {
         let advice = format!(
             "to see what isolation would refuse, run: networkdb network update {name} --isolated=watch"

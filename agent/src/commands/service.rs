@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use daemon::api::cluster::{Cluster, Health};
-use daemon::api::definitions::{EndpointMode, ServiceDefinition};
+use daemon::api::definitions::EndpointMode;
 use daemon::api::networks::{NetworkDetails, NetworkList};
 use daemon::api::services::{
     PreviousSettings, ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
@@ -52,24 +52,21 @@ impl Found {
         let mut services = daemon::call(client, &ServiceList::get()).await?.services;
         if let Some(network) = &scope.network {
             // Match the id against the services first, because a service can outlive its network.
-            let is_id = services
-                .iter()
-                .any(|it| it.definition.network.as_str() == network);
+            let is_id = services.iter().any(|it| it.network.as_str() == network);
             let id = match is_id {
                 true => network.clone(),
                 false => daemon::call(client, &NetworkDetails::get(network))
                     .await?
-                    .definition
                     .id
                     .to_string(),
             };
-            services.retain(|it| it.definition.network.as_str() == id);
+            services.retain(|it| it.network.as_str() == id);
         }
         let networks = daemon::call(client, &NetworkList::get())
             .await?
             .networks
             .into_iter();
-        let networks = networks.map(|it| (it.definition.id, it.definition.name.to_string()));
+        let networks = networks.map(|it| (it.id, it.name.to_string()));
         Ok(Self {
             services,
             networks: networks.collect(),
@@ -86,7 +83,7 @@ impl Found {
     }
 
     fn network(&self, service: &ServiceDetails) -> String {
-        let id = &service.definition.network;
+        let id = &service.network;
         self.networks
             .get(id)
             .cloned()
@@ -95,12 +92,9 @@ impl Found {
 
     /// Returns the service with a name, or an error if there is none or more than one.
     fn named(&self, name: &str) -> Result<&ServiceDetails, Refused> {
-        let has_spelling = self
-            .services
-            .iter()
-            .any(|it| it.definition.name.as_str() == name);
+        let has_spelling = self.services.iter().any(|it| it.name.as_str() == name);
         let found = self.services.iter().filter(|it| {
-            let own = it.definition.name.as_str();
+            let own = it.name.as_str();
             own == name || !has_spelling && own.eq_ignore_ascii_case(name)
         });
         match found.collect::<Vec<_>>().as_slice() {
@@ -121,7 +115,7 @@ impl Found {
 fn add_containers(services: &mut [ServiceDetails], cluster: &Cluster) {
     cluster::warn_of_silent(cluster.hosts.iter());
     for service in services.iter_mut().filter(|it| it.containers.is_none()) {
-        let ServiceDefinition { name, network, .. } = &service.definition;
+        let ServiceDetails { name, network, .. } = service;
         let own = cluster.containers.iter().filter(|it| {
             it.network == network.as_str() && it.service.as_deref() == Some(name.as_str())
         });
@@ -158,9 +152,7 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
         new.endpoint_mode = EndpointMode::Dnsrr;
     }
     let mut service = daemon::call(client, &new.create()).await?;
-    let wanted = new
-        .spec(service.definition.network.clone())
-        .map_err(Refused)?;
+    let wanted = new.definition(service.network.clone()).map_err(Refused)?;
     if service.from_labels {
         let change = ServiceChange::to(wanted.clone());
         let before = service.all_ports();
@@ -169,7 +161,7 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
         service.warnings.extend(open);
         service.warnings.push(end_of_labels(client, &service).await);
     }
-    if !service.spec().differences(&wanted).is_empty() {
+    if !service.definition().differences(&wanted).is_empty() {
         let name = &args.name;
         let reason = format!(
             "service {name} exists with other settings; `networkdb service update` changes them"
@@ -182,7 +174,7 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
 /// Returns a warning that a service no longer follows the container labels that defined it. That happens when a command
 /// changes the service.
 async fn end_of_labels(client: &Client, service: &ServiceDetails) -> String {
-    let ServiceDefinition { name, network, .. } = &service.definition;
+    let ServiceDetails { name, network, .. } = service;
     let network = argument(directory::load(client).await.network(network.as_str()));
     format!(
         "service {name} no longer follows the labels of its containers, and is no longer removed with them. To let the labels define it again, run: \
@@ -203,7 +195,7 @@ fn updated_ports(service: &ServiceDetails, args: &UpdateServiceArgs) -> Result<P
     let held: BTreeSet<_> = ports.iter().flat_map(names).collect();
     let removed: BTreeSet<_> = all(&args.publish_rm).map(|it| names(&it)[1]).collect();
     if let Some((port, protocol, at)) = removed.difference(&held).next() {
-        let name = &service.definition.name;
+        let name = &service.name;
         let at = at.map(|it| format!(" on {it}")).unwrap_or_default();
         return Err(Refused(format!(
             "service {name} does not publish port {port}/{}{at}",
@@ -222,21 +214,27 @@ async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
     let found = Found::read(client, &args.scope).await?;
     let service = found.named(&args.name)?;
     let mut change = ServiceChange::default();
-    let held = &service.definition;
     change.set_ports(updated_ports(service, args)?);
     (change.scheduler, change.near) = args.scheduler.map(Selection::split).unwrap_or_default();
-    if let Some(alias) = args.alias_rm.iter().find(|it| !held.aliases.contains(it)) {
-        return Err(Refused(format!("service {} has no alias {alias}", held.name)).into());
+    if let Some(alias) = args
+        .alias_rm
+        .iter()
+        .find(|it| !service.aliases.contains(it))
+    {
+        return Err(Refused(format!("service {} has no alias {alias}", service.name)).into());
     }
-    let aliases = held.aliases.iter().filter(|it| !args.alias_rm.contains(it));
+    let aliases = service
+        .aliases
+        .iter()
+        .filter(|it| !args.alias_rm.contains(it));
     let aliases: BTreeSet<_> = aliases.chain(&args.alias_add).cloned().collect();
     change.aliases = aliases.into_iter().collect();
     change.check = (args.no_check || args.check.is_some()).then(|| args.check.clone());
     let previous = change.previous.insert(PreviousSettings::default());
-    previous.aliases = held.aliases.clone();
-    previous.ports = held.ports.clone();
+    previous.aliases = service.aliases.clone();
+    previous.ports = service.ports.clone();
     previous.port_rules.clone_from(&service.port_rules);
-    let changed = change.put(held.network.as_str(), held.name.as_str());
+    let changed = change.put(service.network.as_str(), service.name.as_str());
     let mut changed = daemon::call(client, &changed).await?;
     let open = closing::warnings(client, &service.all_ports(), &changed.all_ports()).await;
     changed.warnings.extend(open);
@@ -251,7 +249,7 @@ fn print_written(service: &ServiceDetails, output: OutputFormat) -> Result<()> {
     for warning in &service.warnings {
         print_error(&format!("warning: {}", line(warning)));
     }
-    let ServiceDefinition { vip, name, .. } = &service.definition;
+    let ServiceDetails { vip, name, .. } = service;
     match output {
         OutputFormat::Text => print_line(&vip.map_or(name.to_string(), |vip| vip.to_string())),
         OutputFormat::Json => print_json(service)?,
@@ -265,7 +263,7 @@ async fn list(client: &Client, scope: &Scope) -> Result<()> {
         return print_json(&found.services);
     }
     let rows = found.services.iter().map(|service| {
-        let ServiceDefinition { name, vip, .. } = &service.definition;
+        let ServiceDetails { name, vip, .. } = service;
         let all = service.containers.as_deref().unwrap_or_default();
         let ready = format!(
             "{}/{}",
@@ -302,13 +300,12 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
     }
     let print = |label: &str, value: &str| print_line(&format!("  {label:11}{value}"));
     for service in services {
-        let definition = &service.definition;
-        print_line(&format!("{}:", definition.name));
+        print_line(&format!("{}:", service.name));
         print("network:", &found.network(service));
-        if let Some(vip) = definition.vip {
+        if let Some(vip) = service.vip {
             print("VIP:", &vip.to_string());
         }
-        for alias in &definition.aliases {
+        for alias in &service.aliases {
             print("alias:", alias.as_str());
         }
         for port in service.all_ports().texts() {
@@ -369,7 +366,7 @@ async fn remove(client: &Client, names: &[String], scope: &Scope) -> Result<()> 
         .into_iter()
         .map(|name| found.named(name));
     for service in services.collect::<Result<Vec<_>, _>>()? {
-        let ServiceDefinition { network, name, .. } = &service.definition;
+        let ServiceDetails { network, name, .. } = service;
         daemon::call(
             client,
             &ServiceDetails::remove(network.as_str(), name.as_str()),

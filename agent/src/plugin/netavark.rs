@@ -116,11 +116,10 @@ async fn define(
     let subnets = subnets.map_err(|error| error.to_string())?;
     let request = NetworkRequest::from(settings.draft(name, subnets));
     let created = call(&request.create(), WORK_MAX).await?;
-    let defined = &created.definition;
-    if defined.internal != settings.internal {
+    if created.internal != settings.internal {
         return Err(format!(
             "the cluster has a network {} with another value of --internal",
-            defined.name
+            created.name
         ));
     }
     created
@@ -131,11 +130,10 @@ async fn define(
     options.ranges = created.ip_ranges;
     options.gateways = created.gateways;
     options.encrypted = created.encrypted;
-    let defined = created.definition;
-    settings.subnets = defined.subnets.into();
-    settings.mtu = defined.mtu;
-    settings.labels = defined.labels;
-    Ok(defined.id)
+    settings.subnets = created.subnets.into();
+    settings.mtu = created.mtu;
+    settings.labels = created.labels;
+    Ok(created.id)
 }
 
 async fn setup(request: Request, namespace: &Path) -> Result<Value, String> {

@@ -9,9 +9,9 @@ use networkdb::internal::node::SetAside;
 use networkdb::{NetworkId, Raw, WriteError};
 
 use super::copies::COPY_TABLE;
-use super::{CreateError, Definitions, Run, VipRequest, network_specs};
-use crate::definitions::{NetworkDraft, NetworkSpec};
-use crate::services::ServiceSpec;
+use super::{CreateError, Definitions, Run, VipRequest, known_networks};
+use crate::definitions::{NetworkDefinition, NetworkDraft};
+use crate::services::ServiceDefinition;
 use crate::tables::{NETWORKS, SERVICES, cluster, delete};
 
 /// Something that a person has stored, and that this host has set aside.
@@ -33,9 +33,9 @@ pub struct Aside {
 #[derive(Clone, Debug)]
 pub enum AsideKind {
     /// The definition of a network.
-    Network(Box<NetworkSpec>),
+    Network(Box<NetworkDefinition>),
     /// The definition of a service.
-    Service(Box<ServiceSpec>),
+    Service(Box<ServiceDefinition>),
     /// An entry of a user's table.
     Entry,
 }
@@ -54,10 +54,10 @@ pub fn set_aside(node: &NetworkDb) -> Vec<Aside> {
         return Vec::new();
     }
     let removed = found.iter().filter_map(|(.., kind)| match kind {
-        AsideKind::Network(network) => Some(NetworkSpec::clone(network)),
+        AsideKind::Network(network) => Some(NetworkDefinition::clone(network)),
         AsideKind::Service(_) | AsideKind::Entry => None,
     });
-    let defined = network_specs(node);
+    let defined = known_networks(node);
     let networks = removed.chain(defined.iter().cloned());
     let names = std::collections::BTreeMap::from_iter(networks.map(|it| (it.id(), it.name)));
     let name_of = |id: &NetworkId| names.get(id).map_or(id.to_string(), ToString::to_string);
@@ -81,10 +81,10 @@ fn kind_of(place: &NetworkId, entry: &SetAside) -> Option<AsideKind> {
     let SetAside { table, key, value } = entry;
     match (*place == cluster(), table.as_str()) {
         (true, NETWORKS) => Some(AsideKind::Network(
-            NetworkSpec::decode(key, value).ok()?.into(),
+            NetworkDefinition::decode(key, value).ok()?.into(),
         )),
         (true, SERVICES) => {
-            let service = ServiceSpec::decode(key, value).ok()?;
+            let service = ServiceDefinition::decode(key, value).ok()?;
             (!service.is_from_labels).then(|| AsideKind::Service(service.into()))
         }
         (true, _) => None,
@@ -123,7 +123,7 @@ impl Definitions {
         let created = match &aside.kind {
             AsideKind::Network(network) => {
                 let draft = NetworkDraft {
-                    spec: NetworkSpec::clone(network),
+                    definition: NetworkDefinition::clone(network),
                     has_vni: true,
                     has_subnets: true,
                     is_strict: false,

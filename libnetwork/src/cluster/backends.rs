@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::leases::disk;
 use super::{ServiceRecord, each_record};
 use crate::membership::Membership;
-use crate::services::{Labels, Port, ServiceSpec};
+use crate::services::{Labels, Port, ServiceDefinition};
 use crate::tables::{cluster, delete};
 
 /// Table with the troubles, under the ids of the endpoints.
@@ -189,7 +189,7 @@ impl Backends {
     /// Returns why no container of a service answers on a port. Returns `None` if a container answers, or if this host
     /// does not know.
     #[must_use]
-    pub fn port_obstacle(&self, service: &ServiceSpec, port: &Port) -> Option<String> {
+    pub fn port_obstacle(&self, service: &ServiceDefinition, port: &Port) -> Option<String> {
         let records = self.records(&service.network)?.remove(&service.key());
         let replicas: Vec<Replica> = records.into_iter().flatten().map(Replica::from).collect();
         match replicas.iter().any(|it| it.is_visible) {

@@ -19,7 +19,9 @@ use super::leases::disk;
 use super::near::{Surveyor, way_to};
 use super::{Feed, Troubles};
 use crate::fault::{Fault, Subject, codes};
-use crate::services::{Handover, HostPort, ServiceSpec, host_port, host_port_text, port_owners};
+use crate::services::{
+    Handover, HostPort, ServiceDefinition, host_port, host_port_text, port_owners,
+};
 use crate::tables::delete;
 
 /// Name of the local table with the sockets of rivals. Also this module's section in the fault registry.
@@ -124,8 +126,10 @@ impl Feed {
         let mut surveyor = Surveyor::default();
         loop {
             let services = watch.services();
-            let published: BTreeSet<HostPort> =
-                services.iter().flat_map(ServiceSpec::host_ports).collect();
+            let published: BTreeSet<HostPort> = services
+                .iter()
+                .flat_map(ServiceDefinition::host_ports)
+                .collect();
             self.look_for_rivals(&mut rivals, &published, &stored)
                 .await?;
             let (mut defined, notes) =
@@ -195,7 +199,7 @@ impl Feed {
 /// Returns two values: the services, each with the published ports that it owns, and notes about the ports that a
 /// service shares with another program. `own` is the advertised address of this host.
 fn for_balancer(
-    services: &[ServiceSpec],
+    services: &[ServiceDefinition],
     troubles: &Troubles,
     (rivals, own): (&Rivals, IpAddr),
 ) -> (DefinedServices, Vec<Fault>) {

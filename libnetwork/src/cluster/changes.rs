@@ -13,10 +13,10 @@ use sha2::{Digest as _, Sha256};
 use super::{CreateError, Created, service_in};
 use crate::changes::{Change, Changes, Dispute, Mergeable, Set};
 use crate::definitions::record::{unwrapped, wrapped};
-use crate::definitions::{NetworkSpec, NetworkSpecs};
+use crate::definitions::{NetworkDefinition, Networks};
 use crate::fault::{Fault, Registry, Subject, codes, foreign};
 use crate::membership::Membership;
-use crate::services::ServiceSpec;
+use crate::services::ServiceDefinition;
 use crate::tables::{NETWORKS, SERVICES, cluster, network_in, table, table_name};
 
 /// The changes of all networks and services. Cheap to clone.
@@ -52,7 +52,7 @@ pub(super) trait Stored: Mergeable {
     fn describe(
         dispute: &Dispute<'_, Self>,
         has_record: bool,
-        networks: &NetworkSpecs,
+        networks: &Networks,
     ) -> Option<Fault>;
 }
 
@@ -344,7 +344,7 @@ fn side<T: Mergeable>(change: &Change<T>, setting: &str) -> String {
     format!("{} on host {}", foreign(&value), foreign(&change.host))
 }
 
-impl Stored for ServiceSpec {
+impl Stored for ServiceDefinition {
     const RECORDS: &str = SERVICES;
     const CHANGES: &str = "service-changes";
     const ENDS: &str = "service-ends";
@@ -361,7 +361,7 @@ impl Stored for ServiceSpec {
         self.encode()
     }
 
-    fn describe(dispute: &Dispute<'_, Self>, _: bool, networks: &NetworkSpecs) -> Option<Fault> {
+    fn describe(dispute: &Dispute<'_, Self>, _: bool, networks: &Networks) -> Option<Fault> {
         let winner = dispute.winner;
         let loser = dispute.loser;
         let service = loser.after.as_ref()?;
@@ -382,7 +382,7 @@ impl Stored for ServiceSpec {
     }
 }
 
-impl Stored for NetworkSpec {
+impl Stored for NetworkDefinition {
     const RECORDS: &str = NETWORKS;
     const CHANGES: &str = "network-changes";
     const ENDS: &str = "network-ends";
@@ -403,7 +403,7 @@ impl Stored for NetworkSpec {
         self.encode()
     }
 
-    fn describe(dispute: &Dispute<'_, Self>, has_record: bool, _: &NetworkSpecs) -> Option<Fault> {
+    fn describe(dispute: &Dispute<'_, Self>, has_record: bool, _: &Networks) -> Option<Fault> {
         let winner = dispute.winner;
         let loser = dispute.loser;
         let network = loser.after.as_ref()?;

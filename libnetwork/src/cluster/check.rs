@@ -8,17 +8,19 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use super::{CreateError, EncryptionError};
-use crate::definitions::{Gains, NetworkSpec, NetworkSpecs, OptionsError};
+use crate::definitions::{Gains, NetworkDefinition, Networks, OptionsError};
 use crate::hosts::Hosts;
 use crate::services::access::resembles;
-use crate::services::{LABEL_PREFIX, Ports, PortsError, ServiceConflict, ServiceSpec, excerpt};
+use crate::services::{
+    LABEL_PREFIX, Ports, PortsError, ServiceConflict, ServiceDefinition, excerpt,
+};
 
 /// Checks the state in which a command would leave a network. `before` is `None` for a new network.
 #[doc(hidden)]
 pub fn check_network(
-    before: Option<&NetworkSpec>,
-    after: &NetworkSpec,
-    known: &NetworkSpecs,
+    before: Option<&NetworkDefinition>,
+    after: &NetworkDefinition,
+    known: &Networks,
     hosts: &Hosts,
 ) -> Result<Gains, CreateError> {
     let name = &after.name;
@@ -34,7 +36,7 @@ pub fn check_network(
     if let Some(key) = labels.find(|it| looks_restricting(it) && is_new(it)) {
         return Err(OptionsError::RestrictingLabel(excerpt(key)).into());
     }
-    let bare = NetworkSpec::new(name.clone(), after.vni, after.subnets);
+    let bare = NetworkDefinition::new(name.clone(), after.vni, after.subnets);
     let gains = before.unwrap_or(&bare).gains(after);
     // A partition can leave two networks in conflict, and their other settings must remain changeable. So conflicts are
     // checked only if the command claims a new name.
@@ -45,7 +47,7 @@ pub fn check_network(
     // Containers may run in an existing network. A host whose MTU is too small for encryption would cut them off.
     let becomes_encrypted = before.is_some() && gains.encryption;
     let min = after.subnets.mtu_min();
-    match hosts.tightest(after) {
+    match hosts.smallest_mtu(after) {
         Some((host, mtu)) if becomes_encrypted && mtu < min => {
             let name = name.clone();
             let host = host.to_string();
@@ -69,7 +71,7 @@ fn looks_restricting(key: &str) -> bool {
 }
 
 /// Returns a description of the first immutable setting in which `after` differs from `before`.
-fn fixed_difference(before: &NetworkSpec, after: &NetworkSpec) -> Option<&'static str> {
+fn fixed_difference(before: &NetworkDefinition, after: &NetworkDefinition) -> Option<&'static str> {
     let old = &before.options;
     let new = &after.options;
     let all = [
@@ -90,9 +92,9 @@ fn fixed_difference(before: &NetworkSpec, after: &NetworkSpec) -> Option<&'stati
 #[doc(hidden)]
 pub fn check_service(
     held: &Ports,
-    after: &ServiceSpec,
-    network: Option<&NetworkSpec>,
-    others: impl IntoIterator<Item = ServiceSpec>,
+    after: &ServiceDefinition,
+    network: Option<&NetworkDefinition>,
+    others: impl IntoIterator<Item = ServiceDefinition>,
 ) -> Result<(), ServiceConflict> {
     Ports::of_rules(after.ports.to_rules())?;
     // Only added ports are checked. The service keeps its existing ports, even if another service got one of them

@@ -25,7 +25,6 @@ const PAUSE: Duration = Duration::from_millis(20);
 const PAUSES: usize = 8;
 
 /// Selects whether a command is written, or only checked.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Run {
     /// The command takes effect.

@@ -13,7 +13,7 @@ use tracing::info;
 use super::commands::await_creation;
 use super::leases::container_addresses;
 use super::{ChangeError, NetworkStore, table_name};
-use crate::definitions::{NetworkSpec, NetworkSpecs};
+use crate::definitions::{NetworkDefinition, Networks};
 use crate::tables::{NETWORKS, cluster, delete};
 
 /// Table in which a network has its own definition.
@@ -22,7 +22,7 @@ pub const COPY_TABLE: &str = "definition";
 impl NetworkStore {
     /// Attaches this host to a network. Call it before the host has an endpoint there. From then on the network stays
     /// defined, even if another host removes the network at the same moment.
-    pub async fn join(&self, network: &NetworkSpec) -> Result<(), ChangeError> {
+    pub async fn join(&self, network: &NetworkDefinition) -> Result<(), ChangeError> {
         let id = network.id();
         if !self.node.is_attached(&id) {
             // Wait for a running creation of the network, because it can still fail, and a different network can then
@@ -107,12 +107,12 @@ impl NetworkStore {
 
 /// Returns the networks that this host is attached to but that are missing from `defined`. The host is about to restore
 /// their definitions.
-pub(super) fn deleted_networks(store: &Store, me: &NodeId, defined: &NetworkSpecs) -> NetworkSpecs {
+pub(super) fn deleted_networks(store: &Store, me: &NodeId, defined: &Networks) -> Networks {
     let copies = table_name(COPY_TABLE);
     let copy = |network: NetworkId| {
         let key = Key::new(network.as_str()).ok()?;
         match store.lookup(&network, &copies, &key) {
-            Lookup::Visible { value, .. } => NetworkSpec::decode(&key, &value).ok(),
+            Lookup::Visible { value, .. } => NetworkDefinition::decode(&key, &value).ok(),
             Lookup::Hidden | Lookup::Absent | Lookup::Deleted => None,
         }
     };

@@ -10,7 +10,7 @@ use tracing::{debug, warn};
 
 use super::commands::await_creation;
 use super::{EncryptionError, NetworkStore, SECURITY, each_record, network_in, table, table_name};
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 use crate::encryption_default::Exemptions;
 use crate::membership::bootstrap::{CHOSEN, DEFAULT, encrypts_new_networks, is_chosen, setting};
 
@@ -119,7 +119,7 @@ impl NetworkStore {
         };
         let networks = self.known();
         let plain = networks.iter().filter(|it| list.is_violated_by(it));
-        plain.map(NetworkSpec::id).collect()
+        plain.map(NetworkDefinition::id).collect()
     }
 
     /// Encrypts a network if it is one of the [wrongly plain](Self::wrongly_plain_networks) ones.
@@ -181,7 +181,7 @@ impl NetworkStore {
 
 /// Returns the reason to reject a new plain network if the cluster encrypts new networks. Such a network can be
 /// proposed by a host that has just returned and does not know the setting yet.
-pub(super) fn objection(store: &Store, new: &NetworkSpec) -> Option<String> {
+pub(super) fn objection(store: &Store, new: &NetworkDefinition) -> Option<String> {
     let text = "all new networks of this cluster are encrypted, and this one is not";
     (!new.options.encrypted && setting(store).is_some()).then(|| text.to_owned())
 }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
 use super::{Backends, NearServices, ServiceStore};
-use crate::definitions::{NetworkSpec, NetworkSpecs};
+use crate::definitions::{NetworkDefinition, Networks};
 use crate::fault::{Fault, Registry, Subject, codes, report};
 use crate::life::Life;
 use crate::membership::{HostEntry, Membership};
@@ -184,13 +184,13 @@ impl Local {
     }
 
     /// Returns the MTU of a network on this host, `None` if it is not known.
-    pub(crate) fn mtu_of(&self, network: &NetworkSpec) -> Option<u32> {
+    pub(crate) fn mtu_of(&self, network: &NetworkDefinition) -> Option<u32> {
         Some(network.mtu_within(self.underlay.mtu_for(network)?))
     }
 
     /// Returns a network as the data path gets it. If the network's MTU does not fit this host, a smaller MTU is used,
     /// so that containers can still run.
-    fn for_data_path(&self, network: &NetworkSpec) -> Option<(NetworkId, DefinedNetwork)> {
+    fn for_data_path(&self, network: &NetworkDefinition) -> Option<(NetworkId, DefinedNetwork)> {
         let mut layout = network.config().ok()?;
         if let Some(mtu) = self.mtu_of(network).filter(|mtu| Some(*mtu) != network.mtu) {
             let plain = mtu + self.underlay.encryption(network);
@@ -373,7 +373,7 @@ impl Feed {
         &self,
         vxlan: SocketAddr,
         peers: BTreeSet<IpAddr>,
-        networks: &NetworkSpecs,
+        networks: &Networks,
         known: &mut Readings,
     ) -> Result<Local, KernelError> {
         let subnets: Vec<IpNet> = networks.iter().flat_map(|it| it.subnets.iter()).collect();

@@ -16,7 +16,7 @@ use tracing::info;
 
 use super::copies::COPY_TABLE;
 use super::{ChangeError, NetworkStore};
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 
 /// Longest wait for a write that this host must store.
 const ARRIVAL_MAX: Duration = Duration::from_secs(5);
@@ -141,7 +141,7 @@ impl NetworkStore {
     }
 
     /// Attaches this host to a network, or ends its idle time there.
-    pub(crate) async fn activate(&self, network: &NetworkSpec) -> Result<(), ChangeError> {
+    pub(crate) async fn activate(&self, network: &NetworkDefinition) -> Result<(), ChangeError> {
         let id = network.id();
         let _keeping = self.keeping.lock(id.as_str()).await;
         set_idle(&self.node, &id, false).await?;

@@ -11,7 +11,7 @@ use tracing::info;
 
 use super::changes::{ChangeLog, Held, Stored};
 use crate::changes::Set;
-use crate::definitions::NetworkSpecs;
+use crate::definitions::Networks;
 use crate::tables::{NETWORKS, cluster, delete, table, table_name};
 
 /// Time limit for each answer of a host whose tables are compared.
@@ -62,7 +62,7 @@ impl ChangeLog {
     /// Applies the changes that records lack, deletes obsolete changes, and reports conflicting commands.
     pub(super) async fn merge<T: Stored>(
         &self,
-        networks: &NetworkSpecs,
+        networks: &Networks,
         checked: &mut CheckedChanges,
     ) -> Result<(), WriteError> {
         let digests = [T::RECORDS, T::CHANGES, T::ENDS, NETWORKS].map(|it| self.digest_of(it));

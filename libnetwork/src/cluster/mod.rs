@@ -14,8 +14,7 @@
 //! | `Backends` | `backends`, `service_records` | knows the containers of services, and their health |
 //! | `Feed` | `feed`, `balancer`, `near` | passes networks and services to the data path |
 //!
-//! `upkeep` is the background task, `aside` handles what this host has set aside, and `compat` has the methods that
-//! adapt the stores to definitions.
+//! `upkeep` is the background task, and `aside` handles what this host has set aside.
 
 mod aside;
 mod backends;
@@ -23,7 +22,6 @@ mod balancer;
 mod changes;
 mod check;
 mod commands;
-mod compat;
 mod copies;
 mod encryption;
 mod errors;
@@ -57,40 +55,36 @@ use tokio::sync::watch;
 
 pub(crate) use self::backends::{Replica, Trouble, Troubles, obstacle};
 use self::changes::ChangeLog;
-pub use self::compat::{
-    NetworkSettings, NewNetwork, NewService, ServiceSettings, networks, services,
-};
+pub use self::commands::Run;
 pub use self::copies::COPY_TABLE;
 pub use self::errors::{ChangeError, CreateError, EncryptionError, Undefined};
 pub(crate) use self::near::NearServices;
+pub use self::networks::NetworkStore;
 pub(crate) use self::networks::{Remover, routes};
 use self::service_index::ServiceIndex;
 pub(crate) use self::service_index::ServiceWatch;
 pub use self::service_records::ServiceRecord;
-pub use self::services::VipRequest;
+pub use self::services::{ServiceStore, VipRequest};
 #[doc(hidden)]
 pub use self::{
     aside::{Aside, AsideKind, set_aside},
     backends::Backends,
     check::{check_network, check_service},
-    commands::Run,
     feed::Feed,
     keeping::{KeepError, LastingWrite},
-    networks::NetworkStore,
-    services::ServiceStore,
     stranded::{Stranded, stranded_services},
 };
 #[doc(hidden)]
 pub use crate::addresses::defaults::RemovedNetwork;
 use crate::changes::Set;
-use crate::definitions::{Name, NetworkDefinition, NetworkSpec, NetworkSpecs, check_removal};
+use crate::definitions::{Name, NetworkDefinition, Networks, check_removal};
 use crate::fault::{Fault, Registry};
 use crate::hosts::Hosts;
 use crate::membership::Membership;
 #[doc(inline)]
 pub use crate::membership::{bootstrap::encrypts_new_networks, records::hosts};
 use crate::network::Network;
-use crate::services::ServiceSpec;
+use crate::services::ServiceDefinition;
 pub use crate::tables::CLUSTER;
 use crate::tables::{
     Decoded, NETWORKS, SECURITY, SERVICES, cluster, each_record, network_in, table, table_name,
@@ -103,10 +97,8 @@ pub struct Definitions {
     /// Networks that this host was attached to when it started.
     resumed: Arc<[NetworkId]>,
     /// The networks of the cluster.
-    #[doc(hidden)]
     pub network_store: NetworkStore,
     /// The services of the cluster.
-    #[doc(hidden)]
     pub service_store: ServiceStore,
     /// The containers of the services.
     #[doc(hidden)]
@@ -221,12 +213,6 @@ impl Definitions {
         Ok(subnet.map(IpNet::V4))
     }
 
-    /// Attaches this host to a network. Call it before the host has an endpoint there. From then on the network stays
-    /// defined, even if another host removes the network at the same moment.
-    pub async fn join(&self, network: &NetworkDefinition) -> Result<(), ChangeError> {
-        self.network_store.join(&network.spec()).await
-    }
-
     /// Removes a network, given by id or name, unless hosts are attached to it or services are defined in it.
     pub async fn remove_network(&self, id_or_name: &str) -> Result<(), ChangeError> {
         self.remove_network_for(Remover::Operator, id_or_name).await
@@ -239,8 +225,11 @@ impl Definitions {
     ) -> Result<(), ChangeError> {
         self.membership.attach().await?;
         let log = &self.network_store.log;
-        let is_disputed =
-            |id: &NetworkId| !log.held::<NetworkSpec>(id.as_str()).disputes().is_empty();
+        let is_disputed = |id: &NetworkId| {
+            !log.held::<NetworkDefinition>(id.as_str())
+                .disputes()
+                .is_empty()
+        };
         loop {
             let id = match self.network_store.record(id_or_name) {
                 Ok((_, network)) => network.id(),
@@ -255,7 +244,7 @@ impl Definitions {
             let services = self.service_store.of_network(&id);
             check_removal(&hosts, services.iter().map(|it| &it.name))?;
             let _changing = log.changing.lock().await;
-            let held = log.held::<NetworkSpec>(id.as_str());
+            let held = log.held::<NetworkDefinition>(id.as_str());
             let mut removal = log.new_change(&held, Set::new(), None);
             removal.removed = networks::remembered(&held, remover);
             if log.commit(&held, &[removal]).await? {
@@ -300,14 +289,20 @@ impl Definitions {
     #[doc(hidden)]
     #[must_use]
     pub fn network_author(&self, id: &str) -> Option<String> {
-        self.network_store.log.held::<NetworkSpec>(id).author()
+        self.network_store
+            .log
+            .held::<NetworkDefinition>(id)
+            .author()
     }
 
     /// Does the same for the service with a key.
     #[doc(hidden)]
     #[must_use]
     pub fn service_author(&self, key: &str) -> Option<String> {
-        self.network_store.log.held::<ServiceSpec>(key).author()
+        self.network_store
+            .log
+            .held::<ServiceDefinition>(key)
+            .author()
     }
 
     /// Refuses unless the cluster can have encrypted networks.
@@ -371,7 +366,7 @@ async fn set_consent_rules(
     let me = node.id().clone();
     let rule = move |new: &Entry<Vec<u8>>, others: &[Entry<Vec<u8>>]| {
         let others = known.networks(others.iter().cloned());
-        let new = NetworkSpec::decode(&new.key, &new.value);
+        let new = NetworkDefinition::decode(&new.key, &new.value);
         decide(new.map(|new| {
             let used = || copies::deleted_networks(&store, &me, &others).conflict(&new);
             let conflict = others.conflict(&new).or_else(used).map(|it| it.to_string());
@@ -383,7 +378,7 @@ async fn set_consent_rules(
     let store = Arc::clone(node.store());
     let me = node.id().clone();
     let rule = ConsentRule::new(move |new: &Proposal| {
-        let new = ServiceSpec::decode(&new.key, &new.value);
+        let new = ServiceDefinition::decode(&new.key, &new.value);
         decide(new.map(|new| {
             let mut rivals = services.rivals(&new);
             rivals.retain(|it| it.key() != new.key());
@@ -399,18 +394,16 @@ async fn set_consent_rules(
 }
 
 /// Returns the networks that a host knows, without waiting for the others.
-#[doc(hidden)]
 #[must_use]
-pub fn network_specs(node: &NetworkDb) -> NetworkSpecs {
+pub fn known_networks(node: &NetworkDb) -> Networks {
     let records = table(node, NETWORKS).iter();
     records.filter_map(|record| network_in(&record)).collect()
 }
 
 /// Returns the services that a host knows, without waiting for other hosts. The result can include services whose
 /// network was removed.
-#[doc(hidden)]
 #[must_use]
-pub fn service_specs(node: &NetworkDb) -> Vec<ServiceSpec> {
+pub fn known_services(node: &NetworkDb) -> Vec<ServiceDefinition> {
     let records = table(node, SERVICES).iter();
     records.filter_map(|record| service_in(&record)).collect()
 }
@@ -422,8 +415,8 @@ pub(crate) async fn watch_services(node: &NetworkDb, network: &NetworkId) -> Opt
 }
 
 /// Decodes the record of a service. Ignores invalid ones.
-fn service_in(entry: &Entry<Vec<u8>>) -> Option<ServiceSpec> {
-    ServiceSpec::decode(&entry.key, &entry.value).ok()
+fn service_in(entry: &Entry<Vec<u8>>) -> Option<ServiceDefinition> {
+    ServiceDefinition::decode(&entry.key, &entry.value).ok()
 }
 
 /// Converts a result into a decision. The outer error means an invalid definition, the inner error a conflict.

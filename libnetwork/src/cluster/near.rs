@@ -10,7 +10,7 @@ use overlay_sync::service::DefinedServices;
 use overlay_sync::service::near::{Distance, Distances};
 
 use crate::membership::{HostEntry, HostMap};
-use crate::services::{Selection, ServiceSpec};
+use crate::services::{Selection, ServiceDefinition};
 
 /// The services with the scheduler `near`, by key.
 pub(crate) type NearServices = BTreeMap<String, NearService>;
@@ -44,7 +44,7 @@ impl Surveyor {
     pub(super) fn assign(
         &mut self,
         (map, me): (&HostMap, &NodeId),
-        services: &[ServiceSpec],
+        services: &[ServiceDefinition],
         defined: &mut DefinedServices,
     ) -> NearServices {
         let others = map.others().filter_map(|host| {

@@ -19,7 +19,7 @@ use super::leases::leases_in;
 use super::{ChangeError, CreateError, Created, EncryptionError, Undefined, check_network};
 use crate::addresses::defaults::RemovedNetwork;
 use crate::changes::{Change, Mergeable as _};
-use crate::definitions::{NetworkDraft, NetworkSpec, NetworkSpecs, OptionsError, SwarmNetwork};
+use crate::definitions::{NetworkDefinition, NetworkDraft, Networks, OptionsError, SwarmNetwork};
 use crate::hosts::Hosts;
 use crate::locks::Locks;
 use crate::membership::Membership;
@@ -28,7 +28,6 @@ use crate::protection::{EarlierProtection, Protection};
 use crate::tables::{Decoded, cluster, table};
 
 /// The networks of the cluster. Cheap to clone.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct NetworkStore {
     pub(super) node: NetworkDb,
@@ -51,19 +50,19 @@ pub(crate) enum Remover {
 
 impl NetworkStore {
     /// Returns all networks, as soon as this host has the tables of its cluster.
-    pub async fn all(&self) -> Result<NetworkSpecs, NetworkError> {
+    pub async fn all(&self) -> Result<Networks, NetworkError> {
         self.membership.attach().await?;
         Ok(self.known())
     }
 
     /// Returns the networks that this host knows, without waiting for the others.
     #[must_use]
-    pub fn known(&self) -> NetworkSpecs {
+    pub fn known(&self) -> Networks {
         self.decoded.stored(&self.node)
     }
 
     /// Returns a network, given by id or name.
-    pub async fn get(&self, id_or_name: &str) -> Result<NetworkSpec, ChangeError> {
+    pub async fn get(&self, id_or_name: &str) -> Result<NetworkDefinition, ChangeError> {
         self.membership.attach().await?;
         Ok(self.record(id_or_name)?.1)
     }
@@ -76,13 +75,13 @@ impl NetworkStore {
         &self,
         draft: &NetworkDraft,
         run: Run,
-    ) -> Result<Created<NetworkSpec>, CreateError> {
+    ) -> Result<Created<NetworkDefinition>, CreateError> {
         let mut wanted = draft.clone();
-        let options = &mut wanted.spec.options;
+        let options = &mut wanted.definition.options;
         let known = self.all().await?;
         let asked = options.protection();
-        let is_namesake = |it: &RemovedNetwork| it.name == draft.spec.name.as_str();
-        if draft.spec.is_from_engine
+        let is_namesake = |it: &RemovedNetwork| it.name == draft.definition.name.as_str();
+        if draft.definition.is_from_engine
             && let Some(earlier) = self.removed().into_iter().find(is_namesake)
         {
             options.protect(earlier.protection.restore(asked));
@@ -95,8 +94,8 @@ impl NetworkStore {
             None => self.encrypts(options.encrypted).await?,
         };
         if draft.is_strict {
-            options.check(draft.spec.subnets)?;
-            draft.spec.config()?;
+            options.check(draft.definition.subnets)?;
+            draft.definition.config()?;
         }
         let mut created = self.define(&wanted, asked, run).await?;
         if !created.is_new {
@@ -104,18 +103,23 @@ impl NetworkStore {
         }
         if !created.is_new && run == Run::Real {
             let id = created.definition.id();
-            let missing = undefined(draft.spec.name.as_str());
-            self.log.adopt::<NetworkSpec>(id.as_str(), missing).await?;
+            let missing = undefined(draft.definition.name.as_str());
+            self.log
+                .adopt::<NetworkDefinition>(id.as_str(), missing)
+                .await?;
         }
         Ok(created)
     }
 
     /// Checks the settings of a new network without looking for conflicts with other networks. Conflicts cannot be
     /// checked yet, because Docker asks for this check before it sends the network's name.
-    pub(crate) async fn check_alone(&self, mut network: NetworkSpec) -> Result<(), CreateError> {
+    pub(crate) async fn check_alone(
+        &self,
+        mut network: NetworkDefinition,
+    ) -> Result<(), CreateError> {
         let encrypts = self.encrypts(network.options.encrypted).await;
         network.options.encrypted = matches!(encrypts, Ok(true));
-        let gains = check_network(None, &network, &NetworkSpecs::default(), &Hosts::default())?;
+        let gains = check_network(None, &network, &Networks::default(), &Hosts::default())?;
         self.log.require(gains).await?;
         Ok(encrypts.map(drop)?)
     }
@@ -136,7 +140,7 @@ impl NetworkStore {
         draft: &NetworkDraft,
         asked: Option<Protection>,
         run: Run,
-    ) -> Result<Created<NetworkSpec>, CreateError> {
+    ) -> Result<Created<NetworkDefinition>, CreateError> {
         let hosts = self.membership.settled_hosts().await?;
         let occupied = self.occupied(&hosts).await?;
         let creation = Mutex::new(None);
@@ -151,7 +155,7 @@ impl NetworkStore {
             network.was_isolated = network.is_isolated();
             network.choose_default_mtu(&hosts);
             let gains = check_network(None, &network, &known, &hosts)?;
-            let held = self.log.held::<NetworkSpec>(network.id().as_str());
+            let held = self.log.held::<NetworkDefinition>(network.id().as_str());
             let named = network.settings().into_keys().collect();
             let mut change = self.log.new_change(&held, named, Some(network.clone()));
             change.is_creation = true;
@@ -175,11 +179,11 @@ impl NetworkStore {
     /// Answers a request to create a network that exists.
     async fn reuse(
         &self,
-        existing: NetworkSpec,
+        existing: NetworkDefinition,
         draft: &NetworkDraft,
         run: Run,
-    ) -> Result<NetworkSpec, CreateError> {
-        let wanted = &draft.spec;
+    ) -> Result<NetworkDefinition, CreateError> {
+        let wanted = &draft.definition;
         let mut unmet = existing.unmet(wanted);
         unmet.retain(|it| (!it.is_basic || it.is_internal()) && !it.is_swarm());
         if draft.is_strict
@@ -193,7 +197,7 @@ impl NetworkStore {
             return Ok(existing);
         }
         let swarm = SwarmNetwork::of_existing(&existing.name)?;
-        let add = |network: &mut NetworkSpec, _: &Hosts| {
+        let add = |network: &mut NetworkDefinition, _: &Hosts| {
             network.swarm.get_or_insert(swarm.clone());
             Ok(())
         };
@@ -205,12 +209,12 @@ impl NetworkStore {
     pub async fn update(
         &self,
         id_or_name: &str,
-        edit: impl Fn(&mut NetworkSpec, &Hosts) -> Result<(), OptionsError>,
+        edit: impl Fn(&mut NetworkDefinition, &Hosts) -> Result<(), OptionsError>,
         run: Run,
-    ) -> Result<NetworkSpec, ChangeError> {
+    ) -> Result<NetworkDefinition, ChangeError> {
         let id = self.get(id_or_name).await?.id();
         let hosts = self.membership.settled_hosts().await?;
-        let checked = |before: &NetworkSpec, after: &mut NetworkSpec| {
+        let checked = |before: &NetworkDefinition, after: &mut NetworkDefinition| {
             // If isolation has overridden multicast, multicast must stay off when the isolation is turned off.
             after.options.multicast = before.has_multicast();
             edit(after, &hosts)?;
@@ -270,7 +274,7 @@ impl NetworkStore {
     pub(super) fn record(
         &self,
         id_or_name: &str,
-    ) -> Result<(Entry<Vec<u8>>, NetworkSpec), Undefined> {
+    ) -> Result<(Entry<Vec<u8>>, NetworkDefinition), Undefined> {
         let networks = self.known();
         let found = networks.find(id_or_name).cloned().and_then(|network| {
             let record = self.records.get(network.id().as_str()).ok()??;
@@ -283,9 +287,9 @@ impl NetworkStore {
     /// Each name appears once, and no present network has it.
     #[must_use]
     pub fn removed(&self) -> Vec<RemovedNetwork> {
-        let changes = table(&self.node, NetworkSpec::CHANGES);
+        let changes = table(&self.node, NetworkDefinition::CHANGES);
         let removals = changes.iter().filter_map(|entry| {
-            let change: Change<NetworkSpec> = serde_json::from_slice(&entry.value).ok()?;
+            let change: Change<NetworkDefinition> = serde_json::from_slice(&entry.value).ok()?;
             Some((entry.full_version().time.0, change.removed?))
         });
         let mut removals = Vec::from_iter(removals);
@@ -314,7 +318,10 @@ impl NetworkStore {
 }
 
 /// Returns what the cluster remembers of a network after its removal. `None` unless an engine has created it.
-pub(super) fn remembered(held: &Held<NetworkSpec>, remover: Remover) -> Option<RemovedNetwork> {
+pub(super) fn remembered(
+    held: &Held<NetworkDefinition>,
+    remover: Remover,
+) -> Option<RemovedNetwork> {
     let network = held.merged().filter(|it| it.is_from_engine)?;
     let mut removed = RemovedNetwork::new(network.name.into(), network.subnets);
     if remover == Remover::Engine {

@@ -16,7 +16,7 @@ use networkdb::{Closed, Key, Mirror, NetworkId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
-use crate::services::{HostPort, ServiceSpec};
+use crate::services::{HostPort, ServiceDefinition};
 use crate::tables::{SERVICES, cluster, table, table_name};
 
 /// Number of services up to which a [`ServiceWatch`] reports each change at once.
@@ -58,7 +58,7 @@ pub(crate) struct ServiceWatch {
 struct Content {
     read: Bookmark,
     /// The valid records, each with its value.
-    services: BTreeMap<Key, (Vec<u8>, ServiceSpec)>,
+    services: BTreeMap<Key, (Vec<u8>, ServiceDefinition)>,
     claims: BTreeMap<Claim, BTreeSet<Key>>,
 }
 
@@ -81,7 +81,7 @@ impl ServiceIndex {
     }
 
     /// Returns the services whose keys begin with `prefix`, sorted by key.
-    pub(crate) fn with_prefix(&self, prefix: &str) -> Vec<ServiceSpec> {
+    pub(crate) fn with_prefix(&self, prefix: &str) -> Vec<ServiceDefinition> {
         self.select(prefix, |it| Some(it.clone()))
     }
 
@@ -89,7 +89,7 @@ impl ServiceIndex {
     pub(crate) fn select<T>(
         &self,
         prefix: &str,
-        select: impl FnMut(&ServiceSpec) -> Option<T>,
+        select: impl FnMut(&ServiceDefinition) -> Option<T>,
     ) -> Vec<T> {
         let content = self.current();
         let from = (Bound::Included(prefix), Bound::Unbounded);
@@ -100,7 +100,7 @@ impl ServiceIndex {
 
     /// Returns the services that have the name of `service` in any case, its VIP or one of its ports. They are sorted by
     /// key, and include the stored form of `service` itself.
-    pub(crate) fn rivals(&self, service: &ServiceSpec) -> Vec<ServiceSpec> {
+    pub(crate) fn rivals(&self, service: &ServiceDefinition) -> Vec<ServiceDefinition> {
         let content = self.current();
         let keys = claims(service).filter_map(|it| content.claims.get(&it));
         let keys = BTreeSet::from_iter(keys.flatten());
@@ -142,7 +142,7 @@ impl ServiceIndex {
 
 impl ServiceWatch {
     /// Returns the services, sorted by key.
-    pub(crate) fn services(&self) -> Vec<ServiceSpec> {
+    pub(crate) fn services(&self) -> Vec<ServiceDefinition> {
         self.index.with_prefix("")
     }
 
@@ -191,7 +191,7 @@ impl Content {
             }
         }
         if let Some(value) = value
-            && let Ok(service) = ServiceSpec::decode(&key, &value)
+            && let Ok(service) = ServiceDefinition::decode(&key, &value)
         {
             for claim in claims(&service) {
                 self.claims.entry(claim).or_default().insert(key.clone());
@@ -201,7 +201,7 @@ impl Content {
     }
 }
 
-fn claims(service: &ServiceSpec) -> impl Iterator<Item = Claim> + use<> {
+fn claims(service: &ServiceDefinition) -> impl Iterator<Item = Claim> + use<> {
     let name = Claim::Name(service.key().to_ascii_lowercase());
     let vip = service
         .vip

@@ -15,14 +15,13 @@ use super::service_index::{ServiceIndex, ServiceWatch};
 use super::{ChangeError, CreateError, Created, NetworkStore, Undefined, network_in, service_in};
 use crate::changes::{Mergeable as _, Set};
 use crate::claims;
-use crate::definitions::{Gains, Name, NetworkSpec};
+use crate::definitions::{Gains, Name, NetworkDefinition};
 use crate::fault::foreign;
 use crate::ipam::allocation::{Allocation, Reach};
 use crate::pool::FixedAddressError;
-use crate::services::{ENDPOINT_MODE, Handover, Ports, ServiceConflict, ServiceSpec, VIP};
+use crate::services::{ENDPOINT_MODE, Handover, Ports, ServiceConflict, ServiceDefinition, VIP};
 
 /// The services of the cluster. Cheap to clone.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct ServiceStore {
     pub(super) node: NetworkDb,
@@ -86,19 +85,19 @@ impl VipRequest {
 
 impl ServiceStore {
     /// Returns all services by network and name, as soon as this host has the tables of its cluster.
-    pub async fn all(&self) -> Result<Vec<ServiceSpec>, NetworkError> {
+    pub async fn all(&self) -> Result<Vec<ServiceDefinition>, NetworkError> {
         self.log.membership.attach().await?;
         Ok(self.known())
     }
 
     /// Returns the services that this host knows, sorted by key.
     #[must_use]
-    pub fn known(&self) -> Vec<ServiceSpec> {
+    pub fn known(&self) -> Vec<ServiceDefinition> {
         self.index.with_prefix("")
     }
 
     /// Returns a service of a network, which is given by id or name.
-    pub async fn get(&self, network: &str, name: &str) -> Result<ServiceSpec, ChangeError> {
+    pub async fn get(&self, network: &str, name: &str) -> Result<ServiceDefinition, ChangeError> {
         self.log.membership.attach().await?;
         let service = self.with_key(&self.key(network, name));
         Ok(service.ok_or_else(|| undefined(name))?)
@@ -110,12 +109,12 @@ impl ServiceStore {
     /// returned unchanged.
     pub async fn create(
         &self,
-        wanted: &ServiceSpec,
+        wanted: &ServiceDefinition,
         vip: VipRequest,
-    ) -> Result<Created<ServiceSpec>, CreateError> {
+    ) -> Result<Created<ServiceDefinition>, CreateError> {
         self.log.membership.attach().await?;
         let reach = reach(&self.node).await?;
-        let held = self.log.held::<ServiceSpec>(&wanted.key());
+        let held = self.log.held::<ServiceDefinition>(&wanted.key());
         let change = Mutex::new(self.log.new_change(&held, Set::new(), None));
         // If labels recreate a removed service, the new record lists only the changes that the service's tombstone
         // included. If an operator's command was concurrent with the removal, its change is missing from that list. The
@@ -170,7 +169,7 @@ impl ServiceStore {
         if !created.is_new && change.is_some() {
             let missing = undefined(wanted.name.as_str());
             self.log
-                .adopt::<ServiceSpec>(&wanted.key(), missing)
+                .adopt::<ServiceDefinition>(&wanted.key(), missing)
                 .await?;
         }
         Ok(created)
@@ -184,11 +183,11 @@ impl ServiceStore {
         &self,
         network: &str,
         name: &str,
-        edit: impl Fn(&mut ServiceSpec),
+        edit: impl Fn(&mut ServiceDefinition),
         run: Run,
-    ) -> Result<ServiceSpec, ChangeError> {
+    ) -> Result<ServiceDefinition, ChangeError> {
         self.log.membership.attach().await?;
-        let checked = |before: &ServiceSpec, after: &mut ServiceSpec| {
+        let checked = |before: &ServiceDefinition, after: &mut ServiceDefinition| {
             after.is_from_labels = false;
             edit(after);
             self.check(&before.ports, after)?;
@@ -208,7 +207,7 @@ impl ServiceStore {
         let key = self.key(network, name);
         let _changing = self.log.changing.lock().await;
         loop {
-            let held = self.log.held::<ServiceSpec>(&key);
+            let held = self.log.held::<ServiceDefinition>(&key);
             if held.record.is_none() && held.disputes().is_empty() {
                 return Err(undefined(name).into());
             }
@@ -225,8 +224,8 @@ impl ServiceStore {
     /// No change is logged for merging, because labels are not an operator's command.
     pub(crate) async fn follow_labels(
         &self,
-        old: &ServiceSpec,
-        edit: impl FnOnce(&mut ServiceSpec),
+        old: &ServiceDefinition,
+        edit: impl FnOnce(&mut ServiceDefinition),
     ) -> Result<(), ChangeError> {
         let mut new = old.clone();
         edit(&mut new);
@@ -238,7 +237,7 @@ impl ServiceStore {
     /// the ports until it hands them over.
     pub(crate) async fn inherit_ports(
         &self,
-        old: &ServiceSpec,
+        old: &ServiceDefinition,
         ports: Ports,
     ) -> Result<(), ChangeError> {
         let mut new = old.clone();
@@ -250,11 +249,11 @@ impl ServiceStore {
     /// Replaces or removes a service, unless it has changed since it was read as `old`.
     pub(crate) async fn replace(
         &self,
-        old: &ServiceSpec,
-        new: Option<ServiceSpec>,
+        old: &ServiceDefinition,
+        new: Option<ServiceDefinition>,
     ) -> Result<(), WriteError> {
         let _changing = self.log.changing.lock().await;
-        let held = self.log.held::<ServiceSpec>(&old.key());
+        let held = self.log.held::<ServiceDefinition>(&old.key());
         if held.merged().as_ref() == Some(old) {
             self.free_vip(new.is_none().then_some(old)).await?;
             self.log
@@ -265,7 +264,7 @@ impl ServiceStore {
     }
 
     /// Calls [`check_service`] with what this host knows.
-    fn check(&self, held: &Ports, after: &ServiceSpec) -> Result<(), CreateError> {
+    fn check(&self, held: &Ports, after: &ServiceDefinition) -> Result<(), CreateError> {
         let networks = self.networks.known();
         let others = self.index.rivals(after);
         Ok(check_service(
@@ -277,7 +276,7 @@ impl ServiceStore {
     }
 
     /// Refuses a new alias that would lead to two sets of data. In an isolated network, the ranks of names prevent that.
-    fn check_aliases(&self, held: &[Name], after: &ServiceSpec) -> Result<(), CreateError> {
+    fn check_aliases(&self, held: &[Name], after: &ServiceDefinition) -> Result<(), CreateError> {
         let added = Vec::from_iter(after.aliases.iter().filter(|it| !held.contains(it)));
         let networks = self.networks.known();
         let network = networks.get(&after.network);
@@ -296,28 +295,29 @@ impl ServiceStore {
     }
 
     /// Reads the addresses of a network.
-    pub(super) fn addresses(&self, network: &NetworkSpec) -> Known<'_> {
-        let vip =
-            |it: &ServiceSpec| Some((network.subnets.offset_of(it.vip?)?, it.name.to_string()));
+    pub(super) fn addresses(&self, network: &NetworkDefinition) -> Known<'_> {
+        let vip = |it: &ServiceDefinition| {
+            Some((network.subnets.offset_of(it.vip?)?, it.name.to_string()))
+        };
         let vips = self.index.select(&format!("{}/", network.id()), vip);
         Known::of(&self.node, network, vips.into_iter().collect())
     }
 
     /// Returns a service by its key, without waiting for the other hosts.
-    fn with_key(&self, key: &str) -> Option<ServiceSpec> {
+    fn with_key(&self, key: &str) -> Option<ServiceDefinition> {
         service_in(&self.records.get(key).ok()??)
     }
 
     /// Returns the service with a name that a container has requested. The name is compared without regard to case.
-    pub(crate) fn named_like(&self, network: &NetworkId, name: &Name) -> Option<ServiceSpec> {
+    pub(crate) fn named_like(&self, network: &NetworkId, name: &Name) -> Option<ServiceDefinition> {
         self.with_key(&format!("{network}/{name}")).or_else(|| {
-            let bare = ServiceSpec::new(network.clone(), name.clone());
+            let bare = ServiceDefinition::new(network.clone(), name.clone());
             self.index.rivals(&bare).into_iter().next()
         })
     }
 
     /// Returns the services of a network, sorted by key.
-    pub(crate) fn of_network(&self, network: &NetworkId) -> Vec<ServiceSpec> {
+    pub(crate) fn of_network(&self, network: &NetworkId) -> Vec<ServiceDefinition> {
         self.index.with_prefix(&format!("{network}/"))
     }
 

@@ -11,7 +11,7 @@ use networkdb::{NetworkId, NodeId};
 use super::service_records;
 use crate::hosts::Hosts;
 use crate::inventory::Inventory;
-use crate::services::ServiceSpec;
+use crate::services::ServiceDefinition;
 
 /// A service whose known containers are all on hosts that are down.
 #[derive(Clone, Debug)]
@@ -27,7 +27,11 @@ pub struct Stranded {
 
 /// Returns the stranded ones among some services.
 #[must_use]
-pub fn stranded_services(db: &NetworkDb, hosts: &Hosts, services: &[ServiceSpec]) -> Vec<Stranded> {
+pub fn stranded_services(
+    db: &NetworkDb,
+    hosts: &Hosts,
+    services: &[ServiceDefinition],
+) -> Vec<Stranded> {
     let down = BTreeSet::from_iter(hosts.iter().filter(|it| !it.is_up).map(|it| &it.id));
     if down.is_empty() {
         return Vec::new();

@@ -19,9 +19,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::merge::CheckedChanges;
 use super::vips::CheckedVips;
 use super::{Definitions, NetworkStore};
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 use crate::fault::report;
-use crate::services::ServiceSpec;
+use crate::services::ServiceDefinition;
 use crate::tables::{NETWORKS, SECURITY, SERVICES};
 
 /// Interval between two checks.
@@ -112,8 +112,8 @@ pub(super) async fn run(all: &Definitions) {
 async fn merge_changes(store: &NetworkStore, checked: &mut (CheckedChanges, CheckedChanges)) {
     let log = &store.log;
     let known = store.known();
-    let networks = log.merge::<NetworkSpec>(&known, &mut checked.0).await;
-    let services = log.merge::<ServiceSpec>(&known, &mut checked.1).await;
+    let networks = log.merge::<NetworkDefinition>(&known, &mut checked.0).await;
+    let services = log.merge::<ServiceDefinition>(&known, &mut checked.1).await;
     report(
         &log.faults,
         "merge concurrent commands",

@@ -16,7 +16,7 @@ use super::commands::await_creation;
 use super::leases::{container_addresses, reach};
 use super::{ServiceStore, cluster, service_in, table};
 use crate::overlaps::REQUEST_TIME_MAX;
-use crate::services::{ServiceSpec, with_shared_vip};
+use crate::services::{ServiceDefinition, with_shared_vip};
 use crate::tables::delete;
 
 /// Table with the names of ended services, under `NETWORK/VIP`.
@@ -54,13 +54,16 @@ pub(super) struct CheckedVips {
     /// Digest of all definitions and leases.
     digest: Option<Digest>,
     /// Services that this host has to move, with the time at which it first found them.
-    disputed: Vec<(ServiceSpec, Duration)>,
+    disputed: Vec<(ServiceDefinition, Duration)>,
 }
 
 impl ServiceStore {
     /// Reserves the VIP of a service that is being removed, in case the service is created again.
-    pub(super) async fn free_vip(&self, service: Option<&ServiceSpec>) -> Result<(), WriteError> {
-        let Some((ServiceSpec { network, name, .. }, vip)) =
+    pub(super) async fn free_vip(
+        &self,
+        service: Option<&ServiceDefinition>,
+    ) -> Result<(), WriteError> {
+        let Some((ServiceDefinition { network, name, .. }, vip)) =
             service.and_then(|it| Some((it, it.vip?)))
         else {
             return Ok(());
@@ -84,7 +87,7 @@ impl ServiceStore {
         if digest == checked.digest && checked.disputed.is_empty() {
             return Ok(());
         }
-        let mut services: BTreeMap<_, Vec<ServiceSpec>> = BTreeMap::new();
+        let mut services: BTreeMap<_, Vec<ServiceDefinition>> = BTreeMap::new();
         for service in self.known() {
             let of_network = services.entry(service.network.clone()).or_default();
             of_network.push(service);
@@ -108,20 +111,24 @@ impl ServiceStore {
     }
 
     /// Returns the services of a network that this host has to move.
-    fn disputed(&self, network: &NetworkId, services: &[ServiceSpec]) -> Vec<ServiceSpec> {
+    fn disputed(
+        &self,
+        network: &NetworkId,
+        services: &[ServiceDefinition],
+    ) -> Vec<ServiceDefinition> {
         let mut shared = with_shared_vip(services);
         shared.retain(|_| {
             let peers = self.node.peers(&cluster());
             peers.first().is_some_and(|peer| peer.id == *self.node.id())
         });
         let used = container_addresses(&self.node, network);
-        let is_disputed = |it: &&ServiceSpec| {
+        let is_disputed = |it: &&ServiceDefinition| {
             shared.contains(it) || it.vip.is_some_and(|vip| used.contains(&vip))
         };
         services.iter().filter(is_disputed).cloned().collect()
     }
 
-    fn is_disputed(&self, service: &ServiceSpec) -> bool {
+    fn is_disputed(&self, service: &ServiceDefinition) -> bool {
         let network = &service.network;
         let disputed = self.disputed(network, &self.of_network(network));
         disputed.contains(service)
@@ -132,7 +139,7 @@ impl ServiceStore {
     ///
     /// A service must not be moved during its creation. If the creation fails, the creator deletes only the version of
     /// the record that it wrote. The version that the move wrote would remain, and keep the refused service alive.
-    async fn await_rivals(&self, service: &ServiceSpec, age: Duration) -> bool {
+    async fn await_rivals(&self, service: &ServiceDefinition, age: Duration) -> bool {
         let mut rivals = self.of_network(&service.network);
         rivals.retain(|rival| rival.vip == service.vip);
         for rival in &rivals {
@@ -141,14 +148,14 @@ impl ServiceStore {
         // The wait above does not ask hosts that this host considers failed, although such a host may still be creating
         // its service. So if such a host wrote a record, wait until the longest possible creation has passed.
         let live = self.node.peers(&cluster());
-        let record = |rival: &ServiceSpec| self.records.get(&rival.key()).ok()?;
+        let record = |rival: &ServiceDefinition| self.records.get(&rival.key()).ok()?;
         let mut records = rivals.iter().filter_map(record);
         age >= REQUEST_TIME_MAX || records.all(|it| live.iter().any(|peer| peer.id == it.owner))
     }
 
     /// Gives another VIP to a service. Does nothing if the service has changed since it was read, or if no address is
     /// free.
-    async fn move_vip(&self, service: &ServiceSpec) -> Result<(), WriteError> {
+    async fn move_vip(&self, service: &ServiceDefinition) -> Result<(), WriteError> {
         let mut reach = reach(&self.node).await.map_err(|_| WriteError::Closed)?;
         // No other host is asked for consent, so the VIP must not come from their blocks.
         reach.live.retain(|host| host == self.node.id());
@@ -168,7 +175,7 @@ impl ServiceStore {
         let name = &service.name;
         let vip = vip.addr();
         info!(%network, service = %name, %vip, "service moved to another VIP, because its address was given out twice");
-        let moved = ServiceSpec {
+        let moved = ServiceDefinition {
             vip: Some(vip),
             ..service.clone()
         };

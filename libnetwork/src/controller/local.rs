@@ -13,7 +13,7 @@ use super::{ControllerState, CreateError, DetachError, GATEWAY};
 use crate::addresses::Subnets;
 use crate::addresses::defaults::{HOST_RANGES, free_subnet, subnet_of, subnets_in};
 use crate::cluster::leases::{AssignError, disk};
-use crate::definitions::{Name, NetworkSpecs};
+use crate::definitions::{Name, Networks};
 use crate::drivers::{Driver, Network};
 use crate::ipam::layout::Layout;
 use crate::pool::FixedAddressError;
@@ -209,7 +209,7 @@ impl LocalNetworks {
 
     /// Returns a subnet that neither a local network nor a network of the cluster uses. The subnet avoids the routes of
     /// this host.
-    fn free_subnet(&self, cluster: &NetworkSpecs) -> Option<Subnets> {
+    fn free_subnet(&self, cluster: &Networks) -> Option<Subnets> {
         let own = self.all().into_iter().filter_map(|it| it.network.subnets);
         let used = own.chain(cluster.iter().map(|network| network.subnets));
         let used: Vec<IpNet> = used.flat_map(Subnets::iter).collect();
@@ -242,7 +242,7 @@ impl ControllerState {
         }
         let free = || {
             self.networks
-                .free_subnet(&crate::cluster::network_specs(&self.db))
+                .free_subnet(&crate::cluster::known_networks(&self.db))
         };
         let subnets = new.subnets.or_else(free);
         let id = self.new_id(new.name.as_str());

@@ -3,25 +3,24 @@
 use ipnet::IpNet;
 use overlay_sync::Vni;
 
-use super::{Name, NetworkSpec, NetworkSpecs};
+use super::{Name, NetworkDefinition, Networks};
 use crate::addresses::Subnets;
 
 /// Placeholder for subnets that the host has yet to choose. RFC 5737 reserves this range for examples.
 const UNCHOSEN: &str = "203.0.113.0/24";
 
 /// A network to create.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct NetworkDraft {
     /// The requested network. Its VNI and its subnets are placeholders unless they were given.
-    pub spec: NetworkSpec,
+    pub definition: NetworkDefinition,
     /// The request has a VNI.
     pub has_vni: bool,
     /// The request has subnets.
     pub has_subnets: bool,
     /// If true, the request fails unless its settings take effect: an existing network must already have the settings,
-    /// and all hosts must obey the address options. Requests through the API are strict. Requests from engines and from
-    /// the library accept an existing network as it is.
+    /// and all hosts must obey the address options. Requests through the API are strict. Requests from engines accept
+    /// an existing network as it is.
     pub is_strict: bool,
 }
 
@@ -32,7 +31,11 @@ impl NetworkDraft {
         let any_vni = Vni::new(Vni::MIN).expect("the smallest one");
         let any_subnets = Subnets::new(UNCHOSEN.parse()).expect("a subnet");
         Self {
-            spec: NetworkSpec::new(name, vni.unwrap_or(any_vni), subnets.unwrap_or(any_subnets)),
+            definition: NetworkDefinition::new(
+                name,
+                vni.unwrap_or(any_vni),
+                subnets.unwrap_or(any_subnets),
+            ),
             has_vni: vni.is_some(),
             has_subnets: subnets.is_some(),
             is_strict: false,
@@ -40,11 +43,11 @@ impl NetworkDraft {
     }
 
     /// Returns the network that has the requested name, and the VNI and the subnets if they were given.
-    pub(crate) fn existing<'a>(&self, known: &'a NetworkSpecs) -> Option<&'a NetworkSpec> {
+    pub(crate) fn existing<'a>(&self, known: &'a Networks) -> Option<&'a NetworkDefinition> {
         known.iter().find(|other| {
-            other.name == self.spec.name
-                && (!self.has_vni || other.vni == self.spec.vni)
-                && (!self.has_subnets || other.subnets == self.spec.subnets)
+            other.name == self.definition.name
+                && (!self.has_vni || other.vni == self.definition.vni)
+                && (!self.has_subnets || other.subnets == self.definition.subnets)
         })
     }
 
@@ -53,10 +56,10 @@ impl NetworkDraft {
     /// The error names the kind of value that is exhausted.
     pub fn complete(
         &self,
-        known: &NetworkSpecs,
+        known: &Networks,
         occupied: &[IpNet],
-    ) -> Result<NetworkSpec, &'static str> {
-        let mut network = self.spec.clone();
+    ) -> Result<NetworkDefinition, &'static str> {
+        let mut network = self.definition.clone();
         if !self.has_vni {
             network.vni = known.default_vni(&network.name).ok_or("VNI")?;
         }

@@ -16,7 +16,7 @@ use overlay_sync::{Isolation, Vni};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Name, NetworkOptions, NetworkSpec, OptionsError};
+use super::{Name, NetworkDefinition, NetworkOptions, OptionsError};
 use crate::addresses::Subnets;
 use crate::changes::INCLUDED;
 use crate::unknown::{Fields, Unknown, present, read};
@@ -36,27 +36,27 @@ const WRAPPER_START: &[u8] = b"{\"isolated\":";
 /// The end of the wrapper for isolation.
 const WRAPPER_END: &[u8] = b"}";
 
-/// Definition of a network. Name, VNI and subnets never change, because the id depends on them.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct NetworkDefinition {
+/// The stored form of a [`NetworkDefinition`].
+#[derive(Deserialize, Serialize)]
+pub(super) struct Record {
     /// The network's name.
-    pub name: Name,
+    name: Name,
     /// VXLAN network identifier.
-    pub vni: Vni,
+    vni: Vni,
     /// The network's subnets.
-    pub subnets: Subnets,
+    subnets: Subnets,
     /// MTU of the containers, in bytes. Default: [`NetworkDefinition::default_mtu`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mtu: Option<u32>,
+    mtu: Option<u32>,
     /// Containers reach only each other, and nothing outside of the network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub internal: bool,
+    internal: bool,
     /// Labels of the operator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub labels: BTreeMap<String, String>,
-    /// The [options](Self::options), and fields that only later versions know. They are kept when the record is written again.
+    labels: BTreeMap<String, String>,
+    /// The later settings, and fields that only later versions know. They are kept when the record is written again.
     #[serde(flatten)]
-    pub unknown: BTreeMap<String, Value>,
+    unknown: BTreeMap<String, Value>,
 }
 
 /// Why a record is not a definition.
@@ -83,12 +83,12 @@ struct Wrapped<T> {
     encrypted: T,
 }
 
-impl NetworkSpec {
+impl NetworkDefinition {
     /// Decodes the record of a network. Any host may write anything into the table, so all fields are checked.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, DefinitionError> {
         overlay_sync::work::count_decoded();
         let json = unwrapped(value).unwrap_or(value);
-        let (record, is_wrapped): (NetworkDefinition, _) = match serde_json::from_slice(json) {
+        let (record, is_wrapped): (Record, _) = match serde_json::from_slice(json) {
             Ok(plain) => (plain, false),
             Err(error) => {
                 let wrapped: Wrapped<_> = serde_json::from_slice(json).map_err(|_| error)?;
@@ -135,8 +135,8 @@ impl NetworkSpec {
     }
 }
 
-impl From<NetworkDefinition> for NetworkSpec {
-    fn from(record: NetworkDefinition) -> Self {
+impl From<Record> for NetworkDefinition {
+    fn from(record: Record) -> Self {
         let fields = record.unknown;
         let was_isolated = fields.contains_key(ISOLATED);
         // An unknown mode from a later release is treated as full isolation.
@@ -170,8 +170,8 @@ impl From<NetworkDefinition> for NetworkSpec {
     }
 }
 
-impl From<NetworkSpec> for NetworkDefinition {
-    fn from(network: NetworkSpec) -> Self {
+impl From<NetworkDefinition> for Record {
+    fn from(network: NetworkDefinition) -> Self {
         let fields = network.later_fields();
         Self {
             name: network.name,
@@ -207,13 +207,9 @@ mod tests {
         let text = br#"{"name":"app","vni":5000,"subnets":["10.0.0.0/24"]}"#;
         let plain: NetworkDefinition = serde_json::from_slice(text).unwrap();
         assert!(!plain.config().unwrap().encrypted);
-        let options = NetworkOptions {
-            encrypted: true,
-            ..NetworkOptions::default()
-        };
-        let encrypted = plain.clone().with_options(&options).unwrap();
-        let encrypted = encrypted.with_options(&NetworkOptions::default()).unwrap();
-        assert!(serde_json::from_slice::<NetworkDefinition>(&encrypted.encode()).is_err());
+        let mut encrypted = plain.clone();
+        encrypted.options.encrypted = true;
+        assert!(serde_json::from_slice::<Record>(&encrypted.encode()).is_err());
         let key = Key::new(plain.id().as_str()).unwrap();
         let decoded = NetworkDefinition::decode(&key, &encrypted.encode()).unwrap();
         assert!(decoded == encrypted && decoded.config().unwrap().encrypted);
@@ -222,7 +218,7 @@ mod tests {
     #[test]
     fn value_of_a_later_release_stays_until_its_setting_changes() {
         let text = r#"{"name":"app","vni":5000,"subnets":["10.0.0.0/24"],"isolated":"strict"}"#;
-        let mut network: NetworkSpec = serde_json::from_str(text).unwrap();
+        let mut network: NetworkDefinition = serde_json::from_str(text).unwrap();
         assert_eq!(network.options.isolated, Isolation::On);
         network.mtu = Some(1_400);
         assert_eq!(json!(network)["isolated"], "strict");

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::options::PREFIXES;
 use super::record::{DEFAULT_MTU, DISCOVERY, ENCRYPTED, ISOLATED, MULTICAST, OPTIONS, SWARM};
-use super::{NetworkOptions, NetworkSpec};
+use super::{NetworkDefinition, NetworkOptions};
 use crate::changes::{Difference, Mergeable, Set};
 use crate::unknown::copy_entry;
 
@@ -33,7 +33,7 @@ pub struct Setting {
     /// not know.
     field: &'static str,
     /// A function that returns the `network update` flag for this setting. `None` if no flag can change the setting.
-    pub flag: Option<fn(&NetworkSpec) -> String>,
+    pub flag: Option<fn(&NetworkDefinition) -> String>,
     /// The words that follow "network NAME exists" in the error for an existing network that lacks this setting. If the
     /// setting has a flag, the error continues with ", run: COMMAND".
     lack: &'static str,
@@ -41,14 +41,14 @@ pub struct Setting {
     /// accepts a request to create it, with a warning.
     pub is_basic: bool,
     /// Returns the value, `None` for the default.
-    value: fn(&NetworkSpec) -> Option<String>,
+    value: fn(&NetworkDefinition) -> Option<String>,
     /// The default, as differences show it.
     default: &'static str,
     /// Takes an existing network and a requested network. Returns true if the existing network satisfies the request,
     /// although the two have different values.
-    satisfies: fn(&NetworkSpec, &NetworkSpec) -> bool,
+    satisfies: fn(&NetworkDefinition, &NetworkDefinition) -> bool,
     /// Copies the value from the second argument to the first.
-    copy: fn(&mut NetworkSpec, &NetworkSpec),
+    copy: fn(&mut NetworkDefinition, &NetworkDefinition),
 }
 
 /// The settings that a command turns on, and that need checks of their own.
@@ -93,7 +93,7 @@ const SETTINGS: &[Setting] = &[
         key: SWARM,
         value: |it| it.swarm.as_ref().map(|it| it.name.to_string()),
         satisfies: |own, _| own.swarm.is_some(),
-        copy: NetworkSpec::inherit,
+        copy: NetworkDefinition::inherit,
         ..USUAL
     },
     Setting {
@@ -102,7 +102,7 @@ const SETTINGS: &[Setting] = &[
         flag: Some(|_| "--encrypted".to_owned()),
         lack: "and is not encrypted; to change that",
         value: |it| switch(it.options.encrypted),
-        copy: NetworkSpec::inherit,
+        copy: NetworkDefinition::inherit,
         ..USUAL
     },
     Setting {
@@ -226,7 +226,7 @@ impl NetworkOptions {
     }
 }
 
-impl NetworkSpec {
+impl NetworkDefinition {
     /// Returns the settings that differ from their defaults.
     #[must_use]
     pub fn given(&self) -> Vec<&'static Setting> {
@@ -291,7 +291,7 @@ impl NetworkSpec {
     }
 }
 
-impl Mergeable for NetworkSpec {
+impl Mergeable for NetworkDefinition {
     fn settings(&self) -> BTreeMap<String, String> {
         let labels = self.labels.iter();
         let labels = labels.map(|(name, value)| (format!("{LABEL}{name}"), value.clone()));
@@ -341,7 +341,7 @@ fn switch(is_on: bool) -> Option<String> {
     is_on.then(|| "true".to_owned())
 }
 
-fn has_default_prefixes(network: &NetworkSpec) -> bool {
+fn has_default_prefixes(network: &NetworkDefinition) -> bool {
     network.options.discovery.iter().flatten().eq(PREFIXES)
 }
 
@@ -393,13 +393,13 @@ mod tests {
         let mut changed = network("app", 5_000, "10.0.0.0/24");
         let key = networkdb::Key::new(changed.id().as_str()).unwrap();
         changed.options = read(&[("multicast", ""), ("discovery", "")]).unwrap();
-        let decoded = NetworkSpec::decode(&key, &changed.encode()).unwrap();
+        let decoded = NetworkDefinition::decode(&key, &changed.encode()).unwrap();
         assert_eq!(decoded, changed);
     }
 
     #[test]
     fn request_is_met_by_a_network_that_has_at_least_its_settings() {
-        let with = |options: &[_]| NetworkSpec {
+        let with = |options: &[_]| NetworkDefinition {
             options: read(options).unwrap(),
             ..network("app", 5_000, "10.0.0.0/24")
         };

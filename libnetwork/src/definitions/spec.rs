@@ -1,4 +1,4 @@
-//! The typed form of a network, which all current code uses. `record` has the stored form.
+//! The definition of a network. `record` has its stored form.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,16 @@ use overlay_sync::{Isolation, NetworkConfig, Vni};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::{Name, NetworkDefinition, NetworkOptions, SwarmNetwork};
+use super::record::Record;
+use super::{Name, NetworkOptions, SwarmNetwork};
 use crate::addresses::Subnets;
 use crate::changes::{Mergeable as _, Set};
 use crate::unknown::Unknown;
 
 /// A network of the cluster with all its settings. Name, VNI and subnets never change, because the id depends on them.
-#[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(from = "NetworkDefinition", into = "NetworkDefinition")]
-pub struct NetworkSpec {
+#[serde(from = "Record", into = "Record")]
+pub struct NetworkDefinition {
     /// The name.
     pub name: Name,
     /// VXLAN network identifier.
@@ -37,7 +37,7 @@ pub struct NetworkSpec {
     /// True if a user has created the network through an engine. The `prune` command of an engine may then remove the
     /// network. Earlier releases do not record this.
     pub is_from_engine: bool,
-    /// The stored value of [`NetworkSpec::default_mtu`].
+    /// The stored value of [`NetworkDefinition::default_mtu`].
     pub recorded_mtu: Option<u32>,
     /// True if the network has been isolated at some time. After isolation is turned off, the record then still has the
     /// mode `false`, which tells hosts to remove the firewall rules.
@@ -47,7 +47,7 @@ pub struct NetworkSpec {
     pub(crate) unknown: Unknown,
 }
 
-impl NetworkSpec {
+impl NetworkDefinition {
     /// Returns a network whose settings all have their defaults.
     #[must_use]
     pub fn new(name: Name, vni: Vni, subnets: Subnets) -> Self {

@@ -8,7 +8,7 @@ use networkdb::NetworkId;
 use overlay_sync::Vni;
 use sha2::{Digest as _, Sha256};
 
-use super::{Conflict, Name, NetworkSpec};
+use super::{Conflict, Name, NetworkDefinition};
 use crate::addresses::defaults::{
     CLUSTER_RANGES, SUBNET_PREFIX, free_subnet, subnet_of, subnets_in,
 };
@@ -19,57 +19,50 @@ use crate::addresses::overlap;
 const VNI_MIN: u32 = 1 << 20;
 
 /// All networks that a host knows, by id. Cheap to clone.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
-pub struct NetworkSpecs(pub(super) Arc<BTreeMap<NetworkId, Arc<NetworkSpec>>>);
+pub struct Networks(Arc<BTreeMap<NetworkId, Arc<NetworkDefinition>>>);
 
-impl FromIterator<NetworkSpec> for NetworkSpecs {
-    fn from_iter<T: IntoIterator<Item = NetworkSpec>>(definitions: T) -> Self {
-        let with_id = |definition: NetworkSpec| (definition.id(), Arc::new(definition));
+impl FromIterator<NetworkDefinition> for Networks {
+    fn from_iter<T: IntoIterator<Item = NetworkDefinition>>(definitions: T) -> Self {
+        let with_id = |definition: NetworkDefinition| (definition.id(), Arc::new(definition));
         definitions.into_iter().map(with_id).collect()
     }
 }
 
-impl FromIterator<(NetworkId, Arc<NetworkSpec>)> for NetworkSpecs {
-    fn from_iter<T: IntoIterator<Item = (NetworkId, Arc<NetworkSpec>)>>(all: T) -> Self {
+impl FromIterator<(NetworkId, Arc<NetworkDefinition>)> for Networks {
+    fn from_iter<T: IntoIterator<Item = (NetworkId, Arc<NetworkDefinition>)>>(all: T) -> Self {
         Self(Arc::new(all.into_iter().collect()))
     }
 }
 
-impl NetworkSpecs {
+impl Networks {
     /// Returns all networks, sorted by id.
-    pub fn iter(&self) -> impl Iterator<Item = &NetworkSpec> {
+    pub fn iter(&self) -> impl Iterator<Item = &NetworkDefinition> {
         self.0.values().map(Arc::as_ref)
     }
 
     /// Returns the network with an id.
-    pub(crate) fn get(&self, id: &NetworkId) -> Option<&NetworkSpec> {
+    pub(crate) fn get(&self, id: &NetworkId) -> Option<&NetworkDefinition> {
         self.0.get(id).map(Arc::as_ref)
     }
 
     /// Returns the network with an id or a name. If several networks have the name, returns the network with the lowest
     /// id.
     #[must_use]
-    pub fn find(&self, id_or_name: &str) -> Option<&NetworkSpec> {
-        Some(self.entry(id_or_name)?.1)
-    }
-
-    /// Finds a network like [`Self::find`], and returns its id as well.
-    pub(super) fn entry(&self, id_or_name: &str) -> Option<(&NetworkId, &Arc<NetworkSpec>)> {
-        let mut all = self.0.iter();
-        let by_id = self.0.get_key_value(id_or_name);
-        by_id.or_else(|| all.find(|(_, other)| other.name.as_str() == id_or_name))
+    pub fn find(&self, id_or_name: &str) -> Option<&NetworkDefinition> {
+        let by_name = || self.iter().find(|other| other.name.as_str() == id_or_name);
+        self.0.get(id_or_name).map(Arc::as_ref).or_else(by_name)
     }
 
     /// Adds a network, or replaces the one with its id.
-    pub fn insert(&mut self, network: NetworkSpec) {
+    pub fn insert(&mut self, network: NetworkDefinition) {
         Arc::make_mut(&mut self.0).insert(network.id(), Arc::new(network));
     }
 
     /// Returns the conflict that prevents the creation of `new`. Returns `None` if there is no conflict, or if the
     /// network exists already. Before a host creates a network, it asks all live hosts to make this check.
     #[must_use]
-    pub fn conflict(&self, new: &NetworkSpec) -> Option<Conflict> {
+    pub fn conflict(&self, new: &NetworkDefinition) -> Option<Conflict> {
         let id = new.id();
         let mut others = self.0.iter().filter(|(other, _)| **other != id);
         others.find_map(|(_, other)| {
@@ -127,7 +120,7 @@ impl NetworkSpecs {
     #[must_use]
     pub fn attach_conflict(
         &self,
-        network: &NetworkSpec,
+        network: &NetworkDefinition,
         attached: &[NetworkId],
     ) -> Option<Conflict> {
         let id = network.id();
@@ -156,7 +149,7 @@ impl NetworkSpecs {
     }
 }
 
-impl NetworkSpec {
+impl NetworkDefinition {
     pub(super) fn name_conflict(&self, other: &Self) -> Option<Conflict> {
         if self.name == other.name {
             let name = other.name.clone();
@@ -189,7 +182,7 @@ impl NetworkSpec {
     }
 }
 
-/// Returns true for a subnet that [`NetworkSpecs::default_subnet`] can return.
+/// Returns true for a subnet that [`Networks::default_subnet`] can return.
 pub(crate) fn is_default_subnet(subnet: IpNet) -> bool {
     let mut ranges = CLUSTER_RANGES.into_iter().map(IpNet::V4);
     subnet.prefix_len() == SUBNET_PREFIX && ranges.any(|range| range.contains(&subnet))

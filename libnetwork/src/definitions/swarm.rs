@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Name, NetworkSpec};
+use super::{Name, NetworkDefinition};
 
 /// Limit on the length of a name in swarm.
 const NAME_MAX: usize = 63;
@@ -62,7 +62,7 @@ impl SwarmNetwork {
     }
 }
 
-impl NetworkSpec {
+impl NetworkDefinition {
     /// Returns the name of its local copy in an engine.
     #[must_use]
     pub fn local_name(&self) -> String {
@@ -104,14 +104,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::definitions::NetworkSpecs;
+    use crate::definitions::Networks;
 
-    fn network(name: &str, number: u32, swarm: Option<&str>) -> NetworkSpec {
+    fn network(name: &str, number: u32, swarm: Option<&str>) -> NetworkDefinition {
         let subnet = format!("10.{number}.0.0/24");
         let plain = json!({"name": name, "vni": 5000 + number, "subnets": [subnet]});
-        let plain: NetworkSpec = serde_json::from_value(plain).unwrap();
+        let plain: NetworkDefinition = serde_json::from_value(plain).unwrap();
         let swarm = swarm.map(|name| SwarmNetwork::new(name.to_owned()).unwrap());
-        NetworkSpec { swarm, ..plain }
+        NetworkDefinition { swarm, ..plain }
     }
 
     #[test]
@@ -120,7 +120,7 @@ mod tests {
             let app = network("app", 1, Some(swarm));
             let other = network(second, 2, None);
             for (known, new) in [(&app, &other), (&other, &app)] {
-                let known: NetworkSpecs = [known.clone()].into_iter().collect();
+                let known: Networks = [known.clone()].into_iter().collect();
                 let conflict = known.conflict(new).unwrap().to_string();
                 assert!(conflict.ends_with(&format!("{second} in Docker")));
                 assert_eq!(known.conflict(&network("db", 3, Some("db"))), None);

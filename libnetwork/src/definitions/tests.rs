@@ -12,8 +12,8 @@ pub(crate) fn name(text: &str) -> Name {
     text.to_owned().try_into().unwrap()
 }
 
-pub(crate) fn network(text: &str, vni: u32, subnet: &str) -> NetworkSpec {
-    NetworkSpec::new(name(text), Vni::new(vni).unwrap(), subnets(&[subnet]))
+pub(crate) fn network(text: &str, vni: u32, subnet: &str) -> NetworkDefinition {
+    NetworkDefinition::new(name(text), Vni::new(vni).unwrap(), subnets(&[subnet]))
 }
 
 const TEXT: &str = r#"{"name":"app","vni":1048576,"subnets":["10.0.16.0/20","fd00:1::/64"],"mtu":1400,"internal":true,"labels":{"team":"a"},"driver":{"a":[1,2.5]}}"#;
@@ -38,17 +38,20 @@ fn options_are_one_more_field_and_reach_the_data_path() {
     let key = Key::new(ID).unwrap();
     let plain = NetworkDefinition::decode(&key, TEXT.as_bytes()).unwrap();
     let options = options::tests::options("range=10.0.17.0/24 gateway=10.0.16.9 a=10.0.17.1");
-    let encoded = plain.clone().with_options(&options).unwrap().encode();
+    let mut changed = plain.clone();
+    changed.options = options.clone();
+    let encoded = changed.encode();
     let field = r#","options":{"gateways":["10.0.16.9"],"ranges":["10.0.17.0/24"],"reserved":{"a":"10.0.17.1"}}}"#;
     let expected = format!("{}{field}", &TEXT[..TEXT.len() - 1]);
     let json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap();
     assert_eq!(json(&encoded), json(expected.as_bytes()));
-    let decoded = NetworkDefinition::decode(&key, &encoded).unwrap();
-    assert_eq!(decoded.options(), options);
+    let mut decoded = NetworkDefinition::decode(&key, &encoded).unwrap();
+    assert_eq!(decoded.options, options);
     let gateways = decoded.config().unwrap().segments[0].gateways();
     let gateways: Vec<String> = gateways.iter().map(ToString::to_string).collect();
     assert_eq!(gateways, ["10.0.16.9/20", "fd00:1::1/64"]);
-    assert_eq!(decoded.with_options(&NetworkOptions::default()), Ok(plain));
+    decoded.options = NetworkOptions::default();
+    assert_eq!(decoded, plain);
 }
 
 #[test]
@@ -114,8 +117,8 @@ fn invalid_records_are_refused() {
 
 #[test]
 fn conflict_names_the_other_network() {
-    let known: NetworkSpecs = [network("app", 5_000, "10.0.0.0/20")].into_iter().collect();
-    let conflict = |new: &NetworkSpec| {
+    let known: Networks = [network("app", 5_000, "10.0.0.0/20")].into_iter().collect();
+    let conflict = |new: &NetworkDefinition| {
         let conflict = known.conflict(new)?;
         Some(conflict.to_string())
     };
@@ -141,10 +144,10 @@ fn conflict_names_the_other_network() {
 #[test]
 fn defaults_are_free_and_avoid_members_and_routes() {
     let app = name("app");
-    let first = NetworkSpecs::default().default_subnet(&app, &[]).unwrap();
-    let vni = NetworkSpecs::default().default_vni(&app).unwrap();
+    let first = Networks::default().default_subnet(&app, &[]).unwrap();
+    let vni = Networks::default().default_vni(&app).unwrap();
     assert!(vni.number() >= 1 << 20);
-    let known: NetworkSpecs = [network("db", vni.number(), &first.to_string())]
+    let known: Networks = [network("db", vni.number(), &first.to_string())]
         .into_iter()
         .collect();
     assert_ne!(known.default_vni(&app), Some(vni));
@@ -173,7 +176,7 @@ fn default_subnets_are_used_up_before_there_is_none() {
     let all: BTreeMap<u32, u32> = app.candidates(4_096).map(|number| (number, 0)).collect();
     assert_eq!(all.len(), 4_096);
     let full = [("all", "10.0.0.0/8"), ("rest", "100.64.0.0/11")];
-    let full: NetworkSpecs = full
+    let full: Networks = full
         .map(|(name, subnet)| network(name, 5_000, subnet))
         .into_iter()
         .collect();
@@ -182,7 +185,7 @@ fn default_subnets_are_used_up_before_there_is_none() {
 }
 
 /// Returns the networks with the lower and the higher id.
-fn ordered(one: NetworkSpec, two: NetworkSpec) -> [NetworkSpec; 2] {
+fn ordered(one: NetworkDefinition, two: NetworkDefinition) -> [NetworkDefinition; 2] {
     if one.id() < two.id() {
         [one, two]
     } else {
@@ -196,7 +199,7 @@ fn name_means_the_lower_id_after_a_partition() {
         network("app", 5_000, "10.0.0.0/20"),
         network("app", 5_001, "10.0.16.0/20"),
     );
-    let networks: NetworkSpecs = [high.clone(), low.clone()].into_iter().collect();
+    let networks: Networks = [high.clone(), low.clone()].into_iter().collect();
     assert_eq!(networks.find("app"), Some(&low));
     assert_eq!(networks.find(high.id().as_str()), Some(&high));
     assert_eq!(networks.find("db"), None);
@@ -211,7 +214,7 @@ fn network_without_a_vni_of_its_own_gets_no_new_containers() {
         network("app", 5_000, "10.0.0.0/20"),
         network("db", 5_000, "10.0.16.0/20"),
     );
-    let networks: NetworkSpecs = [low.clone(), high.clone()].into_iter().collect();
+    let networks: Networks = [low.clone(), high.clone()].into_iter().collect();
     let conflict = high.vni_conflict(&low);
     assert!(conflict.is_some());
     assert_eq!(networks.attach_conflict(&high, &[]), conflict);
@@ -225,7 +228,7 @@ fn container_cannot_be_in_two_networks_with_overlapping_subnets() {
         network("app", 5_000, "10.0.0.0/20"),
         network("db", 5_001, "10.0.0.0/16"),
     );
-    let networks: NetworkSpecs = [app.clone(), db.clone()].into_iter().collect();
+    let networks: Networks = [app.clone(), db.clone()].into_iter().collect();
     assert!(matches!(
         networks.conflicts()[..],
         [(_, Conflict::Subnet { .. })]
@@ -259,8 +262,8 @@ proptest! {
         near[at] ^= flipped;
         let key = Key::new(ID).unwrap();
         for bytes in [bytes, near] {
-            if let Ok(definition) = NetworkSpec::decode(&key, &bytes) {
-                prop_assert_eq!(NetworkSpec::decode(&key, &definition.encode()).unwrap(), definition);
+            if let Ok(definition) = NetworkDefinition::decode(&key, &bytes) {
+                prop_assert_eq!(NetworkDefinition::decode(&key, &definition.encode()).unwrap(), definition);
             }
         }
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::NearServices;
 use crate::definitions::Name;
-use crate::services::ServiceSpec;
+use crate::services::ServiceDefinition;
 
 /// Limit on the length of a name that a query can have, with its escapes.
 const NAME_MAX: usize = 512;
@@ -234,7 +234,7 @@ pub(crate) fn near_lines<'a>(
 
 /// Returns the zone lines for a service. The service's names exist even while it has no containers, so queries for
 /// these names are never forwarded.
-pub(crate) fn lines_of_service(service: ServiceSpec) -> impl Iterator<Item = String> {
+pub(crate) fn lines_of_service(service: ServiceDefinition) -> impl Iterator<Item = String> {
     let names = [service.name].into_iter().chain(service.aliases);
     let mut names: Vec<String> = names.map(String::from).collect();
     names.extend(with_rank(&names, SERVICE));

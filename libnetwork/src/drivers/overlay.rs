@@ -29,7 +29,7 @@ use super::{Change, Driver, Gateway, Knock, Network, RefusedPorts, blocking, ope
 use crate::attach_error::{AttachError, DetachError};
 use crate::cluster::leases::{Addresses, Asker, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 use crate::discovery;
 use crate::endpoint::{Endpoint, EndpointRecords};
 use crate::tables::delete;
@@ -89,7 +89,7 @@ impl Overlay {
         })
     }
 
-    fn definition(&self, network: &NetworkId) -> Result<NetworkSpec, AttachError> {
+    fn definition(&self, network: &NetworkId) -> Result<NetworkDefinition, AttachError> {
         let known = self.definitions.network_store.known();
         let found = known.find(network.as_str()).cloned();
         found.ok_or_else(|| AttachError::NoNetwork(network.to_string()))
@@ -246,7 +246,9 @@ impl Driver for Overlay {
 
     fn is_isolated(&self, network: &NetworkId) -> bool {
         let known = self.definitions.network_store.known();
-        known.get(network).is_some_and(NetworkSpec::is_isolated)
+        known
+            .get(network)
+            .is_some_and(NetworkDefinition::is_isolated)
     }
 
     async fn find_network(&self, id_or_name: &str) -> Result<Option<Network>, AttachError> {

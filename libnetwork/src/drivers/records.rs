@@ -10,7 +10,7 @@ use crate::cluster::Definitions;
 use crate::definitions::Name;
 use crate::dns;
 use crate::endpoint::Endpoint;
-use crate::services::{Labels, ServiceSpec};
+use crate::services::{Labels, ServiceDefinition};
 use crate::tables::delete;
 
 /// Writes the records with the names of an endpoint, unless they are current.
@@ -83,7 +83,7 @@ pub(super) fn further_keys(names: &Table<Raw>, first: &Key) -> Vec<Key> {
 fn record_of(
     endpoint: &Endpoint,
     ip: IpAddr,
-    service: Option<&ServiceSpec>,
+    service: Option<&ServiceDefinition>,
     labels: Option<&Labels>,
 ) -> EndpointRecord {
     let is_given = |name: &&str| !endpoint.withheld.contains(name);

@@ -13,7 +13,7 @@ use super::{EngineError, Reconciler, Settings, SwarmChange};
 use crate::addresses::Subnets;
 use crate::cluster::{ChangeError, CreateError, Created, Remover, Run};
 use crate::controller::{Endpoint, EndpointChange};
-use crate::definitions::{Name, NetworkSpec};
+use crate::definitions::{Name, NetworkDefinition};
 use crate::dns::View;
 use crate::endpoint::Phase;
 use crate::fault::{Fault, Subject, codes};
@@ -35,7 +35,7 @@ impl Reconciler {
         let backends = &self.0.definitions.backends;
         match action {
             Action::CreateNetwork(network) => {
-                let id = engine.create_network(&network.clone().into()).await?;
+                let id = engine.create_network(&network).await?;
                 info!(engine = name, network = %network.name, "network created in the engine");
                 self.bind(id, network.id());
             }
@@ -100,7 +100,7 @@ impl Reconciler {
         &self,
         container: &str,
         id: &str,
-        target: &NetworkSpec,
+        target: &NetworkDefinition,
     ) -> Result<(), BoxError> {
         if target.options.encrypted {
             self.0
@@ -170,14 +170,14 @@ impl Reconciler {
         let created = match store.create(&draft, Run::Real).await {
             // The network exists in the cluster. The engine has answered its user already, and a full disk is a finding.
             Err(CreateError::Consent(ConsentError::Write(WriteError::NotStored { .. }))) => {
-                let definition = store.get(draft.spec.name.as_str()).await?;
+                let definition = store.get(draft.definition.name.as_str()).await?;
                 Created { definition, is_new }
             }
             created => created?,
         };
         // If the network is not new, another host defined it first, and the next plan compares the settings.
         if created.is_new {
-            info!(network = %draft.spec.name, "network of the engine created in the cluster");
+            info!(network = %draft.definition.name, "network of the engine created in the cluster");
             self.bind(id.clone(), created.definition.id());
             delete(&self.0.requested, &id).await?;
         }

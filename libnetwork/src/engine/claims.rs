@@ -8,7 +8,7 @@ use super::plan::{Claims, MoveFacts, chain, network_in};
 use super::{Reconciler, Snapshot};
 use crate::claims::{self, Claim, Decision};
 use crate::controller::Controller;
-use crate::definitions::{Name, NetworkSpec, NetworkSpecs};
+use crate::definitions::{Name, NetworkDefinition, Networks};
 use crate::tables::{delete, made};
 
 /// The tables with the claims of an engine.
@@ -71,7 +71,7 @@ impl Reconciler {
     }
 
     /// Returns the claims that a plan needs.
-    pub(super) fn claims_for(&self, snapshot: &Snapshot, definitions: &NetworkSpecs) -> Claims {
+    pub(super) fn claims_for(&self, snapshot: &Snapshot, definitions: &Networks) -> Claims {
         let mut containers = snapshot.containers.iter();
         let may_have_data = containers.any(|it| !it.volumes.is_empty() || it.is_undescribed);
         let networks = definitions.iter().filter(|_| may_have_data);
@@ -83,7 +83,7 @@ impl Reconciler {
             let used = owner.attachments.iter();
             let pools =
                 Vec::from_iter(used.filter_map(|it| snapshot.network_of(it)?.settings.pool()));
-            let is_used = |it: &&NetworkSpec| it.subnets.iter().any(|it| pools.contains(&it));
+            let is_used = |it: &&NetworkDefinition| it.subnets.iter().any(|it| pools.contains(&it));
             for network in definitions.iter().filter(is_used) {
                 self.add_aliases(&mut claims, &network.id(), container.services());
             }
@@ -105,7 +105,7 @@ impl Reconciler {
 
     /// Tells the facts of a move which names belong to data in its network.
     #[doc(hidden)]
-    pub fn add_holders(&self, target: &NetworkSpec, facts: &mut MoveFacts) {
+    pub fn add_holders(&self, target: &NetworkDefinition, facts: &mut MoveFacts) {
         let claims = self.claims([target.name.as_str()].into_iter());
         let all = claims.published.into_iter();
         let all =
@@ -144,7 +144,7 @@ impl Reconciler {
     }
 
     /// Withdraws the claims of the engine, except in the `kept` networks. The decisions stay.
-    pub(super) async fn withdraw_claims(&self, kept: &NetworkSpecs) -> Result<(), WriteError> {
+    pub(super) async fn withdraw_claims(&self, kept: &Networks) -> Result<(), WriteError> {
         let tables = &self.0.claims;
         for entry in Vec::from_iter(tables.decisions.iter()) {
             if kept

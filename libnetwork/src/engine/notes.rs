@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::plan::{Action, Plan, Step};
 use super::{Container, Network, Snapshot, SwarmService};
-use crate::definitions::NetworkSpecs;
+use crate::definitions::Networks;
 use crate::fault::{Fault, Subject, codes};
 
 /// Prefixes of the labels for programs that take the addresses of tasks from swarm's API.
@@ -21,7 +21,7 @@ const SELECTORS: [&str; 3] = [
 ];
 
 /// Adds the notes to a plan.
-pub(super) fn add(engine: &str, snapshot: &Snapshot, definitions: &NetworkSpecs, plan: &mut Plan) {
+pub(super) fn add(engine: &str, snapshot: &Snapshot, definitions: &Networks, plan: &mut Plan) {
     let of_services = snapshot.swarm.services.iter().filter_map(|service| {
         let (label, network) = expected_address(snapshot, service)?;
         let ours = definitions.get(plan.bound.get(&network.id)?)?;

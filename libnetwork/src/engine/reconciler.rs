@@ -21,7 +21,7 @@ use super::plan::{Facts, Memory, Plan, Pool, Requested, Step, plan};
 use super::{Container, Engine, Network, Rights, Snapshot, SwarmChange};
 use crate::cluster::Definitions;
 use crate::controller::{Controller, Endpoint};
-use crate::definitions::NetworkSpecs;
+use crate::definitions::Networks;
 use crate::endpoint::{CNI, Phase};
 use crate::fault::{Fault, Subject, codes};
 use crate::locks::Locks;
@@ -444,7 +444,7 @@ impl Reconciler {
                 .hold_service(engine.name(), &key, false)
                 .await?;
         }
-        self.withdraw_claims(&NetworkSpecs::default()).await?;
+        self.withdraw_claims(&Networks::default()).await?;
         for network in controller.held(engine.name()) {
             controller.unhold(engine.name(), &network).await?;
         }

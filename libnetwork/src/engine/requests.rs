@@ -22,7 +22,7 @@ use crate::addresses::{Subnets, SubnetsError};
 use crate::cluster::leases::Asker;
 use crate::cluster::{CreateError, EncryptionError, RemovedNetwork};
 use crate::controller::{AttachError, DetachError, Endpoint, EndpointChange, PlugRequest};
-use crate::definitions::{Conflict, Name, NetworkSpec, OptionsError};
+use crate::definitions::{Conflict, Name, NetworkDefinition, OptionsError};
 use crate::dns::View;
 use crate::endpoint::Phase;
 
@@ -90,7 +90,7 @@ impl Reconciler {
         let store = &self.0.definitions.network_store;
         let is_defined = store.known().iter().any(|it| it.subnets == subnets);
         match store
-            .check_alone(settings.draft(name, Some(subnets)).spec)
+            .check_alone(settings.draft(name, Some(subnets)).definition)
             .await
         {
             Ok(()) => {}
@@ -297,7 +297,7 @@ impl Reconciler {
         };
         let mut used = self.0.controller.held(self.0.engine.name());
         used.extend(self.endpoints().into_iter().map(|it| it.network));
-        let is_meant = |it: &&NetworkSpec| match name {
+        let is_meant = |it: &&NetworkDefinition| match name {
             Some(name) => it.local_name() == name,
             None => used.contains(&it.id()),
         };
@@ -455,7 +455,7 @@ impl Reconciler {
         let Some(network) = known
             .find(name)
             .filter(|it| it.swarm.is_none())
-            .map(NetworkSpec::id)
+            .map(NetworkDefinition::id)
         else {
             return Ok(());
         };

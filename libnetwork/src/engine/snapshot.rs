@@ -8,11 +8,10 @@ use ipnet::IpNet;
 use networkdb::NetworkId;
 use overlay_sync::Mac;
 
-use crate::NetworkDefinition;
 use crate::addresses::{Subnets, overlap};
 use crate::claims::Volume;
 use crate::controller::PublishedPort;
-use crate::definitions::{Name, NetworkDraft, NetworkOptions, NetworkSpec};
+use crate::definitions::{Name, NetworkDefinition, NetworkDraft, NetworkOptions};
 use crate::services::access::{Claimed, USER_PROJECT};
 use crate::services::image::Inherited;
 use crate::services::read_labels;
@@ -374,11 +373,11 @@ impl Settings {
     #[must_use]
     pub fn draft(&self, name: Name, subnets: Option<Subnets>) -> NetworkDraft {
         let mut draft = NetworkDraft::new(name, None, subnets);
-        draft.spec.mtu = self.mtu;
-        draft.spec.internal = self.internal;
-        draft.spec.labels = self.labels.clone();
-        draft.spec.options = self.options.clone();
-        draft.spec.is_from_engine = true;
+        draft.definition.mtu = self.mtu;
+        draft.definition.internal = self.internal;
+        draft.definition.labels = self.labels.clone();
+        draft.definition.options = self.options.clone();
+        draft.definition.is_from_engine = true;
         draft
     }
 
@@ -394,15 +393,6 @@ impl Settings {
 
 impl From<&NetworkDefinition> for Settings {
     fn from(network: &NetworkDefinition) -> Self {
-        Self {
-            options: network.options(),
-            ..Self::from(&network.spec())
-        }
-    }
-}
-
-impl From<&NetworkSpec> for Settings {
-    fn from(network: &NetworkSpec) -> Self {
         Self {
             subnets: network.subnets.into(),
             internal: network.internal,

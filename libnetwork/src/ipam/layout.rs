@@ -7,7 +7,7 @@ use std::ops::Range;
 use ipnet::IpNet;
 
 use crate::addresses::{Block, Subnets};
-use crate::definitions::{NetworkDefinition, NetworkOptions, NetworkSpec, is_default_subnet};
+use crate::definitions::{NetworkDefinition, NetworkOptions, is_default_subnet};
 use crate::pool::FixedAddressError;
 
 /// Number of addresses at the start of a range that containers get in order. The number is limited, because each of
@@ -35,7 +35,7 @@ impl Layout {
 
     /// Returns the layout of a defined network. It is sequential if the operator has chosen the subnet or a range,
     /// because only then does Docker allow fixed addresses.
-    pub(crate) fn of(network: &NetworkSpec) -> Self {
+    pub(crate) fn of(network: &NetworkDefinition) -> Self {
         let subnets = network.subnets;
         let options = &network.options;
         let is_default = subnets.iter().next().is_some_and(is_default_subnet);
@@ -127,14 +127,6 @@ impl Layout {
 }
 
 impl NetworkDefinition {
-    /// Returns the number of addresses that containers and services can get automatically, without those in `used`.
-    #[must_use]
-    pub fn free_addresses(&self, used: impl Iterator<Item = IpAddr>) -> usize {
-        self.spec().free_addresses(used)
-    }
-}
-
-impl NetworkSpec {
     /// Returns the number of addresses that containers and services can get automatically, without those in `used`.
     #[must_use]
     pub fn free_addresses(&self, used: impl Iterator<Item = IpAddr>) -> usize {

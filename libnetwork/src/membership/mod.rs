@@ -64,7 +64,7 @@ use self::owner::{Owner, Precision};
 use self::removal::Reception;
 use self::task::Task;
 pub use self::token::TokenAddresses;
-use crate::definitions::NetworkSpecs;
+use crate::definitions::Networks;
 use crate::fault::Registry;
 use crate::hosts::Underlay;
 use crate::life::Lives;
@@ -312,7 +312,7 @@ impl Membership {
         Some(&*self.0.tunnels.get()?.device)
     }
 
-    fn known_networks(&self) -> NetworkSpecs {
+    fn known_networks(&self) -> Networks {
         self.0.networks.stored(&self.0.node)
     }
 }

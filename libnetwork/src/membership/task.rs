@@ -32,7 +32,7 @@ use super::plan::{
     gossip_mtu, nat, plan_device,
 };
 use super::{Membership, PERIOD, join, records};
-use crate::definitions::NetworkSpecs;
+use crate::definitions::Networks;
 use crate::fault::{Coded, Subject, codes};
 use crate::schedule::Schedule;
 use crate::tables::{NETWORKS, SECURITY, cluster, table, table_name};
@@ -63,7 +63,7 @@ pub(super) struct Task {
     planner: Planner,
     schedule: Schedule<Step>,
     running: FuturesUnordered<BoxFuture<'static, Ended>>,
-    networks: NetworkSpecs,
+    networks: Networks,
     configured: Option<Configured>,
     /// The MTU that was last set for the node's gossip.
     mtu: Option<u32>,
@@ -131,7 +131,7 @@ impl Task {
             planner: Planner::new(joining),
             schedule: Schedule::default(),
             running: FuturesUnordered::new(),
-            networks: NetworkSpecs::default(),
+            networks: Networks::default(),
             configured: None,
             mtu: None,
             is_starting: true,

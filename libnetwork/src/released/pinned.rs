@@ -9,8 +9,8 @@ use std::fmt::Write as _;
 use networkdb::Key;
 
 use crate::changes::Mergeable;
-use crate::definitions::NetworkSpec as Network;
-use crate::services::ServiceSpec as Service;
+use crate::definitions::NetworkDefinition as Network;
+use crate::services::ServiceDefinition as Service;
 
 /// The start of each record of a network.
 const NETWORK: &str = r#"{"name":"app","vni":5000,"subnets":["10.0.0.0/24"]"#;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use overlay_sync::record::{PortConfig, Protocol};
 
-use super::{Ports, ServiceSpec, excerpt};
+use super::{Ports, ServiceDefinition, excerpt};
 use crate::definitions::Name;
 
 /// Limit on the published ports of a service.
@@ -99,8 +99,8 @@ pub(crate) fn host_port_text((protocol, port): HostPort) -> String {
 /// port moves to another network. A service that a command defined then wins over one that labels defined. Next the
 /// [`Handover`](super::Handover) decides, and then the lower key.
 pub(crate) fn port_owners<'a>(
-    services: impl IntoIterator<Item = &'a ServiceSpec>,
-) -> BTreeMap<HostPort, &'a ServiceSpec> {
+    services: impl IntoIterator<Item = &'a ServiceDefinition>,
+) -> BTreeMap<HostPort, &'a ServiceDefinition> {
     let services = services.into_iter().filter(|it| it.has_ports());
     let mut services: Vec<_> = services.collect();
     services.sort_by_cached_key(|it| (it.is_from_labels, it.handover, it.key()));

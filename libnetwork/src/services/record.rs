@@ -14,7 +14,7 @@ use overlay_sync::record::PortConfig;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Handover, Ports, Selection, ServiceSpec};
+use super::{Handover, Ports, Selection, ServiceDefinition};
 use crate::changes::INCLUDED;
 use crate::definitions::{DefinitionError, Name};
 use crate::unknown::{Fields, Unknown, present, read};
@@ -26,28 +26,28 @@ pub(super) const NEAR: &str = "near";
 const PORT_RULES: &str = "port_rules";
 pub(super) const SCHEDULER: &str = "scheduler";
 
-/// Definition of a service.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct ServiceDefinition {
+/// The stored form of a [`ServiceDefinition`].
+#[derive(Deserialize, Serialize)]
+pub(super) struct Record {
     /// The service's network.
-    pub network: NetworkId,
+    network: NetworkId,
     /// The service's name.
-    pub name: Name,
+    name: Name,
     /// Additional names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub aliases: Vec<Name>,
+    aliases: Vec<Name>,
     /// Virtual IP. `None` if the service's names resolve to the addresses of its containers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vip: Option<IpAddr>,
+    vip: Option<IpAddr>,
     /// Published ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ports: Vec<PortConfig>,
+    ports: Vec<PortConfig>,
     /// Fields that only later versions know. They are kept when this version writes the record again.
     #[serde(flatten)]
-    pub unknown: BTreeMap<String, Value>,
+    unknown: BTreeMap<String, Value>,
 }
 
-impl ServiceSpec {
+impl ServiceDefinition {
     /// Decodes the record of a service. Any host may write anything into the table, so all fields are checked.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, DefinitionError> {
         overlay_sync::work::count_decoded();
@@ -79,8 +79,8 @@ impl ServiceSpec {
     }
 }
 
-impl From<ServiceDefinition> for ServiceSpec {
-    fn from(record: ServiceDefinition) -> Self {
+impl From<Record> for ServiceDefinition {
+    fn from(record: Record) -> Self {
         let fields = record.unknown;
         let rules: Vec<Value> = read(&fields, PORT_RULES).unwrap_or_default();
         let rules = rules.into_iter().flat_map(serde_json::from_value);
@@ -106,8 +106,8 @@ impl From<ServiceDefinition> for ServiceSpec {
     }
 }
 
-impl From<ServiceSpec> for ServiceDefinition {
-    fn from(service: ServiceSpec) -> Self {
+impl From<ServiceDefinition> for Record {
+    fn from(service: ServiceDefinition) -> Self {
         let fields = service.later_fields();
         Self {
             network: service.network,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_sync::record::PortConfig;
 
 use super::record::{CHECK, NEAR, SCHEDULER};
-use super::{PortRule, ServiceSpec, host_port, host_port_text};
+use super::{PortRule, ServiceDefinition, host_port, host_port_text};
 use crate::changes::{Difference, Mergeable, Set};
 use crate::definitions::Name;
 
@@ -15,7 +15,7 @@ pub(crate) const VIP: &str = "VIP";
 /// Name of the setting that says whether the service has a virtual IP.
 pub(crate) const ENDPOINT_MODE: &str = "endpoint mode";
 
-impl ServiceSpec {
+impl ServiceDefinition {
     /// Returns the changeable settings in which `after` differs from this service.
     #[must_use]
     pub fn differences(&self, after: &Self) -> Vec<Difference> {
@@ -39,7 +39,7 @@ impl ServiceSpec {
     }
 }
 
-impl Mergeable for ServiceSpec {
+impl Mergeable for ServiceDefinition {
     fn settings(&self) -> BTreeMap<String, String> {
         let mut all = BTreeMap::new();
         for alias in &self.aliases {

@@ -1,4 +1,4 @@
-//! The typed form of a service, which all current code uses. `record` has the stored form.
+//! The definition of a service. `record` has its stored form.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,19 +6,16 @@ use std::net::IpAddr;
 use networkdb::NetworkId;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Check, HostPort, Port, Ports, Selection, ServiceConflict, ServiceDefinition, host_port,
-    host_port_text,
-};
+use super::record::Record;
+use super::{Check, HostPort, Port, Ports, Selection, ServiceConflict, host_port, host_port_text};
 use crate::changes::{Mergeable as _, Set};
 use crate::definitions::Name;
 use crate::unknown::Unknown;
 
 /// A service of the cluster with all its settings.
-#[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(from = "ServiceDefinition", into = "ServiceDefinition")]
-pub struct ServiceSpec {
+#[serde(from = "Record", into = "Record")]
+pub struct ServiceDefinition {
     /// Id of the network.
     pub network: NetworkId,
     /// The name.
@@ -56,7 +53,7 @@ pub(crate) enum Handover {
     Outgoing,
 }
 
-impl ServiceSpec {
+impl ServiceDefinition {
     /// Returns a service without a VIP, whose settings all have their defaults.
     #[must_use]
     pub fn new(network: NetworkId, name: Name) -> Self {

@@ -12,13 +12,13 @@ use networkdb::{Entry, Key, NetworkId};
 use parking_lot::Mutex;
 
 use super::{NETWORKS, cluster, network_in, table, table_name};
-use crate::definitions::{NetworkSpec, NetworkSpecs};
+use crate::definitions::{NetworkDefinition, Networks};
 
 /// A record, with the network that was decoded from it.
 #[derive(Debug)]
 struct Record {
     value: Vec<u8>,
-    network: (NetworkId, Arc<NetworkSpec>),
+    network: (NetworkId, Arc<NetworkDefinition>),
 }
 
 /// The records that were read last.
@@ -26,12 +26,12 @@ struct Record {
 pub(crate) struct Decoded {
     records: Arc<Mutex<BTreeMap<Key, Record>>>,
     /// The networks that were last read from the table, and the table's digest at that time.
-    stored: Arc<Mutex<Option<(Digest, NetworkSpecs)>>>,
+    stored: Arc<Mutex<Option<(Digest, Networks)>>>,
 }
 
 impl Decoded {
     /// Returns the networks that a node has in its table.
-    pub(crate) fn stored(&self, db: &NetworkDb) -> NetworkSpecs {
+    pub(crate) fn stored(&self, db: &NetworkDb) -> Networks {
         let digest = || db.table_digest(&cluster(), &table_name(NETWORKS));
         let before = digest();
         if let Some((known, networks)) = &*self.stored.lock()
@@ -48,10 +48,7 @@ impl Decoded {
     }
 
     /// Returns the networks in these records. Ignores invalid ones.
-    pub(crate) fn networks(
-        &self,
-        records: impl IntoIterator<Item = Entry<Vec<u8>>>,
-    ) -> NetworkSpecs {
+    pub(crate) fn networks(&self, records: impl IntoIterator<Item = Entry<Vec<u8>>>) -> Networks {
         let mut last = self.records.lock();
         let mut before = std::mem::take(&mut *last);
         for entry in records {

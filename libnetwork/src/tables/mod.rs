@@ -7,7 +7,7 @@ use networkdb::internal::{NetworkDb, NodeTag};
 use networkdb::{Codec, Entry, NetworkId, NodeId, Raw, Table, TableName, TableOptions, WriteError};
 
 pub(crate) use self::decoded::Decoded;
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 
 /// Network that all hosts are attached to. It has no containers.
 pub const CLUSTER: &str = overlay_sync::driver::CLUSTER_NETWORK;
@@ -52,8 +52,8 @@ pub(crate) fn each_record(
 }
 
 /// Decodes the record of a network. Ignores invalid ones.
-pub(crate) fn network_in(entry: &Entry<Vec<u8>>) -> Option<NetworkSpec> {
-    NetworkSpec::decode(&entry.key, &entry.value).ok()
+pub(crate) fn network_in(entry: &Entry<Vec<u8>>) -> Option<NetworkDefinition> {
+    NetworkDefinition::decode(&entry.key, &entry.value).ok()
 }
 
 /// Lets a command go on after a write that is made, but not on the disk. The command must wait for the disk at its end.

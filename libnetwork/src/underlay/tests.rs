@@ -82,7 +82,7 @@ fn host_is_too_small_only_if_the_network_is_larger_somewhere() {
         network.recorded_mtu = default;
         network.mtu = set;
         let hosts = hosts(&mtus.map(|mtu| (1, mtu, "")));
-        hosts.too_tight(&network).map(|(_, mtu)| mtu)
+        hosts.too_small_for(&network).map(|(_, mtu)| mtu)
     };
     assert_eq!(too_small([8_950, 1_450], None, Some(1_450)), None);
     assert_eq!(too_small([8_950, 1_450], None, None), Some(1_450));

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use libnetwork::Name;
-use libnetwork::cluster::{
-    CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
-    set_aside,
-};
+use libnetwork::cluster::{CLUSTER, Definitions, Run, VipRequest, set_aside};
+use libnetwork::definitions::NetworkDraft;
+use libnetwork::hosts::Hosts;
 use libnetwork::services::parse_ports;
+use libnetwork::{Name, NetworkDefinition, ServiceDefinition};
 use networkdb::internal::{Config, NetworkDb, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{Raw, Table, TableName, TableOptions};
@@ -47,55 +46,56 @@ impl Host {
     async fn of(node: NetworkDb) -> Result<Self> {
         let all = Definitions::open(&node).await?;
         tokio::spawn(all.clone().maintain());
-        all.networks().await?;
+        all.network_store.all().await?;
         Ok(Self { node, all })
     }
 
     async fn create_network(&self, text: &str) -> Result<()> {
-        let new = NewNetwork {
-            name: name(text),
-            vni: None,
-            subnets: None,
-            settings: NetworkSettings::default(),
-        };
-        Ok(self.all.create_network(&new).await.map(drop)?)
+        let new = NetworkDraft::new(name(text), None, None);
+        self.all.network_store.create(&new, Run::Real).await?;
+        Ok(())
     }
 
     async fn create_service(&self, text: &str, ports: &str) -> Result<()> {
-        let settings = ServiceSettings {
-            aliases: Vec::new(),
-            ports: parse_ports(ports)?,
-        };
-        let new = NewService {
-            network: "app".to_owned(),
-            name: name(text),
-            vip: VipRequest::Any,
-            settings,
-        };
-        Ok(self.all.create_service(&new).await.map(drop)?)
+        let app = self.all.network_store.get("app").await?;
+        let mut new = ServiceDefinition::new(app.id(), name(text));
+        new.ports.plain = parse_ports(ports)?;
+        self.all.service_store.create(&new, VipRequest::Any).await?;
+        Ok(())
     }
 
     /// Adds an alias to the service `web`, and a label to the network `app`.
     async fn add(&self, text: &str) -> Result<()> {
-        let alias = |it: &mut ServiceSettings, _: &mut _| it.aliases.push(name(text));
-        self.all.edit_service("app", "web", alias).await?;
-        let label = |it: &mut NetworkSettings| drop(it.labels.insert(text.into(), String::new()));
-        Ok(self.all.edit_network("app", label).await.map(drop)?)
+        let alias = |it: &mut ServiceDefinition| it.aliases.push(name(text));
+        let services = &self.all.service_store;
+        services.update("app", "web", alias, Run::Real).await?;
+        let label = |it: &mut NetworkDefinition, hosts: &Hosts| {
+            it.labels.insert(text.into(), String::new());
+            it.choose_default_mtu(hosts);
+            Ok(())
+        };
+        let networks = &self.all.network_store;
+        networks.update("app", label, Run::Real).await?;
+        Ok(())
     }
 
     /// Returns the numbers of these aliases and labels.
     async fn added(&self) -> Result<[usize; 2]> {
-        let aliases = self.all.service("app", "web").await?.aliases;
-        Ok([aliases.len(), self.all.network("app").await?.labels.len()])
+        let aliases = self.all.service_store.get("app", "web").await?.aliases;
+        Ok([
+            aliases.len(),
+            self.all.network_store.get("app").await?.labels.len(),
+        ])
     }
 
     /// Returns the names of all networks and services.
     async fn names(&self) -> Result<Vec<String>> {
-        let networks = self.all.networks().await?;
+        let networks = self.all.network_store.all().await?;
         let mut names = Vec::from_iter(networks.iter().map(|it| it.name.to_string()));
         names.extend(
             self.all
-                .services()
+                .service_store
+                .all()
                 .await?
                 .iter()
                 .map(|it| it.name.to_string()),
@@ -176,7 +176,10 @@ async fn host_that_was_away_sets_aside_what_was_removed() -> Result<()> {
         cluster.cut("c", "b");
         sleep(SETTLED).await;
         // The host is attached to the network, but has no container there.
-        b.all.join(&b.all.network("old").await?).await?;
+        b.all
+            .network_store
+            .join(&b.all.network_store.get("old").await?)
+            .await?;
         b.add("away").await?;
         b.create_service("new", "9001:80").await?;
         if is_stopped {
@@ -185,7 +188,8 @@ async fn host_that_was_away_sets_aside_what_was_removed() -> Result<()> {
         a.all.remove_network("old").await?;
         a.all.remove_service("app", "mail").await?;
         a.all
-            .edit_service("app", "web", |it, _| it.aliases.clear())
+            .service_store
+            .update("app", "web", |it| it.aliases.clear(), Run::Real)
             .await?;
         sleep(LONG).await;
         let c = Host::start(&cluster, "c").await?;
@@ -199,7 +203,7 @@ async fn host_that_was_away_sets_aside_what_was_removed() -> Result<()> {
         for host in [&a, &b, &c] {
             assert_eq!(host.names().await?, ["app", "new", "web"], "seed {seed}");
             assert_eq!(
-                host.all.service("app", "web").await?.aliases,
+                host.all.service_store.get("app", "web").await?.aliases,
                 [name("away")]
             );
         }
@@ -257,7 +261,7 @@ async fn own_edit_of_the_last_release_does_not_undo_an_earlier_removal() -> Resu
     let cluster = Cluster::new(1);
     let [a, b] = pair(&cluster).await?;
     a.create_network("old").await?;
-    let id = a.all.network("old").await?.id();
+    let id = a.all.network_store.get("old").await?.id();
     sleep(SETTLED).await;
     cluster.cut("a", "b");
     a.all.remove_network("old").await?;
@@ -282,15 +286,15 @@ async fn moved_vip_does_not_bring_back_a_removed_service() -> Result<()> {
         a.all.remove_service("app", "web").await?;
         sleep(SETTLED).await;
         // A second service with the same VIP, which the first one has to give up.
-        let web = b.all.service("app", "web").await?;
+        let web = b.all.service_store.get("app", "web").await?;
         let mut rival = web.clone();
         rival.name = name("db");
-        rival.ports.clear();
+        rival.ports.plain.clear();
         b.table("services")?
             .put(&rival.key(), &rival.encode())
             .await?;
         sleep(absence).await;
-        assert_ne!(b.all.service("app", "web").await?.vip, web.vip);
+        assert_ne!(b.all.service_store.get("app", "web").await?.vip, web.vip);
         cluster.heal("a", "b");
         sleep(2 * SETTLED).await;
         for host in [&a, &b] {
@@ -328,7 +332,7 @@ async fn host_is_silent_until_the_cause_ends() -> Result<()> {
 async fn change_whose_veto_is_late_defines_nothing() -> Result<()> {
     let cluster = Cluster::new(1);
     let [a, b] = pair(&cluster).await?;
-    let key = a.all.service("app", "web").await?.key();
+    let key = a.all.service_store.get("app", "web").await?.key();
     a.table("services")?.delete(&key).await?;
     let changes = a.table("service-changes")?;
     let change = changes.iter().next().context("the creation")?;

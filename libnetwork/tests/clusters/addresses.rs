@@ -5,14 +5,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use libnetwork::NetworkDefinition;
 use libnetwork::cluster::leases::{Addresses, end_leases};
-use libnetwork::cluster::{
-    CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, Run, ServiceSettings, VipRequest,
-};
-use libnetwork::definitions::{NetworkOptions, NetworkSpec};
+use libnetwork::cluster::{CLUSTER, Definitions, Run, VipRequest};
+use libnetwork::definitions::{NetworkDraft, NetworkOptions};
 use libnetwork::hosts::Hosts;
 use libnetwork::pool::UNUSED_TIME;
+use libnetwork::{NetworkDefinition, ServiceDefinition};
 use networkdb::internal::{NetworkDb, NodeConfig, tasks};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
@@ -58,18 +56,18 @@ impl Host {
     }
 
     async fn create(&self, subnet: &str, options: &NetworkOptions) -> Result<()> {
-        let new = NewNetwork {
-            name: "app".to_owned().try_into()?,
-            vni: None,
-            subnets: Some(vec![subnet.to_owned()].try_into()?),
-            settings: NetworkSettings::default(),
-        };
-        self.definitions.create_network_with(&new, options).await?;
+        let subnets = vec![subnet.to_owned()].try_into()?;
+        let mut new = NetworkDraft::new("app".to_owned().try_into()?, None, Some(subnets));
+        new.definition.options = options.clone();
+        self.definitions
+            .network_store
+            .create(&new, Run::Real)
+            .await?;
         Ok(())
     }
 
     async fn app(&self) -> Result<NetworkDefinition> {
-        Ok(self.definitions.network("app").await?)
+        Ok(self.definitions.network_store.get("app").await?)
     }
 
     /// Starts a container, and returns its address.
@@ -88,13 +86,9 @@ impl Host {
     /// Creates a service, and returns its VIP.
     async fn service(&self, name: &str, vip: Option<&str>) -> Result<String> {
         let vip = vip.map(str::parse).transpose()?;
-        let new = NewService {
-            network: "app".to_owned(),
-            name: name.to_owned().try_into()?,
-            vip: vip.map_or(VipRequest::Any, VipRequest::Fixed),
-            settings: ServiceSettings::default(),
-        };
-        let created = self.definitions.create_service(&new).await?;
+        let vip = vip.map_or(VipRequest::Any, VipRequest::Fixed);
+        let new = ServiceDefinition::new(self.app().await?.id(), name.to_owned().try_into()?);
+        let created = self.definitions.service_store.create(&new, vip).await?;
         Ok(created.definition.vip.context("a VIP")?.to_string())
     }
 
@@ -335,7 +329,7 @@ async fn service_does_not_get_the_address_of_a_stopped_container_in_a_block() ->
         refused(b.service("web", Some(&ip)).await, "host a has the address");
         sleep(DETECTION).await;
     }
-    ensure!(b.definitions.services().await?.is_empty());
+    ensure!(b.definitions.service_store.all().await?.is_empty());
     Ok(())
 }
 
@@ -368,7 +362,7 @@ async fn only_isolation_waits_for_a_host_without_a_record() -> Result<()> {
     let (cluster, a, _b) = plain(11, "172.28.0.0/24").await?;
     let new = Host::unknown(cluster.start("new").await).await?;
     let update = async |option| {
-        let edit = |network: &mut NetworkSpec, _: &Hosts| {
+        let edit = |network: &mut NetworkDefinition, _: &Hosts| {
             assert_eq!(network.options.read_feature(option, "true"), Ok(true));
             Ok(())
         };
@@ -482,7 +476,7 @@ async fn restored_backup_defines_a_removed_network_again_only_if_the_host_stays(
     for stays in [false, true] {
         let (cluster, a, b) = plain(15, "172.28.0.0/24").await?;
         let app = b.app().await?;
-        b.definitions.join(&app).await?;
+        b.definitions.network_store.join(&app).await?;
         sleep(WRITTEN).await;
         let backup = cluster.disk("b");
         b.db.leave_network(&app.id()).await?;

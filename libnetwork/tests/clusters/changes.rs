@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use libnetwork::cluster::{
-    CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
-};
-use libnetwork::services::{ServiceOptions, parse_ports, ports_text};
+use libnetwork::ServiceDefinition;
+use libnetwork::cluster::{CLUSTER, Definitions, Run, VipRequest};
+use libnetwork::definitions::NetworkDraft;
+use libnetwork::services::{parse_ports, ports_text};
 use networkdb::test::Cluster;
 use networkdb::{Db, Raw, TableName, TableOptions};
 use tokio::time::sleep;
@@ -16,23 +16,16 @@ const SETTLED: Duration = Duration::from_secs(60);
 async fn open(db: &Db) -> Result<Definitions> {
     let definitions = Definitions::open(&db.clone().into_node()).await?;
     tokio::spawn(definitions.clone().maintain());
-    definitions.networks().await?;
+    definitions.network_store.all().await?;
     Ok(definitions)
 }
 
 async fn create(host: &Definitions, ports: &str, is_from_labels: bool) -> Result<()> {
-    let new = NewService {
-        network: "app".to_owned(),
-        name: "pay".to_owned().try_into()?,
-        vip: VipRequest::Any,
-        settings: ServiceSettings {
-            aliases: Vec::new(),
-            ports: parse_ports(ports)?,
-        },
-    };
-    let mut options = ServiceOptions::default();
-    options.is_from_labels = is_from_labels;
-    host.create_service_with(&new, &options).await?;
+    let app = host.network_store.get("app").await?;
+    let mut pay = ServiceDefinition::new(app.id(), "pay".to_owned().try_into()?);
+    pay.ports.plain = parse_ports(ports)?;
+    pay.is_from_labels = is_from_labels;
+    host.service_store.create(&pay, VipRequest::Any).await?;
     Ok(())
 }
 
@@ -42,15 +35,8 @@ async fn command_wins_over_a_label_and_yields_to_a_later_one_of_an_old_agent() -
         let cluster = Cluster::new(seed);
         let dbs = [cluster.start("a").await, cluster.start("b").await];
         let hosts = [open(&dbs[0]).await?, open(&dbs[1]).await?];
-        let (name, settings) = ("app".to_owned().try_into()?, NetworkSettings::default());
-        hosts[0]
-            .create_network(&NewNetwork {
-                name,
-                vni: None,
-                subnets: None,
-                settings,
-            })
-            .await?;
+        let app = NetworkDraft::new("app".to_owned().try_into()?, None, None);
+        hosts[0].network_store.create(&app, Run::Real).await?;
         cluster.cut("a", "b");
         sleep(SETTLED).await;
         create(&hosts[commander], "8200:80", false).await?;
@@ -58,12 +44,9 @@ async fn command_wins_over_a_label_and_yields_to_a_later_one_of_an_old_agent() -
         cluster.heal("a", "b");
         sleep(SETTLED).await;
         for host in &hosts {
-            let pay = host.service("app", "pay").await?;
+            let pay = host.service_store.get("app", "pay").await?;
             assert_eq!(
-                (
-                    ports_text(&pay.ports).as_str(),
-                    pay.options().is_from_labels
-                ),
+                (ports_text(&pay.ports.plain).as_str(), pay.is_from_labels),
                 ("8200:80/tcp", false)
             );
         }
@@ -73,14 +56,15 @@ async fn command_wins_over_a_label_and_yields_to_a_later_one_of_an_old_agent() -
             .clone()
             .into_node()
             .typed_table::<Raw>(&CLUSTER.parse()?, &table);
-        let mut pay = hosts[0].service("app", "pay").await?;
-        pay.ports.clear();
+        let mut pay = hosts[0].service_store.get("app", "pay").await?;
+        pay.ports.plain.clear();
         records.put(&pay.key(), &pay.encode()).await?;
         sleep(SETTLED).await;
-        assert_eq!(hosts[1].service("app", "pay").await?.ports, []);
+        let merged = hosts[1].service_store.get("app", "pay").await?;
+        assert_eq!(merged.ports.plain, []);
         records.delete(&pay.key()).await?;
         sleep(SETTLED).await;
-        assert_eq!(hosts[1].services().await?, []);
+        assert_eq!(hosts[1].service_store.all().await?, []);
     }
     Ok(())
 }

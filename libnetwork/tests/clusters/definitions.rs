@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use libnetwork::Name;
-use libnetwork::cluster::{
-    CLUSTER, Created, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings,
-    VipRequest,
-};
-use libnetwork::definitions::NetworkOptions;
+use libnetwork::cluster::{CLUSTER, CreateError, Created, Definitions, Run, VipRequest};
+use libnetwork::definitions::NetworkDraft;
+use libnetwork::hosts::Hosts;
+use libnetwork::{Name, NetworkDefinition, ServiceDefinition};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Db, Raw, Table, TableName, TableOptions};
 use tokio::time::sleep;
@@ -34,7 +32,7 @@ impl Host {
     async fn of(db: Db) -> Result<Self> {
         let definitions = Definitions::open(&db.clone().into_node()).await?;
         tokio::spawn(definitions.clone().maintain());
-        definitions.networks().await?;
+        definitions.network_store.all().await?;
         Ok(Self { db, definitions })
     }
 
@@ -45,9 +43,41 @@ impl Host {
         Ok(node.typed_table(&CLUSTER.parse()?, &table))
     }
 
+    async fn create_network(
+        &self,
+        draft: &NetworkDraft,
+    ) -> Result<Created<NetworkDefinition>, CreateError> {
+        self.definitions
+            .network_store
+            .create(draft, Run::Real)
+            .await
+    }
+
+    async fn create_service(
+        &self,
+        network: &str,
+        text: &str,
+        vip: VipRequest,
+    ) -> Result<Created<ServiceDefinition>, CreateError> {
+        let network = self.definitions.network_store.get(network).await?;
+        let wanted = ServiceDefinition::new(network.id(), name(text));
+        self.definitions.service_store.create(&wanted, vip).await
+    }
+
+    /// Changes the MTU of the network `app`.
+    async fn set_mtu(&self, mtu: Option<u32>) -> Result<NetworkDefinition> {
+        let edit = |network: &mut NetworkDefinition, hosts: &Hosts| {
+            network.mtu = mtu;
+            network.choose_default_mtu(hosts);
+            Ok(())
+        };
+        let store = &self.definitions.network_store;
+        Ok(store.update("app", edit, Run::Real).await?)
+    }
+
     /// Returns the names of all networks.
     fn names(&self) -> Vec<String> {
-        let networks = self.definitions.known_networks();
+        let networks = self.definitions.network_store.known();
         networks.iter().map(|it| it.name.to_string()).collect()
     }
 }
@@ -56,22 +86,13 @@ fn name(text: &str) -> Name {
     text.to_owned().try_into().expect("a valid name")
 }
 
-fn network(text: &str) -> NewNetwork {
-    NewNetwork {
-        name: name(text),
-        vni: None,
-        subnets: None,
-        settings: NetworkSettings::default(),
-    }
+fn network(text: &str) -> NetworkDraft {
+    NetworkDraft::new(name(text), None, None)
 }
 
-fn service(network: &str, text: &str, vip: VipRequest) -> NewService {
-    NewService {
-        network: network.to_owned(),
-        name: name(text),
-        vip,
-        settings: ServiceSettings::default(),
-    }
+fn with_subnet(text: &str, subnet: &str) -> Result<NetworkDraft> {
+    let subnets = vec![subnet.to_owned()].try_into()?;
+    Ok(NetworkDraft::new(name(text), None, Some(subnets)))
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,22 +100,18 @@ async fn definition_outlives_its_creator_and_ends_with_its_removal() -> Result<(
     let cluster = Cluster::new(1);
     let one = Host::start(&cluster, "one").await?;
     let two = Host::start(&cluster, "two").await?;
-    let Created { definition, is_new } = one.definitions.create_network(&network("app")).await?;
+    let Created { definition, is_new } = one.create_network(&network("app")).await?;
     ensure!(is_new && two.names() == ["app"], "known when created");
-    let again = two.definitions.create_network(&network("app")).await?;
+    let again = two.create_network(&network("app")).await?;
     ensure!(!again.is_new && again.definition == definition);
 
     cluster.crash("one").await;
     sleep(APART).await;
-    let settings = NetworkSettings {
-        mtu: Some(1_400),
-        ..NetworkSettings::default()
-    };
-    let changed = two.definitions.change_network("app", &settings).await?;
+    let changed = two.set_mtu(Some(1_400)).await?;
     ensure!(changed.mtu == Some(1_400) && changed.id() == definition.id());
 
     let one = Host::of(cluster.restart("one").await).await?;
-    let mtu = || one.definitions.known_networks().iter().next()?.mtu;
+    let mtu = || one.definitions.network_store.known().iter().next()?.mtu;
     eventually(|| mtu() == Some(1_400)).await;
     one.definitions.remove_network("app").await?;
     eventually(|| two.names().is_empty()).await;
@@ -109,24 +126,13 @@ async fn hosts_that_create_at_the_same_time_agree() -> Result<()> {
     let cluster = Cluster::new(2);
     let one = Host::start(&cluster, "one").await?;
     let two = Host::start(&cluster, "two").await?;
-    let both = |new: [NewNetwork; 2]| async {
+    let both = |new: [NetworkDraft; 2]| async {
         let [first, second] = new;
-        tokio::join!(
-            one.definitions.create_network(&first),
-            two.definitions.create_network(&second)
-        )
+        tokio::join!(one.create_network(&first), two.create_network(&second))
     };
     let (first, second) = both([network("app"), network("app")]).await;
     ensure!(first?.definition == second?.definition);
 
-    let with_subnet = |text: &str, subnet: &str| -> Result<NewNetwork> {
-        let subnets = vec![subnet.to_owned()].try_into()?;
-        let subnets = Some(subnets);
-        Ok(NewNetwork {
-            subnets,
-            ..network(text)
-        })
-    };
     let new = [
         with_subnet("db", "192.168.0.0/24")?,
         with_subnet("web", "192.168.0.0/20")?,
@@ -156,9 +162,9 @@ async fn definition_without_consent_does_not_exist_for_others() -> Result<()> {
     let new = network("app");
     let second = async {
         sleep(WRITTEN).await;
-        two.definitions.create_network(&new).await
+        two.create_network(&new).await
     };
-    let (first, second) = tokio::join!(one.definitions.create_network(&new), second);
+    let (first, second) = tokio::join!(one.create_network(&new), second);
     let refused = first.err().context("no answer from the third host")?;
     ensure!(refused.to_string() == "no reply from three", "{refused}");
     ensure!(second?.is_new && two.names() == ["app"]);
@@ -173,10 +179,10 @@ async fn repeated_creation_outlasts_the_failed_one() -> Result<()> {
         let one = Host::start(&cluster, "one").await?;
         let two = Host::start(&cluster, "two").await?;
         let three = Host::start(&cluster, "three").await?;
-        one.definitions.create_network(&network("base")).await?;
+        one.create_network(&network("base")).await?;
         sleep(APART).await;
         cluster.cut("one", "three");
-        let (app, web) = (network("app"), service("base", "web", VipRequest::Any));
+        let app = network("app");
         let repeated = async {
             // After an earlier cut, the first host would declare the others down in time, and succeed.
             sleep(3 * WRITTEN).await;
@@ -184,15 +190,16 @@ async fn repeated_creation_outlasts_the_failed_one() -> Result<()> {
             // A paused host deletes its proposals after the repetition, so its tombstones win over the records.
             cluster.set_paused("one", is_paused);
             sleep(APART).await;
-            ensure!(!two.definitions.create_network(&app).await?.is_new);
-            ensure!(!two.definitions.create_service(&web).await?.is_new);
+            ensure!(!two.create_network(&app).await?.is_new);
+            let web = two.create_service("base", "web", VipRequest::Any).await?;
+            ensure!(!web.is_new);
             sleep(APART).await;
             cluster.set_paused("one", false);
             Ok(())
         };
         let (of_network, of_service, repeated) = tokio::join!(
-            one.definitions.create_network(&app),
-            one.definitions.create_service(&web),
+            one.create_network(&app),
+            one.create_service("base", "web", VipRequest::Any),
             repeated
         );
         repeated?;
@@ -205,7 +212,7 @@ async fn repeated_creation_outlasts_the_failed_one() -> Result<()> {
                 host.names().contains(&"app".to_owned()),
                 "paused: {is_paused}"
             );
-            host.definitions.service("base", "web").await?;
+            host.definitions.service_store.get("base", "web").await?;
         }
     }
     Ok(())
@@ -216,11 +223,10 @@ async fn network_in_use_is_not_removed() -> Result<()> {
     let cluster = Cluster::new(3);
     let one = Host::start(&cluster, "one").await?;
     let two = Host::start(&cluster, "two").await?;
-    let created = one.definitions.create_network(&network("app")).await?;
+    let created = one.create_network(&network("app")).await?;
     let id = created.definition.id();
     let used = two.db.network(id.as_str()).await?;
-    let web = service("app", "web", VipRequest::Any);
-    two.definitions.create_service(&web).await?;
+    two.create_service("app", "web", VipRequest::Any).await?;
     let refused = one.definitions.remove_network("app").await;
     let refused = refused.err().context("the network is in use")?.to_string();
     let expected = "the network is in use by host two, service web";
@@ -248,10 +254,10 @@ async fn network_that_was_removed_during_a_partition_is_defined_again() -> Resul
     let one = Host::start(&cluster, "one").await?;
     let two = Host::start(&cluster, "two").await?;
     for name in ["app", "unused"] {
-        one.definitions.create_network(&network(name)).await?;
+        one.create_network(&network(name)).await?;
     }
     cluster.cut("one", "two");
-    let networks = two.definitions.known_networks();
+    let networks = two.definitions.network_store.known();
     let id = networks.find("app").context("known when created")?.id();
     two.db.network(id.as_str()).await?;
     sleep(APART).await;
@@ -269,15 +275,12 @@ async fn deleted_network_that_a_host_uses_gets_no_rival() -> Result<()> {
     let cluster = Cluster::new(10);
     let one = Host::start(&cluster, "one").await?;
     let two = Host::start(&cluster, "two").await?;
-    let used = one.definitions.create_network(&network("app")).await?;
-    two.definitions.join(&used.definition).await?;
+    let used = one.create_network(&network("app")).await?;
+    two.definitions.network_store.join(&used.definition).await?;
     let id = used.definition.id();
     one.records("networks")?.delete(id.as_str()).await?;
-    let rival = NewNetwork {
-        subnets: Some(vec!["192.168.0.0/24".to_owned()].try_into()?),
-        ..network("app")
-    };
-    let refused = one.definitions.create_network(&rival).await;
+    let rival = with_subnet("app", "192.168.0.0/24")?;
+    let refused = one.create_network(&rival).await;
     let refused = refused.err().context("the name is in use")?.to_string();
     ensure!(refused.contains(id.as_str()), "{refused}");
     eventually(|| one.names() == ["app"] && two.names() == ["app"]).await;
@@ -290,13 +293,13 @@ async fn service_is_not_moved_while_its_creation_can_fail() -> Result<()> {
     let cluster = Cluster::new(11);
     let one = Host::start(&cluster, "one").await?;
     let two = Host::start(&cluster, "two").await?;
-    one.definitions.create_network(&network("app")).await?;
-    let db = service("app", "db", VipRequest::Any);
-    let mut web = one.definitions.create_service(&db).await?.definition;
+    one.create_network(&network("app")).await?;
+    let db = one.create_service("app", "db", VipRequest::Any).await?;
+    let mut web = db.definition;
     web.name = name("web");
     let records = two.records("services")?;
     records.put(&web.key(), &web.encode()).await?;
-    let vip = || async { anyhow::Ok(one.definitions.service("app", "web").await?.vip) };
+    let vip = || async { anyhow::Ok(one.definitions.service_store.get("app", "web").await?.vip) };
     sleep(Duration::from_millis(10)).await;
     cluster.cut("one", "two");
     sleep(Duration::from_secs(9)).await;
@@ -312,12 +315,12 @@ async fn services_that_got_one_vip_during_a_partition_are_separated() -> Result<
     let cluster = Cluster::new(5);
     let one = Host::start(&cluster, "one").await?;
     let two = Host::start(&cluster, "two").await?;
-    one.definitions.create_network(&network("app")).await?;
-    let web = service("app", "web", VipRequest::Any);
-    let vip = one.definitions.create_service(&web).await?.definition.vip;
-    let vip = vip.context("a VIP was requested")?;
-    let taken = service("app", "db", VipRequest::Fixed(vip));
-    let refused = two.definitions.create_service(&taken).await;
+    one.create_network(&network("app")).await?;
+    let web = one.create_service("app", "web", VipRequest::Any).await?;
+    let vip = web.definition.vip.context("a VIP was requested")?;
+    let refused = two
+        .create_service("app", "db", VipRequest::Fixed(vip))
+        .await;
     let refused = refused.err().context("the VIP is taken")?.to_string();
     ensure!(refused == format!("service web has the VIP {vip}"));
     one.definitions.remove_service("app", "web").await?;
@@ -325,12 +328,13 @@ async fn services_that_got_one_vip_during_a_partition_are_separated() -> Result<
 
     cluster.cut("one", "two");
     sleep(APART).await;
-    one.definitions.create_service(&web).await?;
-    two.definitions.create_service(&taken).await?;
+    one.create_service("app", "web", VipRequest::Any).await?;
+    two.create_service("app", "db", VipRequest::Fixed(vip))
+        .await?;
     cluster.heal("one", "two");
     sleep(APART).await;
-    let services = one.definitions.services().await?;
-    ensure!(services == two.definitions.services().await?);
+    let services = one.definitions.service_store.all().await?;
+    ensure!(services == two.definitions.service_store.all().await?);
     let vips: BTreeSet<_> = services.iter().map(|service| service.vip).collect();
     ensure!(services.len() == 2 && vips.len() == 2, "{services:?}");
     ensure!(services[0].vip == Some(vip), "the first name keeps its VIP");
@@ -341,21 +345,16 @@ async fn services_that_got_one_vip_during_a_partition_are_separated() -> Result<
 async fn vip_is_any_usable_address_of_its_network() -> Result<()> {
     let cluster = Cluster::new(6);
     let host = Host::start(&cluster, "one").await?;
-    let subnets = vec!["192.168.0.0/24".to_owned()].try_into()?;
-    let new = NewNetwork {
-        subnets: Some(subnets),
-        ..network("app")
-    };
-    host.definitions.create_network(&new).await?;
-    let web = service("app", "web", VipRequest::Fixed([192, 168, 1, 7].into()));
-    let refused = host.definitions.create_service(&web).await;
+    let new = with_subnet("app", "192.168.0.0/24")?;
+    host.create_network(&new).await?;
+    let outside = VipRequest::Fixed([192, 168, 1, 7].into());
+    let refused = host.create_service("app", "web", outside).await;
     let refused = refused.err().context("this is outside")?.to_string();
     let expected = "192.168.1.7 is not in a subnet of the network";
     ensure!(refused == expected, "{refused}");
-    let db = service("app", "db", VipRequest::Fixed([192, 168, 0, 7].into()));
-    host.definitions.create_service(&db).await?;
-    let without = service("app", "web", VipRequest::None);
-    let created = host.definitions.create_service(&without).await?;
+    let inside = VipRequest::Fixed([192, 168, 0, 7].into());
+    host.create_service("app", "db", inside).await?;
+    let created = host.create_service("app", "web", VipRequest::None).await?;
     ensure!(created.definition.vip.is_none());
     Ok(())
 }
@@ -365,20 +364,19 @@ async fn options_reach_all_hosts_and_outlast_a_change() -> Result<()> {
     let cluster = Cluster::new(8);
     let one = Host::start(&cluster, "one").await?;
     let two = Host::start(&cluster, "two").await?;
-    let new = NewNetwork {
-        subnets: Some(vec!["192.168.0.0/24".to_owned()].try_into()?),
-        ..network("app")
-    };
-    let mut options = NetworkOptions::default();
-    options.ranges.push("192.168.1.0/25".parse()?);
-    let refused = one.definitions.create_network_with(&new, &options).await;
+    let mut new = with_subnet("app", "192.168.0.0/24")?;
+    new.definition
+        .options
+        .ranges
+        .push("192.168.1.0/25".parse()?);
+    let refused = one.create_network(&new).await;
     ensure!(refused.is_err() && one.names().is_empty());
+    let options = &mut new.definition.options;
     options.ranges = vec!["192.168.0.128/25".parse()?];
     options.driver.insert("a".to_owned(), "b".to_owned());
-    one.definitions.create_network_with(&new, &options).await?;
-    let settings = NetworkSettings::default();
-    let changed = two.definitions.change_network("app", &settings).await?;
-    ensure!(changed.options() == options);
+    one.create_network(&new).await?;
+    let changed = two.set_mtu(None).await?;
+    ensure!(changed.options == new.definition.options);
     Ok(())
 }
 
@@ -387,16 +385,16 @@ async fn reserved_name_is_refused_unless_the_network_exists() -> Result<()> {
     let cluster = Cluster::new(9);
     let host = Host::start(&cluster, "one").await?;
     for text in "host none bridge default docker_gwbridge networkdb-gateway".split(' ') {
-        let refused = host.definitions.create_network(&network(text)).await;
+        let refused = host.create_network(&network(text)).await;
         let refused = refused.err().context(text)?.to_string();
         ensure!(refused.starts_with(&format!("the name {text} is reserved")));
     }
-    let created = host.definitions.create_network(&network("app")).await?;
+    let created = host.create_network(&network("app")).await?;
     let mut old = created.definition;
     old.name = name("host");
     let networks = host.records("networks")?;
     networks.put(old.id().as_str(), &old.encode()).await?;
-    let found = host.definitions.create_network(&network("host")).await?;
+    let found = host.create_network(&network("host")).await?;
     ensure!(!found.is_new && found.definition == old);
     Ok(())
 }

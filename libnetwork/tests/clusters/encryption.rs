@@ -5,10 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use libnetwork::cluster::{
-    CLUSTER, CreateError, Definitions, EncryptionError, NetworkSettings, NewNetwork, Run,
-};
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::cluster::{CLUSTER, CreateError, Definitions, EncryptionError, Run};
+use libnetwork::definitions::{NetworkDefinition, NetworkDraft};
 use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{Keyring, NodeName, Raw, Table, TableName, TableOptions};
@@ -104,14 +102,13 @@ impl World {
     }
 
     async fn try_create(&self, host: usize, name: &str) -> Result<Made, CreateError> {
-        let new = NewNetwork {
-            name: name.to_owned().try_into().unwrap(),
-            vni: None,
-            subnets: None,
-            settings: NetworkSettings::default(),
-        };
-        match self.hosts[&host].create_network(&new).await {
-            Ok(created) if created.definition.is_encrypted() => Ok(Made::Encrypted),
+        let new = NetworkDraft::new(name.to_owned().try_into().unwrap(), None, None);
+        match self.hosts[&host]
+            .network_store
+            .create(&new, Run::Real)
+            .await
+        {
+            Ok(created) if created.definition.options.encrypted => Ok(Made::Encrypted),
             Ok(_) => Ok(Made::Plain),
             Err(CreateError::Encryption(EncryptionError::Unknown)) => Ok(Made::Refused),
             Err(error) => Err(error),
@@ -127,8 +124,8 @@ impl World {
         self.separate(&[]);
         sleep(SETTLED * 2).await;
         let mut views = self.hosts.values().map(|host| {
-            let networks = host.known_networks();
-            let plain = networks.iter().filter(|it| !it.is_encrypted());
+            let networks = host.network_store.known();
+            let plain = networks.iter().filter(|it| !it.options.encrypted);
             let mut plain: Vec<String> = plain.map(|it| it.name.to_string()).collect();
             plain.sort();
             plain
@@ -369,7 +366,7 @@ async fn mtu_of_an_encrypting_command_does_not_limit_that_of_a_later_one() {
     // Host 1 writes more often, so that its last command has the higher table time.
     let later = (1_295..=1_300).map(|mtu| (1, false, mtu));
     for (host, encrypts, mtu) in [(0, true, 1_000)].into_iter().chain(later) {
-        let edit = |network: &mut NetworkSpec, _: &_| {
+        let edit = |network: &mut NetworkDefinition, _: &_| {
             network.options.encrypted = encrypts;
             network.mtu = Some(mtu);
             Ok(())
@@ -380,6 +377,9 @@ async fn mtu_of_an_encrypting_command_does_not_limit_that_of_a_later_one() {
     }
     assert_eq!(world.plain_after_healing().await, [""; 0]);
     for host in world.hosts.values() {
-        assert_eq!(host.network("app").await.unwrap().mtu, Some(1_300));
+        assert_eq!(
+            host.network_store.get("app").await.unwrap().mtu,
+            Some(1_300)
+        );
     }
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use libnetwork::cluster::leases::{Addresses, AssignError, disconnected, end_leases};
-use libnetwork::cluster::{CLUSTER, Definitions, NetworkSettings, NewNetwork};
+use libnetwork::cluster::{CLUSTER, Definitions, Run};
+use libnetwork::definitions::NetworkDraft;
 use libnetwork::{Block, Lease, Subnets};
 use networkdb::internal::engine::RemovalError;
 use networkdb::internal::{NetworkDb, NodeConfig};
@@ -186,13 +187,8 @@ async fn network_and_block_take_three_round_trips_at_most() {
     // Data takes a millisecond from host to host.
     let limit = Duration::from_millis(6);
     for (number, (addresses, definitions, _)) in hosts[..5].iter().enumerate() {
-        let new = NewNetwork {
-            name: format!("net-{number}").try_into().unwrap(),
-            vni: None,
-            subnets: None,
-            settings: NetworkSettings::default(),
-        };
-        let created = timeout(limit, definitions.create_network(&new)).await;
+        let new = NetworkDraft::new(format!("net-{number}").try_into().unwrap(), None, None);
+        let created = timeout(limit, definitions.network_store.create(&new, Run::Real)).await;
         let network = created.expect("the others answer").unwrap().definition;
         let (id, endpoint) = (network.id(), Key::new("first").unwrap());
         let assigned = addresses.assign(&id, network.subnets, &endpoint, None);
@@ -360,20 +356,19 @@ async fn restarted_host_keeps_a_network_in_which_a_failed_host_has_addresses() {
     let _answers = Definitions::open(&a.db).await.unwrap();
     let definitions = Definitions::open(&b.db).await.unwrap();
     for name in ["unused", "used"] {
-        let new = NewNetwork {
-            name: name.to_owned().try_into().unwrap(),
-            vni: None,
-            subnets: None,
-            settings: NetworkSettings::default(),
-        };
-        definitions.create_network(&new).await.unwrap();
+        let new = NetworkDraft::new(name.to_owned().try_into().unwrap(), None, None);
+        definitions
+            .network_store
+            .create(&new, Run::Real)
+            .await
+            .unwrap();
     }
     let (used, endpoint) = (
-        definitions.network("used").await.unwrap(),
+        definitions.network_store.get("used").await.unwrap(),
         Key::new("x").unwrap(),
     );
     let id = used.id();
-    definitions.join(&used).await.unwrap();
+    definitions.network_store.join(&used).await.unwrap();
     let assigned = b.addresses.assign(&id, used.subnets, &endpoint, None);
     assigned.await.unwrap();
     sleep(DETECTION).await;

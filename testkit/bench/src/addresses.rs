@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use libnetwork::cluster::leases::Addresses;
-use libnetwork::cluster::{CLUSTER, Definitions, NetworkSettings, NewNetwork};
+use libnetwork::cluster::{CLUSTER, Definitions, Run};
+use libnetwork::definitions::NetworkDraft;
 use libnetwork::{Block, Lease, Name, NetworkDefinition, ServiceDefinition, Subnets};
 use networkdb::internal::node::{NetworkDb, NodeConfig};
 use networkdb::{Key, NetworkId, Raw, TableName, TableOptions};
@@ -63,15 +64,11 @@ impl Host {
 
     /// Creates a network, and gives two addresses to containers.
     async fn use_network(&self, name: &str) -> Result<Times> {
-        let new = NewNetwork {
-            name: Name::try_from(name.to_owned())?,
-            vni: None,
-            subnets: None,
-            settings: NetworkSettings::default(),
-        };
+        let new = NetworkDraft::new(Name::try_from(name.to_owned())?, None, None);
         sleep(PAUSE).await;
         let start = now();
-        let network = self.definitions.create_network(&new).await?.definition;
+        let store = &self.definitions.network_store;
+        let network = store.create(&new, Run::Real).await?.definition;
         let created = start.elapsed();
         let (id, subnets) = (network.id(), network.subnets);
         let mut times = Vec::new();
@@ -224,25 +221,16 @@ async fn fill(node: &NetworkDb, networks: u32) -> Result<()> {
     for number in 0..networks {
         // Every fourth one, because hosts choose them at random.
         let subnet = format!("10.{}.{}.0/20", number / 4, number % 4 * 64);
-        let network = NetworkDefinition {
-            name: format!("network-{number}").try_into()?,
-            vni: Vni::new(5_000 + number).context("a valid VNI")?,
-            subnets: Subnets::try_from(vec![subnet])?,
-            mtu: None,
-            internal: false,
-            labels: [].into(),
-            unknown: [].into(),
-        };
+        let network = NetworkDefinition::new(
+            format!("network-{number}").try_into()?,
+            Vni::new(5_000 + number).context("a valid VNI")?,
+            Subnets::try_from(vec![subnet])?,
+        );
         let (id, vip) = (network.id(), network.subnets.vips().start);
         let vip = network.subnets.addresses(vip).next();
-        let service = ServiceDefinition {
-            network: id.clone(),
-            name: format!("service-{number}").try_into()?,
-            aliases: Vec::new(),
-            vip: vip.map(|vip| vip.addr()),
-            ports: Vec::new(),
-            unknown: [].into(),
-        };
+        let name = format!("service-{number}").try_into()?;
+        let mut service = ServiceDefinition::new(id.clone(), name);
+        service.vip = vip.map(|vip| vip.addr());
         definitions.put(id.as_str(), &network.encode()).await?;
         services.put(&service.key(), &service.encode()).await?;
         for lease in 1..=LEASES {
@@ -256,12 +244,12 @@ async fn fill(node: &NetworkDb, networks: u32) -> Result<()> {
 
 async fn join(seed: &Host, name: &str) -> Result<Joined> {
     let (dir, network) = (tempfile::tempdir()?, NetworkId::new(CLUSTER)?);
-    let expected = seed.definitions.known_networks().iter().count();
+    let expected = seed.definitions.network_store.known().iter().count();
     let start = now();
     let node = start_with(dir.path(), &seed.node).await?;
     let host = Host::start(&node).await?;
     let complete = start.elapsed();
-    let known = host.definitions.known_networks().iter().count();
+    let known = host.definitions.network_store.known().iter().count();
     ensure!(known == expected, "{known} networks, not {expected}");
     // The new host has just written a record of its own.
     let is_equal = || node.digest(&network) == seed.node.digest(&network);

@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use daemon::api::definitions::NetworkDefinition;
 use daemon::api::endpoints::{NewAttachedEndpoint, detach};
 use daemon::api::networks::{NetworkDetails, NetworkRequest};
 use lab::e2e::http::Connection;
@@ -36,15 +35,15 @@ struct Bridge {
 pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     let name = format!("benchat{}", std::process::id() % 10_000);
     let bed = Overlay::up(&name, 1, 132, "{}", &[])?;
-    let create = |settings| -> Result<NetworkDefinition> {
+    let create = |settings| -> Result<NetworkDetails> {
         let new: NetworkRequest = serde_json::from_value(settings)?;
-        Ok(bed.call(1, &new.create())?.definition)
+        bed.call(1, &new.create())
     };
     let app = create(json!({"name": "app", "subnets": ["10.0.0.0/16"]}))?;
     let local = create(json!({"name": "local", "driver": "bridge"}))?;
     // The host stays in the network, and has a gateway.
     let _first = bed.attached_container(1, "app", "first")?;
-    let on_host = |network: &NetworkDefinition| Bridge {
+    let on_host = |network: &NetworkDetails| Bridge {
         namespace: bed.hosts.namespace(1),
         name: format!("br-{:.12}", network.id.as_str()),
     };
@@ -52,7 +51,7 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         namespace: bed.namespace(1, app.id.as_str())?,
         name: bridge_name(app.vni.context("a VNI")?),
     };
-    let gateway = on_host(&bed.call(1, &NetworkDetails::get(GATEWAY))?.definition);
+    let gateway = on_host(&bed.call(1, &NetworkDetails::get(GATEWAY))?);
     let rounds = mode.pick(2, 100, 300);
     compare(&bed, "app", &[overlay, gateway], rounds, report)?;
     compare(&bed, "local", &[on_host(&local)], rounds, report)

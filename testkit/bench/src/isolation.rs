@@ -113,7 +113,7 @@ fn create(bed: &Overlay, name: &str, isolated: bool) -> Result<String> {
     let new: NetworkRequest = serde_json::from_value(
         json!({"name": name, "subnets": [subnet], "internal": true, "isolated": isolated}),
     )?;
-    Ok(bed.call(1, &new.create())?.definition.id.to_string())
+    Ok(bed.call(1, &new.create())?.id.to_string())
 }
 
 /// Returns the containers of a new open network, which are on the hosts 1, 2 and 1.

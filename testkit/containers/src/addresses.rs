@@ -45,7 +45,7 @@ impl Plan {
 
 /// Returns the addresses that a host may give out in a network, by itself or as fixed ones.
 pub(crate) fn allowed(network: &NetworkDefinition, is_fixed: bool) -> BTreeSet<IpAddr> {
-    let (options, subnet) = (network.options(), network.subnets.iter().next());
+    let (options, subnet) = (&network.options, network.subnets.iter().next());
     let mut hosts = Vec::from_iter(subnet.expect("one subnet").hosts());
     let gateway = options.gateways.first().copied().unwrap_or(hosts[0]);
     hosts.retain(|ip| *ip != gateway && options.reserved.values().all(|other| other != ip));
@@ -87,7 +87,7 @@ impl World {
     ) -> Result<BTreeSet<(NetworkId, IpAddr)>, String> {
         let records = agent.definitions_in("services").into_iter();
         let vips = Vec::from_iter(records.filter_map(|(key, _, value)| vip_of(&key, &value?)));
-        let (networks, leases) = (agent.definitions.known_networks(), agent.leases());
+        let (networks, leases) = (agent.definitions.network_store.known(), agent.leases());
         let mut shared = BTreeSet::new();
         for (position, (id, vip)) in vips.iter().enumerate() {
             let is_shared =

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::{CLUSTER, Definitions};
+use libnetwork::cluster::{ChangeError, Run};
+use libnetwork::hosts::Hosts;
 use libnetwork::{Lease, NetworkDefinition};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::RecordRef;
@@ -111,7 +113,7 @@ impl Agent {
         offset: Option<u32>,
     ) -> Result<Assigned, String> {
         let (id, subnets) = (network.id(), network.subnets);
-        let joined = self.definitions.join(network).await;
+        let joined = self.definitions.network_store.join(network).await;
         joined.map_err(|error| error.to_string())?;
         let ip = offset.and_then(|offset| subnets.addresses(offset).next());
         let (since, ip) = (now(), ip.map(|ip| ip.addr()));
@@ -217,7 +219,7 @@ impl Agent {
 
     /// Returns the addresses in the leases of this host.
     pub(crate) fn leased_addresses(&self) -> Vec<(NetworkId, IpAddr)> {
-        let (networks, mut leased) = (self.definitions.known_networks(), Vec::new());
+        let (networks, mut leased) = (self.definitions.network_store.known(), Vec::new());
         for (id, lease) in self.leases() {
             let network = networks.find(id.as_str());
             if let Some(network) = network.filter(|_| lease.host == *self.db.id()) {
@@ -240,4 +242,21 @@ impl Agent {
         records.sort();
         records
     }
+}
+
+/// Gives a network an MTU and resets its other settings, as `PUT` of the API does.
+pub(crate) async fn replace_settings(
+    definitions: &Definitions,
+    network: &str,
+    mtu: u32,
+) -> Result<NetworkDefinition, ChangeError> {
+    let edit = |network: &mut NetworkDefinition, hosts: &Hosts| {
+        network.mtu = Some(mtu);
+        network.internal = false;
+        network.labels.clear();
+        network.choose_default_mtu(hosts);
+        Ok(())
+    };
+    let store = &definitions.network_store;
+    store.update(network, edit, Run::Real).await
 }

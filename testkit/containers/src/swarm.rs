@@ -6,10 +6,9 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use libnetwork::cluster::{
-    ChangeError, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest, services,
-};
-use libnetwork::{Name, NetworkDefinition};
+use libnetwork::cluster::{ChangeError, Run, VipRequest, known_services};
+use libnetwork::definitions::NetworkDraft;
+use libnetwork::{Name, NetworkDefinition, ServiceDefinition};
 use networkdb::Key;
 use overlay_sync::Vni;
 use rand::rngs::StdRng;
@@ -17,7 +16,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::addresses::PLANS;
-use crate::agent::Agent;
+use crate::agent::{Agent, replace_settings};
 use crate::definitions::{Change, Kind, RecordName, Written};
 use crate::world::{Failure, Life, REAP, State, World};
 
@@ -198,7 +197,7 @@ impl Swarm {
             return;
         };
         let agent = world.hosts[host].agent.as_ref();
-        let networks = agent.map(|agent| agent.definitions.known_networks());
+        let networks = agent.map(|agent| agent.definitions.network_store.known());
         let networks = networks.unwrap_or_default();
         // Most containers are in one network.
         let Some(network) = networks.iter().nth(self.rng.random_range(0..6) / 4) else {
@@ -221,7 +220,7 @@ impl Swarm {
             }
             3 => {
                 let agents = world.hosts.iter().filter_map(|host| host.up());
-                let services = agents.flat_map(|agent| services(&agent.db));
+                let services = agents.flat_map(|agent| known_services(&agent.db));
                 let mut vips = Vec::from_iter(services.filter_map(|it| subnets.offset_of(it.vip?)));
                 vips.sort_unstable();
                 vips
@@ -274,18 +273,16 @@ impl Swarm {
         let plan = *PLANS.choose(&mut self.rng).expect("nine of them");
         let vni = self.rng.random_bool(0.3);
         let vni = vni.then(|| self.rng.random_range(5_000..5_003));
-        let new = NewNetwork {
-            name: name(subject),
-            vni: vni.and_then(Vni::new),
-            subnets: Some(plan.subnets()),
-            settings: NetworkSettings::default(),
-        };
+        let mut new =
+            NetworkDraft::new(name(subject), vni.and_then(Vni::new), Some(plan.subnets()));
+        new.definition.options = plan.options();
         let what = format!("create network {subject} with {plan:?} and VNI {vni:?}");
         let change = creation(world, what, subject.to_owned());
         world.change(host, change, async move {
             let created = agent
                 .definitions
-                .create_network_with(&new, &plan.options())
+                .network_store
+                .create(&new, Run::Real)
                 .await;
             let created = created.map_err(|error| error.to_string())?;
             Ok(Written {
@@ -297,23 +294,18 @@ impl Swarm {
     }
 
     fn create_service(&mut self, world: &mut World, host: usize, agent: Agent) {
-        let networks = agent.definitions.known_networks();
+        let networks = agent.definitions.network_store.known();
         let Some(network) = networks.iter().nth(self.rng.random_range(0..6) / 4) else {
             return;
         };
         let offset = self.fixed_offset(world, network);
         let vip = offset.and_then(|offset| network.subnets.addresses(offset).next());
         let vip = vip.map_or(VipRequest::Any, |vip| VipRequest::Fixed(vip.addr()));
-        let network = network.id().to_string();
+        let network = network.id();
         let service = *["api", "cache", "queue"]
             .choose(&mut self.rng)
             .expect("three of them");
-        let new = NewService {
-            network: network.clone(),
-            name: name(service),
-            vip,
-            settings: ServiceSettings::default(),
-        };
+        let new = ServiceDefinition::new(network.clone(), name(service));
         let subject = format!("{network}/{service}");
         let change = creation(
             world,
@@ -321,7 +313,11 @@ impl Swarm {
             subject,
         );
         world.change(host, change, async move {
-            let created = agent.definitions.create_service(&new).await;
+            let definitions = &agent.definitions;
+            // Like the API, refuse a service whose network has been removed in the meantime.
+            let found = definitions.network_store.get(network.as_str()).await;
+            found.map_err(|error| error.to_string())?;
+            let created = definitions.service_store.create(&new, vip).await;
             let created = created.map_err(|error| error.to_string())?;
             Ok(Written {
                 name: (Kind::Service, created.definition.key()),
@@ -446,11 +442,7 @@ fn change_network(world: &mut World, (host, agent): (usize, Agent), name: Record
     let what = format!("set the MTU of {} to {mtu}", name.1);
     let change = alteration(world, host, what, &name);
     world.change(host, change, async move {
-        let settings = NetworkSettings {
-            mtu: Some(mtu),
-            ..NetworkSettings::default()
-        };
-        let changed = agent.definitions.change_network(&name.1, &settings).await;
+        let changed = replace_settings(&agent.definitions, &name.1, mtu).await;
         let changed = changed.map_err(|error| error.to_string())?;
         Ok(Written {
             name,

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use libnetwork::cluster::NewNetwork;
+use libnetwork::cluster::Run;
+use libnetwork::definitions::NetworkDraft;
 use libnetwork::{NetworkDefinition, Subnets};
 use networkdb::internal::engine::Digest;
 use networkdb::internal::node::NodeConfig;
@@ -80,14 +81,18 @@ impl World {
     async fn new(hosts: usize) -> Self {
         let cluster = Cluster::new(1);
         let first = start(&cluster, 0).await;
-        let new = NewNetwork {
-            name: "app".to_owned().try_into().unwrap(),
-            vni: None,
-            subnets: Subnets::new(["10.9.0.0/16".parse().unwrap()]).ok(),
-            settings: Default::default(),
-        };
-        first.definitions.create_network(&new).await.unwrap();
-        let networks = first.definitions.known_networks();
+        let new = NetworkDraft::new(
+            "app".to_owned().try_into().unwrap(),
+            None,
+            Subnets::new(["10.9.0.0/16".parse().unwrap()]).ok(),
+        );
+        first
+            .definitions
+            .network_store
+            .create(&new, Run::Real)
+            .await
+            .unwrap();
+        let networks = first.definitions.network_store.known();
         let mut world = Self {
             network: networks.find("app").unwrap().clone(),
             agents: vec![first],

@@ -7,15 +7,17 @@ use diagnostic::{Call, Method};
 use ipnet::IpNet;
 use libnetwork::cluster::CreateError;
 use libnetwork::definitions::{
-    NetworkDraft, NetworkOptions, NetworkSpec, OptionsError, SwarmNetwork,
+    NetworkDefinition, NetworkDraft, NetworkOptions, OptionsError, SwarmNetwork,
 };
+use libnetwork::drivers::Network;
 use libnetwork::hosts::Hosts;
 use libnetwork::{Name, Subnets};
+use networkdb::NetworkId;
 use overlay_sync::{Isolation, Vni};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::definitions::{self, NetworkDefinition, NetworkSettings};
+use super::definitions;
 
 /// The networks of the cluster, and those of this host.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
@@ -27,6 +29,22 @@ pub struct NetworkList {
     /// True while this host lacks the definitions of its cluster, because it is new or has lost its state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incomplete: bool,
+}
+
+/// The changeable settings of a network. An absent MTU and absent labels get their defaults.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct NetworkSettings {
+    /// MTU of the containers, in bytes. If absent, it is derived from the MTUs of the hosts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 68, maximum = 65535)]
+    pub mtu: Option<u32>,
+    /// If true, containers reach only each other, and nothing outside of the network. If absent, it stays as it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub internal: Option<bool>,
+    /// Labels to set on the network.
+    pub labels: BTreeMap<String, String>,
 }
 
 /// Changes of a network. A setting that is absent stays as it is.
@@ -59,13 +77,36 @@ pub struct NetworkChange {
     pub isolated: Option<Isolation>,
 }
 
-/// A network with its options.
+/// A network with its options. A network of the cluster exists until it is removed, whatever happens to the host that
+/// created it.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
 #[non_exhaustive]
 pub struct NetworkDetails {
-    /// The network.
-    #[serde(flatten)]
-    pub definition: NetworkDefinition,
+    /// The id of the network. Hosts with containers in the network attach to it under this id.
+    #[schema(value_type = String)]
+    pub id: NetworkId,
+    /// The name of the network.
+    #[schema(value_type = String)]
+    pub name: Name,
+    /// The driver. Networks with the driver `overlay` belong to the cluster, all others to this host.
+    pub driver: String,
+    /// VXLAN network identifier; absent for a network of this host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>, required = false, nullable = false)]
+    pub vni: Option<Vni>,
+    /// The subnets, for example 10.0.16.0/20: one of IPv4, one of IPv6, or both.
+    #[schema(value_type = Vec<String>)]
+    pub subnets: Subnets,
+    /// MTU of the containers, in bytes; absent if it is derived from the MTUs of the hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub mtu: Option<u32>,
+    /// True if containers reach only each other, and nothing outside of the network.
+    pub internal: bool,
+    /// True if the containers of the network can reach each other (inter-container communication).
+    pub icc: bool,
+    /// Labels that the operator has set on the network.
+    pub labels: BTreeMap<String, String>,
     /// The ranges from which addresses are assigned automatically; absent if the whole subnets are used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>, required = false)]
@@ -192,11 +233,20 @@ pub struct NetworkRequest {
     pub from_engine: bool,
 }
 
+impl NetworkSettings {
+    /// Gives a network these settings.
+    pub(crate) fn apply(&self, network: &mut NetworkDefinition) {
+        network.mtu = self.mtu;
+        network.internal = self.internal.unwrap_or(network.internal);
+        network.labels.clone_from(&self.labels);
+    }
+}
+
 impl NetworkChange {
     /// Returns the change that turns the network `before` into the network `after`.
     #[doc(hidden)]
     #[must_use]
-    pub fn between(before: &NetworkSpec, after: &NetworkSpec) -> Self {
+    pub fn between(before: &NetworkDefinition, after: &NetworkDefinition) -> Self {
         let old = &before.options;
         let new = &after.options;
         let mut labels = BTreeMap::new();
@@ -225,7 +275,11 @@ impl NetworkChange {
 
     /// Applies this change to a network. Does not validate the result.
     #[doc(hidden)]
-    pub fn apply(&self, network: &mut NetworkSpec, hosts: &Hosts) -> Result<(), OptionsError> {
+    pub fn apply(
+        &self,
+        network: &mut NetworkDefinition,
+        hosts: &Hosts,
+    ) -> Result<(), OptionsError> {
         if self.encrypted {
             network.encrypt(hosts);
         }
@@ -278,23 +332,33 @@ impl NetworkDetails {
         Call::new(Method::DELETE, &["definitions", "networks", network])
     }
 
-    fn new(definition: NetworkDefinition, options: NetworkOptions) -> Self {
-        Self {
-            definition,
-            ip_ranges: options.ranges,
-            gateways: options.gateways,
-            aux_addresses: options.reserved,
-            driver_options: options.driver,
-            encrypted: options.encrypted,
-            multicast: options.multicast,
-            discovery: options.discovery.is_some(),
-            discovery_prefixes: options.discovery.into_iter().flatten().collect(),
-            isolated: options.isolated,
+    /// Describes a local network of this host. Returns `None` if the network has no subnets.
+    #[must_use]
+    pub fn of_host(network: Network) -> Option<Self> {
+        Some(Self {
+            id: network.id,
+            name: network.name,
+            driver: network.driver,
+            vni: None,
+            subnets: network.subnets?,
+            mtu: None,
+            internal: network.internal,
+            icc: network.icc,
+            labels: BTreeMap::new(),
+            ip_ranges: Vec::new(),
+            gateways: Vec::new(),
+            aux_addresses: BTreeMap::new(),
+            driver_options: BTreeMap::new(),
+            encrypted: false,
+            multicast: false,
+            discovery: false,
+            discovery_prefixes: Vec::new(),
+            isolated: Isolation::Off,
             default_mtu: None,
             swarm_name: None,
             local_name: None,
             warnings: Vec::new(),
-        }
+        })
     }
 
     /// Requests to replace the settings of a network, given by id or name.
@@ -322,8 +386,8 @@ impl NetworkDetails {
     /// Describes the settings in `wanted` that this network lacks. Returns `None` if the network has all of them.
     #[must_use]
     pub fn lacks(&self, wanted: &NetworkSettings) -> Option<String> {
-        let own = self.spec();
-        let mut asked = NetworkSpec::new(own.name.clone(), own.vni, own.subnets);
+        let own = self.definition();
+        let mut asked = NetworkDefinition::new(own.name.clone(), own.vni, own.subnets);
         wanted.apply(&mut asked);
         own.describe_unmet(&asked, &own.unmet(&asked))
     }
@@ -331,14 +395,13 @@ impl NetworkDetails {
     /// Returns the network with all settings that the API shows.
     #[doc(hidden)]
     #[must_use]
-    pub fn spec(&self) -> NetworkSpec {
+    pub fn definition(&self) -> NetworkDefinition {
         let shown = self.clone();
-        let own = shown.definition;
-        let mut network = NetworkDraft::new(own.name, own.vni, Some(own.subnets)).spec;
-        network.mtu = own.mtu;
+        let mut network = NetworkDraft::new(shown.name, shown.vni, Some(shown.subnets)).definition;
+        network.mtu = shown.mtu;
         network.recorded_mtu = shown.default_mtu;
-        network.internal = own.internal;
-        network.labels = own.labels;
+        network.internal = shown.internal;
+        network.labels = shown.labels;
         network.swarm = shown.swarm_name.and_then(|it| SwarmNetwork::new(it).ok());
         let options = &mut network.options;
         options.ranges = shown.ip_ranges;
@@ -391,12 +454,12 @@ impl NetworkRequest {
         let swarm = self.swarm.then(|| SwarmNetwork::new(new.name.to_string()));
         let mut draft = NetworkDraft::new(new.name, new.vni, new.subnets);
         draft.is_strict = true;
-        draft.spec.mtu = new.mtu;
-        draft.spec.internal = new.internal;
-        draft.spec.labels = new.labels;
-        draft.spec.options = options;
-        draft.spec.swarm = swarm.transpose()?;
-        draft.spec.is_from_engine = self.from_engine;
+        draft.definition.mtu = new.mtu;
+        draft.definition.internal = new.internal;
+        draft.definition.labels = new.labels;
+        draft.definition.options = options;
+        draft.definition.swarm = swarm.transpose()?;
+        draft.definition.is_from_engine = self.from_engine;
         Ok(draft)
     }
 }
@@ -412,37 +475,37 @@ impl FromIterator<NetworkDetails> for NetworkList {
 }
 
 impl From<NetworkDefinition> for NetworkDetails {
-    fn from(definition: NetworkDefinition) -> Self {
-        Self::new(definition, NetworkOptions::default())
-    }
-}
-
-impl From<NetworkSpec> for NetworkDetails {
-    fn from(network: NetworkSpec) -> Self {
-        let definition = NetworkDefinition {
+    fn from(network: NetworkDefinition) -> Self {
+        Self {
             id: network.id(),
-            name: network.name.clone(),
+            multicast: network.has_multicast(),
+            default_mtu: network.default_mtu(),
+            local_name: network.swarm.as_ref().map(|_| network.local_name()),
+            name: network.name,
             driver: definitions::overlay(),
             vni: Some(network.vni),
             subnets: network.subnets,
             mtu: network.mtu,
             internal: network.internal,
             icc: true,
-            labels: network.labels.clone(),
-        };
-        Self {
-            multicast: network.has_multicast(),
-            default_mtu: network.default_mtu(),
-            local_name: network.swarm.as_ref().map(|_| network.local_name()),
+            labels: network.labels,
+            ip_ranges: network.options.ranges,
+            gateways: network.options.gateways,
+            aux_addresses: network.options.reserved,
+            driver_options: network.options.driver,
+            encrypted: network.options.encrypted,
+            discovery: network.options.discovery.is_some(),
+            discovery_prefixes: network.options.discovery.into_iter().flatten().collect(),
+            isolated: network.options.isolated,
             swarm_name: network.swarm.map(|swarm| swarm.name.into()),
-            ..Self::new(definition, network.options)
+            warnings: Vec::new(),
         }
     }
 }
 
 impl From<NetworkDraft> for NetworkRequest {
     fn from(draft: NetworkDraft) -> Self {
-        let network = draft.spec;
+        let network = draft.definition;
         let options = network.options;
         Self {
             name: network.name,

@@ -4,14 +4,14 @@ use std::net::IpAddr;
 
 use diagnostic::{Call, Method};
 use libnetwork::Name;
-use libnetwork::services::{Check, PortRule, Ports, Selection, ServiceSpec, checked_ports};
+use libnetwork::services::{Check, PortRule, Ports, Selection, ServiceDefinition, checked_ports};
 use networkdb::NetworkId;
 use overlay_sync::record::PortConfig;
 use overlay_sync::service::Scheduler;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-use super::definitions::{EndpointMode, ServiceDefinition};
+use super::definitions::EndpointMode;
 
 /// The services of the cluster.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
@@ -22,13 +22,25 @@ pub struct ServiceList {
     pub services: Vec<ServiceDetails>,
 }
 
-/// A service with its options and containers.
+/// A service of the cluster, which is a name in a network, with its options and containers.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
 #[non_exhaustive]
 pub struct ServiceDetails {
-    /// The service.
-    #[serde(flatten)]
-    pub definition: ServiceDefinition,
+    /// Id of the network.
+    #[schema(value_type = String)]
+    pub network: NetworkId,
+    /// The name of the service.
+    #[schema(value_type = String)]
+    pub name: Name,
+    /// Virtual IP of the service; absent if its names resolve to the addresses of its containers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, required = false, nullable = false)]
+    pub vip: Option<IpAddr>,
+    /// Additional names of the service.
+    #[schema(value_type = Vec<String>)]
+    pub aliases: Vec<Name>,
+    /// Published ports of the service.
+    pub ports: Vec<PortConfig>,
     /// The health check of the service's containers, as `tcp:PORT` or `http:PORT/PATH`; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, required = false, nullable = false)]
@@ -244,7 +256,7 @@ impl ServiceDetails {
     #[doc(hidden)]
     #[must_use]
     pub fn all_ports(&self) -> Ports {
-        let plain = self.definition.ports.clone();
+        let plain = self.ports.clone();
         let rules = self.port_rules.clone();
         Ports { plain, rules }
     }
@@ -252,11 +264,10 @@ impl ServiceDetails {
     /// Returns the service with all settings that the API shows.
     #[doc(hidden)]
     #[must_use]
-    pub fn spec(&self) -> ServiceSpec {
-        let own = self.definition.clone();
-        let mut service = ServiceSpec::new(own.network, own.name);
-        service.aliases = own.aliases;
-        service.vip = own.vip;
+    pub fn definition(&self) -> ServiceDefinition {
+        let mut service = ServiceDefinition::new(self.network.clone(), self.name.clone());
+        service.aliases.clone_from(&self.aliases);
+        service.vip = self.vip;
         service.ports = self.all_ports();
         service.scheduler = self.selection();
         service.check = self.check.clone();
@@ -280,17 +291,16 @@ impl ServiceDetails {
     }
 }
 
-impl From<ServiceSpec> for ServiceDetails {
-    fn from(service: ServiceSpec) -> Self {
+impl From<ServiceDefinition> for ServiceDetails {
+    fn from(service: ServiceDefinition) -> Self {
         let (scheduler, near) = service.scheduler.map(Selection::split).unwrap_or_default();
         Self {
-            definition: ServiceDefinition {
-                network: service.network,
-                name: service.name,
-                vip: service.vip,
-                aliases: service.aliases,
-                ports: service.ports.plain,
-            },
+            network: service.network,
+            name: service.name,
+            vip: service.vip,
+            aliases: service.aliases,
+            ports: service.ports.plain,
+
             check: service.check,
             port_rules: service.ports.rules,
             scheduler,
@@ -322,9 +332,9 @@ impl ServiceRequest {
 
     /// Returns the requested service for the network with the id `network`, without validating the service.
     #[doc(hidden)]
-    pub fn spec(&self, network: NetworkId) -> Result<ServiceSpec, String> {
+    pub fn definition(&self, network: NetworkId) -> Result<ServiceDefinition, String> {
         let given = self.clone();
-        let mut service = ServiceSpec::new(network, given.name);
+        let mut service = ServiceDefinition::new(network, given.name);
         service.aliases = given.aliases;
         service.vip = given.vip;
         service.ports.plain = checked_ports(given.ports).map_err(|it| it.to_string())?;
@@ -351,7 +361,7 @@ impl ServiceChange {
     /// Returns the change that gives a service all settings of `wanted`.
     #[doc(hidden)]
     #[must_use]
-    pub fn to(wanted: ServiceSpec) -> Self {
+    pub fn to(wanted: ServiceDefinition) -> Self {
         let (scheduler, near) = wanted.scheduler.unwrap_or_default().split();
         Self {
             aliases: wanted.aliases,
@@ -365,11 +375,11 @@ impl ServiceChange {
     }
 
     /// Returns a function that changes a service, or an error if the ports or the scheduler are malformed.
-    pub(crate) fn edit(&self) -> Result<impl Fn(&mut ServiceSpec), String> {
+    pub(crate) fn edit(&self) -> Result<impl Fn(&mut ServiceDefinition), String> {
         let ports = checked_ports(self.ports.clone()).map_err(|it| it.to_string())?;
         let scheduler = Selection::join(self.scheduler, self.near)?;
         let previous = self.previous.as_ref();
-        Ok(move |held: &mut ServiceSpec| {
+        Ok(move |held: &mut ServiceDefinition| {
             let aliases = previous.map(|it| &it.aliases[..]);
             apply_difference(&mut held.aliases, aliases, &self.aliases, Name::eq);
             let plain = previous.map(|it| &it.ports[..]);

@@ -11,7 +11,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Method, Response, StatusCode, Uri};
 use futures_util::stream::{iter, unfold};
 use libnetwork::cluster::Definitions;
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::definitions::NetworkDefinition;
 use libnetwork::discovery::Listing;
 use networkdb::internal::input::shorten;
 use parking_lot::Mutex;
@@ -82,7 +82,7 @@ struct Stream {
 
 impl Api {
     pub(super) fn new(
-        network: &NetworkSpec,
+        network: &NetworkDefinition,
         definitions: Option<Definitions>,
         listed: watch::Receiver<Option<Listed>>,
     ) -> Self {
@@ -196,7 +196,7 @@ impl Api {
             Some(it) => ["1", "true"].contains(&&*it) == self.known().await?.containers.is_empty(),
             None => true,
         };
-        let all = self.definitions.as_ref().map(Definitions::known_networks);
+        let all = self.definitions.as_ref().map(|it| it.network_store.known());
         let labels = all.and_then(|all| Some(all.find(&self.network.id)?.labels.clone()));
         let is_listed = fits && filters.accept_network(&self.network, &labels.unwrap_or_default());
         Ok(Value::from_iter(

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use ipnet::IpNet;
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::definitions::NetworkDefinition;
 use libnetwork::discovery::Listing;
 use serde_json::{Map, Value, json};
 
@@ -19,8 +19,8 @@ pub(super) struct Network {
     subnets: Vec<IpNet>,
 }
 
-impl From<&NetworkSpec> for Network {
-    fn from(network: &NetworkSpec) -> Self {
+impl From<&NetworkDefinition> for Network {
+    fn from(network: &NetworkDefinition) -> Self {
         Self {
             id: network.id().to_string(),
             name: network.name.to_string(),

@@ -28,7 +28,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use libnetwork::cluster::Definitions;
 use libnetwork::connections::Connections;
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::definitions::NetworkDefinition;
 use libnetwork::fault::{Coded, codes};
 use libnetwork::{Controller, Subject};
 use networkdb::internal::tasks::named;
@@ -162,7 +162,7 @@ impl Discovery {
         }
     }
 
-    async fn serve(self: Arc<Self>, network: NetworkSpec) -> Infallible {
+    async fn serve(self: Arc<Self>, network: NetworkDefinition) -> Infallible {
         let path = self.dir.join(network.name.as_str()).join("docker.sock");
         let served = Served(Arc::clone(&self), network.id(), path);
         let listener = loop {
@@ -190,7 +190,7 @@ impl Discovery {
     }
 
     /// Returns why a network has no socket.
-    fn explain(&self, network: &NetworkSpec, error: &anyhow::Error) -> Coded {
+    fn explain(&self, network: &NetworkDefinition, error: &anyhow::Error) -> Coded {
         let user = rustix::process::geteuid().as_raw();
         let is_foreign = |dir: &PathBuf, mode: u32| {
             fs::metadata(dir).is_ok_and(|it| it.uid() != user && it.mode() & 0o777 != mode)
@@ -244,7 +244,7 @@ impl Discovery {
     /// Keeps the containers current while there are clients.
     async fn follow(
         &self,
-        network: &NetworkSpec,
+        network: &NetworkDefinition,
         mut clients: watch::Receiver<bool>,
         containers: &watch::Sender<Option<Listed>>,
     ) -> Infallible {
@@ -308,7 +308,7 @@ impl Discovery {
         }
     }
 
-    fn report(&self, network: &NetworkSpec, cause: Option<Coded>) {
+    fn report(&self, network: &NetworkDefinition, cause: Option<Coded>) {
         let fault = cause.map(|it| it.of(Subject::Network(network.name.to_string())));
         self.definitions
             .faults

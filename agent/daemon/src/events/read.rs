@@ -7,7 +7,7 @@ use libnetwork::cluster::{CLUSTER, Definitions};
 use libnetwork::inventory::Inventory;
 use libnetwork::life::Life;
 use libnetwork::membership::HostMap;
-use libnetwork::services::ServiceSpec;
+use libnetwork::services::ServiceDefinition;
 use networkdb::internal::engine::Digest;
 use networkdb::internal::node::{Closed, NetworkDb};
 use networkdb::{NetworkId, NodeId, TableName};
@@ -84,7 +84,7 @@ pub(super) async fn view(
         let key = format!("{DEFINITION}{}", network.id());
         view.definitions.insert(key, definition);
     }
-    let mut services: BTreeMap<NetworkId, Vec<ServiceSpec>> = BTreeMap::new();
+    let mut services: BTreeMap<NetworkId, Vec<ServiceDefinition>> = BTreeMap::new();
     for service in definitions.service_store.known() {
         let definition = Definition {
             name: service.name.to_string(),
@@ -102,7 +102,7 @@ pub(super) async fn view(
         if db.is_attached(network) {
             let ready = definitions.backends.ready_services(network).await?;
             is_complete &= ready.is_some();
-            let of = |it: &ServiceSpec| match ready.as_ref()?.contains(&it.key()) {
+            let of = |it: &ServiceDefinition| match ready.as_ref()?.contains(&it.key()) {
                 true => Some((service_key(it), Readiness::Ready)),
                 false => Some((service_key(it), Readiness::Unready)),
             };
@@ -208,6 +208,6 @@ fn host_key(node: &NodeId) -> String {
     format!("host/{}", node.tag())
 }
 
-fn service_key(service: &ServiceSpec) -> String {
+fn service_key(service: &ServiceDefinition) -> String {
     format!("{DEFINITION}{}", service.key())
 }

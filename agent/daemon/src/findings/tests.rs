@@ -9,10 +9,10 @@ use std::net::IpAddr;
 use libnetwork::cluster::leases::Disconnected;
 use libnetwork::cluster::rotation::Keys;
 use libnetwork::cluster::{CLUSTER, Definitions};
-use libnetwork::definitions::NetworkSpec;
-use libnetwork::definitions::NetworkSpecs;
+use libnetwork::definitions::NetworkDefinition;
+use libnetwork::definitions::Networks;
 use libnetwork::membership::address::AddressState;
-use libnetwork::services::ServiceSpec;
+use libnetwork::services::ServiceDefinition;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::{MemberState, MemberStatus, NodeStatus, RefusedNode};
 use networkdb::internal::{Epoch, NodeTag};
@@ -411,11 +411,11 @@ fn lost_address_and_full_table_of_a_rootless_container_are_notes() {
 
 #[test]
 fn networks_with_one_name_or_vni_are_found() {
-    let network = |name: &str, vni: u32, third: u8| -> NetworkSpec {
+    let network = |name: &str, vni: u32, third: u8| -> NetworkDefinition {
         let subnets = [format!("10.0.{third}.0/24")];
         serde_json::from_value(json!({"name": name, "vni": vni, "subnets": subnets})).unwrap()
     };
-    let found = |networks: [NetworkSpec; 2]| {
+    let found = |networks: [NetworkDefinition; 2]| {
         let mut causes = Vec::new();
         definitions::conflicts(&networks.into_iter().collect(), &mut causes);
         let texts = causes.iter().map(ToString::to_string);
@@ -433,9 +433,9 @@ fn networks_with_one_name_or_vni_are_found() {
 
 #[test]
 fn service_without_a_network_and_lost_addresses_are_found() {
-    let (mut causes, networks) = (Vec::new(), NetworkSpecs::default());
+    let (mut causes, networks) = (Vec::new(), Networks::default());
     let service = json!({"network": "0a1b", "name": "web"});
-    let service: ServiceSpec = serde_json::from_value(service).unwrap();
+    let service: ServiceDefinition = serde_json::from_value(service).unwrap();
     definitions::orphans(&networks, &[service], &mut causes);
     let lost = Disconnected {
         network: NetworkId::new("0a1b").unwrap(),
@@ -498,7 +498,7 @@ fn owner_that_has_joined_since_the_members_were_read_is_not_down() {
 #[test]
 fn endpoints_with_an_auxiliary_address_or_a_vip_are_found() {
     let network = json!({"name": "app", "vni": 5_000, "subnets": ["10.0.1.0/24"], "options": {"reserved": {"router": "10.0.1.5"}}});
-    let network: NetworkSpec = serde_json::from_value(network).unwrap();
+    let network: NetworkDefinition = serde_json::from_value(network).unwrap();
     let service = json!({"network": network.id(), "name": "web", "vip": "10.0.1.7"});
     let services = [serde_json::from_value(service).unwrap()];
     let (mut records, mut causes) = (Records::default(), Vec::new());
@@ -519,11 +519,11 @@ fn endpoints_with_an_auxiliary_address_or_a_vip_are_found() {
 #[test]
 fn services_whose_names_differ_in_case_are_found() {
     let network = json!({"name": "app", "vni": 5_000, "subnets": ["10.0.1.0/24"]});
-    let network: NetworkSpec = serde_json::from_value(network).unwrap();
+    let network: NetworkDefinition = serde_json::from_value(network).unwrap();
     let service =
         |name| serde_json::from_value(json!({"network": network.id(), "name": name})).unwrap();
     let (services, mut causes) = (["SHOP", "api", "shop"].map(service), Vec::new());
-    definitions::equal_names(&NetworkSpecs::from_iter([network]), &services, &mut causes);
+    definitions::equal_names(&Networks::from_iter([network]), &services, &mut causes);
     let texts = Vec::from_iter(causes.iter().map(ToString::to_string));
     check(
         &texts,

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
 use libnetwork::cluster::{ChangeError, CreateError, Definitions, EncryptionError, Run};
-use libnetwork::definitions::{NetworkDraft, NetworkSpec};
+use libnetwork::definitions::{NetworkDefinition, NetworkDraft};
 use libnetwork::hosts::UnfitHosts;
 use libnetwork::services::ServiceConflict;
 use libnetwork::underlay::HIDES_ROUTES;
@@ -77,7 +77,7 @@ async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, 
     let incomplete = parts.definitions.membership.lacks_definitions().await?;
     let networks = parts.definitions.network_store.all().await?;
     let networks = networks.iter().cloned().map(Into::into);
-    let of_host = parts.networks().into_iter().map(Into::into);
+    let of_host = parts.networks();
     let networks = networks.chain(of_host).collect();
     Ok(Json(NetworkList {
         networks,
@@ -127,17 +127,17 @@ pub(super) async fn define(
     parts: &Parts,
     request: &NetworkRequest,
     run: Run,
-) -> Result<(StatusCode, NetworkDetails, NetworkSpec), Problem> {
+) -> Result<(StatusCode, NetworkDetails, NetworkDefinition), Problem> {
     let draft = request.draft().map_err(create_problem)?;
     check_for_cluster(parts, request, &draft)?;
     let store = &parts.definitions.network_store;
     let created = store.create(&draft, run).await.map_err(create_problem)?;
     let network = created.definition;
     let mut details = with_warnings(&parts.definitions, &network).await?;
-    let unmet = network.unmet(&draft.spec);
+    let unmet = network.unmet(&draft.definition);
     details
         .warnings
-        .extend(network.describe_unmet(&draft.spec, &unmet));
+        .extend(network.describe_unmet(&draft.definition, &unmet));
     Ok((status_of(created.is_new), details, network))
 }
 
@@ -176,7 +176,7 @@ fn check_for_cluster(
             "driver: a network of the cluster has the driver overlay",
         ));
     }
-    if draft.spec.options.has_fixed() && !draft.has_subnets {
+    if draft.definition.options.has_fixed() && !draft.has_subnets {
         return Err(Problem::shape(
             "ranges, gateways and auxiliary addresses need a subnet",
         ));
@@ -205,7 +205,7 @@ async fn create_on_host(
     parts: &Parts,
     new: NetworkRequest,
 ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
-    let given = new.draft().map_err(create_problem)?.spec.given();
+    let given = new.draft().map_err(create_problem)?.definition.given();
     if let Some(setting) = given.iter().find(|it| !it.is_basic) {
         let key = setting.key;
         return Err(Problem::shape(format!("{key}: needs the driver overlay")));
@@ -216,23 +216,22 @@ async fn create_on_host(
             "the name networkdb-gateway is reserved for a bridge that is not internal",
         ));
     }
-    let (status, Json(network)) = parts.create_network(new).await?;
+    let (status, Json(mut network)) = parts.create_network(new).await?;
     let hosts = parts.definitions.hosts().await?;
     let own = hosts.iter().filter(|it| it.id == *parts.db.id());
     let own = own.cloned().collect();
     let name = network.name.as_str();
     let hidden = hidden_routes((name, name), network.subnets, &own, true);
-    let mut details = NetworkDetails::from(network);
-    details
+    network
         .warnings
         .extend(hidden.map(|it| it.write(it.code.text, &named)));
-    Ok((status, Json(details)))
+    Ok((status, Json(network)))
 }
 
 /// Returns a network that was just written, with its warnings.
 pub(super) async fn with_warnings(
     cluster: &Definitions,
-    network: &NetworkSpec,
+    network: &NetworkDefinition,
 ) -> Result<NetworkDetails, Problem> {
     let hosts = cluster.hosts().await?;
     let name = network.name.as_str();
@@ -260,7 +259,7 @@ async fn get_network(
     PathParams(path): PathParams<NetworkPath>,
 ) -> Result<Json<NetworkDetails>, Problem> {
     if let Some(network) = parts.network(&path.network) {
-        return Ok(Json(network.into()));
+        return Ok(Json(network));
     }
     let id = parts.network_id(&path.network);
     let id = id.as_ref().map_or(path.network.as_str(), |id| id.as_str());

@@ -20,11 +20,10 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::datapath;
-use crate::api::definitions::NetworkDefinition;
 use crate::api::endpoints::{
     AttachedEndpoint, AttachedEndpoints, EndpointAccess, NewAttachedEndpoint,
 };
-use crate::api::networks::NetworkRequest;
+use crate::api::networks::{NetworkDetails, NetworkRequest};
 use crate::api::services::Membership;
 use crate::names::shown;
 use crate::parts::Parts;
@@ -49,7 +48,7 @@ impl Parts {
     pub(crate) async fn create_network(
         &self,
         new: NetworkRequest,
-    ) -> Result<(StatusCode, Json<NetworkDefinition>), Problem> {
+    ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
         if new.vni.is_some() || new.mtu.is_some() || !new.labels.is_empty() {
             return Err(Problem::shape(
                 "a network of one host has no VNI, MTU and labels",
@@ -81,13 +80,13 @@ impl Parts {
             internal: new.internal,
             icc: new.icc,
         });
-        let created = NetworkDefinition::of_host(created.await.map_err(create_problem)?);
+        let created = NetworkDetails::of_host(created.await.map_err(create_problem)?);
         let created = created.ok_or_else(|| Problem::shape("the driver has no networks"))?;
         Ok((StatusCode::CREATED, Json(created)))
     }
 
     /// Removes a network of this host.
-    pub(crate) async fn remove_network(&self, network: &NetworkDefinition) -> Result<(), Problem> {
+    pub(crate) async fn remove_network(&self, network: &NetworkDetails) -> Result<(), Problem> {
         let removed = self.controller()?.remove_network(network.id.as_str()).await;
         removed.map_err(detach_problem)
     }

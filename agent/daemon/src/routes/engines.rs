@@ -6,7 +6,7 @@ use axum::middleware::from_fn;
 use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
 use futures_util::future::join_all;
 use libnetwork::cluster::ChangeError;
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::definitions::NetworkDefinition;
 use libnetwork::engine::MoveFacts;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -72,7 +72,7 @@ async fn warnings(State(rpc): State<Rpc>) -> Result<Json<Vec<String>>, Problem> 
 }
 
 /// Returns a warning for each host whose engines cannot create the network.
-pub(super) async fn warnings_of(rpc: &Rpc, of: &NetworkSpec) -> Result<Vec<String>, Problem> {
+pub(super) async fn warnings_of(rpc: &Rpc, of: &NetworkDefinition) -> Result<Vec<String>, Problem> {
     let hosts = rpc.parts.definitions.hosts().await?;
     let hosts = hosts.iter().filter(|it| it.is_up && it.underlay.is_some());
     let asked = hosts.map(async |host| {

@@ -7,15 +7,14 @@
 use axum::extract::State;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams};
 use libnetwork::cluster::Run;
-use libnetwork::definitions::{NetworkSpec, OptionsError};
+use libnetwork::definitions::{NetworkDefinition, OptionsError};
 use libnetwork::hosts::Hosts;
 use networkdb::{NetworkId, NodeId};
 use utoipa_axum::routes;
 
 use super::definitions::{NetworkPath, change_problem, with_warnings};
 use super::encryption::DryRunQuery;
-use crate::api::definitions::NetworkSettings;
-use crate::api::networks::{NetworkChange, NetworkDetails};
+use crate::api::networks::{NetworkChange, NetworkDetails, NetworkSettings};
 use crate::directory::list_hosts;
 use crate::encryption::Question;
 use crate::rpc::{Request, Rpc, UNKNOWN_REQUEST};
@@ -44,7 +43,7 @@ async fn change_network(
     QueryParams(query): QueryParams<DryRunQuery>,
     JsonBody(settings): JsonBody<NetworkSettings>,
 ) -> Result<Json<NetworkDetails>, Problem> {
-    let edit = |network: &mut NetworkSpec, hosts: &Hosts| {
+    let edit = |network: &mut NetworkDefinition, hosts: &Hosts| {
         settings.apply(network);
         network.choose_default_mtu(hosts);
         Ok(())
@@ -105,7 +104,7 @@ async fn patch(
     run: Run,
 ) -> Result<Json<NetworkDetails>, Problem> {
     let store = &rpc.parts.definitions.network_store;
-    let edit = |network: &mut NetworkSpec, hosts: &Hosts| change.apply(network, hosts);
+    let edit = |network: &mut NetworkDefinition, hosts: &Hosts| change.apply(network, hosts);
     let before = store.get(network).await.map_err(change_problem)?;
     let id = before.id();
     let planned = store.update(id.as_str(), edit, Run::Dry).await;
@@ -121,7 +120,7 @@ async fn patch(
 pub(super) async fn write(
     rpc: &Rpc,
     network: &str,
-    edit: impl Fn(&mut NetworkSpec, &Hosts) -> Result<(), OptionsError>,
+    edit: impl Fn(&mut NetworkDefinition, &Hosts) -> Result<(), OptionsError>,
     run: Run,
 ) -> Result<Json<NetworkDetails>, Problem> {
     let definitions = &rpc.parts.definitions;
@@ -135,8 +134,8 @@ pub(super) async fn write(
 async fn ask_hosts(
     rpc: &Rpc,
     id: &NetworkId,
-    before: &NetworkSpec,
-    after: &NetworkSpec,
+    before: &NetworkDefinition,
+    after: &NetworkDefinition,
 ) -> Result<(), Problem> {
     let name = &before.name;
     let becomes_encrypted = after.options.encrypted && !before.options.encrypted;

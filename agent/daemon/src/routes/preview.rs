@@ -3,7 +3,7 @@
 use axum::extract::State;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, Problem};
 use libnetwork::cluster::{CLUSTER, Run};
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::definitions::NetworkDefinition;
 use libnetwork::hosts::Hosts;
 use networkdb::NetworkId;
 use utoipa_axum::routes;
@@ -44,7 +44,7 @@ async fn preview_network(
         .is_some()
     {
         // The warnings of an existing network depend only on these three settings.
-        let edit = |network: &mut NetworkSpec, hosts: &Hosts| {
+        let edit = |network: &mut NetworkDefinition, hosts: &Hosts| {
             network.options.encrypted |= request.encrypted;
             network.mtu = request.mtu;
             network.labels.clone_from(&request.labels);
@@ -72,7 +72,7 @@ async fn preview_service(
 ) -> Result<Json<Preview>, Problem> {
     // The network need not exist yet, and no warning depends on it.
     let any_network = NetworkId::new(CLUSTER).expect("a short name");
-    let service = new.spec(any_network).map_err(Problem::shape)?;
+    let service = new.definition(any_network).map_err(Problem::shape)?;
     let warnings = warnings_of(&rpc, &service).await?;
     Ok(Json(Preview { warnings }))
 }

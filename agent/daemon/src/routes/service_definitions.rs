@@ -11,7 +11,7 @@ use diagnostic::Families;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
 use futures_util::future::join_all;
 use libnetwork::cluster::{Definitions, ServiceRecord, VipRequest};
-use libnetwork::services::ServiceSpec;
+use libnetwork::services::ServiceDefinition;
 use overlay_sync::record::Protocol;
 use serde::Deserialize;
 use tokio::time::timeout;
@@ -98,7 +98,7 @@ async fn create_service(
     let definitions = &rpc.parts.definitions;
     let network = definitions.network_store.get(&new.network).await;
     let wanted = new
-        .spec(network.map_err(change_problem)?.id())
+        .definition(network.map_err(change_problem)?.id())
         .map_err(Problem::shape)?;
     let created = definitions.service_store.create(&wanted, vip).await;
     let created = created.map_err(create_problem)?;
@@ -174,7 +174,7 @@ async fn remove_service(
 
 /// Returns a service with its containers. `records` holds the records of its network, if this host knows them.
 fn with_containers(
-    service: ServiceSpec,
+    service: ServiceDefinition,
     records: Option<&BTreeMap<String, Vec<ServiceRecord>>>,
     troubles: &BTreeMap<(String, IpAddr), String>,
 ) -> ServiceDetails {
@@ -231,7 +231,7 @@ async fn mark_used(rpc: &Rpc, services: &mut [ServiceDetails]) {
         .map(|it| (it.id.as_str(), &it.frontends))
         .collect();
     for service in services.iter_mut().filter(|it| it.near) {
-        let key = format!("{}/{}", service.definition.network, service.definition.name);
+        let key = format!("{}/{}", service.network, service.name);
         let Some(frontends) = reports.get(key.as_str()).filter(|it| !it.is_empty()) else {
             continue;
         };
@@ -252,7 +252,10 @@ async fn mark_used(rpc: &Rpc, services: &mut [ServiceDetails]) {
 }
 
 /// Returns a service that was just written, with its warnings.
-async fn with_warnings(rpc: &Rpc, service: ServiceSpec) -> Result<Json<ServiceDetails>, Problem> {
+async fn with_warnings(
+    rpc: &Rpc,
+    service: ServiceDefinition,
+) -> Result<Json<ServiceDetails>, Problem> {
     let warnings = warnings_of(rpc, &service).await?;
     Ok(Json(ServiceDetails {
         warnings,
@@ -261,7 +264,10 @@ async fn with_warnings(rpc: &Rpc, service: ServiceSpec) -> Result<Json<ServiceDe
 }
 
 /// Returns warnings about hosts on which another program may be using one of the ports of a service.
-pub(super) async fn warnings_of(rpc: &Rpc, service: &ServiceSpec) -> Result<Vec<String>, Problem> {
+pub(super) async fn warnings_of(
+    rpc: &Rpc,
+    service: &ServiceDefinition,
+) -> Result<Vec<String>, Problem> {
     let ports = &service.ports;
     let hosts = rpc.parts.definitions.hosts().await?;
     let asked = hosts
@@ -293,8 +299,8 @@ pub(super) fn families(definitions: &Definitions) -> Families {
     let services = describe_all(definitions, definitions.service_store.known());
     let networks = definitions.network_store.known();
     for service in &services {
-        let id = service.definition.network.as_str();
-        let name = service.definition.name.as_str();
+        let id = service.network.as_str();
+        let name = service.name.as_str();
         let network = networks.find(id).map_or(id, |it| it.name.as_str());
         let known = service.containers.iter();
         for (all, state) in
@@ -321,10 +327,13 @@ pub(super) fn families(definitions: &Definitions) -> Families {
 }
 
 /// Returns the services with their containers, sorted by key.
-fn describe_all(definitions: &Definitions, mut services: Vec<ServiceSpec>) -> Vec<ServiceDetails> {
+fn describe_all(
+    definitions: &Definitions,
+    mut services: Vec<ServiceDefinition>,
+) -> Vec<ServiceDetails> {
     let troubles = definitions.backends.trouble_causes();
     let mut all = Vec::new();
-    services.sort_by_cached_key(ServiceSpec::key);
+    services.sort_by_cached_key(ServiceDefinition::key);
     for services in services.chunk_by(|one, other| one.network == other.network) {
         let records = definitions.service_records(&services[0].network);
         all.extend(

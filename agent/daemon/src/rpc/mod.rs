@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use libnetwork::cluster::LastingWrite;
 use libnetwork::cluster::rotation::Step;
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::definitions::NetworkDefinition;
 use libnetwork::engine::copy_conflict;
 use libnetwork::fault::remedy::in_one_line;
 use libnetwork::hosts::Host;
@@ -79,7 +79,7 @@ pub(crate) enum Request {
     /// Succeeds as soon as the kernel forwards none of these ports.
     Closed(Vec<PortConfig>, Vec<PortRule>),
     /// Returns the reasons why the engines of the host cannot create a network.
-    EngineWarnings(Box<NetworkSpec>),
+    EngineWarnings(Box<NetworkDefinition>),
     /// Issues an invitation.
     Invite {
         seconds: u64,
@@ -191,7 +191,7 @@ impl Rpc {
     }
 
     /// Describes the networks that an engine of this host cannot create, each with the first step of the remedy.
-    pub(crate) async fn engine_warnings(&self, wanted: &[NetworkSpec]) -> Vec<String> {
+    pub(crate) async fn engine_warnings(&self, wanted: &[NetworkDefinition]) -> Vec<String> {
         let of_docker = async { self.parts.docker().ok()?.networks().await };
         let plugged = self.parts.plugged().ok();
         let of_podman = plugged.and_then(|it| it.podman.networks());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use libnetwork::cluster::Definitions;
-use libnetwork::services::ServiceSpec;
+use libnetwork::services::ServiceDefinition;
 use libnetwork::services::{Port, Ports};
 use networkdb::internal::tasks;
 use overlay_sync::kernel::firewall::open_ports;
@@ -37,7 +37,7 @@ pub(crate) struct State {
 pub(crate) fn find(
     definitions: &Definitions,
     number: (Protocol, u16),
-) -> Option<(ServiceSpec, Vec<Port>)> {
+) -> Option<(ServiceDefinition, Vec<Port>)> {
     definitions
         .service_store
         .known()

@@ -110,7 +110,7 @@ impl Rpc {
 }
 
 fn containers(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
-    let services = LazyCell::new(|| cluster::service_specs(&parts.db));
+    let services = LazyCell::new(|| cluster::known_services(&parts.db));
     let is_checked = |endpoint: &Endpoint| {
         let mut own = services.iter().filter(|it| it.network == endpoint.network);
         own.any(|it| Some(&it.name) == endpoint.service() && it.check.is_some())

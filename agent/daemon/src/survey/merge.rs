@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use libnetwork::definitions::NetworkSpecs;
+use libnetwork::definitions::Networks;
 use libnetwork::hosts::Host;
 use libnetwork::inventory::Inventory;
-use libnetwork::services::ServiceSpec;
+use libnetwork::services::ServiceDefinition;
 use libnetwork::services::ports_text;
 use networkdb::NetworkId;
 use overlay_sync::relay::is_inner;
@@ -73,7 +73,7 @@ impl From<&Host> for Asked {
 pub(super) fn cluster(
     me: &str,
     mut answers: Vec<Answer>,
-    (networks, services): (&NetworkSpecs, &[ServiceSpec]),
+    (networks, services): (&Networks, &[ServiceDefinition]),
     (directory, held): (&Directory, Held<'_>),
 ) -> Cluster {
     answers.sort_by_cached_key(|it| natural(directory.host(&it.host.node)));
@@ -213,7 +213,7 @@ fn last_containers(inventory: &Inventory, node: &str) -> Vec<ClusterContainer> {
     all
 }
 
-fn service(defined: &ServiceSpec) -> ClusterService {
+fn service(defined: &ServiceDefinition) -> ClusterService {
     ClusterService {
         name: defined.name.to_string(),
         network: defined.network.to_string(),
@@ -227,7 +227,7 @@ fn service(defined: &ServiceSpec) -> ClusterService {
 fn all_networks(
     cluster: &Cluster,
     answers: &[Answer],
-    defined: &NetworkSpecs,
+    defined: &Networks,
     (directory, held): (&Directory, Held<'_>),
 ) -> Vec<ClusterNetwork> {
     let mut used: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
@@ -374,7 +374,7 @@ mod tests {
             answer(2, HostState::Silent, None),
             answer(1, HostState::Silent, Some(report)),
         ];
-        let defined = (&NetworkSpecs::default(), &[][..]);
+        let defined = (&Networks::default(), &[][..]);
         let cluster = cluster(
             "host1",
             answers,

@@ -109,7 +109,7 @@ impl Survey {
         let answers = answers.await;
         let networks = definitions.network_store.known();
         let directory = directory::update(&hosts, &networks);
-        let defined = (&networks, &cluster::service_specs(db)[..]);
+        let defined = (&networks, &cluster::known_services(db)[..]);
         let held = |network: &_| cluster::leases::held_by_down_hosts(db, network).offsets;
         Ok(merge::cluster(
             db.id().as_str(),

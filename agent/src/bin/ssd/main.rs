@@ -126,7 +126,7 @@ async fn run(agent: &Client, args: &mut Args) -> Result<Verdict> {
     if let Some(network) = &mut args.network {
         // A network without a definition has no name, so it can only be found by its id.
         match agent.call(&NetworkDetails::get(network)).await {
-            Ok(defined) => *network = defined.definition.id.to_string(),
+            Ok(defined) => *network = defined.id.to_string(),
             Err(ClientError::Refused(_)) => {}
             Err(error) => return Err(error.into()),
         }

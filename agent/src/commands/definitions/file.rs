@@ -274,15 +274,14 @@ impl Network {
 
 impl From<&NetworkDetails> for Network {
     fn from(details: &NetworkDetails) -> Self {
-        let definition = &details.definition;
         Self {
-            name: definition.name.clone(),
-            subnets: Some(definition.subnets),
+            name: details.name.clone(),
+            subnets: Some(details.subnets),
             ipv4: None,
             ipv6: None,
-            vni: definition.vni,
-            mtu: definition.mtu,
-            internal: definition.internal,
+            vni: details.vni,
+            mtu: details.mtu,
+            internal: details.internal,
             encrypted: details.encrypted.then_some(true),
             swarm: details.swarm_name.is_some(),
             multicast: details.multicast,
@@ -292,15 +291,14 @@ impl From<&NetworkDetails> for Network {
             ip_ranges: details.ip_ranges.clone(),
             gateways: details.gateways.clone(),
             aux_addresses: details.aux_addresses.clone(),
-            labels: definition.labels.clone(),
+            labels: details.labels.clone(),
         }
     }
 }
 
 impl Service {
     pub(super) fn new(details: &ServiceDetails, network: Name) -> Self {
-        let definition = &details.definition;
-        let ports = definition.ports.chunks(1).map(|port| {
+        let ports = details.ports.chunks(1).map(|port| {
             let text = ports_text(port);
             match parse_ports(&text).is_ok_and(|parsed| parsed == port) {
                 true => Ports::Text(text),
@@ -308,12 +306,12 @@ impl Service {
             }
         });
         Self {
-            name: definition.name.clone(),
-            endpoint_mode: definition
+            name: details.name.clone(),
+            endpoint_mode: details
                 .vip
                 .map_or(EndpointMode::Dnsrr, |_| EndpointMode::Vip),
-            vip: definition.vip,
-            aliases: definition.aliases.clone(),
+            vip: details.vip,
+            aliases: details.aliases.clone(),
             ports: ports
                 .chain(
                     details

@@ -90,14 +90,11 @@ async fn read(client: &Client) -> Result<Present> {
 /// Returns the file with all definitions. Services that container labels define are left out, because the labels
 /// recreate them.
 fn file_of(present: &Present) -> File {
-    let networks = present
-        .networks
-        .iter()
-        .filter(|it| it.definition.driver == overlay());
+    let networks = present.networks.iter().filter(|it| it.driver == overlay());
     for network in networks.clone().filter(|it| !it.driver_options.is_empty()) {
         print_error(&format!(
             "warning: the file lacks the driver options of network {}",
-            network.definition.name
+            network.name
         ));
     }
     let services = present
@@ -105,16 +102,14 @@ fn file_of(present: &Present) -> File {
         .iter()
         .filter(|it| !it.from_labels)
         .filter_map(|service| {
-            let network = networks
-                .clone()
-                .find(|it| it.definition.id == service.definition.network);
+            let network = networks.clone().find(|it| it.id == service.network);
             if network.is_none() {
                 print_error(&format!(
                     "warning: the file lacks service {}, whose network was removed",
-                    service.definition.name
+                    service.name
                 ));
             }
-            Some(Service::new(service, network?.definition.name.clone()))
+            Some(Service::new(service, network?.name.clone()))
         });
     let mut file = File {
         services: services.collect(),

@@ -9,7 +9,7 @@ use daemon::api::definitions::overlay;
 use daemon::api::networks::NetworkChange;
 use ipnet::IpNet;
 use libnetwork::cluster::{CreateError, check_network};
-use libnetwork::definitions::{Conflict, NetworkSpec, NetworkSpecs, SwarmNetwork};
+use libnetwork::definitions::{Conflict, NetworkDefinition, Networks, SwarmNetwork};
 use libnetwork::hosts::Hosts;
 use libnetwork::{Name, Subnets};
 
@@ -18,19 +18,19 @@ use super::plan::{Present, Step, check_size};
 
 /// The networks of the cluster after the steps that are planned so far.
 #[derive(Debug)]
-pub(super) struct Networks<'a> {
+pub(super) struct NetworkPlanner<'a> {
     present: &'a Present,
     file: &'a [Network],
-    pub(super) known: NetworkSpecs,
+    pub(super) known: Networks,
     seen: BTreeSet<&'a Name>,
 }
 
-impl<'a> Networks<'a> {
+impl<'a> NetworkPlanner<'a> {
     pub(super) fn new(file: &'a [Network], present: &'a Present) -> Self {
         let all = present.networks.iter();
-        let of_cluster = all.filter(|it| it.definition.driver == overlay());
+        let of_cluster = all.filter(|it| it.driver == overlay());
         Self {
-            known: of_cluster.map(|it| it.spec()).collect(),
+            known: of_cluster.map(|it| it.definition()).collect(),
             seen: BTreeSet::new(),
             present,
             file,
@@ -43,10 +43,10 @@ impl<'a> Networks<'a> {
             return Err("it is in the file twice".to_owned());
         }
         match self.present.network(&network.name) {
-            Some(held) if held.definition.driver == overlay() => self.update(network, &held.spec()),
+            Some(held) if held.driver == overlay() => self.update(network, &held.definition()),
             Some(held) => Err(format!(
                 "this host has a network with that name and the driver {}",
-                held.definition.driver
+                held.driver
             )),
             None => self.create(network),
         }
@@ -56,7 +56,7 @@ impl<'a> Networks<'a> {
         let mut request = network.request();
         request.subnets = self.subnets(network, None)?;
         let draft = request.draft().map_err(describe)?;
-        if draft.spec.options.has_fixed() && network.subnets.is_none() {
+        if draft.definition.options.has_fixed() && network.subnets.is_none() {
             return Err("ip_ranges, gateways and aux_addresses need subnets".to_owned());
         }
         // Predict the subnet and the VNI. The agent may choose different values, because it also avoids the routes of
@@ -66,7 +66,7 @@ impl<'a> Networks<'a> {
         Ok(vec![Step::CreateNetwork(request)])
     }
 
-    fn update(&mut self, network: &Network, held: &NetworkSpec) -> Result<Vec<Step>, String> {
+    fn update(&mut self, network: &Network, held: &NetworkDefinition) -> Result<Vec<Step>, String> {
         let mut request = network.request();
         request.vni = network.vni.or(Some(held.vni));
         request.subnets = self.subnets(network, Some(held.subnets))?;
@@ -77,7 +77,7 @@ impl<'a> Networks<'a> {
         request.encrypted |=
             held.options.encrypted && (network.encrypted.is_none() || self.present.encrypts);
         request.swarm = false;
-        let mut after = request.draft().map_err(describe)?.spec;
+        let mut after = request.draft().map_err(describe)?.definition;
         after.swarm.clone_from(&held.swarm);
         // Refuse a change of `internal`, although the API allows it. Otherwise a file that merely omits the key would
         // give containers external access.
@@ -147,7 +147,11 @@ impl<'a> Networks<'a> {
     }
 
     /// Adds a network to the predicted state of the cluster, unless the agent would refuse it.
-    fn add(&mut self, before: Option<&NetworkSpec>, after: NetworkSpec) -> Result<(), String> {
+    fn add(
+        &mut self,
+        before: Option<&NetworkDefinition>,
+        after: NetworkDefinition,
+    ) -> Result<(), String> {
         check_network(before, &after, &self.known, &Hosts::default()).map_err(describe)?;
         check_size(&after.encode())?;
         self.known.insert(after);

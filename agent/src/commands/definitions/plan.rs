@@ -11,8 +11,8 @@ use libnetwork::definitions::Difference;
 use networkdb::internal::Config;
 
 use super::file::File;
-use super::networks::Networks;
-use super::services::Services;
+use super::networks::NetworkPlanner;
+use super::services::ServicePlanner;
 
 /// The state of the cluster before the first step.
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ pub(super) enum Step {
 pub(super) fn plan(file: &File, present: &Present) -> Result<Vec<Step>, Vec<String>> {
     let mut steps = Vec::new();
     let mut errors = Vec::new();
-    let mut networks = Networks::new(&file.networks, present);
+    let mut networks = NetworkPlanner::new(&file.networks, present);
     let mut ordered = Vec::from_iter(&file.networks);
     ordered.sort_by_key(|it| match present.network(&it.name) {
         None => (
@@ -61,7 +61,7 @@ pub(super) fn plan(file: &File, present: &Present) -> Result<Vec<Step>, Vec<Stri
             Err(error) => errors.push(format!("network {}: {error}", network.name)),
         }
     }
-    let mut services = Services::new(file, present, &networks.known);
+    let mut services = ServicePlanner::new(file, present, &networks.known);
     for service in &file.services {
         // Skip the errors of a service whose network was refused, because they would only repeat the network's error.
         let is_refused = networks.known.find(service.network.as_str()).is_none()
@@ -86,7 +86,7 @@ pub(super) fn plan(file: &File, present: &Present) -> Result<Vec<Step>, Vec<Stri
 
 impl Present {
     pub(super) fn network(&self, name: &Name) -> Option<&NetworkDetails> {
-        self.networks.iter().find(|it| it.definition.name == *name)
+        self.networks.iter().find(|it| it.name == *name)
     }
 }
 

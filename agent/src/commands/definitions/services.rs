@@ -12,8 +12,8 @@ use daemon::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
 use ipnet::IpNet;
 use libnetwork::Name;
 use libnetwork::cluster::check_service;
-use libnetwork::definitions::{NetworkSpec, NetworkSpecs};
-use libnetwork::services::{Port, Ports, ServiceSpec};
+use libnetwork::definitions::{NetworkDefinition, Networks};
+use libnetwork::services::{Port, Ports, ServiceDefinition};
 use overlay_sync::record::Protocol;
 
 use super::file::{File, Network, Service};
@@ -26,11 +26,11 @@ type HostPort = (Protocol, u16);
 
 /// The services of the cluster, and the ports and VIPs that they will have.
 #[derive(Debug)]
-pub(super) struct Services<'a> {
+pub(super) struct ServicePlanner<'a> {
     file: &'a File,
     present: &'a Present,
     /// The networks that the cluster will have after the planned steps.
-    networks: &'a NetworkSpecs,
+    networks: &'a Networks,
     /// The existing services by key. A key can have several services, because earlier releases allowed names that
     /// differ only in case.
     held: BTreeMap<Key, Vec<&'a ServiceDetails>>,
@@ -62,8 +62,8 @@ fn host_ports(all: &[Ports]) -> impl Iterator<Item = HostPort> + use<> {
     })
 }
 
-impl<'a> Services<'a> {
-    pub(super) fn new(file: &'a File, present: &'a Present, networks: &'a NetworkSpecs) -> Self {
+impl<'a> ServicePlanner<'a> {
+    pub(super) fn new(file: &'a File, present: &'a Present, networks: &'a Networks) -> Self {
         let listed: BTreeSet<Key> = file
             .services
             .iter()
@@ -84,16 +84,15 @@ impl<'a> Services<'a> {
         let names: BTreeMap<_, _> = present
             .networks
             .iter()
-            .map(|it| (&it.definition.id, it.definition.name.as_str()))
+            .map(|it| (&it.id, it.name.as_str()))
             .collect();
         for details in &present.services {
-            let held = &details.definition;
             let network = names
-                .get(&held.network)
+                .get(&details.network)
                 .copied()
-                .unwrap_or(held.network.as_str());
-            let key = key(network, &held.name);
-            let owner = format!("service {} of network {network}", held.name);
+                .unwrap_or(details.network.as_str());
+            let key = key(network, &details.name);
+            let owner = format!("service {} of network {network}", details.name);
             if !listed.contains(&key) {
                 let ports = host_ports(&[details.all_ports()]);
                 let owner = Rc::from(&*owner);
@@ -101,7 +100,7 @@ impl<'a> Services<'a> {
                     .extend(ports.map(|port| (port, Rc::clone(&owner))));
             }
             new.vips
-                .extend(held.vip.map(|vip| ((network.to_owned(), vip), owner)));
+                .extend(details.vip.map(|vip| ((network.to_owned(), vip), owner)));
             new.held.entry(key).or_default().push(details);
         }
         new
@@ -114,9 +113,9 @@ impl<'a> Services<'a> {
         let mut named = self.held.get(&key).into_iter().flatten().copied();
         let held = named
             .clone()
-            .find(|it| it.definition.name == service.name)
+            .find(|it| it.name == service.name)
             .or(named.next());
-        let name = held.map_or(key.1, |it| it.definition.name.to_string());
+        let name = held.map_or(key.1, |it| it.name.to_string());
         if !self.seen.insert((&service.network, name)) {
             return Err("it is in the file twice".to_owned());
         }
@@ -144,9 +143,9 @@ impl<'a> Services<'a> {
         new.port_rules = ports.rules;
         new.aliases = service.aliases.clone();
         new.check = service.check.clone();
-        let wanted = new.spec(network.id())?;
+        let wanted = new.definition(network.id())?;
         check_size(&wanted.encode())?;
-        let held = held.map(ServiceDetails::spec);
+        let held = held.map(ServiceDetails::definition);
         let before = held.as_ref().map(|it| it.ports.clone()).unwrap_or_default();
         // The ports were already checked for validity and for conflicts. So this check can fail only for a port whose
         // address has an IP version that the network lacks.
@@ -164,7 +163,7 @@ impl<'a> Services<'a> {
     fn take_vip(
         &mut self,
         service: &Service,
-        network: &NetworkSpec,
+        network: &NetworkDefinition,
         owner: String,
     ) -> Result<(), String> {
         let subnets = network.subnets;
@@ -201,7 +200,7 @@ impl<'a> Services<'a> {
     }
 
     /// Counts a new service, and refuses it if the VIPs that the agent has to choose no longer fit into its network.
-    fn check_room(&mut self, service: &Service, network: &NetworkSpec) -> Result<(), String> {
+    fn check_room(&mut self, service: &Service, network: &NetworkDefinition) -> Result<(), String> {
         let name = service.network.as_str();
         let count = self.automatic_vips.entry(name.to_owned()).or_default();
         *count += usize::from(service.endpoint_mode == EndpointMode::Vip && service.vip.is_none());
@@ -215,8 +214,8 @@ impl<'a> Services<'a> {
     fn update(
         &self,
         service: &Service,
-        held: &ServiceSpec,
-        wanted: ServiceSpec,
+        held: &ServiceDefinition,
+        wanted: ServiceDefinition,
     ) -> Result<Vec<Step>, String> {
         if held.vip.is_some() != (service.endpoint_mode == EndpointMode::Vip)
             || service.vip.is_some_and(|it| Some(it) != held.vip)

@@ -44,8 +44,8 @@ pub(super) async fn set_up(
     let networks = daemon::call(&client, &NetworkList::get()).await?.networks;
     let plain = networks
         .iter()
-        .filter(|it| it.definition.driver == overlay() && !it.encrypted);
-    let plain: Vec<&str> = plain.map(|it| it.definition.name.as_str()).collect();
+        .filter(|it| it.driver == overlay() && !it.encrypted);
+    let plain: Vec<&str> = plain.map(|it| it.name.as_str()).collect();
     let ip = client
         .call(&Node::get())
         .await?

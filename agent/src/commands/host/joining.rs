@@ -91,9 +91,7 @@ pub(super) async fn check_peers(home: &Home, peers: &[IpAddr]) -> Result<()> {
         .await?
         .networks
         .into_iter();
-    let mut plain = networks
-        .filter(|it| !it.encrypted && it.definition.driver == overlay())
-        .map(|it| it.definition);
+    let mut plain = networks.filter(|it| !it.encrypted && it.driver == overlay());
     match plain.find(|network| endpoints.iter().any(|it| it.network == network.id)) {
         Some(network) => bail!(
             "{server} can reach this host only through WireGuard, and network {0} is not encrypted; first run: networkdb network update {0} --encrypted",

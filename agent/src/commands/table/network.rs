@@ -51,7 +51,6 @@ impl<'a> Network<'a> {
         let Some(defined) = network.definition(is_attached).await? else {
             return Ok(network);
         };
-        let defined = defined.definition;
         let has_tables = is_attached || !network.holders().await?.is_empty();
         match (has_tables, defined.driver == overlay()) {
             (true, true) if defined.id != *text => print_error(&format!(

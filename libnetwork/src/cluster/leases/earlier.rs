@@ -10,7 +10,7 @@ use serde::Deserialize;
 use super::disk::Disk;
 use super::{cluster, each_record, table};
 use crate::cluster::changes::Stored as _;
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 use crate::definitions::record::unwrapped;
 use crate::ipam::history::History;
 use crate::leases::Lease;
@@ -61,7 +61,7 @@ pub(super) fn history(db: &NetworkDb, disk: &Disk, network: &NetworkId) -> Histo
 /// Returns the table time at which a network was last created, or 0 if the cluster no longer has that change.
 pub(super) fn created(store: &Store, network: &NetworkId) -> LamportTime {
     let mut time = LamportTime::default();
-    let changes = table_name(NetworkSpec::CHANGES);
+    let changes = table_name(NetworkDefinition::CHANGES);
     each_record(store, &changes, &format!("{network}/"), |record, value| {
         let change = serde_json::from_slice::<Change>(unwrapped(value).unwrap_or(value));
         if change.is_ok_and(|it| it.is_creation) {

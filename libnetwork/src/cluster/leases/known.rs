@@ -19,7 +19,7 @@ use crate::addresses::{BLOCK_MAX, Block, Subnets};
 use crate::cluster::copies::COPY_TABLE;
 use crate::cluster::{NETWORKS, SERVICES, cluster, each_record, hosts, table_name};
 use crate::controller::EXPOSED_NAME;
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 use crate::fault::foreign;
 use crate::ipam::allocation::{Allocation, Reach};
 use crate::ipam::history::{Asker, History};
@@ -27,7 +27,7 @@ use crate::ipam::layout::Layout;
 use crate::leases::{IF_UNUSED, Lease, answer_with_vips, silent_holder, vip_answer, vip_holder};
 use crate::membership::life::failed_owners;
 use crate::pool::{FixedAddressError, Grant, Pool};
-use crate::services::ServiceSpec;
+use crate::services::ServiceDefinition;
 
 /// The addresses of a network at one moment, as this host knows them.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl<'a> Known<'a> {
     /// Reads a defined network, whose services have the VIPs `defined`.
     pub(crate) fn of(
         db: &'a NetworkDb,
-        definition: &NetworkSpec,
+        definition: &NetworkDefinition,
         defined: BTreeMap<u32, String>,
     ) -> Self {
         let network = &definition.id();
@@ -201,7 +201,7 @@ pub fn held_by_down_hosts(db: &NetworkDb, network: &NetworkId) -> Held {
 pub(crate) fn accept_vip(
     store: &Store,
     me: &NodeId,
-    service: &ServiceSpec,
+    service: &ServiceDefinition,
 ) -> Result<Vec<u8>, FixedAddressError> {
     let network = &service.network;
     let (Some(ip), Some(defined)) = (service.vip, definition(store, network)) else {
@@ -227,7 +227,7 @@ pub(crate) fn accept_vip(
 /// can happen because this host does not ask the members that it considers down.
 pub(crate) fn unasked_owner(
     db: &NetworkDb,
-    service: &ServiceSpec,
+    service: &ServiceDefinition,
     answers: &Answers,
 ) -> Option<FixedAddressError> {
     let network = &service.network;
@@ -342,10 +342,10 @@ fn prefixes_near(network: &NetworkId, block: Block) -> Vec<String> {
 
 /// Returns the definition of a network, or `None` if there is none. If the definition was removed, the copy in the
 /// network's own table is used, because an attached host will restore the definition from that copy.
-pub(super) fn definition(store: &Store, network: &NetworkId) -> Option<NetworkSpec> {
+pub(super) fn definition(store: &Store, network: &NetworkId) -> Option<NetworkDefinition> {
     let key = Key::new(network.as_str()).ok()?;
     let read = |of: &NetworkId, table| match store.lookup(of, &table_name(table), &key) {
-        Lookup::Visible { value, .. } => NetworkSpec::decode(&key, &value).ok(),
+        Lookup::Visible { value, .. } => NetworkDefinition::decode(&key, &value).ok(),
         Lookup::Deleted | Lookup::Hidden | Lookup::Absent => None,
     };
     read(&cluster(), NETWORKS).or_else(|| read(network, COPY_TABLE))

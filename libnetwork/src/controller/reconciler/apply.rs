@@ -20,7 +20,7 @@ use crate::controller::{
 use crate::drivers::bridge_name;
 use crate::endpoint::{Owner, Phase};
 use crate::fault::{Fault, Subject, codes};
-use crate::services::{Handover, ServiceSpec};
+use crate::services::{Handover, ServiceDefinition};
 
 impl Controller {
     /// Performs an action, and records its effect in [`Executor::memory`].
@@ -318,7 +318,7 @@ impl Executor {
     fn network_name(&self, id: &NetworkId) -> String {
         match self.networks.stored(id) {
             Some(stored) => stored.network.name.to_string(),
-            None => network_name(&cluster::network_specs(&self.db), id),
+            None => network_name(&cluster::known_networks(&self.db), id),
         }
     }
 }
@@ -328,15 +328,11 @@ async fn change_service(
     definitions: &Definitions,
     key: &str,
     step: Step,
-    service: Option<ServiceSpec>,
+    service: Option<ServiceDefinition>,
 ) -> Result<(), BoxError> {
     let store = &definitions.service_store;
     match (step, service) {
-        (Step::Define(network, name, settings), _) => {
-            let mut wanted = ServiceSpec::new(network, name);
-            wanted.aliases = settings.aliases;
-            wanted.ports.plain = settings.ports;
-            wanted.is_from_labels = true;
+        (Step::Define(wanted), _) => {
             if store.create(&wanted, VipRequest::Any).await?.is_new {
                 info!(
                     service = key,

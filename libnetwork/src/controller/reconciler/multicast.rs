@@ -12,7 +12,7 @@ use overlay_sync::kernel::netns::NamespaceId;
 
 use super::Executor;
 use crate::controller::{AttachError, Endpoint, GATEWAY};
-use crate::definitions::NetworkSpecs;
+use crate::definitions::Networks;
 use crate::endpoint::Phase;
 
 /// The route of a container's outgoing multicast.
@@ -40,7 +40,7 @@ impl Executor {
     /// Returns the [`Sender`] of each container that has one of `endpoints`.
     pub(super) fn senders(
         &self,
-        networks: &NetworkSpecs,
+        networks: &Networks,
         endpoints: &[Endpoint],
     ) -> BTreeMap<NamespaceId, Sender> {
         let gateway = self.networks.find(GATEWAY).map(|it| it.id);

@@ -12,12 +12,12 @@ use super::mtu::{Fitted, Interface, Wanted};
 use super::multicast::Sender;
 use crate::cluster::Trouble;
 use crate::controller::services::{self, Backend, Census, Known, Verdict};
-use crate::definitions::NetworkSpecs;
+use crate::definitions::Networks;
 use crate::endpoint::Endpoint;
 use crate::fault::{Fault, Subject, codes};
 use crate::inventory::Inventory;
 use crate::schedule::Step;
-use crate::services::ServiceSpec;
+use crate::services::ServiceDefinition;
 
 /// Delay before a service that is defined by labels is removed after its last container has gone. If a container is
 /// replaced within this time, the service keeps its VIP.
@@ -43,7 +43,7 @@ pub(super) struct Facts<'a> {
     pub(super) endpoints: &'a [Endpoint],
     pub(super) mtus: Vec<Wanted>,
     pub(super) senders: BTreeMap<NamespaceId, Sender>,
-    pub(super) networks: &'a NetworkSpecs,
+    pub(super) networks: &'a Networks,
     /// The list of this host's containers if it has changed, and the delay before it is published.
     pub(super) inventory: Option<(Inventory, Duration)>,
     /// The facts about services. `None` until the services are known, and until then the plan has no steps for
@@ -79,7 +79,7 @@ pub(super) struct Memory {
     /// because they would be attributed to the other host's container.
     pub(super) displaced: BTreeSet<Key>,
     /// For each endpoint that belongs to a service, the service definitions with which its records were last written.
-    pub(super) announced: BTreeMap<Key, Vec<Option<ServiceSpec>>>,
+    pub(super) announced: BTreeMap<Key, Vec<Option<ServiceDefinition>>>,
     pub(super) backends: BTreeMap<Key, Prepared>,
     pub(super) mtus: BTreeMap<Interface, Fitted>,
     /// The time of the last look at the containers of hosts whose agents do not answer.
@@ -123,7 +123,7 @@ pub(super) enum Action {
     /// Give an endpoint the records and names of an isolated network (true) or of an open network (false).
     Isolate(Key, bool),
     /// Write the records of an endpoint, which list the services that it belongs to.
-    Announce(Key, Vec<Option<ServiceSpec>>),
+    Announce(Key, Vec<Option<ServiceDefinition>>),
     /// Set the routes for a backend's replies to clients, and start its health check.
     Prepare(Backend),
     /// Store and announce the verdict of a check.
@@ -133,7 +133,7 @@ pub(super) enum Action {
     /// Look at the containers of hosts whose agents do not answer.
     Observe,
     /// Change the service with this key. The last field is its current definition.
-    Change(String, services::Step, Option<ServiceSpec>),
+    Change(String, services::Step, Option<ServiceDefinition>),
     /// Keep this host in a network with published ports.
     Hold(NetworkId),
     /// Let this host leave a network that it held for published ports.

@@ -16,10 +16,10 @@ use tracing::info;
 use super::health::{Failure, Seen, targets};
 use crate::cluster::Trouble;
 use crate::controller::{AttachError, Endpoint, Inside, Namespaces};
-use crate::definitions::{Name, NetworkSpec};
+use crate::definitions::{Name, NetworkDefinition};
 use crate::discovery;
 use crate::drivers::Driver;
-use crate::services::{Check, ServiceSpec};
+use crate::services::{Check, ServiceDefinition};
 
 /// Interval between two health checks.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -84,8 +84,8 @@ impl Backend {
     /// for discovery.
     pub(in crate::controller) fn new(
         endpoint: &Endpoint,
-        services: &[Option<&ServiceSpec>],
-        network: &NetworkSpec,
+        services: &[Option<&ServiceDefinition>],
+        network: &NetworkDefinition,
     ) -> Option<Self> {
         let gateways: Vec<IpNet> = network.options.gateways_of(network.subnets).collect();
         let addresses = endpoint.addresses.iter().filter_map(|net| {
@@ -111,11 +111,15 @@ impl Backend {
             interface: endpoint.interface.clone(),
             addresses: addresses.collect(),
             network: endpoint.network.clone(),
-            services: services.clone().map(ServiceSpec::key).chain(list).collect(),
+            services: services
+                .clone()
+                .map(ServiceDefinition::key)
+                .chain(list)
+                .collect(),
             listed: endpoint.listed_ports.clone(),
             protocols: services
                 .clone()
-                .flat_map(ServiceSpec::host_ports)
+                .flat_map(ServiceDefinition::host_ports)
                 .map(|it| it.0)
                 .collect(),
             targets: services.flat_map(targets).collect(),

@@ -17,7 +17,7 @@ use super::Known;
 use crate::cluster::{Definitions, Trouble};
 use crate::discovery::Closed;
 use crate::drivers::{Driver, Knock};
-use crate::services::{HostPort, ServiceSpec, host_port_text};
+use crate::services::{HostPort, ServiceDefinition, host_port_text};
 
 /// Limit on the ports of a container at which a host knocks.
 const KNOCKS_MAX: usize = 8;
@@ -49,7 +49,7 @@ pub(super) struct Seen {
 }
 
 /// Returns the ports on which the containers of a service should listen.
-pub(super) fn targets(service: &ServiceSpec) -> impl Iterator<Item = HostPort> + use<> {
+pub(super) fn targets(service: &ServiceDefinition) -> impl Iterator<Item = HostPort> + use<> {
     service
         .ports
         .permanent()
@@ -173,7 +173,7 @@ pub(in crate::controller) async fn observe_listed(
 
 async fn observe(
     place: (&dyn Driver, &NetworkId),
-    service: &ServiceSpec,
+    service: &ServiceDefinition,
     ip: IpAddr,
 ) -> Option<Trouble> {
     let checked = service.check.as_ref().map(|it| (Protocol::Tcp, it.port));

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use networkdb::NetworkId;
 
-use crate::cluster::{Replica, ServiceSettings, Troubles, obstacle};
-use crate::definitions::{Name, NetworkSpecs};
+use crate::cluster::{Replica, Troubles, obstacle};
+use crate::definitions::{Name, Networks};
 use crate::endpoint::Endpoint;
 use crate::fault::{Coded, Fault, Subject, codes};
 use crate::services::{
-    HostPort, Labels, Port, Ports, Selection, ServiceSpec, host_port, host_port_text, port_owners,
+    HostPort, Labels, Port, Ports, Selection, ServiceDefinition, host_port, host_port_text,
+    port_owners,
 };
 
 /// Time for which running containers may fail to answer before that is a fault. It is chosen so that the fault appears
@@ -21,7 +22,7 @@ const PATIENCE: Duration = Duration::from_secs(50);
 /// The services of the cluster.
 #[derive(Debug, Default)]
 pub(in crate::controller) struct Known {
-    pub(in crate::controller) by_key: BTreeMap<String, ServiceSpec>,
+    pub(in crate::controller) by_key: BTreeMap<String, ServiceDefinition>,
     /// Keys of the services that labels have defined.
     pub(in crate::controller) of_labels: Vec<String>,
     /// Keys of the services with published ports.
@@ -49,13 +50,13 @@ pub(in crate::controller) struct Census {
 /// A change of a service that labels define.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(in crate::controller) enum Step {
-    Define(NetworkId, Name, ServiceSettings),
+    Define(Box<ServiceDefinition>),
     SetPorts(Ports),
     /// Take over the ports of the service with the same name in another network. The old service keeps the ports until
     /// its own `HandOver` step.
     Inherit(Ports),
     /// Leave new connections to this successor, as soon as the hosts have had time to join its network.
-    HandOver(Box<ServiceSpec>),
+    HandOver(Box<ServiceDefinition>),
     SetScheduler(Option<Selection>),
     /// Remove the service, because it has no containers.
     End,
@@ -73,7 +74,7 @@ pub(in crate::controller) struct Plan {
 #[derive(Clone, Copy, Debug)]
 struct Asking<'a> {
     known: &'a Known,
-    networks: &'a NetworkSpecs,
+    networks: &'a Networks,
     census: &'a Census,
     members: &'a [Endpoint],
     endpoint: &'a Endpoint,
@@ -82,15 +83,15 @@ struct Asking<'a> {
 }
 
 impl Known {
-    pub(in crate::controller) fn new(services: Vec<ServiceSpec>) -> Self {
-        let keys = |is_wanted: fn(&ServiceSpec) -> bool| {
+    pub(in crate::controller) fn new(services: Vec<ServiceDefinition>) -> Self {
+        let keys = |is_wanted: fn(&ServiceDefinition) -> bool| {
             let wanted = services.iter().filter(move |it| is_wanted(it));
-            wanted.map(ServiceSpec::key)
+            wanted.map(ServiceDefinition::key)
         };
         let owners = port_owners(&services);
         let all = BTreeSet::from_iter(keys(|_| true));
         let published = services.iter().filter(|it| it.has_ports());
-        let lost = |service: &ServiceSpec| {
+        let lost = |service: &ServiceDefinition| {
             let port = service
                 .host_ports()
                 .into_iter()
@@ -109,7 +110,7 @@ impl Known {
                 .collect(),
             owners: owners.iter().map(|(port, it)| (*port, it.key())).collect(),
             of_labels: keys(|it| it.is_from_labels).collect(),
-            published: keys(ServiceSpec::has_ports).collect(),
+            published: keys(ServiceDefinition::has_ports).collect(),
             by_key: services.into_iter().map(|it| (it.key(), it)).collect(),
         }
     }
@@ -125,7 +126,7 @@ impl Known {
     }
 
     /// Returns the services of an endpoint, as far as they are defined.
-    pub(in crate::controller) fn of(&self, endpoint: &Endpoint) -> Vec<Option<&ServiceSpec>> {
+    pub(in crate::controller) fn of(&self, endpoint: &Endpoint) -> Vec<Option<&ServiceDefinition>> {
         endpoint
             .services()
             .map(|(name, _)| self.by_key.get(&self.key_of(&endpoint.network, name)))
@@ -151,7 +152,7 @@ impl Known {
     }
 
     /// Returns the other service that has a port.
-    fn rival(&self, key: &str, port: &Port) -> Option<&ServiceSpec> {
+    fn rival(&self, key: &str, port: &Port) -> Option<&ServiceDefinition> {
         let owner = self.owners.get(&host_port(&port.config))?;
         self.by_key.get(owner).filter(|_| owner != key)
     }
@@ -159,7 +160,7 @@ impl Known {
 
 impl Census {
     /// Returns the running containers of a service, `None` if they are not known.
-    fn of(&self, service: &ServiceSpec) -> Option<&[Replica]> {
+    fn of(&self, service: &ServiceDefinition) -> Option<&[Replica]> {
         let of_network = self.replicas.get(&service.network)?;
         Some(of_network.get(&service.key()).map_or(&[], Vec::as_slice))
     }
@@ -168,7 +169,7 @@ impl Census {
     /// names a container of root if there is one.
     fn obstacle(
         &self,
-        service: &ServiceSpec,
+        service: &ServiceDefinition,
         port: Option<&Port>,
     ) -> Option<(String, Option<&str>)> {
         let key = service.key();
@@ -183,7 +184,7 @@ impl Census {
 }
 
 /// Returns the name of a network, or its id.
-pub(in crate::controller) fn network_name(networks: &NetworkSpecs, id: &NetworkId) -> String {
+pub(in crate::controller) fn network_name(networks: &Networks, id: &NetworkId) -> String {
     let found = networks.find(id.as_str());
     found.map_or_else(|| id.to_string(), |it| it.name.to_string())
 }
@@ -191,7 +192,7 @@ pub(in crate::controller) fn network_name(networks: &NetworkSpecs, id: &NetworkI
 /// Compares the services with the labels of this host's `members`.
 pub(in crate::controller) fn plan(
     known: &Known,
-    networks: &NetworkSpecs,
+    networks: &Networks,
     members: &[Endpoint],
     census: &Census,
 ) -> Plan {
@@ -256,7 +257,7 @@ pub(in crate::controller) fn plan(
 /// port is left out, because every host reports that port instead.
 fn report_unready(
     known: &Known,
-    networks: &NetworkSpecs,
+    networks: &Networks,
     members: &[Endpoint],
     census: &Census,
     plan: &mut Plan,
@@ -326,11 +327,11 @@ impl Asking<'_> {
         let Some(service) = known.by_key.get(&key) else {
             // Define the service without its port rules, and add those in a later step. A rule is refused if the
             // network lacks its IP version, and that must not prevent the creation of the service.
-            let settings = ServiceSettings {
-                aliases: labels.aliases.clone(),
-                ports: wanted.plain,
-            };
-            let define = Step::Define(endpoint.network.clone(), name.clone(), settings);
+            let mut service = ServiceDefinition::new(endpoint.network.clone(), name.clone());
+            service.aliases.clone_from(&labels.aliases);
+            service.ports.plain = wanted.plain;
+            service.is_from_labels = true;
+            let define = Step::Define(Box::new(service));
             plan.steps.entry(key).or_insert(define);
             return;
         };
@@ -353,7 +354,13 @@ impl Asking<'_> {
     ///
     /// The takeover begins when all containers of the former service are also in the new service, so that the ports
     /// always lead to a container.
-    fn take_over(self, key: &str, port: HostPort, former: &ServiceSpec, plan: &mut Plan) -> bool {
+    fn take_over(
+        self,
+        key: &str,
+        port: HostPort,
+        former: &ServiceDefinition,
+        plan: &mut Plan,
+    ) -> bool {
         let is_namesake = former.is_from_labels
             && former
                 .name
@@ -403,7 +410,7 @@ impl Asking<'_> {
     }
 
     /// Handles a requested port that another service has: takes it over if possible, or reports the conflict.
-    fn contend(self, key: &str, port: HostPort, rival: &ServiceSpec, plan: &mut Plan) {
+    fn contend(self, key: &str, port: HostPort, rival: &ServiceDefinition, plan: &mut Plan) {
         if self.take_over(key, port, rival, plan) {
             return;
         }
@@ -418,7 +425,7 @@ impl Asking<'_> {
     /// Changes the service's ports to those of the labels, as soon as no container requests the old ports.
     fn follow_ports(
         self,
-        service: &ServiceSpec,
+        service: &ServiceDefinition,
         wanted: Ports,
         replicas: Option<&[Replica]>,
         plan: &mut Plan,
@@ -459,7 +466,7 @@ impl Asking<'_> {
     /// always sends a client to the same container wins.
     fn follow_scheduler(
         self,
-        service: &ServiceSpec,
+        service: &ServiceDefinition,
         replicas: Option<&[Replica]>,
         plan: &mut Plan,
     ) {

@@ -12,7 +12,7 @@ use networkdb::{NetworkId, NodeId};
 
 use super::{Action, Facts, Plan, groups};
 use crate::claims::{Claim, Contest, Decision, Volume, Want, Withheld};
-use crate::definitions::{Name, NetworkSpec};
+use crate::definitions::{Name, NetworkDefinition};
 use crate::engine::{Attachment, Container};
 use crate::fault::Subject;
 
@@ -207,7 +207,7 @@ fn volumes_by_owner(facts: Facts<'_>) -> BTreeMap<&str, Vec<Volume>> {
 fn wants(
     facts: Facts<'_>,
     container: &Container,
-    (attachment, network): (&Attachment, &NetworkSpec),
+    (attachment, network): (&Attachment, &NetworkDefinition),
     volumes: &[Volume],
 ) -> Vec<Want> {
     let services = container.services();
@@ -292,7 +292,7 @@ fn definition<'a>(
     facts: Facts<'a>,
     plan: &Plan,
     attachment: &Attachment,
-) -> Option<&'a NetworkSpec> {
+) -> Option<&'a NetworkDefinition> {
     let network = facts.snapshot.network_of(attachment)?;
     facts.definitions.get(plan.bound.get(&network.id)?)
 }

@@ -37,7 +37,7 @@ pub use self::rights::Rights;
 use super::{Container, Health, Settings, Snapshot, SwarmChange};
 use crate::claims::{Decision, Withheld};
 use crate::controller::{Endpoint, EndpointChange, PlugRequest};
-use crate::definitions::{Name, NetworkSpec, NetworkSpecs};
+use crate::definitions::{Name, NetworkDefinition, Networks};
 use crate::discovery::Listing;
 use crate::dns::View;
 use crate::endpoint::Phase;
@@ -61,7 +61,7 @@ pub(super) struct Facts<'a> {
     /// Name of the engine.
     pub(super) engine: &'a str,
     pub(super) snapshot: &'a Snapshot,
-    pub(super) definitions: &'a NetworkSpecs,
+    pub(super) definitions: &'a Networks,
     /// All endpoints of this host.
     pub(super) endpoints: &'a [(Endpoint, Phase)],
     /// The endpoints that CNI has made in the namespaces of the engine's containers.
@@ -193,7 +193,7 @@ pub(super) struct Step {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Action {
     /// Create a network in the engine.
-    CreateNetwork(NetworkSpec),
+    CreateNetwork(NetworkDefinition),
     /// Remove a network from the engine.
     RemoveNetwork(String),
     /// Apply a change that swarm networks need.
@@ -241,7 +241,7 @@ pub(super) enum Action {
     Start(String),
     /// Disconnect a container from a bridge. Fails if the network that replaces the bridge is encrypted and this host
     /// cannot encrypt.
-    Disconnect(String, String, NetworkSpec),
+    Disconnect(String, String, NetworkDefinition),
     /// Connect a container to the network with a name.
     Reconnect(String, String),
     /// Create a placeholder that keeps the id of a network. The fields are the network's id and its name.

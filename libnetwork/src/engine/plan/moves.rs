@@ -17,7 +17,7 @@ use ipnet::IpNet;
 
 use super::{Action, Facts, Plan, networks, returns};
 use crate::claims::Claim;
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 use crate::engine::{Attachment, Container, Network, Snapshot};
 use crate::fault::foreign;
 
@@ -77,13 +77,13 @@ pub struct Move<'a> {
     /// The engine has our network, and no container waits for it.
     pub is_done: bool,
     snapshot: &'a Snapshot,
-    target: &'a NetworkSpec,
+    target: &'a NetworkDefinition,
 }
 
 impl<'a> Move<'a> {
     /// Finds the state of the move to a network.
     #[must_use]
-    pub fn new(snapshot: &'a Snapshot, target: &'a NetworkSpec) -> Self {
+    pub fn new(snapshot: &'a Snapshot, target: &'a NetworkDefinition) -> Self {
         let name = target.local_name();
         let all = snapshot.networks.iter();
         let mut named = all.clone().filter(|it| it.name == name);
@@ -200,7 +200,7 @@ fn message(start: &str, reasons: &[String]) -> String {
 }
 
 /// Returns the networks that containers are moving to. This host joins them before it disconnects any container.
-pub(super) fn targets(facts: Facts<'_>) -> impl Iterator<Item = &NetworkSpec> {
+pub(super) fn targets(facts: Facts<'_>) -> impl Iterator<Item = &NetworkDefinition> {
     let all = facts.snapshot.networks.iter();
     let known = facts.definitions;
     let kept = all.flat_map(|it| &it.placeholder);

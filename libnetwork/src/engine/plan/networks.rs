@@ -12,7 +12,7 @@ use networkdb::NetworkId;
 
 use super::swarm::{self, is_for_swarm};
 use super::{Action, CREATION, Facts, LATE, Plan, Pool, Requested, SHORTLY, UNFINISHED, argument};
-use crate::definitions::{Name, NetworkSpec};
+use crate::definitions::{Name, NetworkDefinition};
 use crate::engine::{Container, Network, Settings};
 use crate::fault::{Coded, Subject, codes};
 
@@ -37,9 +37,9 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     // If several networks have the same name, only the first one in this list stays. Prefer a network that a container
     // refers to by id, and then a network that a user has created.
     ours.sort_by_key(|it| (!it.is_pinned, it.network.copy_of.is_some()));
-    let can_join = |it: &&NetworkSpec| facts.definitions.attach_conflict(it, &[]).is_none();
+    let can_join = |it: &&NetworkDefinition| facts.definitions.attach_conflict(it, &[]).is_none();
     let awaited = super::moves::targets(facts).filter(can_join);
-    let mut wanted = BTreeSet::from_iter(awaited.map(NetworkSpec::id));
+    let mut wanted = BTreeSet::from_iter(awaited.map(NetworkDefinition::id));
     for found in ours {
         match found.definition(facts) {
             Some((id, _)) if leaving.contains(&id) => found.wait(plan),
@@ -118,7 +118,7 @@ fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
 }
 
 /// Creates the copy of a network, unless another network of the engine is in the way.
-fn plan_missing(facts: Facts<'_>, definition: &NetworkSpec, plan: &mut Plan) {
+fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Plan) {
     let engine = facts.engine;
     let local_name = definition.local_name();
     let id = definition.id();
@@ -173,7 +173,7 @@ fn is_awaited(facts: Facts<'_>, name: &str) -> bool {
 pub fn copy_conflict<'a>(
     engine: &str,
     mut others: impl Iterator<Item = &'a Network>,
-    definition: &NetworkSpec,
+    definition: &NetworkDefinition,
 ) -> Option<Coded> {
     let name = definition.local_name();
     let Some(pool) = Settings::from(definition).pool() else {
@@ -246,7 +246,7 @@ impl<'a> Found<'a> {
     }
 
     /// Returns the network of the cluster that this network of the engine stands for.
-    fn definition(self, facts: Facts<'a>) -> Option<(NetworkId, &'a NetworkSpec)> {
+    fn definition(self, facts: Facts<'a>) -> Option<(NetworkId, &'a NetworkDefinition)> {
         let network = self.network;
         let earlier = facts.memory.bound.get(&network.id).map(|(id, _)| id);
         let named = || {
@@ -255,7 +255,8 @@ impl<'a> Found<'a> {
                 .iter()
                 .filter(|it| it.name.as_str() == network.name)
         };
-        let has_pool = |it: &&NetworkSpec| it.subnets.iter().next() == network.settings.pool();
+        let has_pool =
+            |it: &&NetworkDefinition| it.subnets.iter().next() == network.settings.pool();
         let found = match network.copy_of.as_ref().or(earlier) {
             Some(id) => facts
                 .definitions
@@ -270,7 +271,7 @@ impl<'a> Found<'a> {
     fn compare(
         self,
         facts: Facts<'_>,
-        (id, definition): (&NetworkId, &NetworkSpec),
+        (id, definition): (&NetworkId, &NetworkDefinition),
         plan: &mut Plan,
     ) -> bool {
         let network = self.network;
@@ -408,7 +409,11 @@ impl<'a> Found<'a> {
 }
 
 /// Returns the setting in which a network that a user has just created contradicts the cluster's definition.
-fn conflict(own: &Settings, defined: &NetworkSpec, requested: Requested) -> Option<&'static str> {
+fn conflict(
+    own: &Settings,
+    defined: &NetworkDefinition,
+    requested: Requested,
+) -> Option<&'static str> {
     let wanted = &Settings::from(defined);
     let mut asked = defined.clone();
     asked.options = own.options.clone();

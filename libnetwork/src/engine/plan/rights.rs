@@ -17,7 +17,7 @@ use networkdb::NetworkId;
 
 use super::{Action, LATE, Plan, argument};
 use crate::controller::{Endpoint, Plug, PlugRequest};
-use crate::definitions::{Name, NetworkSpec, NetworkSpecs};
+use crate::definitions::{Name, NetworkDefinition, Networks};
 use crate::endpoint::USER_ENGINE;
 use crate::engine::{Container, Network, Snapshot, SwarmChange};
 use crate::fault::{Coded, Fault, Subject, codes};
@@ -77,7 +77,7 @@ impl Rights {
     }
 
     /// Returns the granted ones among the networks of the cluster.
-    pub(in crate::engine) fn visible(&self, all: &NetworkSpecs) -> NetworkSpecs {
+    pub(in crate::engine) fn visible(&self, all: &Networks) -> Networks {
         let granted = self.networks.iter().filter_map(|id| all.get(id));
         granted.cloned().collect()
     }
@@ -87,12 +87,12 @@ impl Rights {
     pub(in crate::engine) fn admit(
         &self,
         asked: PlugRequest,
-        all: &NetworkSpecs,
+        all: &Networks,
         endpoints: usize,
     ) -> Result<(NetworkId, PlugRequest), String> {
         let name = asked.plug.network;
         let visible = self.visible(all);
-        let is_meant = |it: &&NetworkSpec| {
+        let is_meant = |it: &&NetworkDefinition| {
             it.local_name() == name || it.swarm.as_ref().is_some_and(|it| it.name.as_str() == name)
         };
         let Some(network) = visible.iter().find(is_meant) else {

@@ -15,14 +15,14 @@ use networkdb::NetworkId;
 
 use super::networks::{key, subject, uses};
 use super::{Action, Facts, LATE, Plan, SHORTLY, UNFINISHED, argument};
-use crate::definitions::{NetworkSpec, SwarmNetwork};
+use crate::definitions::{NetworkDefinition, SwarmNetwork};
 use crate::engine::{Network, Role, SwarmChange};
 use crate::fault::{Coded, Subject, codes};
 
 /// A network of the cluster that swarm uses.
 #[derive(Debug)]
 struct Wanted<'a> {
-    definition: &'a NetworkSpec,
+    definition: &'a NetworkDefinition,
     id: NetworkId,
     swarm: SwarmNetwork,
     config_name: String,
@@ -122,7 +122,7 @@ fn plan_plugin(facts: Facts<'_>, has_networks: bool, plan: &mut Plan) {
 }
 
 impl<'a> Wanted<'a> {
-    fn new(definition: &'a NetworkSpec) -> Option<Self> {
+    fn new(definition: &'a NetworkDefinition) -> Option<Self> {
         Some(Self {
             swarm: definition.swarm.clone()?,
             id: definition.id(),
@@ -208,13 +208,8 @@ impl<'a> Wanted<'a> {
         network.settings.internal == self.definition.internal
     }
 
-    fn create(
-        &self,
-        name: &str,
-        change: fn(crate::NetworkDefinition) -> SwarmChange,
-        plan: &mut Plan,
-    ) {
-        let action = Action::Swarm(change(self.definition.clone().into()));
+    fn create(&self, name: &str, change: fn(NetworkDefinition) -> SwarmChange, plan: &mut Plan) {
+        let action = Action::Swarm(change(self.definition.clone()));
         plan.add(
             key(name),
             subject(self.swarm.name.as_str()),

@@ -20,7 +20,7 @@ mod swarm;
 /// The facts of a host whose cluster has the network `app`.
 struct Host {
     snapshot: Snapshot,
-    app: NetworkSpec,
+    app: NetworkDefinition,
     endpoints: Vec<(Endpoint, Phase)>,
     held: BTreeSet<NetworkId>,
     attached: BTreeSet<NetworkId>,
@@ -36,7 +36,7 @@ impl Host {
     /// Returns a host whose engine has a copy of the network.
     fn new() -> Self {
         let app = json!({"name": "app", "vni": 5000, "subnets": ["10.1.0.0/24"]});
-        let app: NetworkSpec = serde_json::from_value(app).unwrap();
+        let app: NetworkDefinition = serde_json::from_value(app).unwrap();
         let copy = Network {
             is_ours: true,
             copy_of: Some(app.id()),

@@ -9,7 +9,7 @@ use overlay_sync::kernel::wireguard::Config;
 use overlay_sync::network::overlay_mtu;
 use overlay_sync::relay::Topology;
 
-use crate::definitions::NetworkSpecs;
+use crate::definitions::Networks;
 use crate::fault::{Coded, codes, foreign};
 use crate::membership::map::{HostEntry, HostMap};
 use crate::peers::Conflict;
@@ -83,11 +83,7 @@ pub(in crate::membership) fn plan_device(
 
 /// Returns the largest packet that gossip may send. The size is chosen so that gossip passes every path that can carry
 /// the network with the smallest MTU.
-pub(in crate::membership) fn gossip_mtu(
-    map: &HostMap,
-    networks: &NetworkSpecs,
-    is_v6: bool,
-) -> u32 {
+pub(in crate::membership) fn gossip_mtu(map: &HostMap, networks: &Networks, is_v6: bool) -> u32 {
     /// Size of a packet that fits through the tunnels on a link with the minimum MTU of IPv6.
     const TUNNELLED: u32 = 1_200;
     const LARGEST: u32 = 65_535;

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use libnetwork::cluster::NetworkSettings;
 use libnetwork::controller::PlugRequest;
 use libnetwork::engine::{Attachment, Container};
 use rand::RngExt as _;
@@ -12,6 +11,7 @@ use tokio::time::timeout;
 
 use super::host::MTUS;
 use super::{COMMAND_MAX, NETWORKS, World};
+use crate::agent::replace_settings;
 
 /// Name of the runtime that calls the plugin.
 const RUNTIME: &str = "cni";
@@ -79,12 +79,7 @@ impl World {
         let (mtu, network) = (self.pick(&MTUS), self.pick(&NETWORKS));
         let definitions = self.hosts[index].definitions();
         if let Some(definitions) = definitions.as_ref().filter(|_| self.rng.random_bool(0.5)) {
-            let settings = NetworkSettings {
-                mtu: Some(mtu),
-                ..NetworkSettings::default()
-            };
-            let changed =
-                timeout(COMMAND_MAX, definitions.change_network(network, &settings)).await;
+            let changed = timeout(COMMAND_MAX, replace_settings(definitions, network, mtu)).await;
             return format!(
                 "{network} gets the MTU {mtu}: {:?}",
                 changed.map(|it| it.map(drop))

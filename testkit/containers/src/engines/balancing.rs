@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use libnetwork::engine::Container;
+use libnetwork::services::Selection;
 use libnetwork::{NetworkDefinition, ServiceDefinition};
 use networkdb::{NetworkId, NodeId, Raw, Table, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
@@ -67,8 +68,8 @@ pub(super) fn check_services(
 ) -> Result<usize, String> {
     let (agent, mut count) = (&run.driver.agent, 0);
     let (networks, services) = (
-        agent.definitions.known_networks(),
-        libnetwork::cluster::services(&agent.db),
+        agent.definitions.network_store.known(),
+        libnetwork::cluster::known_services(&agent.db),
     );
     let broken = || all.iter().filter(|it| it.link.is_none());
     for connection in all
@@ -177,7 +178,8 @@ fn check_targets(
     for (frontend, targets) in &mut own {
         let has_any = !targets.is_empty();
         targets.retain(|ip| ready.contains(ip) || !unknown.contains(ip));
-        let is_right = match (service.options().is_near, here.is_empty()) {
+        let is_near = service.scheduler == Some(Selection::Near);
+        let is_right = match (is_near, here.is_empty()) {
             (false, _) => targets == ready,
             (true, false) => targets == here,
             (true, true) => targets.is_subset(ready) && (has_any || ready.is_empty()),
@@ -233,7 +235,7 @@ pub(super) fn check_mtu(connection: &Connection<'_>) -> Result<(), String> {
     let Some((link, definitions)) = connection.link.as_ref().zip(host.definitions()) else {
         return Ok(());
     };
-    let networks = definitions.known_networks();
+    let networks = definitions.network_store.known();
     let Some(network) = networks.find(link.network.as_str()) else {
         return Ok(());
     };

@@ -53,7 +53,10 @@ fn check_host<'a>(
     (run, runs): (&Run, &[&Run]),
     is_harsh: bool,
 ) -> Result<Vec<Connection<'a>>, String> {
-    let (faults, known) = (run.faults(), run.driver.agent.definitions.known_networks());
+    let (faults, known) = (
+        run.faults(),
+        run.driver.agent.definitions.network_store.known(),
+    );
     let (containers, state) = (host.containers(), host.engine.state.lock());
     check_upkeep(&run.driver.agent.definitions)?;
     check_networks(&state.now.networks, &known, &faults)?;

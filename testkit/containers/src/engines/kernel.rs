@@ -300,7 +300,7 @@ impl Driver for Overlay {
     }
 
     async fn find_network(&self, id_or_name: &str) -> Result<Option<Network>, AttachError> {
-        let known = self.agent.definitions.known_networks();
+        let known = self.agent.definitions.network_store.known();
         Ok(known.find(id_or_name).map(|definition| Network {
             id: definition.id(),
             name: definition.name.clone(),
@@ -318,15 +318,16 @@ impl Driver for Overlay {
         _: &BTreeSet<ForwardedPort>,
     ) -> Result<RefusedPorts, AttachError> {
         let (definitions, id) = (&self.agent.definitions, &network.id);
-        let definition = definitions.network(id.as_str()).await?;
+        let definition = definitions.network_store.get(id.as_str()).await?;
         if let Some(conflict) = definitions
-            .known_networks()
+            .network_store
+            .known()
             .attach_conflict(&definition, &[])
         {
             return Err(conflict.into());
         }
         if !self.agent.db.is_attached(id) {
-            definitions.join(&definition).await?;
+            definitions.network_store.join(&definition).await?;
         }
         Ok(Vec::new())
     }
@@ -441,7 +442,12 @@ impl Driver for Overlay {
         &self,
         network: &NetworkId,
     ) -> Result<Option<(PathBuf, IpAddr)>, AttachError> {
-        let definition = self.agent.definitions.network(network.as_str()).await?;
+        let definition = self
+            .agent
+            .definitions
+            .network_store
+            .get(network.as_str())
+            .await?;
         let gateway = definition.subnets.addresses(1).next();
         Ok(gateway.map(|it| (network.as_str().into(), it.addr())))
     }

@@ -18,7 +18,8 @@ mod wire;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use libnetwork::cluster::{NetworkSettings, NewNetwork};
+use libnetwork::cluster::Run;
+use libnetwork::definitions::NetworkDraft;
 use networkdb::test::Cluster;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -143,13 +144,16 @@ impl World {
             .cloned();
         match (self.rng.random_range(0..8), definitions, found) {
             (0 | 1, Some(definitions), _) => {
-                let new = NewNetwork {
-                    name: name.to_owned().try_into().expect("a valid name"),
-                    vni: None,
-                    subnets: None,
-                    settings: NetworkSettings::default(),
-                };
-                let created = timeout(COMMAND_MAX, definitions.create_network(&new)).await;
+                let new = NetworkDraft::new(
+                    name.to_owned().try_into().expect("a valid name"),
+                    None,
+                    None,
+                );
+                let created = timeout(
+                    COMMAND_MAX,
+                    definitions.network_store.create(&new, Run::Real),
+                )
+                .await;
                 format!(
                     "create {name} in the cluster: {:?}",
                     created.map(|it| it.map(|it| it.is_new))

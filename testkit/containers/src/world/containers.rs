@@ -35,7 +35,7 @@ impl World {
         let Some(container) = self.containers.get_mut(endpoint) else {
             return;
         };
-        let networks = agent.definitions.known_networks();
+        let networks = agent.definitions.network_store.known();
         let Some(network) = networks.find(container.network.as_str()).cloned() else {
             return;
         };

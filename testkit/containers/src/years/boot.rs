@@ -202,8 +202,8 @@ impl World {
                 .map(|(it, agent)| (it.clone(), agent.clone()))
                 .collect();
             for (place, agent) in running {
-                let networks = agent.definitions.known_networks();
-                if let Some(plain) = networks.iter().find(|it| !it.is_encrypted()) {
+                let networks = agent.definitions.network_store.known();
+                if let Some(plain) = networks.iter().find(|it| !it.options.encrypted) {
                     return Err(format!("Y4: {} is plain on {place}", plain.name));
                 }
                 self.check_ports(&place, &agent)?;

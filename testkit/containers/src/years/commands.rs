@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::{NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest};
+use libnetwork::cluster::{Run, VipRequest};
+use libnetwork::definitions::NetworkDraft;
+use libnetwork::hosts::Hosts;
 use libnetwork::life::Life;
 use libnetwork::membership::life::lives;
-use libnetwork::services::ServiceOptions;
-use libnetwork::{Name, Subnets};
+use libnetwork::{Name, NetworkDefinition, ServiceDefinition, Subnets};
 use networkdb::{Key, NodeId};
 use overlay_sync::record::{PortConfig, Protocol};
 use parking_lot::Mutex;
@@ -39,18 +40,18 @@ impl Change {
     pub(super) async fn is_in_effect(&self, agent: &Agent) -> bool {
         let life = async |id| lives(&agent.db).await.ok().map(|it| it.of(id));
         match self {
-            Self::Network(name) => agent.definitions.known_networks().find(name).is_some(),
+            Self::Network(name) => agent.definitions.network_store.known().find(name).is_some(),
             Self::Label(label) => {
-                let networks = agent.definitions.known_networks();
+                let networks = agent.definitions.network_store.known();
                 networks
                     .find(APP)
                     .is_some_and(|it| it.labels.contains_key(label))
             }
             Self::Port(service, port, is_open) => {
-                let all = libnetwork::cluster::services(&agent.db);
+                let all = libnetwork::cluster::known_services(&agent.db);
                 let found = all.iter().find(|it| it.name.as_str() == service);
                 found.is_some_and(|it| {
-                    it.ports.iter().any(|it| it.published_port == *port) == *is_open
+                    it.ports.plain.iter().any(|it| it.published_port == *port) == *is_open
                 })
             }
             Self::Died(id, ..) => life(id).await == Some(Some(Life::Down)),
@@ -164,16 +165,12 @@ impl World {
         text: String,
         subnets: Option<Subnets>,
     ) -> Result<(), String> {
-        let new = NewNetwork {
-            name: name(&text),
-            vni: None,
-            subnets,
-            settings: NetworkSettings::default(),
-        };
+        let new = NetworkDraft::new(name(&text), None, subnets);
         let created = self.machines[place]
             .agent
             .definitions
-            .create_network(&new)
+            .network_store
+            .create(&new, Run::Real)
             .await;
         created.map_err(|it| it.to_string())?;
         self.changes.push(Change::Network(text));
@@ -182,11 +179,16 @@ impl World {
 
     async fn label_network(&mut self, place: &str) {
         let label = format!("l{}", self.number());
-        let edit = |it: &mut NetworkSettings| drop(it.labels.insert(label.clone(), String::new()));
+        let edit = |it: &mut NetworkDefinition, hosts: &Hosts| {
+            it.labels.insert(label.clone(), String::new());
+            it.choose_default_mtu(hosts);
+            Ok(())
+        };
         let done = self.machines[place]
             .agent
             .definitions
-            .edit_network(APP, edit)
+            .network_store
+            .update(APP, edit, Run::Real)
             .await;
         let done = done.map(drop).map_err(|it| it.to_string());
         self.note(format_args!("{place}: label {label}: {done:?}"));
@@ -200,7 +202,8 @@ impl World {
         let assigned = async {
             let network = agent
                 .definitions
-                .network(APP)
+                .network_store
+                .get(APP)
                 .await
                 .map_err(|it| it.to_string())?;
             let addresses = agent.addresses.lock().clone().ok_or("the agent starts")?;
@@ -221,18 +224,19 @@ impl World {
             1_000 + self.number(),
         );
         let service = format!("s{}", self.rng.random_range(0..2));
-        let (change, done) = if let Ok(old) = definitions.service(APP, &service).await {
+        let (change, done) = if let Ok(old) = definitions.service_store.get(APP, &service).await {
             let closed = self
                 .rng
                 .random_bool(0.4)
-                .then(|| old.ports.last().cloned())
+                .then(|| old.ports.plain.last().cloned())
                 .flatten();
             // The command names only its difference.
-            let edit = |it: &mut ServiceSettings, _: &mut ServiceOptions| match &closed {
-                Some(closed) => it.ports.retain(|it| it != closed),
-                None => it.ports.push(port(number)),
+            let edit = |it: &mut ServiceDefinition| match &closed {
+                Some(closed) => it.ports.plain.retain(|it| it != closed),
+                None => it.ports.plain.push(port(number)),
             };
-            let done = definitions.edit_service(APP, &service, edit).await;
+            let store = &definitions.service_store;
+            let done = store.update(APP, &service, edit, Run::Real).await;
             let number = closed.as_ref().map_or(number, |it| it.published_port);
             // A refused command may still have had an effect.
             self.changes
@@ -243,19 +247,19 @@ impl World {
                 done.map(|_| true).map_err(|it| it.to_string()),
             )
         } else {
-            let mut options = ServiceOptions::default();
-            options.is_from_labels = self.rng.random_bool(0.4);
-            let new = NewService {
-                network: APP.to_owned(),
-                name: name(&service),
-                vip: VipRequest::Any,
-                settings: ServiceSettings {
-                    aliases: Vec::new(),
-                    ports: Vec::from_iter((!options.is_from_labels).then(|| port(number))),
-                },
+            let is_from_labels = self.rng.random_bool(0.4);
+            let create = async {
+                let network = definitions.network_store.get(APP).await?;
+                let mut new = ServiceDefinition::new(network.id(), name(&service));
+                new.is_from_labels = is_from_labels;
+                new.ports.plain = Vec::from_iter((!is_from_labels).then(|| port(number)));
+                definitions
+                    .service_store
+                    .create(&new, VipRequest::Any)
+                    .await
             };
-            let done = definitions.create_service_with(&new, &options).await;
-            let change = (!options.is_from_labels).then_some(Change::Port(service, number, true));
+            let done = create.await;
+            let change = (!is_from_labels).then_some(Change::Port(service, number, true));
             (
                 change,
                 done.map(|it| it.is_new).map_err(|it| it.to_string()),

@@ -88,7 +88,7 @@ impl findings::Machine for Probes {
         (facts.port, facts.wireguard_port) = (4_789, WIREGUARD_PORT);
         facts.expects_encryption = true;
         facts.wireguard = self.device.state(self.db.unix_time());
-        let is_defined = self.definitions.known_networks().find(APP).is_some();
+        let is_defined = self.definitions.network_store.known().find(APP).is_some();
         if let Some(mut report) = self.report.clone().filter(|_| is_defined) {
             report.tunnels = Some(self.probe());
             facts.encrypted.insert(APP.to_owned());

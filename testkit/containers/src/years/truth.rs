@@ -157,7 +157,7 @@ impl World {
                     let own = &self.machines[it].agent.definitions;
                     let is_unsure = own.membership.first_sync().is_new()
                         || own.membership.first_sync().misses_lost_tables();
-                    is_unsure || own.known_networks().find(APP).is_none()
+                    is_unsure || own.network_store.known().find(APP).is_none()
                 })
             }
             "own_key_outdated" => has_other_key(),

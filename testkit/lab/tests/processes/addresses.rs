@@ -32,7 +32,7 @@ fn no_two_endpoints_have_the_same_address() -> Result<()> {
         Ok(first.members()?.len() == 2 && second.members()?.len() == 2)
     })?;
     let settings = json!({"name": "app", "subnets": ["10.0.1.0/24", "fd00:1::/64"]});
-    let app = call(&first, &network(settings)?.create())?.definition;
+    let app = call(&first, &network(settings)?.create())?;
     let (status, reason) = refused(&first, &AddressRequest::default().put("app", "e0"))?;
     ensure!(status == 404 && reason.contains("attaches it"), "{reason}");
 
@@ -80,6 +80,6 @@ fn no_two_endpoints_have_the_same_address() -> Result<()> {
     ensure!(assign(&second, "x", Some(ip))?.addresses == mine);
     let missing = refused(&first, &release("other", "e1"))?;
     ensure!(missing.0 == 404, "{missing:?}");
-    ensure!(call(&first, &NetworkDetails::get("app"))?.definition.id == app.id);
+    ensure!(call(&first, &NetworkDetails::get("app"))?.id == app.id);
     Ok(())
 }

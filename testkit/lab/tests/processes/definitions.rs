@@ -4,9 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use daemon::api::definitions::{NetworkDefinition, NetworkSettings};
 use daemon::api::hosts::Hosts;
-use daemon::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
+use daemon::api::networks::{NetworkDetails, NetworkList, NetworkRequest, NetworkSettings};
 use daemon::api::services::{ServiceDetails, ServiceRequest};
 use diagnostic::Call;
 use lab::e2e::agent::Agent;
@@ -32,18 +31,24 @@ pub(crate) fn network(settings: Value) -> Result<NetworkRequest> {
     Ok(serde_json::from_value(settings)?)
 }
 
+/// Creates the network `app`, and returns it without the warnings that only this response has.
+fn create_app(agent: &Agent) -> Result<NetworkDetails> {
+    let mut app = call(agent, &network(json!({"name": "app"}))?.create())?;
+    app.warnings.clear();
+    Ok(app)
+}
+
 /// Returns the networks that an agent knows.
-fn networks(agent: &Agent) -> Result<Vec<NetworkDefinition>> {
-    let all = call(agent, &NetworkList::get())?.networks;
-    Ok(all.into_iter().map(|it| it.definition).collect())
+fn networks(agent: &Agent) -> Result<Vec<NetworkDetails>> {
+    Ok(call(agent, &NetworkList::get())?.networks)
 }
 
 #[test]
 fn definitions_outlive_the_agent_that_created_them() -> Result<()> {
     let mut agents = Agent::start_chain::<&str>(3, &[])?;
-    let app = call(&agents[0], &network(json!({"name": "app"}))?.create())?.definition;
+    let app = create_app(&agents[0])?;
     for agent in &agents {
-        ensure!(call(agent, &NetworkDetails::get("app"))?.definition == app);
+        ensure!(call(agent, &NetworkDetails::get("app"))? == app);
     }
     let same_vni = network(json!({"name": "db", "vni": app.vni}))?;
     let conflict = format!(
@@ -53,7 +58,7 @@ fn definitions_outlive_the_agent_that_created_them() -> Result<()> {
     ensure!(refused(&agents[1], &same_vni.create())? == (409, conflict));
     let web = json!({"network": "app", "name": "web", "ports": [{"protocol": "tcp", "target_port": 80, "published_port": 8080}]});
     let web: ServiceRequest = serde_json::from_value(web)?;
-    let web = call(&agents[1], &web.create())?.definition;
+    let web = call(&agents[1], &web.create())?;
     ensure!(web.network == app.id && web.vip.is_some());
 
     agents.remove(0).process.signal(Signal::KILL)?;
@@ -67,7 +72,8 @@ fn definitions_outlive_the_agent_that_created_them() -> Result<()> {
         mtu: Some(1_400),
         ..NetworkSettings::default()
     };
-    let changed = call(third, &NetworkDetails::put("app", &settings))?.definition;
+    let mut changed = call(third, &NetworkDetails::put("app", &settings))?;
+    changed.warnings.clear();
     ensure!(changed.mtu == Some(1_400) && changed.id == app.id);
     until("the change to arrive", SOON, || {
         Ok(networks(second)? == [changed.clone()])
@@ -99,7 +105,7 @@ fn internal_is_neither_dropped_nor_ignored() -> Result<()> {
     let put = |body: Value| {
         let path = "/v1/definitions/networks/app";
         let reply = Connection::open(agent.diagnostic)?.send("PUT", path, &body.to_string())?;
-        anyhow::Ok(serde_json::from_str::<NetworkDetails>(&reply.body)?.definition)
+        anyhow::Ok(serde_json::from_str::<NetworkDetails>(&reply.body)?)
     };
     ensure!(put(json!({"mtu": 1300}))?.internal);
     ensure!(!put(json!({"internal": false}))?.internal);
@@ -120,7 +126,7 @@ fn definitions_survive_a_stop_of_all_agents() -> Result<()> {
     until("the agents to know each other", SOON, || {
         Ok(first.members()?.len() == 2 && second.members()?.len() == 2)
     })?;
-    let app = call(&first, &network(json!({"name": "app"}))?.create())?.definition;
+    let app = create_app(&first)?;
     until("the other agent to store the network", SOON, || {
         Ok(networks(&second)? == [app.clone()])
     })?;
@@ -197,7 +203,7 @@ fn networks_are_managed_on_the_command_line() -> Result<()> {
         "{list}"
     );
     let (_, shown) = run(&["inspect", "app", "-o", "json"])?;
-    let shown: Vec<NetworkDefinition> = serde_json::from_str(&shown)?;
+    let shown: Vec<NetworkDetails> = serde_json::from_str(&shown)?;
     ensure!(shown == networks(&agent)?);
     let refused = (Some(1), "networkdb: network db is not defined\n".to_owned());
     ensure!(run(&["rm", "app", "db"])? == (refused.0, format!("app\n{}", refused.1)));

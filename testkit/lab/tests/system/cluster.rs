@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use daemon::api::addresses::{AddressRequest, Addresses, Assigned, release};
-use daemon::api::definitions::NetworkDefinition;
 use daemon::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use daemon::api::{CodedStatus, Endpoint, Kind, delete_endpoint};
 use diagnostic::{Call, ClientError, Method};
@@ -154,7 +153,7 @@ impl Model {
         match self.call(host, &new.create())? {
             Some(network) => drop(
                 self.networks
-                    .insert(network.definition.id.to_string(), Network::default()),
+                    .insert(network.id.to_string(), Network::default()),
             ),
             // A request ends as soon as the hosts that do not answer have failed.
             None => ensure!(self.is_split, "host {host} could not create a network"),
@@ -165,7 +164,7 @@ impl Model {
     /// Starts a container in a random network that its host knows.
     fn run(&mut self, host: usize) -> Result<()> {
         let known = self.bed.call(host, &NetworkList::get())?.networks;
-        let Some(network) = known.choose(&mut self.rng).map(|it| &it.definition) else {
+        let Some(network) = known.choose(&mut self.rng) else {
             return Ok(());
         };
         let ip = match self.rng.random_bool(0.2) {
@@ -176,7 +175,7 @@ impl Model {
     }
 
     /// Returns one of a few addresses.
-    fn fixed_address(&mut self, network: &NetworkDefinition) -> Result<IpAddr> {
+    fn fixed_address(&mut self, network: &NetworkDetails) -> Result<IpAddr> {
         let subnet = network.subnets.iter().next().context("a subnet")?;
         let ip = subnet.hosts().nth(self.rng.random_range(100..120));
         ip.context("an address")
@@ -351,9 +350,9 @@ impl Model {
         };
         let there = |host: &usize| self.bed.call(*host, &NetworkList::get());
         let (here, there) = (there(one)?.networks, there(other)?.networks);
-        let here = here.iter().map(|it| &it.definition);
         let both: Vec<_> = here
-            .filter(|it| there.iter().any(|other| other.definition == **it))
+            .iter()
+            .filter(|it| there.iter().any(|other| other.id == it.id))
             .collect();
         if let Some(network) = both.choose(&mut self.rng) {
             let ip = Some(self.fixed_address(network)?);
@@ -411,10 +410,7 @@ impl Model {
     fn difference(&self) -> Result<String> {
         for host in 1..=HOSTS {
             let known = self.bed.call(host, &NetworkList::get())?.networks;
-            let known: BTreeSet<String> = known
-                .iter()
-                .map(|it| it.definition.id.to_string())
-                .collect();
+            let known: BTreeSet<String> = known.iter().map(|it| it.id.to_string()).collect();
             for (id, network) in &self.networks {
                 let is_used = !network.hosts.is_empty();
                 let is_expected = match (network.is_removed, network.may_return) {

@@ -158,7 +158,7 @@ pub(super) fn copy(network: &NetworkDefinition) -> Value {
 /// has the name that the network has in swarm.
 pub(super) fn stand_in(network: &NetworkDefinition) -> Value {
     let mut request = copy(network);
-    request["Name"] = json!(network.swarm().map(|it| it.name));
+    request["Name"] = json!(network.swarm.as_ref().map(|it| &it.name));
     let pools = request["IPAM"]["Config"]
         .as_array_mut()
         .into_iter()
@@ -184,7 +184,7 @@ pub(super) fn config(network: &NetworkDefinition) -> Value {
 /// Returns the request body for the swarm-scoped network.
 pub(super) fn global(network: &NetworkDefinition) -> Value {
     json!({
-        "Name": network.swarm().map(|it| it.name),
+        "Name": network.swarm.as_ref().map(|it| &it.name),
         "Driver": PLUGIN,
         "CheckDuplicate": true,
         "Scope": "swarm",

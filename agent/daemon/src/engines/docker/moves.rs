@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::definitions::NetworkDefinition;
 use libnetwork::engine::{Container, Engine as _, Move, MoveFacts, Network, Snapshot};
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -40,7 +40,7 @@ impl Docker {
     /// Moves the containers of a bridge to a network, and returns their names. `facts` has the facts about the cluster.
     pub(crate) async fn move_to(
         &self,
-        target: &NetworkSpec,
+        target: &NetworkDefinition,
         mut facts: MoveFacts,
         is_dry_run: bool,
     ) -> Result<Vec<String>> {
@@ -86,7 +86,7 @@ impl Docker {
     }
 
     /// Returns what would change with a move to a network.
-    pub(crate) async fn move_warnings(&self, target: &NetworkSpec) -> Result<Vec<String>> {
+    pub(crate) async fn move_warnings(&self, target: &NetworkDefinition) -> Result<Vec<String>> {
         Ok(Move::new(&self.snapshot_for_move().await?, target).warnings())
     }
 

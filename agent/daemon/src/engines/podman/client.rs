@@ -426,7 +426,7 @@ impl Engine for Client {
 
     async fn change_swarm(&self, change: &SwarmChange) -> Result<(), EngineError> {
         if let SwarmChange::CreateStandIn(network) = change
-            && let Some(swarm) = network.swarm()
+            && let Some(swarm) = &network.swarm
         {
             return self.create(swarm.name.as_str(), network).await.map(drop);
         }

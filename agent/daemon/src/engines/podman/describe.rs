@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
-use libnetwork::definitions::{Name, NetworkSpec, NetworkSpecs};
+use libnetwork::definitions::{Name, NetworkDefinition, Networks};
 use libnetwork::engine::{self, Attachment, Container, Health, Settings, Volume};
 use libnetwork::services::access::Claimed;
 use libnetwork::services::image::Inherited;
@@ -250,7 +250,7 @@ pub(super) fn bound(all: &mut Vec<Listed>, is_ours: impl Fn(&Listed) -> bool) ->
 }
 
 /// Describes a network.
-pub(super) fn network(found: &Network, known: &NetworkSpecs) -> engine::Network {
+pub(super) fn network(found: &Network, known: &Networks) -> engine::Network {
     let mut network = engine::Network::default();
     network.id = found.id.clone();
     network.name = found.name.clone();
@@ -258,7 +258,7 @@ pub(super) fn network(found: &Network, known: &NetworkSpecs) -> engine::Network 
     network.copy_of = found.copy_of();
     network.is_permanent = found.id == DEFAULT_NETWORK;
     (network.settings, network.unsupported) = found.settings();
-    let is_it = |it: &&NetworkSpec| {
+    let is_it = |it: &&NetworkDefinition| {
         it.subnets
             .iter()
             .eq(network.settings.subnets.iter().copied())

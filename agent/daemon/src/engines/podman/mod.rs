@@ -32,7 +32,7 @@ use anyhow::{Result, anyhow};
 use ipnet::IpNet;
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::definitions::NetworkDefinition;
 use libnetwork::engine::{Engine as _, Health, Reconciler, RequestError};
 use libnetwork::fault::{Coded, codes};
 use libnetwork::services::image::ImageLabels;
@@ -321,7 +321,7 @@ impl Podman {
 }
 
 /// Returns why Podman cannot have a network, if it reserves the name.
-pub(crate) fn reserved_name(network: &NetworkSpec) -> Option<Coded> {
+pub(crate) fn reserved_name(network: &NetworkDefinition) -> Option<Coded> {
     let name = network.local_name();
     let reason = "podman reserves that name for a mode of --network";
     MODES

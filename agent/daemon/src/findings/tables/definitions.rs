@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use libnetwork::cluster::leases::Disconnected;
 use libnetwork::definitions::Conflict;
-use libnetwork::definitions::NetworkSpec;
-use libnetwork::definitions::NetworkSpecs;
-use libnetwork::services::ServiceSpec;
+use libnetwork::definitions::NetworkDefinition;
+use libnetwork::definitions::Networks;
+use libnetwork::services::ServiceDefinition;
 use networkdb::internal::input::{has_secret, shell_word};
 
 use super::records::{Records, address};
@@ -16,7 +16,7 @@ use crate::findings::tracker::Cause;
 use crate::names::shown;
 
 /// Finds networks that were defined in two parts of the cluster while these could not reach each other.
-pub(in crate::findings) fn conflicts(networks: &NetworkSpecs, causes: &mut Vec<Cause>) {
+pub(in crate::findings) fn conflicts(networks: &Networks, causes: &mut Vec<Cause>) {
     for (id, conflict) in networks.conflicts() {
         let request = format!("networkdb network rm {}", shell_word(id.as_str()));
         let cause = match &conflict {
@@ -32,11 +32,12 @@ pub(in crate::findings) fn conflicts(networks: &NetworkSpecs, causes: &mut Vec<C
 
 /// Finds services whose network was removed in another part of the cluster.
 pub(in crate::findings) fn orphans(
-    networks: &NetworkSpecs,
-    services: &[ServiceSpec],
+    networks: &Networks,
+    services: &[ServiceDefinition],
     causes: &mut Vec<Cause>,
 ) {
-    let is_orphan = |service: &&ServiceSpec| networks.find(service.network.as_str()).is_none();
+    let is_orphan =
+        |service: &&ServiceDefinition| networks.find(service.network.as_str()).is_none();
     for service in services.iter().filter(is_orphan) {
         let network = service.network.as_str();
         let name = service.name.as_str();
@@ -51,7 +52,7 @@ pub(in crate::findings) fn orphans(
 }
 
 /// Finds networks with a token in their name. Releases up to 0.1.4 accepted such names.
-pub(in crate::findings) fn secrets(networks: &NetworkSpecs, causes: &mut Vec<Cause>) {
+pub(in crate::findings) fn secrets(networks: &Networks, causes: &mut Vec<Cause>) {
     for network in networks.iter().filter(|it| has_secret(it.name.as_str())) {
         let id = network.id();
         let cause = codes::secret_in_name(&id);
@@ -62,8 +63,8 @@ pub(in crate::findings) fn secrets(networks: &NetworkSpecs, causes: &mut Vec<Cau
 /// Finds services whose names differ only in case. Earlier releases have stored such names, and two sides of a
 /// partition can create them.
 pub(in crate::findings) fn equal_names(
-    networks: &NetworkSpecs,
-    services: &[ServiceSpec],
+    networks: &Networks,
+    services: &[ServiceDefinition],
     causes: &mut Vec<Cause>,
 ) {
     let mut seen = BTreeMap::new();
@@ -81,7 +82,7 @@ pub(in crate::findings) fn equal_names(
 
 /// Finds endpoints of this host that have lost their address.
 pub(in crate::findings) fn lost_addresses(
-    networks: &NetworkSpecs,
+    networks: &Networks,
     lost: &[Disconnected],
     causes: &mut Vec<Cause>,
 ) {
@@ -104,8 +105,8 @@ pub(in crate::findings) fn lost_addresses(
 /// Finds endpoints that use a reserved address. The address is either an auxiliary address that was
 /// assigned anyway, or the VIP of a service that cannot move to another address.
 pub(in crate::findings) fn misplaced(
-    network: &NetworkSpec,
-    services: &[ServiceSpec],
+    network: &NetworkDefinition,
+    services: &[ServiceDefinition],
     records: &Records,
     causes: &mut Vec<Cause>,
 ) {

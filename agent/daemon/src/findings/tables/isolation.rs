@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use libnetwork::definitions::NetworkSpec;
-use libnetwork::definitions::NetworkSpecs;
+use libnetwork::definitions::NetworkDefinition;
+use libnetwork::definitions::Networks;
 use overlay_sync::record::first_key;
 use overlay_sync::rules::{Access, HOST};
 
@@ -13,7 +13,7 @@ use crate::findings::judge::RECORDS_MAX;
 use crate::findings::tracker::Cause;
 
 /// Finds the networks that an earlier release has left open, and those with a misspelled option.
-pub(super) fn of_definitions(networks: &NetworkSpecs, causes: &mut Vec<Cause>) {
+pub(super) fn of_definitions(networks: &Networks, causes: &mut Vec<Cause>) {
     for network in networks.iter().filter(|it| it.has_ignored_isolation()) {
         let cause = codes::isolation_ignored(&network.name);
         causes.push(Cause::new(format!("{}/isolation", network.id()), cause));
@@ -29,7 +29,7 @@ pub(super) fn of_definitions(networks: &NetworkSpecs, causes: &mut Vec<Cause>) {
 }
 
 /// Finds the services that mix projects, and the entries of labels that match no container.
-pub(super) fn of_records(network: &NetworkSpec, records: &Records, causes: &mut Vec<Cause>) {
+pub(super) fn of_records(network: &NetworkDefinition, records: &Records, causes: &mut Vec<Cause>) {
     let name = &network.name;
     // The projects of each service, each with the user who runs it. A container of root replaces that user by `None`.
     let mut projects = BTreeMap::<_, BTreeMap<_, _>>::new();
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn mixed_projects_are_a_note_unless_root_has_several() {
         let network = json!({"name": "app", "vni": 5_000, "subnets": ["10.0.1.0/24"]});
-        let network: NetworkSpec = serde_json::from_value(network).unwrap();
+        let network: NetworkDefinition = serde_json::from_value(network).unwrap();
         let record = EndpointMessage {
             service_name: "web".to_owned(),
             ..EndpointMessage::default()

@@ -13,7 +13,7 @@ pub(crate) mod underlay;
 use std::collections::{BTreeMap, BTreeSet};
 
 use libnetwork::cluster::{self, Stranded, leases};
-use libnetwork::definitions::NetworkSpecs;
+use libnetwork::definitions::Networks;
 use libnetwork::hosts::{Hosts, host_list};
 use libnetwork::membership::Revocations;
 use networkdb::internal::NodeTag;
@@ -64,8 +64,8 @@ pub(in crate::findings) fn walk(
     encrypts_new_networks: bool,
 ) -> TableFacts {
     let mut facts = TableFacts::default();
-    let networks = cluster::network_specs(db);
-    let services = cluster::service_specs(db);
+    let networks = cluster::known_networks(db);
+    let services = cluster::known_services(db);
     directory::update(hosts, &networks);
     for network in db.networks() {
         let records = read_network(db, &network, members, &mut facts.causes);
@@ -170,7 +170,7 @@ fn outdated_hosts(hosts: &Hosts, causes: &mut Vec<Cause>) {
 }
 
 /// Finds networks in which several hosts that are down together hold at least half of the addresses.
-fn held_addresses(db: &NetworkDb, networks: &NetworkSpecs, causes: &mut Vec<Cause>) {
+fn held_addresses(db: &NetworkDb, networks: &Networks, causes: &mut Vec<Cause>) {
     for network in networks.iter() {
         let held = leases::held_by_down_hosts(db, &network.id());
         let count = held.offsets.len();

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use libnetwork::definitions::NetworkSpec;
-use libnetwork::definitions::NetworkSpecs;
+use libnetwork::definitions::NetworkDefinition;
+use libnetwork::definitions::Networks;
 use libnetwork::fault::Coded;
 use libnetwork::hosts::{Host, Hosts};
 use libnetwork::underlay::HIDES_ROUTES;
@@ -41,7 +41,7 @@ pub(crate) struct Defined {
 }
 
 impl Defined {
-    fn new(network: &NetworkSpec, networks: &NetworkSpecs) -> Self {
+    fn new(network: &NetworkDefinition, networks: &Networks) -> Self {
         let has_name = networks
             .find(network.name.as_str())
             .is_none_or(|it| it.id() == network.id());
@@ -74,11 +74,7 @@ impl Defined {
 }
 
 /// Compares the hosts with the networks and with each other.
-pub(super) fn find(
-    networks: &NetworkSpecs,
-    hosts: &Hosts,
-    causes: &mut Vec<Cause>,
-) -> UnderlayFacts {
+pub(super) fn find(networks: &Networks, hosts: &Hosts, causes: &mut Vec<Cause>) -> UnderlayFacts {
     let mut facts = UnderlayFacts::default();
     let mut mtus = Vec::new();
     let mut routes = Vec::new();
@@ -114,13 +110,13 @@ pub(super) fn find(
 
 /// Returns the cause if the MTU of a host is too small for a network.
 pub(crate) fn mtu_problem(
-    network: &NetworkSpec,
-    networks: &NetworkSpecs,
+    network: &NetworkDefinition,
+    networks: &Networks,
     hosts: &Hosts,
 ) -> Option<Coded> {
     let is_below_min = |(_, mtu): &(&Host, u32)| *mtu < network.subnets.mtu_min();
-    let too_small = hosts.too_tight(network);
-    let (host, mtu) = too_small.or(hosts.tightest(network).filter(is_below_min))?;
+    let too_small = hosts.too_small_for(network);
+    let (host, mtu) = too_small.or(hosts.smallest_mtu(network).filter(is_below_min))?;
     let name = &network.name;
     let (action, command) = Defined::new(network, networks).lower_mtu(mtu);
     Some(match network.common_mtu() {

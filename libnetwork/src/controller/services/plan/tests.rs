@@ -11,9 +11,9 @@ fn ports(text: &str) -> Vec<PortConfig> {
     parse_ports(text).unwrap_or_default()
 }
 
-fn service(name: &str, published: &str, is_from_labels: bool) -> ServiceSpec {
+fn service(name: &str, published: &str, is_from_labels: bool) -> ServiceDefinition {
     let service = json!({"network": "app", "name": name, "ports": ports(published)});
-    ServiceSpec {
+    ServiceDefinition {
         is_from_labels,
         ..serde_json::from_value(service).unwrap()
     }
@@ -31,13 +31,13 @@ fn member(published: &str) -> Endpoint {
 
 /// Returns the step for `web` and the faults. `records` has the ports of all its containers, if this host knows them.
 fn planned(
-    services: &[ServiceSpec],
+    services: &[ServiceDefinition],
     members: &[Endpoint],
     records: Option<&[&str]>,
 ) -> (Option<Step>, String) {
     let mut plan = plan(
         &Known::new(services.to_vec()),
-        &NetworkSpecs::default(),
+        &Networks::default(),
         members,
         &census(records),
     );
@@ -74,7 +74,7 @@ fn stopped_container_keeps_the_service_of_its_labels() {
         census(Some(&[])),
     );
     census.held.insert("app/web".to_owned());
-    let plan = plan(&known, &NetworkSpecs::default(), &[], &census);
+    let plan = plan(&known, &Networks::default(), &[], &census);
     assert!(plan.steps.is_empty());
     assert!(
         plan.faults
@@ -98,7 +98,7 @@ fn port_is_a_fault_if_none_of_its_running_containers_answers() {
         census
             .troubles
             .insert(("app/web".to_owned(), [10, 0, 0, last].into()), trouble);
-        let faults = plan(&known, &NetworkSpecs::default(), &[], &census)
+        let faults = plan(&known, &Networks::default(), &[], &census)
             .faults
             .into_values();
         faults
@@ -118,7 +118,7 @@ fn labels_define_a_service_with_the_ports_that_are_free() {
         &[member("80:8,81:9")],
         None,
     );
-    assert!(matches!(step, Some(Step::Define(_, _, free)) if free.ports == ports("80:8")));
+    assert!(matches!(step, Some(Step::Define(free)) if free.ports.plain == ports("80:8")));
     assert!(
         faults.ends_with("c1: port 81/tcp belongs to service db of network app"),
         "{faults}"
@@ -193,7 +193,7 @@ fn ports_do_not_change_back_and_forth() {
 fn ports_move_while_the_containers_of_the_former_network_still_serve() {
     let mut former = service("web", "80:8", true);
     former.network = NetworkId::new("zzz").unwrap();
-    let planned = |successor: &ServiceSpec, host: u64, is_ready: bool| {
+    let planned = |successor: &ServiceDefinition, host: u64, is_ready: bool| {
         let mut census = census(Some(&["80:8", ""]));
         let mut old = census.replicas[&successor.network]["app/web"][1].clone();
         (old.host, old.is_ready) = (NodeTag(host), is_ready);
@@ -202,7 +202,7 @@ fn ports_move_while_the_containers_of_the_former_network_still_serve() {
             .insert(former.network.clone(), [(former.key(), vec![old])].into());
         let known = Known::new(vec![former.clone(), successor.clone()]);
         assert_eq!(known.owners[&(Protocol::Tcp, 80)], former.key());
-        let mut plan = plan(&known, &NetworkSpecs::default(), &[member("80:8")], &census);
+        let mut plan = plan(&known, &Networks::default(), &[member("80:8")], &census);
         (
             plan.steps.pop_first(),
             plan.faults.values().any(|it| it.1.is_zero()),
@@ -211,7 +211,7 @@ fn ports_move_while_the_containers_of_the_former_network_still_serve() {
     let step = |key: &str, step| (Some((key.to_owned(), step)), false);
     let (without, with) = (
         service("web", "", true),
-        ServiceSpec {
+        ServiceDefinition {
             handover: crate::services::Handover::Incoming,
             ..service("web", "80:8", true)
         },
@@ -249,7 +249,7 @@ fn service_without_ports_is_a_fault_if_none_of_its_containers_is_ready() {
             replica.is_ready = is_ready;
         }
         own.member.as_mut().unwrap().is_implicit = is_implicit;
-        let faults = plan(&known, &NetworkSpecs::default(), &[own], &census).faults;
+        let faults = plan(&known, &Networks::default(), &[own], &census).faults;
         let code = faults.values().map(|it| it.0.code()).next();
         assert_eq!(code.as_deref(), expected, "{ready:?}");
     }
@@ -279,7 +279,7 @@ fn fault_of_a_service_is_a_note_if_only_rootless_containers_cause_it() {
         });
         let plan = plan(
             &Known::new(vec![web]),
-            &NetworkSpecs::default(),
+            &Networks::default(),
             &[own],
             &census,
         );

@@ -9,7 +9,7 @@ use overlay_sync::Isolation;
 use super::obstacles::fixed_address_problem;
 use super::{Bridge, MoveFacts};
 use crate::addresses::Subnets;
-use crate::definitions::{NetworkOptions, NetworkSpec};
+use crate::definitions::{NetworkDefinition, NetworkOptions};
 use crate::ipam::layout::Layout;
 
 /// Prefix of the labels by which Compose recognizes its networks. They are not copied, because `docker compose down`
@@ -37,7 +37,7 @@ impl Bridge<'_> {
     /// network keeps the other settings of the old one.
     pub(super) fn advise_replacement(
         &self,
-        target: &NetworkSpec,
+        target: &NetworkDefinition,
         has_right_addresses: bool,
         facts: &MoveFacts,
     ) -> String {
@@ -70,7 +70,7 @@ impl Bridge<'_> {
     }
 
     /// Returns the flags that do not concern addresses. `replaced` is the network whose features must stay.
-    fn other_flags(&self, replaced: Option<&NetworkSpec>) -> String {
+    fn other_flags(&self, replaced: Option<&NetworkDefinition>) -> String {
         let mut flags = Vec::new();
         let mut labels = self.network.settings.labels.clone();
         if self.network.settings.internal {

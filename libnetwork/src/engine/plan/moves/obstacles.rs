@@ -6,7 +6,7 @@ use overlay_sync::Isolation;
 
 use super::{Bridge, MoveFacts};
 use crate::addresses::Subnets;
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 use crate::engine::{Container, Network, Settings};
 use crate::fault::foreign;
 use crate::ipam::layout::Layout;
@@ -20,7 +20,7 @@ const STOP: &str = "Stop the container, and start it again after the move.";
 impl<'a> Bridge<'a> {
     /// Returns the sentences that explain why the containers cannot move to `target`, followed by the advice. The list
     /// is empty if they can.
-    pub(super) fn obstacles(&self, target: &NetworkSpec, facts: &MoveFacts) -> Vec<String> {
+    pub(super) fn obstacles(&self, target: &NetworkDefinition, facts: &MoveFacts) -> Vec<String> {
         if let Some(reason) = self.unmovable() {
             return vec![reason];
         }
@@ -143,7 +143,7 @@ impl<'a> Bridge<'a> {
     }
 
     /// Returns the fixed addresses that another host has, or may have.
-    fn taken_addresses(&self, target: &NetworkSpec, facts: &MoveFacts) -> Vec<String> {
+    fn taken_addresses(&self, target: &NetworkDefinition, facts: &MoveFacts) -> Vec<String> {
         let mut fixed = self.fixed_addresses();
         fixed.retain(|(_, ip)| target.subnets.offset_of(*ip).is_some());
         let describe = |(container, ip): (&Container, IpAddr)| {
@@ -160,7 +160,7 @@ impl<'a> Bridge<'a> {
     }
 
     /// Returns the containers with data whose clients would be led to other data.
-    fn taken_names(&self, target: &NetworkSpec, facts: &MoveFacts) -> Vec<String> {
+    fn taken_names(&self, target: &NetworkDefinition, facts: &MoveFacts) -> Vec<String> {
         let describe = |container: &&Container| {
             let own = self
                 .attachment(container)
@@ -188,7 +188,7 @@ impl<'a> Bridge<'a> {
     }
 
     /// Returns why the subnets or the address range of `target` do not suit the containers.
-    fn address_mismatches(&self, target: &NetworkSpec, facts: &MoveFacts) -> Vec<String> {
+    fn address_mismatches(&self, target: &NetworkDefinition, facts: &MoveFacts) -> Vec<String> {
         let wanted = Settings::from(target);
         let has_ipv6 = |it: &Settings| it.subnets.iter().any(|it| it.addr().is_ipv6());
         let overlaps = |it: &&Network| wanted.overlap(&it.settings.subnets).is_some();

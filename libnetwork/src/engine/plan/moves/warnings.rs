@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::Bridge;
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 use crate::engine::Settings;
 use crate::fault::foreign;
 
@@ -18,7 +18,7 @@ const YAML_WORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "fals
 
 impl Bridge<'_> {
     /// Returns the warnings for a move to `target`. A warning can have several lines.
-    pub(super) fn warnings(&self, target: &NetworkSpec) -> Vec<String> {
+    pub(super) fn warnings(&self, target: &NetworkDefinition) -> Vec<String> {
         let mut found = Vec::from_iter(self.new_addresses());
         found.extend(self.host_access(target));
         found.extend(self.fixed_address_access(target));
@@ -53,7 +53,7 @@ impl Bridge<'_> {
     }
 
     /// Warns of settings that name addresses of the bridge.
-    fn host_access(&self, target: &NetworkSpec) -> Option<String> {
+    fn host_access(&self, target: &NetworkDefinition) -> Option<String> {
         let own = &self.network.settings;
         let (old, new) = own.pool().zip(Settings::from(target).pool())?;
         let mut lines = Vec::new();
@@ -78,7 +78,7 @@ impl Bridge<'_> {
     }
 
     /// Warns that programs of the host lose their way to the fixed addresses.
-    fn fixed_address_access(&self, target: &NetworkSpec) -> Option<String> {
+    fn fixed_address_access(&self, target: &NetworkDefinition) -> Option<String> {
         let fixed = self.fixed_addresses().into_iter();
         let fixed = fixed.map(|(container, ip)| format!("{ip} ({})", foreign(&container.name)));
         let fixed = fixed.reduce(|all, it| format!("{all}, {it}"))?;

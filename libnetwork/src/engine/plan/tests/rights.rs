@@ -161,7 +161,7 @@ fn project_of_a_user_is_none_of_compose() {
 #[test]
 fn request_needs_a_grant_and_loses_its_ports_and_labels() {
     let host = host();
-    let all = NetworkSpecs::from_iter([host.app.clone()]);
+    let all = Networks::from_iter([host.app.clone()]);
     let mut asked = PlugRequest::default();
     asked.plug.network = "app".to_owned();
     asked.ports = vec!["25:80".parse().unwrap()];

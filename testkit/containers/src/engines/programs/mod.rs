@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::{NetworkSettings, NewNetwork};
-use libnetwork::definitions::NetworkOptions;
+use libnetwork::cluster::Run;
+use libnetwork::definitions::{NetworkDraft, NetworkOptions};
 use libnetwork::discovery::Listing;
 use libnetwork::engine::{Container, Health};
 use networkdb::test::Cluster;
@@ -129,13 +129,13 @@ impl World {
         options
             .set_discovery(true, &[])
             .expect("the default prefixes are valid");
-        let new = NewNetwork {
-            name: "app".to_owned().try_into().expect("a valid name"),
-            vni: None,
-            subnets: None,
-            settings: NetworkSettings::default(),
-        };
-        let created = definitions.create_network_with(&new, &options).await;
+        let mut new = NetworkDraft::new(
+            "app".to_owned().try_into().expect("a valid name"),
+            None,
+            None,
+        );
+        new.definition.options = options;
+        let created = definitions.network_store.create(&new, Run::Real).await;
         let network = created.expect("all hosts run").definition;
         sleep(REACTION).await;
         machines.iter_mut().for_each(|it| it.connect(&network));

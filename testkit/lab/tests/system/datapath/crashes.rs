@@ -79,7 +79,7 @@ fn state(bed: &Overlay, container: &Container) -> Result<String> {
     found.extend(
         networks
             .iter()
-            .map(|network| format!("network {}", network.definition.name)),
+            .map(|network| format!("network {}", network.name)),
     );
     let endpoints = bed.call(1, &AttachedEndpoints::get())?.endpoints;
     found.extend(

@@ -13,7 +13,7 @@ fn defined_network_needs_no_config_file() -> Result<()> {
     };
     let subnet = ["10.0.1.0/24"];
     let app: NetworkRequest = serde_json::from_value(json!({"name": "app", "subnets": subnet}))?;
-    let app = bed.call(1, &app.create())?.definition;
+    let app = bed.call(1, &app.create())?;
     let id = app.id.as_str();
     let mut containers = Vec::new();
     for host in 1..=2 {

@@ -21,7 +21,7 @@ fn host_keeps_entries_without_a_data_path_until_they_are_deleted() -> Result<()>
     let Some(mut bed) = up_with_network("lasting", 2, 171)? else {
         return Ok(());
     };
-    let id = bed.call(1, &NetworkDetails::get("app"))?.definition.id;
+    let id = bed.call(1, &NetworkDetails::get("app"))?.id;
     let web = bed.attached_container(1, "app", "web")?;
     let namespace = bed.namespace(1, id.as_str())?;
     table(&bed, 1, "put app config color blue")?;

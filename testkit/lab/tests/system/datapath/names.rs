@@ -116,7 +116,7 @@ fn names_survive_agents() -> Result<()> {
     let Some(mut bed) = up_with_network("nameout", 2, 154)? else {
         return Ok(());
     };
-    let network = bed.call(1, &NetworkDetails::get("app"))?.definition.id;
+    let network = bed.call(1, &NetworkDetails::get("app"))?.id;
     let web = bed.attached_container(1, "app", "web")?;
     let asking = bed.attached_container(2, "app", "asking")?;
     let _echo = Echo::start(&web, 0)?;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bollard::errors::Error;
 use bollard::models::ServiceSpec;
 use bollard::models::{LocalNodeState, Node, NodeState};
-use libnetwork::definitions::NetworkSpec;
+use libnetwork::definitions::NetworkDefinition;
 use libnetwork::engine::{EngineError, Role, Swarm, SwarmChange, SwarmService};
 use libnetwork::services::{is_for_containers, is_own_label};
 use networkdb::internal::tasks;
@@ -215,7 +215,7 @@ impl Client {
 
 impl Docker {
     /// Waits until services can use a new network, as far as this host knows. Returns what is still missing.
-    pub(crate) async fn await_swarm(&self, network: &NetworkSpec) -> Option<String> {
+    pub(crate) async fn await_swarm(&self, network: &NetworkDefinition) -> Option<String> {
         let mut missing = None;
         let waited = timeout(CREATION_MAX, async {
             while *self.is_connected.borrow() {
@@ -230,7 +230,7 @@ impl Docker {
         waited.await.err().and(missing)
     }
 
-    fn missing_in_swarm(&self, network: &NetworkSpec, swarm: &Swarm) -> Option<String> {
+    fn missing_in_swarm(&self, network: &NetworkDefinition, swarm: &Swarm) -> Option<String> {
         let known = self.definitions.network_store.known();
         let wanted = known.find(network.id().as_str())?.swarm.as_ref()?;
         let networks = self.reconciler.networks();
