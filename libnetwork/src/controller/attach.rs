@@ -267,10 +267,7 @@ impl ControllerState {
             // Refused ports are ignored here, because they belong to other containers.
             self.set_up(driver, network).await?;
         }
-        endpoint.addresses = match driver
-            .assign_for(network, (&endpoint.id, asker), ip)
-            .await?
-        {
+        endpoint.addresses = match driver.assign(network, &endpoint.id, asker, ip).await? {
             Some(addresses) => addresses,
             None => self.networks.assign(network, &endpoint.id, ip).await?,
         };

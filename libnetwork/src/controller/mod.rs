@@ -98,26 +98,27 @@ struct ControllerState {
 }
 
 impl Controller {
-    /// Creates the controller of a host, as [`Controller::start`] without a shim.
-    pub async fn new(db: &Db, drivers: Vec<Arc<dyn Driver>>) -> Result<Self, AttachError> {
-        Self::start(&db.clone().into_node(), drivers, None).await
-    }
-
     /// Takes over the networks and endpoints of an earlier run, and keeps them repaired while the node runs.
     ///
-    /// The state is stored in the state directory of the node. Containers find each other by name only if `shim` is
-    /// given. The shim is the helper process that runs the name server.
-    pub async fn start(
-        db: &NetworkDb,
-        drivers: Vec<Arc<dyn Driver>>,
-        shim: Option<HeldByShim>,
-    ) -> Result<Self, AttachError> {
-        Self::start_in(db, drivers, shim, Arc::new(OfKernel), Registry::default()).await
+    /// The state is stored in the state directory of the node. Containers get no name server.
+    pub async fn new(db: &Db, drivers: Vec<Arc<dyn Driver>>) -> Result<Self, AttachError> {
+        let node = db.clone().into_node();
+        Self::start(
+            &node,
+            drivers,
+            None,
+            Arc::new(OfKernel),
+            Registry::default(),
+        )
+        .await
     }
 
-    /// Works like [`Controller::start`], with a shared fault registry. Simulations pass their own `namespaces`.
+    /// Creates the controller of an agent, which shares its registry of `faults`. See [`Controller::new`].
+    ///
+    /// Containers find each other by name only if `shim` is given. The shim is the helper process that runs the name
+    /// server. Simulations pass their own `namespaces`.
     #[doc(hidden)]
-    pub async fn start_in(
+    pub async fn start(
         db: &NetworkDb,
         drivers: Vec<Arc<dyn Driver>>,
         shim: Option<HeldByShim>,

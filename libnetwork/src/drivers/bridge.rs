@@ -167,7 +167,7 @@ impl Driver for Bridge {
             .await?;
         blocking(move || {
             let mut host = Namespace::host()?;
-            let name = host.connect_as(&bridge, &mut container, &interface, fixed.as_deref())?;
+            let name = host.connect(&bridge, &mut container, &interface, fixed.as_deref())?;
             host.configure_ports([&interface.port], !icc)?;
             Ok(name)
         })
@@ -196,11 +196,7 @@ impl Driver for Bridge {
         Ok(true)
     }
 
-    async fn next_change(&self) -> Option<Change> {
-        self.changed().await.then_some(Change::Links)
-    }
-
-    async fn changed(&self) -> bool {
+    async fn changed(&self) -> Option<Change> {
         let mut watch = self.watch.lock().await;
         if watch.is_none() {
             self.is_used.notified().await;
@@ -225,7 +221,7 @@ impl Driver for Bridge {
                 return std::future::pending().await;
             }
         }
-        true
+        Some(Change::Links)
     }
 }
 

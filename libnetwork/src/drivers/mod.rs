@@ -8,7 +8,7 @@
 //! | [`Null`] | `none` | nothing |
 //! | [`Remote`] | those of a network plugin for Docker | what the plugin connects |
 //!
-//! **To write another driver**, implement [`Driver`] and pass it to [`Controller::start`](crate::Controller::start).
+//! **To write another driver**, implement [`Driver`] and pass it to [`Controller::new`](crate::Controller::new).
 //! The controller decides which networks and endpoints exist, stores them and gives out addresses. A driver configures
 //! the kernel to match. The controller repeats a call that has failed or was interrupted by a crash, so each call must
 //! be idempotent.
@@ -132,24 +132,16 @@ pub trait Driver: fmt::Debug + Send + Sync {
 
     /// Gives addresses to an endpoint, or returns the addresses that it already has. By default returns `None`.
     /// The controller then chooses the addresses by itself, and tells no other host.
+    ///
+    /// The key of an endpoint changes with each start, so `asker` tells whose earlier address may be reused.
     async fn assign(
         &self,
         _network: &Network,
         _endpoint: &Key,
+        _asker: &Asker,
         _ip: Option<IpAddr>,
     ) -> Result<Option<Vec<IpNet>>, AttachError> {
         Ok(None)
-    }
-
-    /// Works like [`Driver::assign`], and knows who asks.
-    #[doc(hidden)]
-    async fn assign_for(
-        &self,
-        network: &Network,
-        (endpoint, _): (&Key, &Asker),
-        ip: Option<IpAddr>,
-    ) -> Result<Option<Vec<IpNet>>, AttachError> {
-        self.assign(network, endpoint, ip).await
     }
 
     /// Sets the name to which the addresses of an endpoint return after [`Driver::release`].
@@ -234,17 +226,10 @@ pub trait Driver: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Returns true if this host knows the containers of all other hosts in a network. The result is false for a short
-    /// time after a restart.
-    async fn knows_all(&self, _network: &NetworkId) -> bool {
-        true
-    }
-
     /// Returns the addresses of running containers whose records this host has not received since its restart. Returns
-    /// `None` if it cannot tell yet.
-    #[doc(hidden)]
-    async fn unrecorded(&self, network: &NetworkId) -> Option<BTreeSet<IpAddr>> {
-        self.knows_all(network).await.then(BTreeSet::new)
+    /// `None` if it cannot tell yet, which is the case for a short time after a restart. By default there are none.
+    async fn unrecorded(&self, _network: &NetworkId) -> Option<BTreeSet<IpAddr>> {
+        Some(BTreeSet::new())
     }
 
     /// Returns the namespace that has the gateway of a network, and the gateway's address. Returns `None` if the
@@ -264,22 +249,15 @@ pub trait Driver: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Waits until another program has changed an interface, or an endpoint has lost its address. Returns false if the
-    /// driver can report no further changes. The default implementation never returns, so the controller only checks
-    /// the endpoints every 30 s.
-    async fn changed(&self) -> bool {
+    /// Waits until another program has changed an interface, or an endpoint has lost its address. Returns what has
+    /// changed, so that the controller checks nothing else, or `None` if the driver can report no further changes. The
+    /// default implementation never returns, so the controller only checks the endpoints every 30 s.
+    async fn changed(&self) -> Option<Change> {
         std::future::pending().await
-    }
-
-    /// Works like [`Driver::changed`], and returns what has changed, so that the controller checks nothing else.
-    #[doc(hidden)]
-    async fn next_change(&self) -> Option<Change> {
-        self.changed().await.then_some(Change::Anything)
     }
 }
 
 /// A change that a driver reports.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum Change {

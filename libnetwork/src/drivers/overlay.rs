@@ -173,10 +173,10 @@ impl Overlay {
                 vtep: self.path.local(),
                 moves: 0,
             };
-            let record = (&record, self.access(endpoint));
+            let access = self.access(endpoint);
             let registered = self
                 .path
-                .register_with(&endpoint.network, key, record, false);
+                .register(&endpoint.network, key, &record, access, false);
             let names = self.names(&endpoint.network);
             registered.await.map_err(|it| macs::explain(it, &names))?;
         }
@@ -304,21 +304,15 @@ impl Driver for Overlay {
         &self,
         network: &Network,
         endpoint: &Key,
-        ip: Option<IpAddr>,
-    ) -> Result<Option<Vec<IpNet>>, AttachError> {
-        let asker = Asker::Container(endpoint.to_string());
-        self.assign_for(network, (endpoint, &asker), ip).await
-    }
-
-    async fn assign_for(
-        &self,
-        network: &Network,
-        user: (&Key, &Asker),
+        asker: &Asker,
         ip: Option<IpAddr>,
     ) -> Result<Option<Vec<IpNet>>, AttachError> {
         let id = &network.id;
         let subnets = self.definition(id)?.subnets;
-        let assigned = self.addresses.assign_for(id, subnets, user, ip).await?;
+        let assigned = self
+            .addresses
+            .assign(id, subnets, endpoint, Some(asker), ip)
+            .await?;
         Ok(Some(assigned))
     }
 
@@ -369,12 +363,9 @@ impl Driver for Overlay {
                     of_host.map_or(Ok(()), |_| exposed::configure(&name, &interface.addresses))?;
                     Ok(name)
                 }
-                None => Ok(namespace.connect_as(
-                    &bridge,
-                    &mut container,
-                    &interface,
-                    fixed.as_deref(),
-                )?),
+                None => {
+                    Ok(namespace.connect(&bridge, &mut container, &interface, fixed.as_deref())?)
+                }
             }
         })
         .await
@@ -476,10 +467,6 @@ impl Driver for Overlay {
         records.mirror("").await.ok()
     }
 
-    async fn knows_all(&self, network: &NetworkId) -> bool {
-        self.unrecorded(network).await.is_some()
-    }
-
     async fn unrecorded(&self, network: &NetworkId) -> Option<BTreeSet<IpAddr>> {
         // If the data path has stopped, the answer is unknown.
         self.path.adopted(network).await.ok().flatten()
@@ -520,11 +507,7 @@ impl Driver for Overlay {
         )
     }
 
-    async fn changed(&self) -> bool {
-        self.next_change().await.is_some()
-    }
-
-    async fn next_change(&self) -> Option<Change> {
+    async fn changed(&self) -> Option<Change> {
         let (interfaces, lost) = &mut *self.changes.lock().await;
         tokio::select! {
             changed = interfaces.changed() => changed.map(Change::LinksOf),

@@ -17,8 +17,7 @@ use hyper::header::{ACCEPT, HOST};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
-use networkdb::{Key, NetworkId, Table};
+use networkdb::{Db, Key, NetworkId, Table};
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use serde::de::DeserializeOwned;
@@ -106,18 +105,19 @@ impl From<PluginError> for DetachError {
 
 impl Remote {
     /// Finds the plugin with the socket `/run/docker/plugins/NAME.sock`.
-    pub async fn find(db: &NetworkDb, name: &str) -> Result<Self, PluginError> {
+    pub async fn find(db: &Db, name: &str) -> Result<Self, PluginError> {
         let socket = Path::new(SOCKETS).join(format!("{name}.sock"));
         Self::connect(db, name, socket).await
     }
 
     /// Connects to the plugin at a socket. `name` becomes the name of the driver.
-    pub async fn connect(db: &NetworkDb, name: &str, socket: PathBuf) -> Result<Self, PluginError> {
+    pub async fn connect(db: &Db, name: &str, socket: PathBuf) -> Result<Self, PluginError> {
+        let node = db.clone().into_node();
         let remote = Self {
             name: name.to_owned(),
             socket,
-            networks: disk::own_table(db, &format!("plugin-{name}-networks")),
-            endpoints: disk::own_table(db, &format!("plugin-{name}-endpoints")),
+            networks: disk::own_table(&node, &format!("plugin-{name}-networks")),
+            endpoints: disk::own_table(&node, &format!("plugin-{name}-endpoints")),
         };
         let activation: Activation = remote.post("/Plugin.Activate", &()).await?;
         match activation.implements.iter().any(|it| it == "NetworkDriver") {

@@ -15,7 +15,6 @@ use crate::addresses::{Block, Subnets};
 const FREED_MAX: usize = 256;
 
 /// The party that requests an address.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Asker {
     /// A container that its engine does not name.

@@ -40,7 +40,7 @@ impl Host {
     async fn unknown(db: impl Into<networkdb::Db>) -> Result<Self> {
         let db = db.into().into_node();
         let definitions = Definitions::open(&db).await?.with_version("test");
-        let addresses = Addresses::start_in(&db, definitions.faults.clone()).await?;
+        let addresses = Addresses::start(&db, definitions.faults.clone()).await?;
         Ok(Self {
             db,
             definitions,
@@ -74,7 +74,10 @@ impl Host {
     async fn run(&self, endpoint: &str, ip: Option<&str>) -> Result<String> {
         let (app, ip) = (self.app().await?, ip.map(str::parse).transpose()?);
         let (id, key) = (app.id(), Key::new(endpoint)?);
-        let assigned = self.addresses.assign(&id, app.subnets, &key, ip).await?;
+        let assigned = self
+            .addresses
+            .assign(&id, app.subnets, &key, None, ip)
+            .await?;
         Ok(assigned[0].addr().to_string())
     }
 
@@ -560,7 +563,9 @@ async fn host_that_cannot_write_a_lease_reports_that_and_releases_the_others() -
     // A block of another network, which has just lost its only container.
     let (other, key) = (NetworkId::new("other")?, Key::new("y")?);
     let subnets = vec!["10.1.0.0/16".to_owned()].try_into()?;
-    a.addresses.assign(&other, subnets, &key, None).await?;
+    a.addresses
+        .assign(&other, subnets, &key, None, None)
+        .await?;
     a.addresses.release(&other, &key).await?;
     sleep(DETECTION).await;
     assert!(a.is_healthy());

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use libnetwork::cluster::leases::{Addresses, AssignError, disconnected, end_leases};
 use libnetwork::cluster::{CLUSTER, Definitions, Run};
 use libnetwork::definitions::NetworkDraft;
+use libnetwork::fault::Registry;
 use libnetwork::{Block, Lease, Subnets};
 use networkdb::internal::engine::RemovalError;
 use networkdb::internal::{NetworkDb, NodeConfig};
@@ -40,7 +41,9 @@ struct Host {
 impl Host {
     async fn new(db: networkdb::Db, subnets: Subnets) -> Self {
         let db = db.into_node();
-        let addresses = Addresses::start(&db).await.expect("the node is running");
+        let addresses = Addresses::start(&db, Registry::default())
+            .await
+            .expect("the node is running");
         // A node that resumes is attached.
         drop(db.join_network(&network()).await);
         Self {
@@ -61,7 +64,7 @@ impl Host {
         let key = Key::new(endpoint).expect("a short name");
         let assigned = self
             .addresses
-            .assign(&network(), self.subnets, &key, ip)
+            .assign(&network(), self.subnets, &key, None, ip)
             .await?;
         let record = PeerRecord {
             endpoint: assigned[0],
@@ -124,7 +127,9 @@ async fn addresses_of_own_blocks_need_no_other_host() {
         assert!(used.insert(host.run("first", None).await.unwrap()));
     }
     let (network, endpoint) = (network(), Key::new("first").unwrap());
-    let addresses = hosts[0].addresses.assign(&network, both, &endpoint, None);
+    let addresses = hosts[0]
+        .addresses
+        .assign(&network, both, &endpoint, None, None);
     let addresses: Vec<IpNet> = addresses.await.unwrap();
     assert_eq!(addresses.len(), 2, "{addresses:?}");
     let offset = |ip| both.offset_of(ip);
@@ -157,7 +162,9 @@ async fn address_of_an_own_block_takes_one_write_and_no_message() {
     sleep(DETECTION).await;
     let before = effort(&host.db).await;
     let (network, endpoint) = (network(), Key::new("second").unwrap());
-    let assigned = host.addresses.assign(&network, subnets, &endpoint, None);
+    let assigned = host
+        .addresses
+        .assign(&network, subnets, &endpoint, None, None);
     assigned.await.unwrap();
     // A message would be sent by now.
     sleep(Duration::from_millis(1)).await;
@@ -179,7 +186,11 @@ async fn network_and_block_take_three_round_trips_at_most() {
         let db = cluster.start_with(&format!("n{number}"), config).await;
         let db = db.unwrap();
         let definitions = Definitions::open(&db).await.unwrap();
-        hosts.push((Addresses::start(&db).await.unwrap(), definitions, db));
+        hosts.push((
+            Addresses::start(&db, Registry::default()).await.unwrap(),
+            definitions,
+            db,
+        ));
     }
     let all = NetworkId::new(CLUSTER).unwrap();
     let knows_all = |db: &NetworkDb| db.peers(&all).len() == HOSTS;
@@ -191,7 +202,7 @@ async fn network_and_block_take_three_round_trips_at_most() {
         let created = timeout(limit, definitions.network_store.create(&new, Run::Real)).await;
         let network = created.expect("the others answer").unwrap().definition;
         let (id, endpoint) = (network.id(), Key::new("first").unwrap());
-        let assigned = addresses.assign(&id, network.subnets, &endpoint, None);
+        let assigned = addresses.assign(&id, network.subnets, &endpoint, None, None);
         let assigned = timeout(limit, assigned).await;
         assigned.expect("the others answer").unwrap();
     }
@@ -369,7 +380,7 @@ async fn restarted_host_keeps_a_network_in_which_a_failed_host_has_addresses() {
     );
     let id = used.id();
     definitions.network_store.join(&used).await.unwrap();
-    let assigned = b.addresses.assign(&id, used.subnets, &endpoint, None);
+    let assigned = b.addresses.assign(&id, used.subnets, &endpoint, None, None);
     assigned.await.unwrap();
     sleep(DETECTION).await;
     cluster.crash("b").await;

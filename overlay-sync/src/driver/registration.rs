@@ -52,25 +52,14 @@ impl DataPath {
     ///
     /// Refuses an address that is invalid for an endpoint or that belongs to another endpoint. With `is_move`, the
     /// endpoint takes the address over from the other endpoint, as a container does when it moves to this host.
+    ///
+    /// `access` has the identity and the admitted clients of an endpoint in an isolated network.
     pub async fn register(
         &self,
         network: &NetworkId,
         endpoint: &Key,
         record: &PeerRecord,
-        is_move: bool,
-    ) -> Result<(), RegisterError> {
-        self.register_with(network, endpoint, (record, None), is_move)
-            .await
-    }
-
-    /// Works like [`DataPath::register`], and also publishes the identity and the admitted clients (`access`) that an
-    /// endpoint has in an isolated network.
-    #[doc(hidden)]
-    pub async fn register_with(
-        &self,
-        network: &NetworkId,
-        endpoint: &Key,
-        (record, access): (&PeerRecord, Option<Access>),
+        access: Option<Access>,
         is_move: bool,
     ) -> Result<(), RegisterError> {
         let registration = Registration {

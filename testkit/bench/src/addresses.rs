@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::{CLUSTER, Definitions, Run};
 use libnetwork::definitions::NetworkDraft;
+use libnetwork::fault::Registry;
 use libnetwork::{Block, Lease, Name, NetworkDefinition, ServiceDefinition, Subnets};
 use networkdb::internal::node::{NetworkDb, NodeConfig};
 use networkdb::{Key, NetworkId, Raw, TableName, TableOptions};
@@ -55,7 +56,7 @@ impl Host {
     async fn start(node: &NetworkDb) -> Result<Self> {
         let host = Self {
             definitions: Definitions::open(node).await?,
-            addresses: Addresses::start(node).await?,
+            addresses: Addresses::start(node, Registry::default()).await?,
             node: node.clone(),
         };
         tokio::spawn(host.definitions.clone().maintain());
@@ -75,7 +76,7 @@ impl Host {
         for endpoint in ["first", "second"] {
             sleep(PAUSE).await;
             let (start, endpoint) = (now(), Key::new(endpoint)?);
-            let assigned = self.addresses.assign(&id, subnets, &endpoint, None);
+            let assigned = self.addresses.assign(&id, subnets, &endpoint, None, None);
             assigned.await?;
             times.push(start.elapsed());
         }

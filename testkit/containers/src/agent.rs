@@ -82,7 +82,7 @@ impl Agent {
         let db = db.into_node();
         let definitions = Definitions::open(&db).await.ok()?;
         tokio::spawn(definitions.clone().maintain());
-        let addresses = Addresses::start_in(&db, definitions.faults.clone())
+        let addresses = Addresses::start(&db, definitions.faults.clone())
             .await
             .ok()?;
         Some(Self {
@@ -119,7 +119,10 @@ impl Agent {
         let (since, ip) = (now(), ip.map(|ip| ip.addr()));
         let mut own = self.addresses.endpoints().into_iter();
         let is_fixed = ip.is_some() || own.any(|it| it.endpoint == *endpoint);
-        let assigned = self.addresses.assign(&id, subnets, endpoint, ip).await;
+        let assigned = self
+            .addresses
+            .assign(&id, subnets, endpoint, None, ip)
+            .await;
         let assigned = assigned.map_err(|error| error.to_string())?;
         let took = now() - since;
         let ip = assigned[0].addr();

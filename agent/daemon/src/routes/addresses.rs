@@ -82,7 +82,7 @@ async fn assign(
     // it at the same moment, for example on the other side of a partition.
     let kept = parts.definitions.network_store.join(&network).await;
     kept.map_err(change_problem)?;
-    let assigned = addresses.assign(&id, network.subnets, &endpoint, request.ip);
+    let assigned = addresses.assign(&id, network.subnets, &endpoint, None, request.ip);
     Ok(Json(Assigned {
         addresses: assigned.await.map_err(assign_problem)?,
         network: id,

@@ -185,7 +185,7 @@ async fn put(
     };
     // Reject records that other hosts would reject.
     let record = PeerRecord::decode(&record.encode()).map_err(Problem::shape)?;
-    let registered = path.register(&of.network, &of.endpoint, &record, query.is_move);
+    let registered = path.register(&of.network, &of.endpoint, &record, None, query.is_move);
     registered.await.map_err(register_problem)?;
     Ok(StatusCode::NO_CONTENT)
 }

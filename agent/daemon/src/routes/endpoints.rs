@@ -70,7 +70,7 @@ impl Parts {
             return Ok((StatusCode::OK, Json(existing)));
         }
         if !controller.has_driver(&new.driver) {
-            let plugin = Remote::find(&self.db, &new.driver).await;
+            let plugin = Remote::find(&self.db.clone().into(), &new.driver).await;
             controller.add_driver(Arc::new(plugin.map_err(Problem::shape)?));
         }
         let created = controller.create_network(controller::NewNetwork {

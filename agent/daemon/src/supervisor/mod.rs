@@ -440,7 +440,7 @@ async fn join_and_serve(
 /// Starts address allocation on this host, and retries until that succeeds. Returns `None` if the node has stopped.
 async fn start_addresses(db: &NetworkDb, definitions: &Definitions) -> Option<Addresses> {
     loop {
-        match Addresses::start_in(db, definitions.faults.clone()).await {
+        match Addresses::start(db, definitions.faults.clone()).await {
             Ok(addresses) => {
                 report_start(definitions, None);
                 return Some(addresses);
@@ -484,7 +484,7 @@ async fn serve_containers(
         Arc::new(Bridge::default()),
     ];
     let faults = definitions.faults.clone();
-    let controller = Controller::start_in(db, drivers, shim, Arc::new(OfKernel), faults).await?;
+    let controller = Controller::start(db, drivers, shim, Arc::new(OfKernel), faults).await?;
     let balances = *path.balancing() == Balancing::On;
     let services = controller.follow_cluster(definitions, balances);
     let socket = parts.socket.as_deref();
@@ -543,7 +543,7 @@ async fn find_plugins(db: &NetworkDb, controller: &Controller, registry: &Regist
             if controller.has_driver(&network.driver) {
                 continue;
             }
-            match Remote::find(db, &network.driver).await {
+            match Remote::find(&db.clone().into(), &network.driver).await {
                 Ok(plugin) => controller.add_driver(Arc::new(plugin)),
                 Err(error) => {
                     let cause = codes::driver_missing(&network.name, error);

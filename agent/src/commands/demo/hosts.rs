@@ -133,7 +133,7 @@ fn create(count: u16) -> Result<Vec<Host>> {
             gateways: Vec::new(),
         };
         let mut host = Namespace::open(&sandbox.key())?;
-        machine.connect(BRIDGE, &mut host, &interface)?;
+        machine.connect(BRIDGE, &mut host, &interface, None)?;
         hosts.push(Host {
             name,
             sandbox,

@@ -121,9 +121,9 @@ impl Addresses {
                 self.release(network, &endpoint).await?;
             }
         }
-        let assigned = match self.assign(network, subnets, &endpoint, wanted).await {
+        let assigned = match self.assign(network, subnets, &endpoint, None, wanted).await {
             Err(AssignError::Fixed(_) | AssignError::Taken(_)) => {
-                self.assign(network, subnets, &endpoint, None).await?
+                self.assign(network, subnets, &endpoint, None, None).await?
             }
             assigned => assigned?,
         };

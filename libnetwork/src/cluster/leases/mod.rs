@@ -57,7 +57,6 @@ use self::upkeep::Upkeep;
 use super::{cluster, each_record};
 use crate::addresses::Subnets;
 use crate::fault::Registry;
-#[doc(hidden)]
 pub use crate::ipam::history::Asker;
 use crate::membership::life::{delete_profiles, end_leases_of};
 use crate::tables::lease_table as table;
@@ -95,13 +94,7 @@ impl Addresses {
     /// Answers the requests of other hosts from now on, and looks after the leases of this host until all handles are dropped.
     ///
     /// Call this function on every host, because a lease request waits for the answers of all live hosts.
-    pub async fn start(db: &NetworkDb) -> Result<Self, StartError> {
-        Self::start_in(db, Registry::default()).await
-    }
-
-    /// Works like [`Addresses::start`], with a shared fault registry.
-    #[doc(hidden)]
-    pub async fn start_in(db: &NetworkDb, faults: Registry) -> Result<Self, StartError> {
+    pub async fn start(db: &NetworkDb, faults: Registry) -> Result<Self, StartError> {
         let host = Host {
             leases: db.typed_table(&cluster(), &table()),
             disk: Disk::new(db),
@@ -124,8 +117,8 @@ impl Addresses {
     /// Gives an endpoint a free address, or `ip`. Returns one address for each subnet, with its prefix length.
     ///
     /// The choice of a free address obeys the [options](crate::definitions::NetworkOptions) of the network. An
-    /// address that was released returns only to the same `endpoint`, until the network has no other. `ip` can be any
-    /// free address.
+    /// address that was released returns only to the same `asker`, until the network has no other. `ip` can be any
+    /// free address. An endpoint whose key changes with each start needs an `asker`; by default its key names the asker.
     ///
     /// An endpoint that already has an address keeps it. When this function returns, the address is on the disk of this
     /// host. Do not call the function twice at the same time for one endpoint.
@@ -134,29 +127,19 @@ impl Addresses {
         network: &NetworkId,
         subnets: Subnets,
         endpoint: &Key,
+        asker: Option<&Asker>,
         ip: Option<IpAddr>,
     ) -> Result<Vec<IpNet>, AssignError> {
-        let asker = match self.host.is_balancer(endpoint) {
-            true => Asker::Agent(endpoint.to_string()),
-            false => Asker::Container(endpoint.to_string()),
-        };
-        self.assign_for(network, subnets, (endpoint, &asker), ip)
-            .await
-    }
-
-    /// Works like [`Addresses::assign`] for an endpoint whose key changes with each start.
-    #[doc(hidden)]
-    pub async fn assign_for(
-        &self,
-        network: &NetworkId,
-        subnets: Subnets,
-        (endpoint, asker): (&Key, &Asker),
-        ip: Option<IpAddr>,
-    ) -> Result<Vec<IpNet>, AssignError> {
+        let asker = asker
+            .cloned()
+            .unwrap_or_else(|| match self.host.is_balancer(endpoint) {
+                true => Asker::Agent(endpoint.to_string()),
+                false => Asker::Container(endpoint.to_string()),
+            });
         let request = Request {
             place: Place { network, subnets },
             endpoint,
-            asker,
+            asker: &asker,
             reuses: false,
         };
         let offset = match self.host.assign(request, ip).await {

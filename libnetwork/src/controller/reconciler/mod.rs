@@ -17,7 +17,6 @@ use std::time::Duration;
 use networkdb::internal::tasks::now;
 use networkdb::internal::{NetworkDb, tasks};
 use networkdb::{Closed, Key, NetworkId};
-use overlay_sync::DataPath;
 use overlay_sync::kernel::container::Kept;
 use overlay_sync::pace::{PORT_PAUSE, Pace};
 use parking_lot::Mutex;
@@ -264,7 +263,7 @@ pub(super) async fn follow_driver(state: Arc<ControllerState>, driver: Arc<dyn D
             state.executor.report(|it| it.uninspected.extend(own));
             let count = u32::try_from(state.endpoints.len()).unwrap_or(u32::MAX);
             sleep(CHANGE_PAUSE.max(PORT_PAUSE * count)).await;
-            next = driver.next_change().await;
+            next = driver.changed().await;
         }
     };
     tokio::select! {
@@ -436,12 +435,9 @@ impl Reconciler {
 impl Controller {
     /// Makes the interfaces of running containers follow the MTU of their networks and of this host, while the node runs.
     /// [`Definitions::serve_data_path`] has to run as well.
-    pub async fn follow_mtus(self, definitions: Definitions, _path: DataPath) {
-        self.follow_networks(&definitions).await.unwrap_or_default();
-    }
-
-    /// Works like [`Controller::follow_mtus`], and also serves the services of the cluster. If `balances` is true, this
-    /// host stays in the networks with published ports.
+    ///
+    /// Also serves the services of the cluster. If `balances` is true, this host stays in the networks with published
+    /// ports.
     #[doc(hidden)]
     pub async fn follow_cluster(&self, definitions: &Definitions, balances: bool) {
         tokio::select! {

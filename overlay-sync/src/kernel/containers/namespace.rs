@@ -153,19 +153,9 @@ impl Namespace {
         list().map_err(|error| kernel_error(format!("list the ports of {bridge}"), error))
     }
 
-    /// Connects a container to a bridge in this namespace, and returns the name of the new interface: the first free one of
-    /// `eth0`, `eth1` and so on. The interface has the MTU of the bridge.
+    /// Connects a container to a bridge in this namespace, and returns the name of the new interface: `name`, or else
+    /// the first free one of `eth0`, `eth1` and so on. The interface has the MTU of the bridge.
     pub fn connect(
-        &mut self,
-        bridge: &str,
-        container: &mut Self,
-        interface: &Interface,
-    ) -> Result<String, KernelError> {
-        self.connect_as(bridge, container, interface, None)
-    }
-
-    /// Same as [`Self::connect`], but gives the interface the `name`, if one is given.
-    pub fn connect_as(
         &mut self,
         bridge: &str,
         container: &mut Self,

@@ -134,7 +134,7 @@ impl Run {
             has_crashed: AtomicBool::default(),
         });
         let agent = &driver.agent;
-        let controller = Controller::start_in(
+        let controller = Controller::start(
             &agent.db,
             vec![driver.clone()],
             None,

@@ -338,17 +338,18 @@ impl Driver for Overlay {
         Ok(self.change_links(|links| links.retain(|_, it| it.network != *network))?)
     }
 
-    async fn assign_for(
+    async fn assign(
         &self,
         network: &Network,
-        user: (&Key, &Asker),
+        endpoint: &Key,
+        asker: &Asker,
         ip: Option<IpAddr>,
     ) -> Result<Option<Vec<IpNet>>, AttachError> {
         let subnets = network
             .subnets
             .expect("networks of the cluster have subnets");
         let addresses = &self.agent.addresses;
-        let assigned = addresses.assign_for(&network.id, subnets, user, ip);
+        let assigned = addresses.assign(&network.id, subnets, endpoint, Some(asker), ip);
         Ok(Some(assigned.await?))
     }
 
@@ -456,7 +457,7 @@ impl Driver for Overlay {
         Some(self.kernel.port.get()?.knock(network, to).await)
     }
 
-    async fn next_change(&self) -> Option<Change> {
+    async fn changed(&self) -> Option<Change> {
         let mut lost = self.lost.lock().await;
         tokio::select! {
             biased;

@@ -208,7 +208,9 @@ impl World {
                 .map_err(|it| it.to_string())?;
             let addresses = agent.addresses.lock().clone().ok_or("the agent starts")?;
             let id = network.id();
-            let assigned = addresses.assign(&id, network.subnets, &key, None).await;
+            let assigned = addresses
+                .assign(&id, network.subnets, &key, None, None)
+                .await;
             assigned.map_err(|it| it.to_string())
         };
         let assigned = assigned.await;

@@ -257,7 +257,7 @@ impl Agent {
             );
         }
         let addresses = async {
-            let started = Addresses::start_in(&self.db, self.definitions.faults.clone()).await;
+            let started = Addresses::start(&self.db, self.definitions.faults.clone()).await;
             *self.addresses.lock() = started.ok();
         };
         tokio::join!(biased; self.definitions.clone().maintain(), addresses);

@@ -12,6 +12,7 @@ use libnetwork::controller::{NewEndpoint, NewNetwork};
 use libnetwork::drivers::Bridge;
 use libnetwork::sandbox::SandboxOptions;
 use libnetwork::{Controller, Name, Sandbox};
+use networkdb::Db;
 use networkdb::internal::{NetworkDb, NodeConfig};
 use tokio::runtime::Runtime;
 
@@ -99,8 +100,8 @@ async fn check(outside: IpAddr) -> Result<()> {
         state_dir: Some(state.path().to_owned()),
         ..NodeConfig::default()
     };
-    let db = NetworkDb::start(node()).await?;
-    let controller = Controller::start(&db, vec![Arc::new(Bridge::default())], None).await?;
+    let db = Db::from(NetworkDb::start(node()).await?);
+    let controller = Controller::new(&db, vec![Arc::new(Bridge::default())]).await?;
     for (network, is_internal) in [("app", false), ("other", false), ("inside", true)] {
         let mut new = NewNetwork::new("bridge", name(network)?);
         new.internal = is_internal;
@@ -123,8 +124,8 @@ async fn check(outside: IpAddr) -> Result<()> {
     db.close().await;
     let rules = Command::new("nft").args(["flush", "ruleset"]).status()?;
     ensure!(rules.success());
-    let db = NetworkDb::start(node()).await?;
-    let controller = Controller::start(&db, vec![Arc::new(Bridge::default())], None).await?;
+    let db = Db::from(NetworkDb::start(node()).await?);
+    let controller = Controller::new(&db, vec![Arc::new(Bridge::default())]).await?;
     ensure!(controller.endpoints().len() == 4);
     let used = controller.remove_network("app").await;
     ensure!(used.is_err_and(|error| error.to_string().contains("containers")));

@@ -83,7 +83,7 @@ async fn controller_has_the_endpoints_and_the_networks_of_the_host() -> Result<(
         let dir = unpack(&release)?;
         let db = start_node(dir.path()).await?;
         // Without drivers it does not notice that the containers are gone.
-        let controller = Controller::start(&db, Vec::new(), None).await?;
+        let controller = Controller::new(&db.clone().into(), Vec::new()).await?;
         let mut facts = Facts::new();
         add_values("endpoints", &controller.endpoints(), &mut facts)?;
         add_values("networks", &controller.networks(), &mut facts)?;
