@@ -39,7 +39,6 @@ pub mod drivers;
 mod encryption_default;
 mod endpoint;
 pub mod engine;
-#[doc(hidden)]
 pub mod fault;
 pub mod hosts;
 #[doc(hidden)]
@@ -68,14 +67,9 @@ mod text_form;
 pub mod underlay;
 mod unknown;
 
-pub use addresses::{Block, Subnets};
+pub use addresses::Subnets;
 pub use controller::Controller;
-pub use definitions::{Name, NetworkDefinition, Networks};
-#[doc(inline)]
-pub use fault::{Fault, Subject};
+pub use definitions::{Name, NetworkDefinition};
 pub use ipam::{leases, overlaps, pool};
-pub use leases::Lease;
 pub use networkdb::internal::tasks::{TaskFailure, failed as task_failed};
-pub use pool::Pool;
 pub use sandbox::Sandbox;
-pub use services::ServiceDefinition;

@@ -14,8 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use networkdb::Keyring;
-use networkdb::internal::identity::Attestation;
-use networkdb::internal::{LamportTime, NodeTag};
+use networkdb::internal::{Attestation, LamportTime, NodeTag};
 use overlay_sync::kernel::wireguard::PublicKey;
 use serde::{Deserialize, Serialize};
 

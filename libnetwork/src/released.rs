@@ -3,7 +3,7 @@
 
 mod pinned;
 
-use networkdb::internal::identity::Attestation;
+use networkdb::internal::Attestation;
 use overlay_sync::rules::Access;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

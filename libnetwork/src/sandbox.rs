@@ -10,9 +10,7 @@ use std::{fs, io};
 use networkdb::internal::input::SmallFile;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::netns::HostView;
-pub use overlay_sync::kernel::netns::{
-    enter_namespaces, enter_user_namespace, run_as_first_process,
-};
+pub use overlay_sync::kernel::netns::enter_user_namespace;
 use rustix::process::geteuid;
 
 use crate::resolvconf::{HostFile, ResolvConf};

@@ -14,7 +14,7 @@ use crate::addresses::defaults::{CLUSTER_RANGES, SUBNET_PREFIX, is_default_route
 use crate::addresses::{Subnets, overlap};
 use crate::definitions::NetworkDefinition;
 #[doc(inline)]
-pub use crate::hosts::Underlay;
+use crate::hosts::Underlay;
 use crate::hosts::{Host, Hosts};
 
 /// Limit on each list of routes in a record.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Upper bounds of the buckets, from 50 microseconds to 10 seconds. Each bound is 2 to 2.5 times the previous one.
-pub const BOUNDS: [Duration; 17] = [
+const BOUNDS: [Duration; 17] = [
     Duration::from_micros(50),
     Duration::from_micros(100),
     Duration::from_micros(250),

@@ -1,6 +1,6 @@
 //! A network as the cluster has defined it for the data path: its layout, and the features that can change while it runs.
 
-use crate::NetworkConfig;
+use crate::network::NetworkConfig;
 use crate::rules::Isolation;
 
 /// All that the data path needs to know of a defined network.

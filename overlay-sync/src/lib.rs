@@ -12,7 +12,7 @@ pub mod driver;
 pub mod fast_path;
 mod features;
 pub mod kernel;
-pub mod mac;
+mod mac;
 mod namespace_id;
 pub mod network;
 #[doc(hidden)]
@@ -30,16 +30,11 @@ mod scheduler;
 pub mod service;
 pub mod shim;
 mod underlay;
-pub mod vni;
+mod vni;
 #[doc(hidden)]
 pub mod work;
 
-pub use driver::DataPath;
 #[doc(hidden)]
 pub use features::{DefinedNetwork, Features};
-pub use mac::Mac;
-pub use network::NetworkConfig;
-pub use reconcile::{Settings, Timing};
-pub use record::PeerRecord;
-pub use rules::{Isolation, RefusedConnection};
+pub use mac::{Mac, MacError};
 pub use vni::Vni;

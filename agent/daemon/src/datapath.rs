@@ -12,14 +12,16 @@ use libnetwork::membership::address::OwnAddress;
 use libnetwork::services::image::ImageLabels;
 use networkdb::NetworkId;
 use networkdb::internal::{NetworkDb, tasks};
-use overlay_sync::driver::{Balancing, DataPathThread, KernelAccess};
+use overlay_sync::driver::{DataPath, DataPathThread, KernelAccess};
 use overlay_sync::kernel::balancer::{Balancer, BalancerKind, KernelBalancer};
 use overlay_sync::kernel::check::check;
 use overlay_sync::kernel::mounts::are_private;
 use overlay_sync::kernel::netlink::NetlinkKernel;
 use overlay_sync::kernel::{Flavour, limits, lock, netns};
+use overlay_sync::network::NetworkConfig;
+use overlay_sync::reconcile::services::Balancing;
+use overlay_sync::reconcile::{Settings, Timing};
 use overlay_sync::shim::Shim;
-use overlay_sync::{DataPath, NetworkConfig, Settings, Timing};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 

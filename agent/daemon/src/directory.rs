@@ -9,14 +9,13 @@ use std::sync::{Arc, LazyLock};
 
 use diagnostic::Client;
 use libnetwork::definitions::Networks;
-use libnetwork::fault::mask_quoted;
+use libnetwork::fault::{foreign, mask_quoted, shown};
 use networkdb::NodeId;
 use networkdb::internal::input::abridged;
 use parking_lot::RwLock;
 
 use crate::api::hosts::Hosts;
 use crate::api::networks::NetworkList;
-use crate::names::{foreign, shown};
 
 /// Number of hexadecimal digits in a generated node id.
 const NODE_DIGITS: usize = 12;

@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::Definitions;
-use libnetwork::definitions::NetworkDefinition;
 use libnetwork::fault::foreign;
 use libnetwork::hosts::Host;
 use networkdb::NetworkId;
 use networkdb::internal::tasks;
+use overlay_sync::driver::DataPath;
 use overlay_sync::kernel::firewall::isolation_obstacle;
 use overlay_sync::kernel::wireguard;
-use overlay_sync::{DataPath, Isolation};
+use overlay_sync::rules::Isolation;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::warn;

@@ -2,11 +2,11 @@
 
 use diagnostic::api::{check_copied, is_agent_network};
 use libnetwork::cluster::set_aside;
-use networkdb::internal::input::abridged;
+use libnetwork::fault::shown;
+use networkdb::internal::input::{abridged, shell_word};
 use networkdb::internal::node::Leaving;
 use networkdb::{NetworkId, NodeId};
 
-use crate::names::{argument, shown};
 use crate::parts::Parts;
 
 /// Maximum number of items of one kind that a refusal names.
@@ -18,7 +18,7 @@ pub(crate) async fn check_own(parts: &Parts) -> Result<Vec<Leaving>, String> {
     let mut leaving = Vec::new();
     let mut losses = Vec::new();
     for network in parts.db.networks() {
-        let name = argument(&name_of(parts, &network));
+        let name = shell_word(&name_of(parts, &network));
         match check_copied(&parts.db, &network, &name).await {
             Ok(copied) => leaving.extend(copied),
             Err(_) if is_agent_network(network.as_str()) => losses.push(definitions(parts)),

@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use libnetwork::Subject;
-use libnetwork::fault::codes;
+use libnetwork::fault::{Subject, codes};
 use libnetwork::membership::address::AddressHandle;
 use libnetwork::membership::{HostMap, Tunnels};
 use tokio::sync::broadcast::error::RecvError;

@@ -2,8 +2,6 @@
 
 use std::fmt::Write;
 
-pub use libnetwork::fault::{foreign, phrase, shown};
-pub use networkdb::internal::input::{one_line as line, shell_word as argument};
 use sha2::{Digest, Sha256};
 
 /// Longest file name; the end of a longer one is replaced by a hash.
@@ -62,6 +60,9 @@ fn push(text: &mut String, what: std::fmt::Arguments<'_>) {
 mod tests {
     use std::collections::BTreeSet;
 
+    use libnetwork::fault::shown;
+    use networkdb::internal::input::{one_line, shell_word};
+
     use super::*;
 
     #[test]
@@ -104,8 +105,8 @@ mod tests {
         );
         assert_eq!(shown("\u{202e}x\u{200b}"), r#""\u{202e}x\u{200b}""#);
         assert_eq!(shown(&"x".repeat(200)).len(), 128 + 5);
-        assert_eq!(line("é ok\r"), "é ok\\u{d}");
-        assert_eq!(argument("net-1"), "net-1");
-        assert_eq!(argument("a'; reboot"), r"'a'\''; reboot'");
+        assert_eq!(one_line("é ok\r"), "é ok\\u{d}");
+        assert_eq!(shell_word("net-1"), "net-1");
+        assert_eq!(shell_word("a'; reboot"), r"'a'\''; reboot'");
     }
 }

@@ -4,18 +4,19 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use diagnostic::api::Problem;
+use libnetwork::Controller;
 use libnetwork::cluster::invitations::Invitations;
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::rotation::Keys;
 use libnetwork::cluster::{self, Definitions};
 use libnetwork::controller::{EXPOSED_NAME, Endpoint};
 use libnetwork::engine::{Health, Rights};
+use libnetwork::fault::Fault;
 use libnetwork::services::image::ImageLabels;
-use libnetwork::{Controller, Fault};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Lookup;
 use networkdb::{Key, NetworkId, TableName};
-use overlay_sync::DataPath;
+use overlay_sync::driver::DataPath;
 use overlay_sync::kernel::firewall::Firewall;
 use overlay_sync::kernel::wireguard::WireGuard;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
@@ -158,7 +159,7 @@ impl Parts {
             return None;
         }
         let defined = self.definitions.network_store.known();
-        let is_named = |network: &&libnetwork::definitions::NetworkDefinition| {
+        let is_named = |network: &&libnetwork::NetworkDefinition| {
             network.swarm.as_ref().is_some_and(|swarm| {
                 let has_id =
                     name.len() >= ID_MIN && swarm.ids.iter().any(|id| id.starts_with(name));

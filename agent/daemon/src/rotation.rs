@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use diagnostic::api::Problem;
 use libnetwork::cluster::rotation::{Caller, Members, Rank, Reasons, RotationError, Step};
+use libnetwork::fault::{foreign, shown};
 use networkdb::WriteError;
 use networkdb::{GossipKey, NodeId};
 
@@ -10,7 +11,6 @@ use crate::api::encryption::{RotatedHost, Rotation, RotationRequest};
 use crate::api::events::EventKind;
 use crate::directory::{self, list_hosts};
 use crate::last_copies::held_only_by;
-use crate::names::{foreign, shown};
 use crate::parts::Parts;
 use crate::rpc::{Request, Rpc};
 

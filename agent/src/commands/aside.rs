@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use daemon::api::aside::AsideList;
-use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError, Method};
+use networkdb::internal::input::one_line;
 
 use super::args::OutputFormat;
 use super::args::aside::{AsideAction, Selection};
@@ -53,11 +53,11 @@ async fn end(client: &Client, args: &Selection, method: Method, done: &str) -> R
         match daemon::call(client, &AsideList::end(method.clone(), name, key)).await {
             Ok(()) => {
                 let key = key.map(|it| format!(" {it}")).unwrap_or_default();
-                print_line(&line(&format!("{name}{key} {done}")));
+                print_line(&one_line(&format!("{name}{key} {done}")));
             }
             Err(ClientError::Refused(problem)) if args.all && !is_made(&problem) => {
                 refused += 1;
-                print_error(&line(&format!("{name}: {problem}")));
+                print_error(&one_line(&format!("{name}: {problem}")));
             }
             Err(error) => return Err(error.into()),
         }

@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use daemon::api::check::{CheckRequest, CheckStep, Outcome, PortCheckRequest};
-use daemon::names::line;
 use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
 use diagnostic::ClientError;
+use networkdb::internal::input::one_line;
 
 use super::args::{CheckArgs, OutputFormat};
 use super::remedy;
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: &CheckArgs) -> Result<ExitCode> {
 
 fn print_step(step: &CheckStep) {
     let print = |result: &str, label: &str, text: &str| {
-        print_line(&format!("{result:9}{label:15}{}", line(text)))
+        print_line(&format!("{result:9}{label:15}{}", one_line(text)))
     };
     print(&step.result.to_string(), &step.step.to_string(), &step.text);
     step.host.iter().for_each(|host| print("", "host:", host));

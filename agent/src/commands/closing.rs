@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use daemon::api::services::ClosedPorts;
-use daemon::names::{foreign, line};
 use diagnostic::Client;
 use ipnet::IpNet;
+use libnetwork::fault::foreign;
 use libnetwork::services::{Port, Ports};
+use networkdb::internal::input::one_line;
 
 /// Returns the warnings for a service whose ports have changed.
 pub(super) async fn warnings(client: &Client, before: &Ports, after: &Ports) -> Vec<String> {
@@ -41,7 +42,7 @@ async fn unconfirmed(client: &Client, closed: &Ports, asked: Ports) -> Vec<Strin
             .insert(foreign(&it.host));
     }
     let warnings = by_reason.into_iter().map(|(reason, hosts)| {
-        line(&format!(
+        one_line(&format!(
             "{ports} may still be open on {}: {reason}",
             Vec::from_iter(hosts).join(", ")
         ))

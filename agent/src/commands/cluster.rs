@@ -6,9 +6,11 @@ use std::process::ExitCode;
 use anyhow::Result;
 use daemon::api::cluster::{Cluster, ClusterContainer, ClusterHost};
 use daemon::directory;
-use daemon::names::{down_for, foreign, line, phrase, shown, span};
+use daemon::names::{down_for, span};
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
+use libnetwork::fault::{foreign, phrase, shown};
+use networkdb::internal::input::one_line;
 use serde::Serialize;
 
 use super::args::{ListArgs, OutputFormat, PsArgs};
@@ -202,7 +204,7 @@ pub(super) async fn node_id(client: &Client, text: &str) -> Result<String, Refus
         ref ids => Err(Refused(format!(
             "several hosts have the name {}; use an id: {}",
             shown(text),
-            line(&ids.join(", "))
+            one_line(&ids.join(", "))
         ))),
     }
 }
@@ -239,7 +241,7 @@ pub(super) fn warn_of_silent<'a>(hosts: impl Iterator<Item = &'a ClusterHost>) {
         if let Some(reason) = &host.reason {
             let name = shown(&host.name);
             let state = host.state;
-            let reason = line(reason);
+            let reason = one_line(reason);
             let since = down_for(host.down_seconds);
             let last = last_ran(host);
             print_error(&format!(

@@ -11,11 +11,11 @@ use daemon::engines::docker::leftovers;
 use daemon::engines::plugged::SOCKET;
 use daemon::engines::podman::service::{NOT_RUNNING, is_own_host, program};
 use daemon::engines::{cni, links};
-use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError, ServerAddr};
 use libnetwork::Name;
 use libnetwork::engine::Rights;
+use networkdb::internal::input::one_line;
 
 use super::{grants, root};
 use crate::commands::args::{CniArgs, EngineAction, RemoveEngineArgs};
@@ -124,7 +124,7 @@ async fn move_to(client: &Client, network: &Name, is_dry_run: bool) -> Result<()
     }
     let verb = if is_dry_run { "would move" } else { "moved" };
     let names = moved.into_iter().reduce(|all, it| format!("{all}, {it}"));
-    let names = line(names.as_deref().unwrap_or("no containers"));
+    let names = one_line(names.as_deref().unwrap_or("no containers"));
     print_line(&format!("{verb} {names}"));
     Ok(())
 }

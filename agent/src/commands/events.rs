@@ -9,9 +9,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Result;
 use daemon::api::cluster::HostState;
 use daemon::api::events::{Event, EventKind, EventSource, Events};
-use daemon::names::{foreign, line, shown};
 use daemon::process::print_error;
 use diagnostic::{Client, ClientError};
+use libnetwork::fault::{foreign, shown};
+use networkdb::internal::input::one_line;
 use time::{OffsetDateTime, UtcOffset};
 use tokio::time::sleep;
 
@@ -213,7 +214,7 @@ fn warn_of_hosts(hosts: &[EventSource], earlier: &[EventSource]) {
 
 fn warning(host: &EventSource) -> String {
     let name = shown(&host.name);
-    let reason = line(host.reason.as_deref().unwrap_or_default());
+    let reason = one_line(host.reason.as_deref().unwrap_or_default());
     let state = host.state;
     match state {
         HostState::Up => format!("warning: events of host {name} may be missing: {reason}"),
@@ -234,7 +235,7 @@ fn host(event: &Event) -> String {
 
 /// Returns the text of an event with all that qualifies it.
 fn describe(event: &Event, stamp: impl Fn(u64) -> String) -> String {
-    let mut text = line(&event.text);
+    let mut text = one_line(&event.text);
     let is_finding = matches!(
         event.kind,
         EventKind::FindingBegan | EventKind::FindingEnded

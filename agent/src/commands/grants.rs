@@ -12,11 +12,11 @@ use anyhow::{Context as _, Result, ensure};
 use daemon::api::grants::{Grant, Grants};
 use daemon::engines::links::create_dir;
 use daemon::engines::users::units::{DIR, SERVICE, SOCKET, condition};
-use daemon::names::line;
 use daemon::private_file::remove_file;
 use daemon::process::print_line;
 use diagnostic::Client;
 use libnetwork::Name;
+use networkdb::internal::input::one_line;
 use nix::unistd::User;
 
 use super::host::{has_systemd, systemctl};
@@ -69,7 +69,7 @@ pub(super) async fn revoke(client: &Client, user: &Name, networks: &[Name]) -> R
         [] => describe(&rest),
         names => format!(
             "Disconnected {}. {}",
-            line(&names.join(", ")),
+            one_line(&names.join(", ")),
             describe(&rest)
         ),
     });
@@ -131,7 +131,7 @@ fn for_user(grant: &Grant, args: &[&str]) -> Result<()> {
         output.status.success(),
         "systemctl --user {} failed for user {user}: {}",
         args.join(" "),
-        line(String::from_utf8_lossy(&output.stderr).trim())
+        one_line(String::from_utf8_lossy(&output.stderr).trim())
     );
     Ok(())
 }

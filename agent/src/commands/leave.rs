@@ -6,11 +6,10 @@ use anyhow::Result;
 use daemon::api;
 use daemon::api::hosts::{Host, Hosts};
 use daemon::directory;
-use daemon::names::{argument, line};
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use networkdb::NodeName;
-use networkdb::internal::input::abridged;
+use networkdb::internal::input::{abridged, one_line, shell_word};
 
 use crate::commands::args::{LeaveArgs, PruneArgs, RemoveArgs};
 use crate::commands::report::{Refused, exit_code, is_made, no_answer, refusal};
@@ -105,7 +104,7 @@ async fn remove_each(
     let mut kept = 0;
     for (host, name) in hosts {
         match remove_one(client, &host, is_forced).await {
-            Ok(()) => print_line(&format!("{} is removed", line(&name))),
+            Ok(()) => print_line(&format!("{} is removed", one_line(&name))),
             Err(ClientError::Refused(problem)) if !is_made(&problem) => {
                 kept += 1;
                 print_error(&problem.to_string());
@@ -134,7 +133,7 @@ async fn remove_one(client: &Client, host: &NodeName, is_forced: bool) -> Result
 
 /// Warns that only a removed host was attached to the `networks`, if there are any.
 pub(super) fn warn_of_sole_networks<'a>(networks: impl Iterator<Item = &'a String>, advice: &str) {
-    let named = abridged(networks.map(|it| line(&argument(it))), NAMED_MAX);
+    let named = abridged(networks.map(|it| one_line(&shell_word(it))), NAMED_MAX);
     if !named.is_empty() {
         print_error(&format!(
             "warning: no other host is attached to network {named}, so any lasting entries there are only on the disk of the removed host. {advice}"

@@ -9,11 +9,11 @@ use daemon::api::definitions::overlay;
 use daemon::api::networks::{
     NetworkChange, NetworkDetails, NetworkList, NetworkRequest, NetworkSettings,
 };
-use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
 use libnetwork::Subnets;
-use overlay_sync::Isolation;
+use networkdb::internal::input::one_line;
+use overlay_sync::rules::Isolation;
 use serde::Serialize;
 
 use super::cluster::{self, Listed};
@@ -178,7 +178,7 @@ fn announce_encryption(before: &NetworkDetails, after: &NetworkDetails) {
 /// Prints a network that was created or changed, and its warnings.
 fn print_written(network: &NetworkDetails, output: OutputFormat) -> Result<()> {
     for warning in &network.warnings {
-        print_error(&format!("warning: {}", line(warning)));
+        print_error(&format!("warning: {}", one_line(warning)));
     }
     match output {
         OutputFormat::Text => print_line(network.id.as_str()),
@@ -274,10 +274,11 @@ impl Inspected<'_> {
             print_line(&format!("  gateway:  {gateway}"));
         }
         for (name, ip) in &details.aux_addresses {
-            print_line(&format!("  aux:      {}={ip}", line(name)));
+            print_line(&format!("  aux:      {}={ip}", one_line(name)));
         }
         for (name, value) in &details.driver_options {
-            print_line(&format!("  option:   {}={}", line(name), line(value)));
+            let (name, value) = (one_line(name), one_line(value));
+            print_line(&format!("  option:   {name}={value}"));
         }
         if let Some(mtu) = details.mtu.or(details.default_mtu) {
             print_line(&format!("  MTU:      {mtu}"));
@@ -296,7 +297,7 @@ impl Inspected<'_> {
             print_line("  multicast: true");
         }
         if details.discovery {
-            print_line(&line(&format!(
+            print_line(&one_line(&format!(
                 "  discovery: {}",
                 details.discovery_prefixes.join(",")
             )));
@@ -305,7 +306,8 @@ impl Inspected<'_> {
             print_line("  icc:      false");
         }
         for (name, value) in &details.labels {
-            print_line(&format!("  label:    {}={}", line(name), line(value)));
+            let (name, value) = (one_line(name), one_line(value));
+            print_line(&format!("  label:    {name}={value}"));
         }
         if let Some(free) = self.free_addresses {
             print_line(&format!("  free:     {free} addresses"));
@@ -318,7 +320,7 @@ impl Inspected<'_> {
         for it in &self.containers {
             let name = &it.container.name;
             let host = it.host;
-            print_line(&line(&format!(
+            print_line(&one_line(&format!(
                 "  container: {name} on {host}, {}",
                 it.addresses()
             )));

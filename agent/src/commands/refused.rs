@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
 use daemon::api::networks::NetworkDetails;
-use daemon::names::{line, span};
+use daemon::names::span;
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
-use overlay_sync::Isolation;
-use overlay_sync::rules::{REFUSED_TIME, no_label_reason};
+use networkdb::internal::input::one_line;
+use overlay_sync::rules::{Isolation, REFUSED_TIME, no_label_reason};
 use serde_json::json;
 
 use super::cluster;
@@ -46,7 +46,7 @@ pub(super) async fn run(client: &Client, args: &ExposeArgs) -> Result<()> {
         .filter_map(|it| Some((it.uptime_seconds?, &it.name)))
         .min();
     if let Some((seconds, host)) = started.filter(|it| it.0 < REFUSED_TIME.as_secs()) {
-        let host = line(host);
+        let host = one_line(host);
         let time = span(seconds);
         print_error(&format!(
             "earlier connections are missing here: the agent on {host} has run for {time}, and lists nothing older"
@@ -61,7 +61,7 @@ pub(super) async fn run(client: &Client, args: &ExposeArgs) -> Result<()> {
     }
     let rows = refused.iter().map(|it| {
         let port = format!("{}/{}", it.port, it.protocol.name());
-        [line(&it.client), line(&it.server), port]
+        [one_line(&it.client), one_line(&it.server), port]
     });
     print_table(["CLIENT", "SERVER", "PORT"], rows);
     let mut unlabelled = BTreeSet::from_iter(refused.iter().map(|it| &it.server));
@@ -73,10 +73,10 @@ pub(super) async fn run(client: &Client, args: &ExposeArgs) -> Result<()> {
         ));
     }
     for (server, label) in labels {
-        print_line(&line(&format!("{server}: networkdb.allow={label}")));
+        print_line(&one_line(&format!("{server}: networkdb.allow={label}")));
     }
     for server in unlabelled {
-        print_error(&line(&format!("{server}: {}", no_label_reason(server))));
+        print_error(&one_line(&format!("{server}: {}", no_label_reason(server))));
     }
     if details.isolated == Isolation::Watch {
         print_error(&format!(

@@ -3,9 +3,9 @@
 use std::io::{IsTerminal as _, stdout};
 
 use daemon::api::RemedyStep;
-use daemon::names::line;
 use daemon::process::sudo::needs_sudo;
 use libnetwork::fault::mask_quoted;
+use networkdb::internal::input::one_line;
 
 /// Returns true if a person reads the output. A script gets one line for each finding.
 pub(super) fn is_read() -> bool {
@@ -17,7 +17,7 @@ pub(super) fn lines(steps: &[RemedyStep]) -> Vec<String> {
     let mut lines = Vec::new();
     let needs_sudo = needs_sudo();
     for step in steps {
-        let mut words = line(&step.words());
+        let mut words = one_line(&step.words());
         words
             .get_mut(..1)
             .map(str::make_ascii_uppercase)
@@ -29,7 +29,10 @@ pub(super) fn lines(steps: &[RemedyStep]) -> Vec<String> {
         };
         match command.is_empty() {
             true => lines.push(format!("  {words}.")),
-            false => lines.extend([format!("  {words}:"), format!("      {}", line(command))]),
+            false => lines.extend([
+                format!("  {words}:"),
+                format!("      {}", one_line(command)),
+            ]),
         }
     }
     lines

@@ -5,10 +5,10 @@ use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
-use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::api::Problem;
 use diagnostic::{Client, ClientError};
+use networkdb::internal::input::one_line;
 use serde::Serialize;
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
@@ -75,7 +75,7 @@ pub(super) fn print_table<const N: usize>(
     head: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) {
-    let rows = rows.map(|row| row.map(|cell| line(&cell)));
+    let rows = rows.map(|row| row.map(|cell| one_line(&cell)));
     let rows: Vec<[String; N]> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: [usize; N] = std::array::from_fn(|column| width(column).unwrap_or_default());

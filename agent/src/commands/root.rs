@@ -11,10 +11,10 @@ use std::process::{Command, Stdio};
 use std::{env, io};
 
 use anyhow::{Context as _, Result, bail};
-use daemon::names::argument;
 use daemon::process::print_error;
 use daemon::turn::Turn;
 use diagnostic::default_socket;
+use networkdb::internal::input::shell_word;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::geteuid;
 
@@ -61,8 +61,8 @@ pub(super) fn require_for(args: &[String]) -> Result<()> {
     run_again(args, Stdio::inherit())?;
     // Print the full path, because sudo's `PATH` may lack the directory of this program.
     let program = env::current_exe().unwrap_or_else(|_| "networkdb".into());
-    let program = argument(&program.to_string_lossy());
-    let words = Vec::from_iter(args.iter().map(|it| argument(it))).join(" ");
+    let program = shell_word(&program.to_string_lossy());
+    let words = Vec::from_iter(args.iter().map(|it| shell_word(it))).join(" ");
     bail!("this needs root: run `sudo {program} {words}`")
 }
 

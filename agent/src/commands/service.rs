@@ -11,11 +11,12 @@ use daemon::api::services::{
     PreviousSettings, ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
 };
 use daemon::directory;
-use daemon::names::{argument, line, shown};
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
+use libnetwork::fault::shown;
 use libnetwork::services::{Port, Ports, Selection};
 use networkdb::NetworkId;
+use networkdb::internal::input::{one_line, shell_word};
 
 use super::args::{CreateServiceArgs, Mode, OutputFormat, Scope, ServiceAction, UpdateServiceArgs};
 use super::report::{Refused, exit_code, print_json, print_table};
@@ -87,7 +88,7 @@ impl Found {
         self.networks
             .get(id)
             .cloned()
-            .unwrap_or_else(|| line(id.as_str()))
+            .unwrap_or_else(|| one_line(id.as_str()))
     }
 
     /// Returns the service with a name, or an error if there is none or more than one.
@@ -175,7 +176,7 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
 /// changes the service.
 async fn end_of_labels(client: &Client, service: &ServiceDetails) -> String {
     let ServiceDetails { name, network, .. } = service;
-    let network = argument(directory::load(client).await.network(network.as_str()));
+    let network = shell_word(directory::load(client).await.network(network.as_str()));
     format!(
         "service {name} no longer follows the labels of its containers, and is no longer removed with them. To let the labels define it again, run: \
          networkdb service rm --network {network} {name}"
@@ -247,7 +248,7 @@ async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
 /// Prints a service that was created or changed, and its warnings.
 fn print_written(service: &ServiceDetails, output: OutputFormat) -> Result<()> {
     for warning in &service.warnings {
-        print_error(&format!("warning: {}", line(warning)));
+        print_error(&format!("warning: {}", one_line(warning)));
     }
     let ServiceDetails { vip, name, .. } = service;
     match output {
@@ -324,8 +325,8 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
             );
         }
         for container in service.containers.iter().flatten() {
-            let name = line(&container.name);
-            let node = line(directory.host(&container.node));
+            let name = one_line(&container.name);
+            let node = one_line(directory.host(&container.node));
             let addresses = container.addresses.iter().map(|ip| format!("{ip}, "));
             let state = match (container.ready, &container.trouble) {
                 (true, None) if container.used == Some(true) => {
@@ -333,7 +334,7 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
                 }
                 (true, None) => "ready".to_owned(),
                 (false, None) => "not ready".to_owned(),
-                (_, Some(cause)) => format!("not ready: it {}", line(cause)),
+                (_, Some(cause)) => format!("not ready: it {}", one_line(cause)),
             };
             print(
                 "container:",
@@ -341,7 +342,7 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
             );
         }
         for warning in &service.warnings {
-            print("warning:", &line(warning));
+            print("warning:", &one_line(warning));
         }
     }
     Ok(())

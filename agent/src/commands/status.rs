@@ -7,11 +7,11 @@ use anyhow::{Result, anyhow};
 use daemon::api::cluster::{Cluster, HostState};
 use daemon::api::{CodedStatus, Finding, Note, RemedyStep};
 use daemon::directory;
-use daemon::names::{foreign, line, phrase};
 use daemon::process::print_line;
 use daemon::process::sudo::for_reader;
 use diagnostic::Client;
-use networkdb::internal::input::abridged;
+use libnetwork::fault::{foreign, phrase};
+use networkdb::internal::input::{abridged, one_line};
 use networkdb::internal::tasks::now;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
     if args.json || args.output == OutputFormat::Json {
         print_json(&json)?;
     } else {
-        lines.iter().for_each(|text| print_line(&line(text)));
+        lines.iter().for_each(|text| print_line(&one_line(text)));
     }
     Ok(ExitCode::from(u8::from(!is_well)))
 }

@@ -10,10 +10,10 @@ use daemon::engines::plugged::Note;
 use daemon::engines::podman::markers;
 use daemon::engines::podman::network::{Network, PortMapping, or_default};
 use daemon::engines::users::socket::{self, Interface, Plug};
-use daemon::names::argument;
 use ipnet::IpNet;
 use libnetwork::engine::Settings;
 use libnetwork::{Name, Subnets};
+use networkdb::internal::input::shell_word;
 use overlay_sync::Mac;
 use overlay_sync::kernel::queries::ALIASES;
 use serde::Deserialize;
@@ -76,7 +76,7 @@ async fn create(network: Network) -> Result<Value, String> {
     if rootless::user().is_none() {
         require_root()?;
     } else if network.copy_of().is_none() {
-        let name = argument(&network.name);
+        let name = shell_word(&network.name);
         return Err(format!(
             "only root creates networks of the cluster; run: sudo networkdb network create {name}"
         ));

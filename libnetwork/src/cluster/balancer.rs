@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use networkdb::internal::tasks;
 use networkdb::{BoxError, Closed, Table};
-use overlay_sync::DataPath;
+use overlay_sync::driver::DataPath;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::record::Protocol;
 use overlay_sync::service::{DefinedService, DefinedServices};

@@ -12,13 +12,13 @@ use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks::{blocking, now};
 use networkdb::{NetworkId, WriteError};
-use overlay_sync::driver::{BrokenTunnels, Ended};
+use overlay_sync::driver::{BrokenTunnels, DataPath, Ended};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
 use overlay_sync::kernel::wireguard::{Implementation, WireGuard, WireGuardError};
 use overlay_sync::kernel::{KernelError, wireguard};
 use overlay_sync::network::overlay_mtu;
 use overlay_sync::pace::{Pace, Turn, thread_time};
-use overlay_sync::{DataPath, DefinedNetwork, Features, relay};
+use overlay_sync::{DefinedNetwork, Features, relay};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
@@ -26,10 +26,11 @@ use tracing::warn;
 use super::{Backends, NearServices, ServiceStore};
 use crate::definitions::{NetworkDefinition, Networks};
 use crate::fault::{Fault, Registry, Subject, codes, report};
+use crate::hosts::Underlay;
 use crate::life::Life;
 use crate::membership::{HostEntry, Membership};
 use crate::network::Network;
-use crate::underlay::{Underlay, hides};
+use crate::underlay::hides;
 
 /// Interval between two readings of the routes if the kernel cannot be watched, and after an error.
 const BLIND_PERIOD: Duration = Duration::from_secs(10);

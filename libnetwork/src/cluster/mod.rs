@@ -50,7 +50,7 @@ use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::{ConsentRule, Decision, Proposal};
 use networkdb::{Closed, Entry, Mirror, NetworkId};
-use overlay_sync::DataPath;
+use overlay_sync::driver::DataPath;
 use tokio::sync::watch;
 
 pub(crate) use self::backends::{Replica, Trouble, Troubles, obstacle};
@@ -275,8 +275,8 @@ impl Definitions {
         self.service_store.remove(network, name).await
     }
 
-    /// Returns the records of a network by the [key](crate::ServiceDefinition::key) of their service. Returns `None` if this host
-    /// is not attached to the network.
+    /// Returns the records of a network by the [key](ServiceDefinition::key) of their service. Returns `None` if this
+    /// host is not attached to the network.
     #[must_use]
     pub fn service_records(
         &self,

@@ -11,8 +11,9 @@
 use std::collections::BTreeMap;
 
 use networkdb::Key;
+use overlay_sync::Vni;
 use overlay_sync::network::NetworkConfigError;
-use overlay_sync::{Isolation, Vni};
+use overlay_sync::rules::Isolation;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

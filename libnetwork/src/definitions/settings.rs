@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_sync::Isolation;
+use overlay_sync::rules::Isolation;
 use serde_json::json;
 
 use super::options::PREFIXES;

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use networkdb::NetworkId;
-use overlay_sync::network::{NetworkConfigError, SegmentConfig, ServicesConfig};
-use overlay_sync::{Isolation, NetworkConfig, Vni};
+use overlay_sync::Vni;
+use overlay_sync::network::{NetworkConfig, NetworkConfigError, SegmentConfig, ServicesConfig};
+use overlay_sync::rules::Isolation;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 

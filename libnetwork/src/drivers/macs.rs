@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 
 use networkdb::internal::NetworkDb;
 use networkdb::{NetworkId, Raw, Table, WriteError};
+use overlay_sync::Mac;
 use overlay_sync::desired::Refusal;
 use overlay_sync::driver::{DataPathError, RegisterError};
 use overlay_sync::reconcile::QueryError;
-use overlay_sync::record::EndpointRecord;
-use overlay_sync::{Mac, PeerRecord};
+use overlay_sync::record::{EndpointRecord, PeerRecord};
 
 use crate::attach_error::AttachError;
 use crate::cluster::leases::disk;

@@ -3,7 +3,7 @@
 //! An [`Engine`] reports its networks and containers in a [`Snapshot`]. A pure function compares the snapshot with the
 //! networks of the cluster and the endpoints of this host, and plans steps to change either side. The [`Reconciler`]
 //! performs the steps. The step for each network and each container succeeds or fails independently, and is retried
-//! after a failure. A difference that persists is reported as a [`Fault`](crate::Fault).
+//! after a failure. A difference that persists is reported as a [`Fault`](crate::fault::Fault).
 //!
 //! | file | content |
 //! |---|---|

@@ -10,8 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::internal::identity::Attestation;
-use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
+use networkdb::internal::{Attestation, LamportTime, NetworkDb, NodeTag};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 

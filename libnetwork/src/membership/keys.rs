@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use networkdb::internal::identity::{Attestation, ExchangeKey};
-use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
+use networkdb::internal::{Attestation, ExchangeKey, LamportTime, NetworkDb, NodeTag};
 use networkdb::{Closed, GossipKey, Keyring, NodeId, WriteError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

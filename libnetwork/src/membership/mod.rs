@@ -40,10 +40,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Barred;
-use networkdb::internal::identity::ExchangeKey;
 use networkdb::internal::node::NodeStatus;
+use networkdb::internal::{ExchangeKey, NetworkDb};
 use networkdb::{Closed, Db, NetworkError, NodeId};
 use overlay_sync::driver::BrokenTunnels;
 use overlay_sync::pace::Pace;

@@ -5,20 +5,22 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::leases::{Addresses, end_leases};
 use libnetwork::cluster::{CLUSTER, Definitions, Run, VipRequest};
 use libnetwork::definitions::{NetworkDraft, NetworkOptions};
 use libnetwork::hosts::Hosts;
 use libnetwork::pool::UNUSED_TIME;
-use libnetwork::{NetworkDefinition, ServiceDefinition};
+use libnetwork::services::ServiceDefinition;
 use networkdb::internal::{NetworkDb, NodeConfig, tasks};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
-use overlay_sync::driver::{Balancing, KernelAccess};
+use overlay_sync::driver::{DataPath, KernelAccess};
 use overlay_sync::kernel::Flavour;
 use overlay_sync::kernel::memory::MemoryKernel;
+use overlay_sync::reconcile::services::Balancing;
+use overlay_sync::reconcile::{Settings, Timing};
 use overlay_sync::service::source::SourceLease;
-use overlay_sync::{DataPath, Settings, Timing};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use libnetwork::ServiceDefinition;
 use libnetwork::cluster::{CLUSTER, Definitions, Run, VipRequest};
 use libnetwork::definitions::NetworkDraft;
-use libnetwork::services::{parse_ports, ports_text};
+use libnetwork::services::{ServiceDefinition, parse_ports, ports_text};
 use networkdb::test::Cluster;
 use networkdb::{Db, Raw, TableName, TableOptions};
 use tokio::time::sleep;

@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::{CLUSTER, CreateError, Definitions, EncryptionError, Run};
-use libnetwork::definitions::{NetworkDefinition, NetworkDraft};
+use libnetwork::definitions::NetworkDraft;
 use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{Keyring, NodeName, Raw, Table, TableName, TableOptions};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use libnetwork::cluster::Definitions;
 use libnetwork::life::Life;
 use libnetwork::membership::HostEntry;
-use networkdb::internal::node::MemberState;
+use networkdb::internal::engine::MemberState;
 use networkdb::test::Cluster;
 use tokio::time::{sleep, timeout};
 

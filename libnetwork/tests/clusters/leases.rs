@@ -7,11 +7,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use libnetwork::Subnets;
+use libnetwork::addresses::Block;
 use libnetwork::cluster::leases::{Addresses, AssignError, disconnected, end_leases};
 use libnetwork::cluster::{CLUSTER, Definitions, Run};
 use libnetwork::definitions::NetworkDraft;
 use libnetwork::fault::Registry;
-use libnetwork::{Block, Lease, Subnets};
+use libnetwork::leases::Lease;
 use networkdb::internal::engine::RemovalError;
 use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::test::{Cluster, eventually};

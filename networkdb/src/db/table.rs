@@ -13,10 +13,11 @@ use std::time::Duration;
 use super::watch::{Feed, Watch};
 use super::{BoxError, Codec, Mirror, Written};
 use crate::engine::{
-    ConsentError, ConsentRule, Decision, Proposal, RecordName, RecordRef, SeenError, WriteError,
+    Accepted, ConsentError, ConsentRule, Decision, Proposal, RecordName, RecordRef, SeenError,
+    Write, WriteAction, WriteError,
 };
 use crate::id::{Key, LamportTime, NetworkId, NodeId, Stamp, TableName, Version, VersionTag};
-use crate::node::{Accepted, Closed, NetworkDb, Write, WriteAction};
+use crate::node::{Closed, NetworkDb};
 use crate::record::WriteKind;
 use crate::sync::RwLock;
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::{NetworkDb, Write, WriteAction};
-use crate::engine::WriteError;
+use super::NetworkDb;
+use crate::engine::{Write, WriteAction, WriteError};
 use crate::id::{Key, NetworkId, TableName, TableOptions};
 
 /// An entry of a lasting table that this node had kept while it was away. Only this node has it.

@@ -15,7 +15,10 @@ use tokio::sync::{mpsc, oneshot, watch as watch_channel};
 use tokio::task::coop::consume_budget;
 
 use crate::config::{CheckedConfig, Config};
-use crate::engine::{Lookup, NetworkError, OWN_ADDRESS, RemovalError, Roster, Store, WriteError};
+use crate::engine::{
+    Accepted, JoinProgress, Lookup, NetworkError, NetworkStats, OWN_ADDRESS, RemovalError, Roster,
+    Store, Write, WriteAction, WriteError,
+};
 use crate::id::{Key, NetworkId, NodeId, NodeName, TableName};
 use crate::identity::NodeKey;
 use crate::keyring::Keyring;
@@ -64,10 +67,6 @@ mod tunnel;
 mod udp;
 mod watch;
 
-pub use crate::engine::{
-    Accepted, Difference, JoinProgress, MemberState, MemberStatus, NetworkStats, TableStats, Write,
-    WriteAction,
-};
 pub use address::{AdvertiseError, GOSSIP_PORT, resolve};
 pub use aside::SetAside;
 pub use channel::{Channel, ChannelError, ChannelRequest};

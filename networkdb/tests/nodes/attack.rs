@@ -7,12 +7,10 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
-use networkdb::internal::Config;
-use networkdb::internal::id::NodeTag;
-use networkdb::internal::node::{NetworkDb, NodeConfig};
 use networkdb::internal::wire::frame::{
     FRAME_BYTES_MAX, HELLO_BYTES, Hello, PROTOCOL_VERSION, StreamSeal, TAG_BYTES,
 };
+use networkdb::internal::{Config, NetworkDb, NodeConfig, NodeTag};
 use networkdb::{GossipKey, Keyring};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};

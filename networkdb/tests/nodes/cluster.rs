@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Lookup;
-use networkdb::internal::node::{NetworkDb, WatchFilter};
+use networkdb::internal::node::WatchFilter;
 use networkdb::test::{Cluster, eventually};
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::internal::Config;
-use networkdb::internal::node::{JoinFailure, NetworkDb, NodeConfig, StartError};
-use networkdb::{Key, NetworkError};
+use networkdb::internal::node::JoinFailure;
+use networkdb::internal::{Config, NetworkDb, NodeConfig};
+use networkdb::{Key, NetworkError, StartError};
 use tokio::runtime::Runtime;
 use tokio::sync::{Barrier, Mutex};
 use tokio::task::JoinSet;

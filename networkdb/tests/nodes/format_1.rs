@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use networkdb::internal::node::{NetworkDb, NodeConfig, StopReason};
-use networkdb::{Db, StartError};
+use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::{Db, StartError, StopReason};
 use tempfile::TempDir;
 
 const OLD: &str = include_str!("format_1.json");

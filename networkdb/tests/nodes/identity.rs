@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use networkdb::internal::node::{NetworkDb, NodeConfig, StopReason};
+use networkdb::StopReason;
+use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::test::Cluster;
 
 use super::node::{DEADLINE, addr, config, start};

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use networkdb::internal::Config;
-use networkdb::internal::engine::{Removal, TableChange};
-use networkdb::internal::node::{
-    CheckError, CheckOutcome, NetworkDb, NodeConfig, Peer, StartError, WatchEvent, WatchFilter,
-    Write, WriteAction,
-};
+use networkdb::internal::engine::{TableChange, Write, WriteAction};
+use networkdb::internal::node::{CheckError, CheckOutcome, Peer, WatchEvent, WatchFilter};
+use networkdb::internal::{Config, NetworkDb, NodeConfig};
 use networkdb::test::Cluster;
-use networkdb::{GossipKey, Key, Keyring, NetworkId, NodeName, Raw, Table, TableName, WriteError};
+use networkdb::{
+    GossipKey, Key, Keyring, NetworkId, NodeName, Raw, Removal, StartError, Table, TableName,
+    WriteError,
+};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 

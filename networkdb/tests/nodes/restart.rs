@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use networkdb::internal::Config;
-use networkdb::internal::node::MemberState;
+use networkdb::internal::engine::MemberState;
 use networkdb::{Db, Table, TableOptions};
 
 use super::node::{wait_for, when_port_is_free};

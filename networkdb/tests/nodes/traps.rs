@@ -3,8 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 
-use networkdb::internal::engine::{ConsentError, Decision};
-use networkdb::internal::node::{Write, WriteAction};
+use networkdb::internal::engine::{ConsentError, Decision, Write, WriteAction};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Builder, Db, Key, Raw, ReadError, Table, TableName, TableOptions, WriteError};
 use tokio::time::{sleep, timeout};

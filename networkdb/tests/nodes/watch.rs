@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use networkdb::internal::engine::TableChange;
-use networkdb::internal::node::{
-    NetworkDb, NodeConfig, Position, Watch, WatchEvent, WatchFilter, WatchItem,
-};
+use networkdb::internal::node::{Position, Watch, WatchEvent, WatchFilter, WatchItem};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{GossipKey, Key, Keyring, NetworkId, Raw, Table, TableName};
 use rand::SeedableRng as _;

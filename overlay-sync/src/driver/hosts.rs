@@ -15,8 +15,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use networkdb::internal::engine::HostProbe;
-use networkdb::internal::node::{Closed, Peer};
-use networkdb::{NetworkId, NodeId};
+use networkdb::internal::node::Peer;
+use networkdb::{Closed, NetworkId, NodeId};
 use tracing::debug;
 
 use super::probes::{Prober, Tunnel};

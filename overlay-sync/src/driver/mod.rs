@@ -44,7 +44,7 @@ use crate::network::NetworkConfig;
 use crate::probe::report::{Coverage, TunnelReport};
 use crate::reconcile::report::{NetworkReport, PlanReport};
 use crate::reconcile::rows::{RowReport, RowsReport, cursor_before};
-use crate::reconcile::services::{Balanced, ServicesReport};
+use crate::reconcile::services::{Balanced, Balancing, ServicesReport};
 use crate::reconcile::{Clock, QueryError, Reconciler, Settings};
 use crate::record::PEER_TABLE;
 use crate::rules::Isolation;
@@ -54,7 +54,6 @@ use crate::service::source::{SourceLeases, SourceNeeds};
 
 pub use self::idle::{IDLE_TABLE, is_idle, set_idle};
 pub use self::registration::RegisterError;
-pub use crate::reconcile::services::Balancing;
 
 /// Table of the network configurations; the key is the network's id.
 pub const CONFIG_TABLE: &str = "networks";

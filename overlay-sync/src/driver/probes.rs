@@ -13,9 +13,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use networkdb::internal::NetworkDb;
-use networkdb::internal::node::Closed;
 use networkdb::internal::tasks::spawn_thread;
-use networkdb::{NetworkId, NodeId};
+use networkdb::{Closed, NetworkId, NodeId};
 use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt as _, SeedableRng as _};

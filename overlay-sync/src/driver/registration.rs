@@ -3,7 +3,7 @@
 //! The thread of the data path registers one endpoint at a time, so that two requests for the same address cannot both
 //! pass the check for conflicts.
 
-use networkdb::internal::node::{Write, WriteAction};
+use networkdb::internal::engine::{Write, WriteAction};
 use networkdb::{Key, NetworkId, WriteError};
 
 use super::{DataPath, DataPathError, Driver, Ended, Request, peer_table, peers, set_idle};

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 
-use networkdb::NetworkId;
 use networkdb::internal::NetworkDb;
-use networkdb::internal::node::Closed;
+use networkdb::{Closed, NetworkId};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, error, warn};
 

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use networkdb::internal::engine::Lookup;
-use networkdb::internal::node::{Closed, NetworkDb, Watch, WatchEvent, WatchFilter};
-use networkdb::internal::{NodeTag, Version};
-use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
+use networkdb::internal::node::{Watch, WatchEvent, WatchFilter};
+use networkdb::internal::{NetworkDb, NodeTag, Version};
+use networkdb::{Closed, Key, NetworkId, Raw, TableName, WriteError};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep_until};
 use tracing::{debug, info, warn};

@@ -15,7 +15,7 @@ use super::fast_path::FastPath;
 use super::fast_path::memory::MemoryFastPath;
 use super::firewall::{RefusedPacket, Rules};
 use super::{Actual, Device, Interface, Kernel, KernelError, Op, OpFailure, PortOf};
-use crate::Isolation;
+use crate::rules::Isolation;
 
 /// Linux errors, numbered as in `errno.h`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

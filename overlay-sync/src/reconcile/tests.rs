@@ -860,7 +860,7 @@ fn endpoint_that_replaces_one_of_a_failed_host_stays_when_the_host_returns() {
 
 impl<K: Kernel> Reconciler<K> {
     /// Gives some networks a mode of isolation, and no other feature.
-    pub(super) fn isolate(&mut self, modes: BTreeMap<NetworkId, crate::Isolation>) {
+    pub(super) fn isolate(&mut self, modes: BTreeMap<NetworkId, crate::rules::Isolation>) {
         let with = |mode| Features {
             isolation: Some(mode),
             ..Features::default()

@@ -8,12 +8,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use libnetwork::addresses::Block;
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::{CLUSTER, Definitions, Run};
 use libnetwork::definitions::NetworkDraft;
 use libnetwork::fault::Registry;
-use libnetwork::{Block, Lease, Name, NetworkDefinition, ServiceDefinition, Subnets};
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use libnetwork::leases::Lease;
+use libnetwork::services::ServiceDefinition;
+use libnetwork::{Name, NetworkDefinition, Subnets};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::{Key, NetworkId, Raw, TableName, TableOptions};
 use overlay_sync::Vni;
 use tokio::time::sleep;

@@ -4,9 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use networkdb::internal::Stats;
-use networkdb::internal::engine::Lookup;
-use networkdb::internal::node::{NetworkDb, NodeConfig, Write, WriteAction};
+use networkdb::internal::engine::{Lookup, Write, WriteAction};
+use networkdb::internal::{NetworkDb, NodeConfig, Stats};
 use networkdb::{GossipKey, Key, Keyring, NetworkId, TableName, WriteError};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;

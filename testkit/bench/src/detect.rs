@@ -6,8 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use networkdb::internal::Config;
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{Config, NetworkDb, NodeConfig};
 use tokio::runtime::{Builder, Runtime};
 
 use super::cluster::{self, Cluster, Simulated, wait_until};

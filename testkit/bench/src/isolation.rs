@@ -10,8 +10,7 @@ use daemon::api::networks::NetworkRequest;
 use lab::e2e::process::{SOON, until};
 use lab::hosts::run_in;
 use lab::overlay::{Container, Overlay};
-use overlay_sync::PeerRecord;
-use overlay_sync::record::PEER_TABLE;
+use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use overlay_sync::rules::Access;
 use serde_json::json;
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use networkdb::internal::node::NetworkDb;
+use networkdb::internal::NetworkDb;
 
 use super::cluster::{self, Cluster, received_bytes, wait_until};
 use super::figure::{Report, Unit};

@@ -9,12 +9,14 @@ use lab::e2e::process::now;
 use lab::hosts::{enter_file, run_in};
 use networkdb::internal::NetworkDb;
 use networkdb::{Key, Raw, TableName};
-use overlay_sync::driver::{Balancing, DataPathThread, KernelAccess};
+use overlay_sync::driver::{DataPath, DataPathThread, KernelAccess};
 use overlay_sync::kernel::Flavour;
 use overlay_sync::kernel::balancer::{BalancerKind, KernelBalancer};
 use overlay_sync::kernel::netlink::NetlinkKernel;
+use overlay_sync::network::NetworkConfig;
+use overlay_sync::reconcile::services::Balancing;
+use overlay_sync::reconcile::{Settings, Timing};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
-use overlay_sync::{DataPath, NetworkConfig, Settings, Timing};
 use tokio::time::sleep;
 
 use super::cluster::{self, Cluster};

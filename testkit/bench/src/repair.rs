@@ -7,8 +7,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use networkdb::internal::Config;
-use networkdb::internal::node::NodeConfig;
+use networkdb::internal::{Config, NodeConfig};
 use tokio::runtime::Runtime;
 
 use super::cluster::{self, Cluster, Simulated, sent_bytes};

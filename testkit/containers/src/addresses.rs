@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use libnetwork::definitions::NetworkOptions;
-use libnetwork::{NetworkDefinition, ServiceDefinition, Subnets};
+use libnetwork::services::ServiceDefinition;
+use libnetwork::{NetworkDefinition, Subnets};
 use networkdb::{Key, NetworkId};
 
 use crate::agent::Agent;

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::leases::Addresses;
-use libnetwork::cluster::{CLUSTER, Definitions};
-use libnetwork::cluster::{ChangeError, Run};
+use libnetwork::cluster::{CLUSTER, ChangeError, Definitions, Run};
 use libnetwork::hosts::Hosts;
-use libnetwork::{Lease, NetworkDefinition};
-use networkdb::internal::NetworkDb;
+use libnetwork::leases::Lease;
 use networkdb::internal::engine::RecordRef;
-use networkdb::internal::id::Version;
+use networkdb::internal::{NetworkDb, Version};
 use networkdb::{Db, Key, NetworkId, Raw, Table, TableName, TableOptions, WriteError};
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use tokio::time::Instant;

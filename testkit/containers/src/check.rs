@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::{CLUSTER, Definitions};
-use libnetwork::{Fault, NetworkDefinition, Subject};
+use libnetwork::fault::{Fault, Subject};
 use networkdb::Key;
 
 use crate::agent::{Agent, now};

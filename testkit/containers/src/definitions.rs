@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use networkdb::internal::id::Version;
+use networkdb::internal::Version;
 use serde_json::{Map, Value};
 
 use crate::agent::Agent;

@@ -15,7 +15,8 @@ use std::sync::Arc;
 
 use diagnostic::{Extras, Failure, Params, Reply, Route};
 use networkdb::TableName;
-use networkdb::internal::node::{NetworkDb, WatchFilter};
+use networkdb::internal::NetworkDb;
+use networkdb::internal::node::WatchFilter;
 
 use self::watched::Watched;
 

@@ -78,9 +78,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use networkdb::internal::engine::{Audience, Removal, TableChange};
+    use networkdb::internal::engine::{Audience, TableChange};
     use networkdb::internal::{LamportTime, NodeTag, Stamp, Version};
-    use networkdb::{NetworkId, NodeId, NodeName};
+    use networkdb::{NetworkId, NodeId, NodeName, Removal};
 
     use super::*;
 

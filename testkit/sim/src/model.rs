@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use networkdb::internal::Version;
 use networkdb::internal::engine::value_hash;
-use networkdb::internal::id::Version;
 
 use crate::op::EntryRef;
 

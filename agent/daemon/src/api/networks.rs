@@ -6,14 +6,13 @@ use std::net::IpAddr;
 use diagnostic::{Call, Method};
 use ipnet::IpNet;
 use libnetwork::cluster::CreateError;
-use libnetwork::definitions::{
-    NetworkDefinition, NetworkDraft, NetworkOptions, OptionsError, SwarmNetwork,
-};
+use libnetwork::definitions::{NetworkDraft, NetworkOptions, OptionsError, SwarmNetwork};
 use libnetwork::drivers::Network;
 use libnetwork::hosts::Hosts;
-use libnetwork::{Name, Subnets};
+use libnetwork::{Name, NetworkDefinition, Subnets};
 use networkdb::NetworkId;
-use overlay_sync::{Isolation, Vni};
+use overlay_sync::Vni;
+use overlay_sync::rules::Isolation;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

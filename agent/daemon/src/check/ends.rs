@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use libnetwork::controller::EXPOSED_NAME;
+use libnetwork::fault::shown;
+use networkdb::internal::input::one_line;
 use overlay_sync::record::Protocol;
 
 use super::judge::remedy::by_engine;
@@ -14,7 +16,6 @@ use super::judge::{failed, listed};
 use crate::api::check::{CheckRequest, CheckStep, Outcome, Step};
 use crate::api::cluster::{Cluster, ClusterContainer, ClusterService, Health, HostState};
 use crate::directory;
-use crate::names::{line, shown};
 use crate::rpc::probe::Side;
 
 /// Maximum length of the source or the target in a request, in bytes.
@@ -257,7 +258,7 @@ fn sources<'a>(
             // The display name of a host ends in "(ID)" if several hosts share the name. That suffix would need quotes
             // in a shell, so show the node id instead.
             let host = Some(cluster.host_name(node)).filter(|name| !name.ends_with(')'));
-            line(&format!("{name}@{}", host.unwrap_or(node)))
+            one_line(&format!("{name}@{}", host.unwrap_or(node)))
         });
         let each = BTreeSet::from_iter(each).into_iter();
         let text = format!(
@@ -412,14 +413,14 @@ fn unknown(cluster: &Cluster, named: &Named, what: &str) -> Unresolved {
 fn apart(cluster: &Cluster, from: &[&ClusterContainer], to: &str, networks: &[&str]) -> Unresolved {
     let own = listed(
         from.iter()
-            .map(|it| line(cluster.network_name(&it.network))),
+            .map(|it| one_line(cluster.network_name(&it.network))),
     );
-    let theirs = listed(networks.iter().map(|id| line(cluster.network_name(id))));
-    let name = line(&from[0].name);
+    let theirs = listed(networks.iter().map(|id| one_line(cluster.network_name(id))));
+    let name = one_line(&from[0].name);
     let host = cluster.host_name(&from[0].node);
     let text = format!(
         "{name} is in network {own}, and {} in network {theirs}: they have no network in common",
-        line(to)
+        one_line(to)
     );
     let mut shared = cluster
         .networks
@@ -429,13 +430,13 @@ fn apart(cluster: &Cluster, from: &[&ClusterContainer], to: &str, networks: &[&s
         Some(network) if is_host(from[0]) => format!(
             "on {} run: networkdb expose {}",
             shown(host),
-            line(&network.name)
+            one_line(&network.name)
         ),
         Some(network) => by_engine(
             from[0],
             &shown(host),
             &format!("connect {name} to that network"),
-            &format!("network connect {} {name}", line(&network.name)),
+            &format!("network connect {} {name}", one_line(&network.name)),
         ),
         None => "connect both to a network of the cluster; to list the networks, run: networkdb network ls"
             .to_owned(),

@@ -10,14 +10,14 @@ mod tests;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use networkdb::internal::input::abridged;
+use libnetwork::fault::{foreign, shown};
+use networkdb::internal::input::{abridged, one_line};
 use overlay_sync::record::Protocol;
 
 use super::ends::Flow;
 use crate::api::check::{CheckStep, Outcome, Step};
 use crate::api::cluster::{Cluster, ClusterContainer, Health};
 use crate::findings::Located;
-use crate::names::{foreign, line, shown};
 use crate::rpc::packets::Received;
 use crate::rpc::probe::{Connected, Frontend, Resolved, Side};
 
@@ -57,9 +57,9 @@ type Judged = Result<CheckStep, Box<CheckStep>>;
 
 /// Returns a step that has failed.
 pub(super) fn failed(step: Step, text: String, host: Option<&str>, remedy: &str) -> CheckStep {
-    let mut failed = CheckStep::new(step, Outcome::Failed, line(&text));
-    failed.host = host.map(line);
-    failed.remedy = Some(line(remedy));
+    let mut failed = CheckStep::new(step, Outcome::Failed, one_line(&text));
+    failed.host = host.map(one_line);
+    failed.remedy = Some(one_line(remedy));
     failed
 }
 
@@ -76,11 +76,11 @@ pub(super) fn listed(items: impl Iterator<Item = String>) -> String {
 }
 
 fn ok(step: Step, text: &str) -> Judged {
-    Ok(CheckStep::new(step, Outcome::Ok, line(text)))
+    Ok(CheckStep::new(step, Outcome::Ok, one_line(text)))
 }
 
 fn skipped(step: Step, text: &str) -> Judged {
-    Ok(CheckStep::new(step, Outcome::Skipped, line(text)))
+    Ok(CheckStep::new(step, Outcome::Skipped, one_line(text)))
 }
 
 impl<'a> Observed<'a> {

@@ -12,8 +12,10 @@ use std::net::SocketAddr;
 
 use diagnostic::api::Problem;
 use futures_util::future::{OptionFuture, join_all};
-use overlay_sync::Isolation;
+use libnetwork::fault::foreign;
+use networkdb::internal::input::shell_word;
 use overlay_sync::record::Protocol;
+use overlay_sync::rules::Isolation;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 use serde::de::DeserializeOwned;
@@ -22,7 +24,6 @@ use self::ends::{Flow, Unresolved};
 use self::judge::{Observed, Path};
 use crate::api::check::{CheckReport, CheckRequest, CheckStep, PortCheckRequest};
 use crate::api::cluster::{Cluster, ClusterContainer};
-use crate::names::{argument, foreign};
 use crate::rpc::probe::{Connected, End, Probe, Resolved, Side};
 use crate::rpc::{Report, Request, Rpc};
 use crate::survey::{Depth, Survey};
@@ -68,7 +69,7 @@ fn with_quotes(mut cluster: Cluster) -> Cluster {
         .flat_map(|it| [&mut it.name].into_iter().chain(&mut it.service))
         .chain(cluster.services.iter_mut().map(|it| &mut it.name))
         .chain(cluster.networks.iter_mut().map(|it| &mut it.name));
-    names.for_each(|it| *it = argument(it));
+    names.for_each(|it| *it = shell_word(it));
     for host in &mut cluster.hosts {
         host.name = foreign(&host.name);
     }

@@ -6,6 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use libnetwork::fault::{foreign, phrase, shown};
+use networkdb::internal::input::one_line;
 use overlay_sync::kernel::balancer::forgo_second_attempt;
 use overlay_sync::record::Protocol;
 use tokio::net::TcpSocket;
@@ -14,7 +16,6 @@ use tokio::time::timeout;
 use super::judge::{failed, listed};
 use crate::api::check::{CheckStep, Outcome, Step};
 use crate::api::cluster::Cluster;
-use crate::names::{foreign, line, phrase, shown};
 use crate::rpc::probe::Connected;
 use crate::rpc::published::{State, find};
 use crate::rpc::{Request, Rpc};
@@ -157,7 +158,7 @@ impl Observed {
         let fail =
             |step, text: String, remedy: &str| Box::new(failed(step, text, Some(host), remedy));
         let mut add =
-            |step, result, text: String| steps.push(CheckStep::new(step, result, line(&text)));
+            |step, result, text: String| steps.push(CheckStep::new(step, result, one_line(&text)));
         if !self.subnets.is_empty() && !self.subnets.iter().any(|it| it.contains(&at.ip())) {
             let subnets = listed(self.subnets.iter().map(IpNet::to_string));
             let text = format!("service {service} publishes {port} only on addresses in {subnets}");
@@ -173,7 +174,7 @@ impl Observed {
             format!("service {service} publishes {port}"),
         );
         let unknown = |error| {
-            let text = line(&format!("host {host} could not check the port: {error}"));
+            let text = one_line(&format!("host {host} could not check the port: {error}"));
             Box::new(CheckStep::new(Step::Balancer, Outcome::Unknown, text))
         };
         let state = self.state.as_ref().map_err(unknown)?;

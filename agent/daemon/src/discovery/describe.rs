@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use ipnet::IpNet;
-use libnetwork::definitions::NetworkDefinition;
+use libnetwork::NetworkDefinition;
 use libnetwork::discovery::Listing;
 use serde_json::{Map, Value, json};
 

@@ -1,11 +1,10 @@
 //! Creates events. Every text passes through here, so none has a secret or a control character.
 
-use libnetwork::fault::mask_quoted;
-use networkdb::internal::input::hide_secrets;
+use libnetwork::fault::{foreign, mask_quoted};
+use networkdb::internal::input::{hide_secrets, one_line};
 use sha2::{Digest as _, Sha256};
 
 use crate::api::events::{Event, EventKind};
-use crate::names::{foreign, line};
 
 /// Largest number of characters of a text. It suffices for the names of about 100 containers.
 const TEXT_MAX: usize = 2_000;
@@ -52,7 +51,7 @@ pub(super) fn fingerprint(text: &str) -> String {
 
 /// Returns a text in one line, at a limited length and without secrets.
 pub(super) fn clean(text: &str) -> String {
-    let mut text = line(&hide_secrets(text));
+    let mut text = one_line(&hide_secrets(text));
     if let Some((end, _)) = text.char_indices().nth(TEXT_MAX) {
         text.replace_range(end.., "...");
     }

@@ -25,7 +25,8 @@ use std::time::Duration;
 
 use libnetwork::cluster::CLUSTER;
 use libnetwork::cluster::invitations::Activity;
-use networkdb::internal::node::Closed;
+use libnetwork::fault::foreign;
+use networkdb::Closed;
 use networkdb::internal::tasks::{self, now};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use serde::{Deserialize, Serialize};
@@ -41,7 +42,7 @@ use self::view::View;
 use crate::api::events::{Event, EventKind};
 use crate::directory;
 use crate::findings::{Losses, Monitor};
-use crate::names::{foreign, span};
+use crate::names::span;
 use crate::parts::Parts;
 use crate::private_file::{remove_file, write_private};
 

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use libnetwork::cluster::{CLUSTER, Definitions};
+use libnetwork::fault::foreign;
 use libnetwork::inventory::Inventory;
 use libnetwork::life::Life;
 use libnetwork::membership::HostMap;
 use libnetwork::services::ServiceDefinition;
+use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Digest;
-use networkdb::internal::node::{Closed, NetworkDb};
-use networkdb::{NetworkId, NodeId, TableName};
+use networkdb::{Closed, NetworkId, NodeId, TableName};
 use overlay_sync::record::ENDPOINT_TABLE;
 
 use super::event::fingerprint;
@@ -18,7 +19,6 @@ use super::view::{Definition, End, FindingView, Host, HostView, Outage, Readines
 use crate::api::Kind;
 use crate::directory::{self, Directory};
 use crate::findings::Located;
-use crate::names::foreign;
 
 /// Prefix of the keys of networks and services in a view.
 const DEFINITION: &str = "definition/";

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::time::Duration;
 
+use libnetwork::fault::foreign;
 use networkdb::internal::input::abridged;
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,7 @@ use super::view::{
     Definition, End, FindingView, Host, HostView, Outage, Readiness, View, differences,
 };
 use crate::api::events::{Event, EventKind as Kind};
-use crate::names::{foreign, span};
+use crate::names::span;
 
 /// Time for which a host must be down. A restart of its agent takes less.
 const DOWN_HOLD: Duration = Duration::from_secs(5);

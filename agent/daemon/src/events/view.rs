@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use libnetwork::fault::foreign;
 use serde::{Deserialize, Serialize};
-
-use crate::names::foreign;
 
 /// The state of the cluster, as this host sees it. The keys of all maps differ from each other.
 #[derive(Clone, Debug, Default)]

@@ -5,11 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use libnetwork::Fault;
 use libnetwork::cluster::rotation::Mismatch;
+use libnetwork::fault::{Fault, shown};
 use libnetwork::hosts::is_up;
 use libnetwork::membership::address::AddressState;
-use networkdb::internal::node::{JoinProgress, MemberState, MemberStatus, NodeStatus};
+use networkdb::internal::engine::{JoinProgress, MemberState, MemberStatus};
+use networkdb::internal::node::NodeStatus;
 use networkdb::{NetworkId, NodeId};
 use overlay_sync::kernel::firewall::ways::{Block, Closed};
 use overlay_sync::kernel::firewall::{Obstacle, Refused};
@@ -21,7 +22,6 @@ use tokio::time::Instant;
 
 use super::read::{Files, Losses};
 use super::tables::TableFacts;
-use crate::names::shown;
 use crate::shim::Health;
 
 /// Facts about this node and its host.

@@ -6,15 +6,16 @@ mod wording;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::leases::Disconnected;
 use libnetwork::cluster::rotation::Keys;
 use libnetwork::cluster::{CLUSTER, Definitions};
-use libnetwork::definitions::NetworkDefinition;
 use libnetwork::definitions::Networks;
 use libnetwork::membership::address::AddressState;
 use libnetwork::services::ServiceDefinition;
 use networkdb::internal::NetworkDb;
-use networkdb::internal::node::{MemberState, MemberStatus, NodeStatus, RefusedNode};
+use networkdb::internal::engine::{MemberState, MemberStatus};
+use networkdb::internal::node::{NodeStatus, RefusedNode};
 use networkdb::internal::{Epoch, NodeTag};
 use networkdb::test::Cluster;
 use networkdb::{Key, NetworkId, NodeId, Raw, Table, TableName, TableOptions};

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::fault::Coded;
-use libnetwork::{Fault, Subject};
+use libnetwork::fault::{Coded, Fault, Subject};
 use tokio::time::Instant;
 
 use super::located::{Located, Place, kind_of};

@@ -5,7 +5,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Error, Result, bail};
 use futures_util::FutureExt as _;
 use networkdb::StopReason;
-use networkdb::internal::node::{NetworkDb, renew_identity};
+use networkdb::internal::NetworkDb;
+use networkdb::internal::node::renew_identity;
 use tracing::warn;
 
 use crate::address::{read_stored, write_stored};

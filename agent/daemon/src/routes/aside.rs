@@ -6,13 +6,13 @@ use axum::middleware::from_fn;
 use diagnostic::api::{Base64, Json, OpenApiRouter, Problem, QueryParams, no_query};
 use futures_util::future::join_all;
 use libnetwork::cluster::{Aside, AsideKind, set_aside};
+use libnetwork::fault::shown;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::definitions::create_problem;
 use crate::api::aside::{AsideEntry, AsideList};
-use crate::names::shown;
 use crate::parts::Parts;
 use crate::rpc::Rpc;
 

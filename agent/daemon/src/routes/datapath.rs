@@ -8,12 +8,12 @@ use diagnostic::api::{
 };
 use networkdb::{Key, NetworkId};
 use overlay_sync::desired::Refusal;
-use overlay_sync::driver::{DataPathError, RegisterError};
+use overlay_sync::driver::{DataPath, DataPathError, RegisterError};
 use overlay_sync::fast_path::FastPathReport;
 use overlay_sync::reconcile::QueryError;
 use overlay_sync::reconcile::report::PlanReport;
 use overlay_sync::reconcile::rows::RowsReport;
-use overlay_sync::{DataPath, PeerRecord};
+use overlay_sync::record::PeerRecord;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::StatusCode;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
-use libnetwork::Name;
 use libnetwork::cluster::leases::AssignError;
-use libnetwork::controller::{
-    self, AttachError, Controller, CreateError, DetachError, NewEndpoint,
-};
+use libnetwork::controller::{self, AttachError, CreateError, DetachError, NewEndpoint};
 use libnetwork::drivers::Remote;
+use libnetwork::fault::shown;
 use libnetwork::services::access::Claimed;
+use libnetwork::{Controller, Name};
 use networkdb::WriteError;
 use overlay_sync::driver::RegisterError;
 use serde::Deserialize;
@@ -25,7 +24,6 @@ use crate::api::endpoints::{
 };
 use crate::api::networks::{NetworkDetails, NetworkRequest};
 use crate::api::services::Membership;
-use crate::names::shown;
 use crate::parts::Parts;
 use crate::routes::addresses::assign_problem;
 use crate::routes::definitions::change_problem;

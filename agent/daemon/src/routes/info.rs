@@ -13,7 +13,7 @@ use diagnostic::{Extras, Reply, Route};
 use libnetwork::membership::address::Wanted;
 use networkdb::NetworkId;
 use networkdb::internal::input::hide_secrets;
-use overlay_sync::NetworkConfig;
+use overlay_sync::network::NetworkConfig;
 use serde::Serialize;
 
 use crate::process::recent::Recent;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use axum::extract::State;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::cluster::invitations::{End, Issued, Record, show};
+use libnetwork::fault::shown;
 use libnetwork::membership::HostEntry;
 use networkdb::NodeId;
 use networkdb::internal::tasks;
@@ -15,7 +16,6 @@ use utoipa_axum::routes;
 
 use crate::api::invitations::{Invitation, InvitationRequest, Invitations, IssuedInvitation};
 use crate::directory::{self, list_hosts};
-use crate::names::shown;
 use crate::rpc::{Request, Rpc};
 
 /// Number of reachable members that a host behind a NAT tries as issuers.

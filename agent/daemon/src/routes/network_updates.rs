@@ -6,8 +6,9 @@
 
 use axum::extract::State;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams};
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::Run;
-use libnetwork::definitions::{NetworkDefinition, OptionsError};
+use libnetwork::definitions::OptionsError;
 use libnetwork::hosts::Hosts;
 use networkdb::{NetworkId, NodeId};
 use utoipa_axum::routes;

@@ -2,8 +2,8 @@
 
 use axum::extract::State;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, Problem};
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::{CLUSTER, Run};
-use libnetwork::definitions::NetworkDefinition;
 use libnetwork::hosts::Hosts;
 use networkdb::NetworkId;
 use utoipa_axum::routes;

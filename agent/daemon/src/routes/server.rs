@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use diagnostic::{Access, Extras, Running, Server, Tls, TlsFiles, Tokens, UnixSocketError};
 use futures_util::future::OptionFuture;
-use networkdb::internal::node::NetworkDb;
+use networkdb::internal::NetworkDb;
 use tracing::{info, warn};
 
 use crate::private_file::read_secret;

@@ -3,9 +3,8 @@
 use axum::extract::State;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, NetworkPath, OpenApiRouter, PathParams, Problem, no_query};
-use overlay_sync::DataPath;
-use overlay_sync::driver::Balancing;
-use overlay_sync::reconcile::services::Balanced;
+use overlay_sync::driver::DataPath;
+use overlay_sync::reconcile::services::{Balanced, Balancing};
 use utoipa_axum::routes;
 
 use super::datapath::problem;

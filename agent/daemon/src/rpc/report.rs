@@ -8,8 +8,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use libnetwork::controller::Endpoint;
 use libnetwork::{cluster, engine};
-use overlay_sync::RefusedConnection;
-use overlay_sync::rules::Grant;
+use overlay_sync::rules::{Grant, RefusedConnection};
 use serde::{Deserialize, Serialize};
 
 use super::{Rpc, now};

@@ -8,17 +8,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use libnetwork::fault::shown;
 use libnetwork::membership::address::AddressSettings;
-use networkdb::internal::Config;
 use networkdb::internal::input::SmallFile;
-use networkdb::internal::node::NodeConfig;
+use networkdb::internal::{Config, NodeConfig};
 use networkdb::{Keyring, NetworkId};
 use overlay_sync::kernel::firewall::can_rewrite_headers;
 use serde_json::Value;
 
 use crate::datapath::DataPathSettings;
 use crate::encryption::EncryptionChoice;
-use crate::names::shown;
 use crate::private_file::read_secret;
 use crate::process::print_error;
 use crate::routes::info::PublicSettings;

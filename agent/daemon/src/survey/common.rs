@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use libnetwork::fault::remedy::{ANY, HERE};
+use libnetwork::fault::shown;
+use networkdb::internal::input::one_line;
 
 use crate::api::cluster::{Cluster, ClusterFinding};
 use crate::api::{Finding, Kind, RemedyStep};
 use crate::findings::Located;
-use crate::names::{line, shown};
 
 /// Largest number of hosts that a step names.
 const NAMED_MAX: usize = 5;
@@ -127,9 +128,9 @@ fn merged(mut group: Vec<Reported<'_>>, cluster: &Cluster) -> ClusterFinding {
     } = &group[0].found.finding;
     let networks: BTreeSet<_> = group.iter().map(|it| &it.found.place.network).collect();
     let text = match networks.len() - 1 {
-        0 => line(text),
-        1 => format!("{} (also in 1 other network)", line(text)),
-        more => format!("{} (also in {more} other networks)", line(text)),
+        0 => one_line(text),
+        1 => format!("{} (also in 1 other network)", one_line(text)),
+        more => format!("{} (also in {more} other networks)", one_line(text)),
     };
     let is_own = |it: &Reported<'_>| it.about == Some(it.by);
     let reporters = group.iter().filter(|it| is_own(it) == is_own(&group[0]));
@@ -140,8 +141,8 @@ fn merged(mut group: Vec<Reported<'_>>, cluster: &Cluster) -> ClusterFinding {
     let finding = Finding {
         kind: *kind,
         text,
-        value: value.as_deref().map(line),
-        remedy: line(remedy),
+        value: value.as_deref().map(one_line),
+        remedy: one_line(remedy),
     };
     let mut merged = ClusterFinding {
         finding,

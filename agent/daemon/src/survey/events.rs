@@ -6,7 +6,9 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use libnetwork::hosts::Host;
 use libnetwork::membership::HostMap;
-use networkdb::internal::node::{Channel, Closed, Peer};
+use networkdb::Closed;
+use networkdb::internal::input::one_line;
+use networkdb::internal::node::{Channel, Peer};
 use networkdb::internal::tasks::{self, now};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +20,6 @@ use crate::api::cluster::HostState;
 use crate::api::events::{Event, EventSource, Events};
 use crate::directory;
 use crate::events::{Excerpt, SPREAD_MAX_MS, merge, millis};
-use crate::names::line;
 use crate::rpc::{FULL_MAX, Request, no_answer, peer, request};
 
 const DAY_MS: u64 = 86_400_000;
@@ -125,6 +126,6 @@ fn source(host: &Host, name: &str, answer: &Result<Excerpt, String>) -> EventSou
         node: host.id.to_string(),
         name: name.to_owned(),
         state,
-        reason: reason.map(line),
+        reason: reason.map(one_line),
     }
 }

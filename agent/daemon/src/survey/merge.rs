@@ -11,6 +11,7 @@ use libnetwork::inventory::Inventory;
 use libnetwork::services::ServiceDefinition;
 use libnetwork::services::ports_text;
 use networkdb::NetworkId;
+use networkdb::internal::input::one_line;
 use overlay_sync::relay::is_inner;
 use overlay_sync::relay::paths::{Path, Route};
 
@@ -21,7 +22,7 @@ use crate::api::cluster::{
 };
 use crate::directory::Directory;
 use crate::findings::{Located, codes};
-use crate::names::{down_for, line};
+use crate::names::down_for;
 use crate::rpc::Report;
 
 /// A function that returns, for a network, the address offsets held by hosts that are down.
@@ -189,7 +190,7 @@ fn host(
                 host.last_containers = Some(last_containers(last, &asked.node));
                 host.last_containers_omitted = Some(last.omitted).filter(|it| *it > 0);
             }
-            host.reason = Some(line(reason));
+            host.reason = Some(one_line(reason));
         }
     }
     host

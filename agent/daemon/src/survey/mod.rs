@@ -19,7 +19,8 @@ use futures_util::future::{OptionFuture, join_all};
 use libnetwork::cluster;
 use libnetwork::hosts::Host;
 use libnetwork::inventory::Inventory;
-use networkdb::internal::node::{Closed, MemberStatus};
+use networkdb::Closed;
+use networkdb::internal::engine::MemberStatus;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::internal::node::{Channel, NetworkDb, Peer};
-use networkdb::internal::tasks;
+use networkdb::internal::node::{Channel, Peer};
 use networkdb::internal::tasks::now;
+use networkdb::internal::{NetworkDb, tasks};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -3,8 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_sync::RefusedConnection;
-use overlay_sync::rules::Access;
+use overlay_sync::rules::{Access, RefusedConnection};
 
 use crate::api::cluster::{ClusterContainer, ClusterNetwork};
 

@@ -9,7 +9,8 @@ use diagnostic::flags::ServerArgs;
 use ipnet::IpNet;
 use libnetwork::Name;
 use libnetwork::definitions::NameError;
-use overlay_sync::{Isolation, Vni};
+use overlay_sync::Vni;
+use overlay_sync::rules::Isolation;
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct NetworkArgs {

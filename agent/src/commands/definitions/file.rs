@@ -13,8 +13,9 @@ use ipnet::IpNet;
 use libnetwork::services::{self, Check, Port, PortRule, Selection, parse_ports, ports_text};
 use libnetwork::{Name, Subnets};
 use networkdb::internal::input::{SECRET_REFUSED, SmallFile, decode, has_secret, shorten};
+use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;
-use overlay_sync::{Isolation, Vni};
+use overlay_sync::rules::Isolation;
 use serde::de::IgnoredAny;
 use serde::{Deserialize as _, Serialize};
 

@@ -16,11 +16,11 @@ use daemon::api::encryption::Encryption;
 use daemon::api::hosts::Hosts;
 use daemon::api::networks::{NetworkDetails, NetworkList};
 use daemon::api::services::{ServiceDetails, ServiceList, ServiceRequest};
-use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use libnetwork::definitions::Difference;
 use libnetwork::services::Ports;
+use networkdb::internal::input::one_line;
 use tokio::time::sleep;
 
 use self::file::{File, Network, Service};
@@ -122,9 +122,9 @@ fn file_of(present: &Present) -> File {
 }
 
 async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
-    let path = line(&args.file.to_string_lossy());
+    let path = one_line(&args.file.to_string_lossy());
     let file =
-        File::read(&args.file).map_err(|error| Refused(format!("{path}: {}", line(&error))))?;
+        File::read(&args.file).map_err(|error| Refused(format!("{path}: {}", one_line(&error))))?;
     let mut present = read(client).await?;
     if file.services.iter().any(|it| it.vip.is_some()) {
         for container in cluster::read(client, false).await?.containers {
@@ -146,7 +146,7 @@ async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
         && daemon::call(client, &Encryption::get()).await?.new_networks;
     let refuse = |errors: Vec<String>| {
         for error in errors.iter().take(ERRORS_MAX) {
-            print_error(&format!("{path}: {}", line(error)));
+            print_error(&format!("{path}: {}", one_line(error)));
         }
         Refused("nothing has changed".to_owned())
     };
@@ -186,7 +186,7 @@ async fn run_steps(client: &Client, steps: &[Step], is_dry_run: bool) -> Result<
         };
         print_step(step, is_dry_run);
         for warning in warnings {
-            print_error(&format!("warning: {subject}: {}", line(&warning)));
+            print_error(&format!("warning: {subject}: {}", one_line(&warning)));
         }
     }
     Ok(())
@@ -207,7 +207,7 @@ fn print_step(step: &Step, is_dry_run: bool) {
             print_line(&format!("{part}{subject} {would}{done}"));
         }
         if is_dry_run {
-            print_line(&line(&format!("  {key}: {old} -> {new}")));
+            print_line(&one_line(&format!("  {key}: {old} -> {new}")));
         }
     }
 }

@@ -9,9 +9,9 @@ use daemon::api::definitions::overlay;
 use daemon::api::networks::NetworkChange;
 use ipnet::IpNet;
 use libnetwork::cluster::{CreateError, check_network};
-use libnetwork::definitions::{Conflict, NetworkDefinition, Networks, SwarmNetwork};
+use libnetwork::definitions::{Conflict, Networks, SwarmNetwork};
 use libnetwork::hosts::Hosts;
-use libnetwork::{Name, Subnets};
+use libnetwork::{Name, NetworkDefinition, Subnets};
 
 use super::file::Network;
 use super::plan::{Present, Step, check_size};

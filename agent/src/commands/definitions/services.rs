@@ -10,10 +10,10 @@ use std::slice;
 use daemon::api::definitions::EndpointMode;
 use daemon::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
 use ipnet::IpNet;
-use libnetwork::Name;
 use libnetwork::cluster::check_service;
-use libnetwork::definitions::{NetworkDefinition, Networks};
+use libnetwork::definitions::Networks;
 use libnetwork::services::{Port, Ports, ServiceDefinition};
+use libnetwork::{Name, NetworkDefinition};
 use overlay_sync::record::Protocol;
 
 use super::file::{File, Network, Service};

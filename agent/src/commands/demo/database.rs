@@ -14,7 +14,7 @@ use daemon::routes::server;
 use daemon::routes::server::ServerSettings;
 use daemon::settings::args::{LogFormat, LogLevel};
 use diagnostic::{Running, Server};
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::{Keyring, NetworkId, NodeName, Raw, Table, TableName};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

@@ -18,10 +18,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use daemon::process::signals::Signals;
 use daemon::process::{block_on, print_error};
-use libnetwork::sandbox::{enter_namespaces, enter_user_namespace, is_root, run_as_first_process};
+use libnetwork::sandbox::{enter_user_namespace, is_root};
 use networkdb::internal::input::shell_word;
 use networkdb::internal::tasks::now;
 use overlay_sync::kernel::check::check;
+use overlay_sync::kernel::netns::{enter_namespaces, run_as_first_process};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 

@@ -7,14 +7,14 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use daemon::address::read_stored;
-use daemon::names::{line, shown};
 use daemon::private_file::sync_parent;
 use daemon::process::print_line;
 use daemon::settings::args::AgentArgs;
 use daemon::settings::{canonical, parse_config, printed, read_config, secrets};
 use daemon::supervisor::check_settings;
 use daemon::turn::Turn;
-use networkdb::internal::input::{SmallFile, hide_secrets};
+use libnetwork::fault::shown;
+use networkdb::internal::input::{SmallFile, hide_secrets, one_line};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 use tempfile::NamedTempFile;
@@ -213,8 +213,8 @@ fn is_path(key: &str) -> bool {
 fn describe(value: Option<&Value>) -> String {
     match value {
         None => "(not set)".to_owned(),
-        Some(Value::String(text)) => line(&hide_secrets(text)),
-        Some(other) => line(&hide_secrets(&other.to_string())),
+        Some(Value::String(text)) => one_line(&hide_secrets(text)),
+        Some(other) => one_line(&hide_secrets(&other.to_string())),
     }
 }
 
@@ -243,7 +243,7 @@ async fn change(file: Option<&Path>, before: &Config, after: &Config) -> Result<
     for key in changed {
         print_line(&format!(
             "{}: {} -> {}",
-            line(key),
+            one_line(key),
             describe(before.get(key)),
             describe(after.get(key))
         ));

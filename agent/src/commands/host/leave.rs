@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use daemon::api::hosts::Hosts;
 use daemon::engines::docker::leftovers::{self, Leftovers};
-use daemon::names::argument;
 use daemon::process::{print_error, print_line};
 use daemon::routes::info::CONFIG;
 use daemon::settings::system_hostname;
 use diagnostic::api::Node;
 use diagnostic::{Client, ClientError};
+use networkdb::internal::input::shell_word;
 use rustix::process::geteuid;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -100,7 +100,7 @@ pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
     }
     removed?;
     if !is_announced {
-        let name = argument(&system_hostname());
+        let name = shell_word(&system_hostname());
         print_error(&format!(
             "warning: this host has left, but no other host has learned of it; on one of them run: networkdb node rm {name}"
         ));

@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use daemon::address::read_stored;
-use daemon::names::line;
 use daemon::process::{print_error, unix_time};
 use daemon::settings::system_hostname;
 use diagnostic::api::Members;
 use libnetwork::cluster::invitations::{
     self, Claim, End, Fingerprint, Grant, RedeemError, Refusal,
 };
+use networkdb::internal::input::one_line;
 use networkdb::internal::{NodeKey, NodeTag};
 
 use super::claims::Claims;
@@ -191,7 +191,7 @@ fn explain(error: RedeemError, invitation: &Invitation) -> anyhow::Error {
         RedeemError::Refused(Refusal::Failed(reason)) => {
             return anyhow!(
                 "the issuer of this invitation cannot admit a host now: {}. Remove the cause there, and run the command again",
-                line(&reason)
+                one_line(&reason)
             );
         }
         RedeemError::Refused(Refusal::Removed) => return anyhow!(REMOVED),

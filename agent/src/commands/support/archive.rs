@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use daemon::names;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use networkdb::internal::input::one_line;
 use tar::{Builder, Header};
 
 use super::scrub::Scrubber;
@@ -83,7 +83,7 @@ impl Archive {
     pub(super) fn add(&mut self, piece: &Piece) -> Result<()> {
         let text = self.scrubber.scrub(&piece.text);
         let seconds = piece.taken.as_secs_f64();
-        let source = names::line(&piece.source);
+        let source = one_line(&piece.source);
         let path = &piece.path;
         if self.bytes + text.len() > TOTAL_BYTES_MAX {
             self.omitted += 1;

@@ -8,6 +8,7 @@ use anyhow::Result;
 use daemon::names;
 use daemon::swarm_overlays::{self, SOCKET};
 use diagnostic::{Client, ServerAddr, UNRESERVED};
+use libnetwork::fault::shown;
 use percent_encoding::utf8_percent_encode;
 use serde_json::Value;
 
@@ -81,7 +82,7 @@ async fn check_overlays(archive: &mut Archive, facts: &mut Facts, redact: bool) 
     let networks = swarm_overlays::list(&docker).await?;
     for report in swarm_overlays::check(&docker, &networks).await? {
         let findings = &mut facts.of_docker;
-        let subject = format!("overlay {} of Docker", names::shown(&report.network));
+        let subject = format!("overlay {} of Docker", shown(&report.network));
         facts.cut.extend(
             report
                 .unchecked

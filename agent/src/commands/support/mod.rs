@@ -28,6 +28,7 @@ use daemon::process::{print_line, unix_time};
 use daemon::routes::info::PublicSettings;
 use daemon::settings::{read_config, system_hostname};
 use futures_util::future::join_all;
+use libnetwork::fault::shown;
 use networkdb::internal::input::SmallFile;
 use networkdb::internal::tasks::now;
 use scrub::Scrubber;
@@ -84,7 +85,7 @@ async fn collect(args: &SupportArgs) -> Result<ExitCode> {
     let head = format!(
         "networkdb support {}, {} at {stamp}, agent {}",
         env!("CARGO_PKG_VERSION"),
-        names::shown(&host),
+        shown(&host),
         client.addr()
     );
     let text = summary::render(&head, &facts, detail(args));
@@ -169,7 +170,7 @@ async fn add_host(archive: &mut Archive, facts: &mut Facts) -> Result<()> {
             omitted += 1;
             continue;
         }
-        let name = names::shown(&namespace.name);
+        let name = shown(&namespace.name);
         progress(&format!("reading network namespace {name}"));
         let Some(prefix) = namespace.prefix() else {
             facts.host.missing.insert("nsenter".into());

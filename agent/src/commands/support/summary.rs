@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use daemon::api::Finding;
-use daemon::names::{line, shown};
 use diagnostic::api::{
     CheckedPeer, Consistency, Member, Network, Node, OutcomeName, Peers, StateName, Table,
 };
+use libnetwork::fault::shown;
+use networkdb::internal::input::one_line;
 
 use super::user_data::Detail;
 
@@ -64,11 +65,11 @@ fn remarks(facts: &Facts, detail: Detail) -> Vec<String> {
     if let Some(reason) = &facts.unreachable {
         remarks.push(format!(
             "the agent did not respond, so the cluster is not checked: {}",
-            line(reason)
+            one_line(reason)
         ));
     }
     for (request, reason) in &facts.unanswered {
-        remarks.push(format!("{}: {}", line(request), line(reason)));
+        remarks.push(format!("{}: {}", one_line(request), one_line(reason)));
     }
     for (network, peer) in facts.peers() {
         let network = shown(network);
@@ -84,7 +85,7 @@ fn remarks(facts: &Facts, detail: Detail) -> Vec<String> {
             }
             OutcomeName::Failed => {
                 let reason = peer.reason.as_deref().unwrap_or("no reason given");
-                remarks.push(format!("{node} did not respond: {}", line(reason)));
+                remarks.push(format!("{node} did not respond: {}", one_line(reason)));
             }
         }
     }
@@ -92,12 +93,12 @@ fn remarks(facts: &Facts, detail: Detail) -> Vec<String> {
         remarks.push("not run as root, so much of the kernel's state is missing".into());
     }
     for program in &facts.host.missing {
-        remarks.push(format!("{} is not installed", line(program)));
+        remarks.push(format!("{} is not installed", one_line(program)));
     }
     for (command, reason) in &facts.host.failed {
-        remarks.push(format!("{} {reason}", line(command)));
+        remarks.push(format!("{} {reason}", one_line(command)));
     }
-    remarks.extend(facts.cut.iter().map(|cut| line(cut)));
+    remarks.extend(facts.cut.iter().map(|cut| one_line(cut)));
     remarks
 }
 
@@ -154,10 +155,10 @@ pub(super) fn render(head: &str, facts: &Facts, detail: Detail) -> String {
             value,
             ..finding.clone()
         };
-        lines.push(format!("FLAG {}", line(&finding.to_string())));
+        lines.push(format!("FLAG {}", one_line(&finding.to_string())));
     }
     let of_docker = facts.of_docker.iter().take(LINES_MAX);
-    lines.extend(of_docker.map(|it| format!("FLAG {}", line(it))));
+    lines.extend(of_docker.map(|it| format!("FLAG {}", one_line(it))));
     let remarks = remarks(facts, detail);
     for remark in remarks.iter().take(LINES_MAX) {
         lines.push(format!("INFO {remark}"));
@@ -185,8 +186,8 @@ fn overview(facts: &Facts) -> Vec<String> {
         lines.push(format!(
             "node {} at {}, version {}, {cluster} {}, up {:.0} s",
             shown(node.id.as_str()),
-            line(&node.advertised_addr),
-            line(&node.version),
+            one_line(&node.advertised_addr),
+            one_line(&node.version),
             shown(&node.cluster),
             node.uptime_seconds
         ));

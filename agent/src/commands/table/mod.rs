@@ -14,10 +14,10 @@ use std::io;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use daemon::names::line;
 use daemon::process::print_error;
 use diagnostic::{Client, ClientError};
 use networkdb::Key;
+use networkdb::internal::input::one_line;
 
 use super::args::tables::{KeyArgs, TableAction, TableArgs};
 
@@ -109,13 +109,13 @@ impl Failure {
 
     fn describe(self, client: &Client) -> String {
         match self {
-            Self::Refused(text) | Self::Usage(text) | Self::Unknown(text) => line(&text),
+            Self::Refused(text) | Self::Usage(text) | Self::Unknown(text) => one_line(&text),
             // An access refusal has advice on further lines, so keep its line breaks. Other refusals can quote names,
             // so they are escaped to one line.
             Self::Agent(ClientError::Refused(problem)) if problem.code().is_empty() => {
                 problem.to_string()
             }
-            Self::Agent(ClientError::Refused(problem)) => line(&problem.to_string()),
+            Self::Agent(ClientError::Refused(problem)) => one_line(&problem.to_string()),
             Self::Agent(error) => daemon::describe(client, &error.into()),
             Self::Output(error) => format!("cannot write to stdout: {error}"),
         }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use daemon::api::definitions::overlay;
 use daemon::api::networks::NetworkDetails;
-use daemon::names::{argument, line};
 use daemon::process::print_error;
 use diagnostic::api::{self, Networks, Readiness, ReadyState};
 use diagnostic::{Call, Client, ClientError, Method};
 use networkdb::NetworkId;
+use networkdb::internal::input::{one_line, shell_word};
 use overlay_sync::driver::{CLUSTER_NETWORK, IDLE_TABLE};
 use tokio::time::{sleep, timeout};
 
@@ -44,7 +44,7 @@ impl<'a> Network<'a> {
         let mut network = Self {
             client,
             id: text.clone(),
-            name: argument(text.as_str()),
+            name: shell_word(text.as_str()),
             is_defined: false,
         };
         let is_attached = network.is_attached().await?;
@@ -182,7 +182,7 @@ impl<'a> Network<'a> {
             Ok(_) => {}
             // The host is attached. A write that follows reports for itself whether the disk has it.
             Err(error) if code(&error) == "not-stored" => {
-                print_error(&line(&format!("warning: attaching this host: {error}")));
+                print_error(&one_line(&format!("warning: attaching this host: {error}")));
             }
             Err(error) => return Err(error.into()),
         }
@@ -221,7 +221,9 @@ impl Replica {
     pub(super) fn check_list(&self, is_empty: bool) -> Result<(), Failure> {
         match self.doubt {
             Some(_) if is_empty => return Err(self.missing("there are no entries".to_owned())),
-            Some(doubt) => print_error(&line(&format!("warning: entries may be missing: {doubt}"))),
+            Some(doubt) => print_error(&one_line(&format!(
+                "warning: entries may be missing: {doubt}"
+            ))),
             None => {}
         }
         Ok(())

@@ -5,10 +5,10 @@ use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use bytes::Bytes;
 use daemon::directory;
-use daemon::names::argument;
 use daemon::process::print_error;
 use diagnostic::api::{Entry, Networks, Page, Tables};
 use diagnostic::{Client, Method};
+use networkdb::internal::input::shell_word;
 use networkdb::{Key, TableName};
 use serde::Serialize;
 use serde_json::json;
@@ -196,7 +196,7 @@ impl<'a> Table<'a> {
                 _ => return Err(error.into()),
             },
         };
-        let [key, table] = [key.as_str(), self.name.as_str()].map(argument);
+        let [key, table] = [key.as_str(), self.name.as_str()].map(shell_word);
         let text = format!("key {key} of table {table} {reason}");
         Err(self.replica.missing(text))
     }

@@ -6,12 +6,12 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use daemon::api::copies::{Copies, CopyRequest};
 use daemon::directory;
-use daemon::names::{argument, line};
 use daemon::process::print_error;
 use diagnostic::api::{Base64, Node, Peers, Problem, Tables};
 use diagnostic::{Client, ClientError, Method};
 use libnetwork::cluster::COPY_TABLE;
 use networkdb::internal::Config;
+use networkdb::internal::input::{one_line, shell_word};
 use networkdb::{Key, TableName};
 use overlay_sync::driver::{CONFIG_TABLE, IDLE_TABLE};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
@@ -80,7 +80,7 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
         Some(row) if row.is_lasting => (!is_lasting).then(|| "the cluster".to_owned()),
         Some(Row {
             owner: Some(owner), ..
-        }) if owner != me.as_str() => Some(argument(directory::load(client).await.host(&owner))),
+        }) if owner != me.as_str() => Some(shell_word(directory::load(client).await.host(&owner))),
         Some(_) | None => None,
     };
     if let Some(owner) = owner {
@@ -143,7 +143,7 @@ async fn copy(table: &Table<'_>, key: &Key) -> Result<Vec<String>, Failure> {
             return Err(Failure::Unknown(text));
         }
     };
-    print_error(&line(&format!(
+    print_error(&one_line(&format!(
         "warning: no other host has confirmed a copy of the entry: {reason}"
     )));
     Ok(Vec::new())
@@ -274,7 +274,7 @@ async fn open_for_change<'a>(
 ) -> Result<Table<'a>, Failure> {
     let shown = format!(
         "table {} of network {}",
-        argument(name.as_str()),
+        shell_word(name.as_str()),
         network.name
     );
     if !is_forced && belongs_to_agent(&network, name) {

@@ -4,8 +4,7 @@
 //! answer together with the request. The new host accepts the answer only if the signing key has the [`Fingerprint`]
 //! that the invitation names.
 
-use networkdb::internal::identity::Attestation;
-use networkdb::internal::{NodeKey, NodeTag};
+use networkdb::internal::{Attestation, NodeKey, NodeTag};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 

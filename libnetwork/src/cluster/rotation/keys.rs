@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use networkdb::internal::keyring::KeyId;
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{KeyId, NetworkDb, NodeTag};
 use networkdb::{GossipKey, Keyring};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -211,8 +210,7 @@ fn text(error: impl fmt::Display) -> String {
 
 #[cfg(test)]
 mod tests {
-    use networkdb::internal::identity::Attestation;
-    use networkdb::internal::node::NodeConfig;
+    use networkdb::internal::{Attestation, NodeConfig};
     use networkdb::test::Cluster;
 
     use super::*;

@@ -13,8 +13,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use networkdb::internal::identity::Attestation;
-use networkdb::internal::node::MemberState;
+use networkdb::internal::Attestation;
+use networkdb::internal::engine::MemberState;
 use networkdb::{Closed, GossipKey, NodeId, WriteError};
 use tokio::time::sleep;
 use tracing::info;

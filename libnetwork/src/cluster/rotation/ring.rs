@@ -8,7 +8,7 @@
 
 use std::fmt;
 
-use networkdb::internal::keyring::KEYS_MAX;
+use networkdb::internal::KEYS_MAX;
 use networkdb::{GossipKey, KeyFileError, Keyring};
 use serde::{Deserialize, Serialize};
 

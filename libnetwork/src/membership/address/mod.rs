@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::{BoxError, Raw, TableName, WriteError};
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use overlay_sync::rules::Access;

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use networkdb::internal::NodeTag;
-use networkdb::internal::identity::ExchangeKey;
+use networkdb::internal::{ExchangeKey, NodeTag};
 use overlay_sync::kernel::wireguard::Config;
 use overlay_sync::network::overlay_mtu;
 use overlay_sync::relay::Topology;

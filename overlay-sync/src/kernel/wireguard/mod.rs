@@ -29,7 +29,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use networkdb::NetworkId;
-use networkdb::internal::identity::ExchangeKey;
+use networkdb::internal::ExchangeKey;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};

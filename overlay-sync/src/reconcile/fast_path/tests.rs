@@ -10,7 +10,6 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::desired::{Claim, Origin};
-use crate::driver::Balancing;
 use crate::fast_path::{FastOp, Found, Group, ReceiveOp, Receiver};
 use crate::kernel::balancer::memory::MemoryBalancer;
 use crate::kernel::fast_path::memory::MemoryFastPath;
@@ -18,6 +17,7 @@ use crate::kernel::memory::MemoryKernel;
 use crate::kernel::{Flavour, Interface, Notification, PortOf};
 use crate::mac::Mac;
 use crate::network::NetworkConfig;
+use crate::reconcile::services::Balancing;
 use crate::reconcile::{Record, RecordKey, Settings};
 use crate::record::{EndpointRecord, PeerRecord};
 use crate::rules::{Access, Isolation};

@@ -9,12 +9,12 @@ use networkdb::internal::{LamportTime, NodeTag, Stamp, Version};
 use networkdb::{Key, NetworkId, NodeId, NodeName};
 
 use crate::desired::{Claim, Origin};
-use crate::driver::Balancing;
 use crate::kernel::balancer::memory::MemoryBalancer;
 use crate::kernel::memory::MemoryKernel;
 use crate::kernel::{Flavour, Notification};
 use crate::mac::Mac;
 use crate::network::NetworkConfig;
+use crate::reconcile::services::Balancing;
 use crate::reconcile::{Clock, Reconciler, Record, RecordKey, Settings, Timing};
 use crate::record::{EndpointRecord, PeerRecord};
 use crate::service::plan::ServiceOp;

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use libnetwork::NetworkDefinition;
 use libnetwork::engine::Container;
-use libnetwork::services::Selection;
-use libnetwork::{NetworkDefinition, ServiceDefinition};
+use libnetwork::services::{Selection, ServiceDefinition};
 use networkdb::{NetworkId, NodeId, Raw, Table, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use overlay_sync::service::Frontend;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use libnetwork::Controller;
 use libnetwork::cluster::Definitions;
 use libnetwork::engine::{Container, Reconciler};
-use libnetwork::fault::Registry;
-use libnetwork::{Controller, Fault};
+use libnetwork::fault::{Fault, Registry};
 use networkdb::Db;
 use networkdb::test::{Cluster, Disk};
 use tokio::task::AbortHandle;

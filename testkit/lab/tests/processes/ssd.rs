@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use diagnostic::Server;
 use lab::e2e::agent::Agent;
 use lab::e2e::process::{SOON, Signal, ssd_binary, until};
-use networkdb::internal::Config;
-use networkdb::internal::node::{NetworkDb, NodeConfig, Write, WriteAction};
+use networkdb::internal::engine::{Write, WriteAction};
+use networkdb::internal::{Config, NetworkDb, NodeConfig};
 use networkdb::{Key, NetworkId, NodeName, TableName};
 use serde_json::Value;
 

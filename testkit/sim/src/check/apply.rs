@@ -4,13 +4,10 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
-use networkdb::internal::engine::{
-    Body, Engine, TableRecord, Unsaved, WriteError, WriteKind, value_hash,
-};
-use networkdb::internal::id::Version;
+use networkdb::internal::engine::{Body, Engine, TableRecord, Unsaved, WriteKind, value_hash};
 use networkdb::internal::wire::Message;
-use networkdb::internal::{LamportTime, NodeTag, Stamp};
-use networkdb::{Key, NodeId, NodeName, TableName};
+use networkdb::internal::{LamportTime, NodeTag, Stamp, Version};
+use networkdb::{Key, NodeId, NodeName, TableName, WriteError};
 
 use super::{Failure, World, key_number, versions_in};
 use crate::op::{EntryRef, Op};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use networkdb::internal::Version;
 use networkdb::internal::engine::NetworkTables;
-use networkdb::internal::id::Version;
 
 use super::{Failure, World, key_number, tables_of_model, versions_in};
 

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use networkdb::internal::Version;
 use networkdb::internal::engine::{Digest, NetworkTables, Table, value_hash};
-use networkdb::internal::id::Version;
 use networkdb::{NetworkId, TableName};
 
 use crate::model::Model;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use networkdb::internal::Version;
 use networkdb::internal::engine::{NetworkTables, Unsaved, Write, WriteAction};
-use networkdb::internal::id::Version;
 use networkdb::{Key, TableName, TableOptions};
 
 use super::{Failure, World};

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use networkdb::internal::engine::{Engine, RecordRef, Removal, TableChange};
-use networkdb::{NetworkId, NodeId};
+use networkdb::internal::engine::{Engine, RecordRef, TableChange};
+use networkdb::{NetworkId, NodeId, Removal};
 
 use super::Sim;
 use super::queue::Event;

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use networkdb::internal::NodeTag;
 use networkdb::internal::engine::{Audience, Engine, Input, Output, StreamId, TableChange};
-use networkdb::internal::id::NodeTag;
 use networkdb::internal::wire::Message;
 use networkdb::internal::wire::frame::FRAME_BYTES_MAX;
 use rand::rngs::StdRng;

@@ -9,16 +9,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use networkdb::internal::engine::{
-    AttachmentRecord, Body, Digest, Input, Member, NodeRecord, StreamId, TableRecord, WriteKind,
-    forged_packet, value_hash,
+    AttachmentRecord, Body, Decision, Digest, Input, Member, NodeRecord, StreamId, TableRecord,
+    WriteKind, forged_packet, value_hash,
 };
-use networkdb::internal::id::{Epoch, Version};
-use networkdb::internal::identity::NodeStatement;
 use networkdb::internal::wire::{
-    self, Answer, Call, ConfirmRequest, ConfirmResponse, Decision, Message, Offer, PushPull,
-    Release, StoreRequest, StoreResponse,
+    self, Answer, Call, ConfirmRequest, ConfirmResponse, Message, Offer, PushPull, Release,
+    StoreRequest, StoreResponse,
 };
-use networkdb::internal::{LamportTime, NodeKey, Stamp};
+use networkdb::internal::{Epoch, LamportTime, NodeKey, NodeStatement, Stamp, Version};
 use networkdb::{Key, NetworkId, NodeId, NodeName, TableName};
 use prost::Message as _;
 use rand::rngs::StdRng;

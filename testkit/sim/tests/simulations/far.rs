@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use networkdb::internal::Epoch;
 use networkdb::internal::engine::{MemberState, MemberStatus};
-use networkdb::internal::id::Epoch;
 use networkdb::{GossipKey, Keyring};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;

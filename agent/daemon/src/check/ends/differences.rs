@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use libnetwork::engine::Rights;
+use libnetwork::fault::shown;
 
 use crate::api::check::{CheckStep, Outcome, Step};
 use crate::api::cluster::{Cluster, ClusterContainer};
 use crate::check::judge::failed;
-use crate::names::shown;
 
 /// The names that engines have for a container's own host.
 const HOST_NAMES: [&str; 2] = ["host.docker.internal", "host.containers.internal"];

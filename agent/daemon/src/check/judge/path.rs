@@ -1,12 +1,13 @@
 //! Judges the path of packets between two containers.
 
+use libnetwork::fault::{foreign, phrase, shown};
+
 use super::{Judged, Observed, Path, ok, skipped};
 use crate::api::Kind;
 use crate::api::check::{CheckStep, Step};
 use crate::api::cluster::ClusterContainer;
 use crate::findings::Located;
 use crate::findings::codes::Name;
-use crate::names::{foreign, phrase, shown};
 use crate::rpc::packets::Received;
 use crate::rpc::probe::{Connected, Side};
 

@@ -2,13 +2,13 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use libnetwork::fault::{foreign, shown};
 use overlay_sync::record::Protocol;
 
 use super::{Judged, Observed, Path, listed, ok, remedy, skipped};
 use crate::api::check::{CheckStep, Step};
 use crate::api::cluster::Health;
 use crate::check::ends::is_host;
-use crate::names::{foreign, shown};
 use crate::rpc::probe::{Connected, Side};
 
 /// Addresses of the DNS servers that Docker and the agent open inside a container.

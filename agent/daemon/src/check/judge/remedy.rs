@@ -1,9 +1,9 @@
 //! Builds the remedies that contain a command of Docker or Podman.
 
 use libnetwork::engine::Rights;
+use networkdb::internal::input::shell_word;
 
 use crate::api::cluster::ClusterContainer;
-use crate::names::argument;
 
 /// Returns `advice`, followed by the engine's command with `arguments` if Docker or Podman runs the container.
 pub(in crate::check) fn by_engine(
@@ -18,7 +18,7 @@ pub(in crate::check) fn by_engine(
         }
         other => match other.and_then(Rights::user_of) {
             Some(user) => {
-                let user = argument(user);
+                let user = shell_word(user);
                 format!("{advice}; on {host} run: sudo -iu {user} podman {arguments}")
             }
             None => advice.to_owned(),

@@ -1,11 +1,11 @@
 //! Judges whether the labels of the source and the target allow a connection in an isolated network.
 
-use overlay_sync::Isolation;
-use overlay_sync::rules::{no_label_reason, port_text};
+use libnetwork::fault::{foreign, shown};
+use networkdb::internal::input::shell_word;
+use overlay_sync::rules::{Isolation, no_label_reason, port_text};
 
 use super::{Judged, Observed, Path, ok, skipped};
 use crate::api::check::Step;
-use crate::names::{argument, foreign, shown};
 use crate::rpc::probe::Connected;
 
 impl<'a> Observed<'a> {
@@ -35,7 +35,7 @@ impl<'a> Observed<'a> {
         let label = server.admitting([(client.identity.as_str(), path.port)].into_iter());
         let (need, remedy) = match label {
             Some(label) => {
-                let label = argument(&format!("networkdb.allow={label}"));
+                let label = shell_word(&format!("networkdb.allow={label}"));
                 let remedy =
                     format!("if it should, give {who} the label {label}, and deploy it again");
                 (format!("it will need the label {label}"), remedy)

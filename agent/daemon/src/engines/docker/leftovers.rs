@@ -15,6 +15,7 @@ use bollard::query_parameters::ListContainersOptionsBuilder;
 use http_body_util::Full;
 use hyper::Response;
 use libnetwork::engine::Network;
+use networkdb::internal::input::one_line;
 use overlay_sync::kernel::lock;
 use overlay_sync::program;
 use serde_json::Value;
@@ -23,7 +24,6 @@ use tokio::net::UnixListener;
 use super::client::{connect, create, failure};
 use super::{SOCKET, describe, listen, placeholders, plugin, process, swarm};
 use crate::engines::plugged;
-use crate::names::line;
 use crate::process::print_error;
 
 /// Longest wait for an agent that is stopping.
@@ -79,7 +79,7 @@ impl Leftovers {
             if let Err(error) = self.remember(at).await {
                 let name = &network.name;
                 let error = failure(error);
-                print_error(&line(&format!(
+                print_error(&one_line(&format!(
                     "warning: the running containers of network {name} will not be connected again by themselves: {error}"
                 )));
             }
@@ -91,7 +91,7 @@ impl Leftovers {
                 force: Some(true),
             };
             let disconnected = self.api.disconnect_network(id, request).await;
-            print_error(&line(&match disconnected.map_err(failure) {
+            print_error(&one_line(&match disconnected.map_err(failure) {
                 Ok(()) => format!("container {container} is disconnected from network {name}"),
                 Err(error) => format!("container {container} stays in network {name}: {error}"),
             }));
@@ -141,7 +141,7 @@ impl Leftovers {
         let mut errors = Vec::new();
         for Network { id, name, .. } in &self.networks {
             if let Err(error) = self.keep_id(id).await.map_err(failure) {
-                print_error(&line(&format!(
+                print_error(&one_line(&format!(
                     "warning: the stopped containers of network {name} may not be connected again by themselves: {error}"
                 )));
             }
@@ -151,7 +151,7 @@ impl Leftovers {
         if let Err(error) = swarm::install::remove(&self.api).await {
             errors.push(error.to_string());
         }
-        ensure!(errors.is_empty(), line(&errors.join("; ")));
+        ensure!(errors.is_empty(), one_line(&errors.join("; ")));
         Ok(())
     }
 }

@@ -52,12 +52,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use libnetwork::Controller;
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::{Endpoint, PublishedPort};
 use libnetwork::engine::{Engine as _, Network, Reconciler, SwarmChange};
-use libnetwork::fault::codes;
+use libnetwork::fault::{Subject, codes};
 use libnetwork::services::image::ImageLabels;
-use libnetwork::{Controller, Subject};
 use networkdb::internal::NetworkDb;
 use networkdb::{NetworkId, Table, WriteError};
 use overlay_sync::kernel::firewall::Firewall;

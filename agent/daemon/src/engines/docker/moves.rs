@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use libnetwork::definitions::NetworkDefinition;
+use libnetwork::NetworkDefinition;
 use libnetwork::engine::{Container, Engine as _, Move, MoveFacts, Network, Snapshot};
 use serde_json::{Value, json};
 use tokio::time::sleep;

@@ -11,9 +11,10 @@ use diagnostic::Method;
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::Endpoint;
 use libnetwork::engine::{Engine, EngineError, Rights, Settings, Snapshot, SwarmChange};
-use libnetwork::fault::{Reporting, codes};
+use libnetwork::fault::{Fault, Reporting, Subject, codes};
 use libnetwork::services::image::ImageLabels;
-use libnetwork::{Controller, Fault, NetworkDefinition, Subject};
+use libnetwork::{Controller, NetworkDefinition};
+use networkdb::internal::input::one_line;
 use networkdb::internal::tasks::now;
 use overlay_sync::pace::{Pace, Turn};
 use parking_lot::Mutex;
@@ -27,7 +28,6 @@ use super::markers;
 use super::network::Network;
 use super::reading::Reading;
 use super::service::{self, Api, Info, list};
-use crate::names::line;
 
 /// Shortest time between two readings that the hints of a user's Podman trigger.
 const USER_HINT_PAUSE: Duration = Duration::from_millis(250);
@@ -333,7 +333,7 @@ impl Engine for Client {
             false => Ok(None),
         };
         let version = info.iter().flatten().next().map(|it| &it.version.version);
-        *self.version.lock() = version.map(|it| line(&format!("{it:.32}")));
+        *self.version.lock() = version.map(|it| one_line(&format!("{it:.32}")));
         let Ok(Some(info)) = info else {
             self.wanted.lock().due = None;
             // The next reading is a full one.

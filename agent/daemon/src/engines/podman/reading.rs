@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use libnetwork::Name;
 use libnetwork::engine::EngineError;
-use libnetwork::fault::codes;
+use libnetwork::fault::{Fault, Subject, codes};
 use libnetwork::services::access::Claimed;
 use libnetwork::services::image::ImageLabels;
-use libnetwork::{Fault, Name, Subject};
 use networkdb::internal::tasks::now;
 use tokio::time::Instant;
 

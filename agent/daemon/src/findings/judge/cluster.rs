@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use libnetwork::cluster::CLUSTER;
 use libnetwork::cluster::rotation::Mismatch;
+use libnetwork::fault::{foreign, shown};
 use libnetwork::membership::address::Trouble;
-use networkdb::internal::node::{MemberState, MemberStatus};
+use networkdb::internal::engine::{MemberState, MemberStatus};
 use overlay_sync::record::Protocol;
 use overlay_sync::relay::is_inner;
 
@@ -15,7 +16,7 @@ use crate::findings::codes;
 use crate::findings::facts::{AddressFacts, Facts, TcpAnswer, is_silent};
 use crate::findings::requests::{get, request};
 use crate::findings::tracker::Cause;
-use crate::names::{down_for, foreign, shown};
+use crate::names::down_for;
 
 /// Difference between two clocks that causes a finding. The gossip protocol itself tolerates a minute.
 const CLOCK_MILLIS: i64 = 30_000;

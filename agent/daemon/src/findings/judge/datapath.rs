@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use libnetwork::fault::Coded;
+use libnetwork::fault::{Coded, shown};
+use networkdb::internal::input::shell_word;
 use overlay_sync::kernel::netns;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::{ConflictReport, FaultKind, NetworkReport};
@@ -16,7 +17,6 @@ use crate::findings::facts::{DataPathFacts, Facts, is_silent};
 use crate::findings::requests::delete_entry;
 use crate::findings::tables::underlay::Defined;
 use crate::findings::tracker::Cause;
-use crate::names::{argument, shown};
 use crate::shim::Trouble;
 
 /// Largest number of findings about the records of one network.
@@ -99,10 +99,10 @@ fn cleanup(network: &str, path: &DataPathFacts) -> String {
     // namespaces are in the default directory.
     let dir = path.shim_log.as_deref().and_then(Path::parent);
     let dir = dir.filter(|dir| *dir != Path::new(netns::DIR));
-    let flag = dir.map(|dir| format!(" --data-path-dir {}", argument(&dir.to_string_lossy())));
+    let flag = dir.map(|dir| format!(" --data-path-dir {}", shell_word(&dir.to_string_lossy())));
     format!(
         "--network {}{}",
-        argument(network),
+        shell_word(network),
         flag.unwrap_or_default()
     )
 }
@@ -112,7 +112,7 @@ fn shim(path: &DataPathFacts, causes: &mut Vec<Cause>) {
     let health = &path.shim;
     let (log, kill) = match &path.shim_log {
         Some(file) => (
-            format!("tail {}", argument(&file.to_string_lossy())),
+            format!("tail {}", shell_word(&file.to_string_lossy())),
             "pkill -KILL -x networkdb-shim",
         ),
         None => (

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use libnetwork::fault::Coded;
+use networkdb::internal::input::one_line;
 use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
 use overlay_sync::record::Protocol;
 use overlay_sync::relay::is_inner;
@@ -14,7 +15,6 @@ use crate::findings::codes;
 use crate::findings::facts::Facts;
 use crate::findings::read::Files;
 use crate::findings::tracker::Cause;
-use crate::names::line;
 
 /// Seconds in which the agent usually repairs its own rules.
 const REPAIR_SECONDS: u64 = 2;
@@ -156,7 +156,7 @@ fn describe(obstacles: &[&Obstacle]) -> String {
         Owner::Nftables(family, table) => format!("nftables, chain {family} {table} {}", it.chain),
         _ => it.chain.clone(),
     });
-    line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join("; "))
+    one_line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join("; "))
 }
 
 fn list_traffic(obstacles: &[&Obstacle]) -> String {
@@ -165,7 +165,7 @@ fn list_traffic(obstacles: &[&Obstacle]) -> String {
         Traffic::Link(link) => Some(link.clone()),
         Traffic::Translated(_) | _ => None,
     });
-    line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", "))
+    one_line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", "))
 }
 
 /// Returns the package manager of this host.

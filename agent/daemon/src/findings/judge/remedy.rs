@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use networkdb::internal::input::{one_line, shell_word};
 use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
 
 use crate::findings::read::{Files, Place};
-use crate::names::{argument, line};
 
 const TRANSIENT: &str = "no file was found that loads these rules at boot, so also add the new ones where yours come from";
 const NO_ZONE: &str = "the zone is not known, so add --zone to the commands unless the interface is in the default zone";
@@ -58,7 +58,7 @@ pub(super) fn open(obstacles: &[&Obstacle], files: &Files) -> (String, String) {
         .all
         .extend(saved.map(|(place, rules)| place.insertion(rules)));
     let actions = Vec::from_iter(commands.actions).join(", and ");
-    (actions, line(&commands.all.join(" && ")))
+    (actions, one_line(&commands.all.join(" && ")))
 }
 
 /// Selects the keywords that match the translated address of packets in `hook`: `source` for incoming packets,
@@ -99,7 +99,7 @@ impl Commands {
             }
             Traffic::Link(link) => {
                 for side in ["in", "out"] {
-                    self.add(format!("ufw route allow {side} on {}", argument(link)));
+                    self.add(format!("ufw route allow {side} on {}", shell_word(link)));
                 }
             }
             Traffic::Translated(range) => {
@@ -130,7 +130,9 @@ impl Commands {
         if zone.is_none() && matches!(obstacle.traffic, Traffic::Port(..)) {
             self.actions.insert(NO_ZONE);
         }
-        let zone = zone.map_or(String::new(), |zone| format!("--zone={} ", argument(zone)));
+        let zone = zone.map_or(String::new(), |zone| {
+            format!("--zone={} ", shell_word(zone))
+        });
         let (zone, change) = match &obstacle.traffic {
             Traffic::Port(protocol, port) if is_early => {
                 let rule = format!("port port={port} protocol={} accept", protocol.name());
@@ -144,7 +146,7 @@ impl Commands {
             }
             Traffic::Link(link) => (
                 "--zone=trusted ".to_owned(),
-                format!("--change-interface={}", argument(link)),
+                format!("--change-interface={}", shell_word(link)),
             ),
             // Only a policy of the operator drops these packets, and only rules in that policy can exempt them.
             Traffic::Translated(_) => {
@@ -156,7 +158,7 @@ impl Commands {
     }
 
     fn iptables(&mut self, program: &str, obstacle: &Obstacle, files: &Files) {
-        let chain = argument(&obstacle.chain);
+        let chain = shell_word(&obstacle.chain);
         let place = match obstacle.rule {
             Some(number) => format!("-I {chain} {number}"),
             None => format!("-A {chain}"),
@@ -164,7 +166,7 @@ impl Commands {
         let selectors = match &obstacle.traffic {
             Traffic::Port(protocol, port) => vec![format!("-p {} --dport {port}", protocol.name())],
             Traffic::Link(link) => ["-i", "-o"]
-                .map(|side| format!("{side} {}", argument(link)))
+                .map(|side| format!("{side} {}", shell_word(link)))
                 .into(),
             Traffic::Translated(range) => sides(obstacle.hook, ["-s", "-d"])
                 .map(|side| format!("{side} {range} -m conntrack --ctstate DNAT"))

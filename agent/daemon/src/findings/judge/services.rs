@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use libnetwork::fault::foreign;
 use networkdb::NodeId;
 use overlay_sync::reconcile::services::ServicesReport;
 use overlay_sync::record::ENDPOINT_TABLE;
@@ -11,7 +12,6 @@ use crate::findings::codes;
 use crate::findings::facts::{Facts, TcpAnswer};
 use crate::findings::requests::delete_entry;
 use crate::findings::tracker::Cause;
-use crate::names::foreign;
 
 /// Names the services that have lost their last container with hosts that are down.
 pub(super) fn stranded(facts: &Facts, causes: &mut Vec<Cause>) {

@@ -4,15 +4,14 @@
 //! Each of these paths is called a way. A closed way is a finding regardless of its cause, unless another finding
 //! already explains it.
 
-use libnetwork::Subject;
-use libnetwork::fault::Coded;
+use libnetwork::fault::{Coded, Subject, foreign};
+use networkdb::internal::input::shell_word;
 use overlay_sync::kernel::firewall::Owner;
 use overlay_sync::kernel::firewall::ways::{Block, Dropping};
 
 use crate::findings::codes::{self, ALL, Name};
 use crate::findings::facts::{ClosedWay, Facts};
 use crate::findings::tracker::Cause;
-use crate::names::{argument, foreign};
 
 /// The firewall findings that already explain a rule which drops packets on the agent's own links.
 const OF_FIREWALL: [Name; 2] = [
@@ -103,11 +102,11 @@ fn describe(way: &ClosedWay) -> Coded {
 /// Returns the command that shows the chain of a rule.
 fn listing(dropping: &Dropping) -> String {
     let table = dropping.table;
-    let chain = argument(&dropping.chain);
+    let chain = shell_word(&dropping.chain);
     match &dropping.owner {
         Owner::Iptables(program) => format!("{program} -t {table} -L {chain} -nv --line-numbers"),
         Owner::Nftables(family, table) => {
-            format!("nft -a list chain {family} {} {chain}", argument(table))
+            format!("nft -a list chain {family} {} {chain}", shell_word(table))
         }
         Owner::Ufw | Owner::Firewalld | _ => "nft list ruleset".to_owned(),
     }

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use networkdb::NetworkId;
 use networkdb::internal::tasks::now;
-use overlay_sync::driver::{Balancing, Ended};
+use overlay_sync::driver::Ended;
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
+use overlay_sync::reconcile::services::Balancing;
 use tokio::time::{Instant, timeout};
 
 use super::differences::compare;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use networkdb::internal::tasks::now;
-use overlay_sync::DataPath;
+use overlay_sync::driver::DataPath;
 use overlay_sync::reconcile::report::{State, SyncReport};
 use tokio::time::Instant;
 use tokio::time::sleep;

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use libnetwork::controller::Endpoint;
+use libnetwork::fault::shown;
 use networkdb::NetworkId;
 use networkdb::internal::tasks::{self, now};
 use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
@@ -15,7 +16,6 @@ use tokio::time::Instant;
 use super::PAUSE_MAX;
 use super::history::History;
 use crate::findings::facts::{Facts, FullTable, KernelFacts};
-use crate::names::shown;
 use crate::parts::Parts;
 
 /// Pace of reading the neighbour tables. It is slow, because each reading makes the kernel list all links too.

@@ -29,13 +29,11 @@ use libnetwork::cluster::rotation::Keys;
 use libnetwork::hosts::{Hosts, is_up};
 use libnetwork::membership::address::AddressState;
 use libnetwork::membership::{HostMap, HostWatch, Membership};
-use networkdb::internal::Epoch;
-use networkdb::internal::engine::Digest;
-use networkdb::internal::node::{
-    Closed, JoinProgress, MemberState, MemberStatus, NetworkDb, NodeStatus,
-};
+use networkdb::internal::engine::{Digest, JoinProgress, MemberState, MemberStatus};
+use networkdb::internal::node::NodeStatus;
 use networkdb::internal::tasks::{self, now};
-use networkdb::{NetworkId, NodeId};
+use networkdb::internal::{Epoch, NetworkDb};
+use networkdb::{Closed, NetworkId, NodeId};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use tokio::sync::watch;
 use tokio::time::Instant;

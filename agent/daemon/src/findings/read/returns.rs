@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use networkdb::NodeId;
 use networkdb::internal::Epoch;
-use networkdb::internal::node::{MemberState, MemberStatus};
+use networkdb::internal::engine::{MemberState, MemberStatus};
 use overlay_sync::relay::is_inner;
 use tokio::time::Instant;
 

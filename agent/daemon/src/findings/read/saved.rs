@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use networkdb::internal::input::shell_word;
 use overlay_sync::kernel::firewall::{Obstacle, Owner};
-
-use crate::names::argument;
 
 /// The files for IPv4 and IPv6, on Debian, Red Hat and Arch.
 const FILES: [[&str; 2]; 3] = [
@@ -55,7 +54,7 @@ impl Place {
         // Escape tabs, because not every shell can quote a tab on one line.
         let old = escaped(&self.line, r"\/.*[^$").replace('\t', r"\t");
         let script = format!(r"/^\*filter/,/^COMMIT/s/^{old}$/{new}&/");
-        format!("sed -i {} {}", argument(&script), argument(&self.path))
+        format!("sed -i {} {}", shell_word(&script), shell_word(&self.path))
     }
 }
 

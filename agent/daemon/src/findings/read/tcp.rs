@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use networkdb::internal::NodeTag;
-use networkdb::internal::node::{MemberStatus, NetworkDb};
+use networkdb::internal::engine::MemberStatus;
+use networkdb::internal::{NetworkDb, NodeTag};
 use overlay_sync::relay::is_inner;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
@@ -157,7 +157,7 @@ async fn call(db: &NetworkDb, addr: SocketAddr, limit: Duration) -> TcpAnswer {
 
 #[cfg(test)]
 mod tests {
-    use networkdb::internal::node::NodeConfig;
+    use networkdb::internal::NodeConfig;
     use tokio::net::TcpListener;
 
     use super::*;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::leases::Disconnected;
 use libnetwork::definitions::Conflict;
-use libnetwork::definitions::NetworkDefinition;
 use libnetwork::definitions::Networks;
+use libnetwork::fault::shown;
 use libnetwork::services::ServiceDefinition;
 use networkdb::internal::input::{has_secret, shell_word};
 
@@ -13,7 +14,6 @@ use super::records::{Records, address};
 use crate::findings::codes;
 use crate::findings::requests::delete;
 use crate::findings::tracker::Cause;
-use crate::names::shown;
 
 /// Finds networks that were defined in two parts of the cluster while these could not reach each other.
 pub(in crate::findings) fn conflicts(networks: &Networks, causes: &mut Vec<Cause>) {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use libnetwork::definitions::NetworkDefinition;
+use libnetwork::NetworkDefinition;
 use libnetwork::definitions::Networks;
 use overlay_sync::record::first_key;
 use overlay_sync::rules::{Access, HOST};

@@ -14,10 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use libnetwork::cluster::{self, Stranded, leases};
 use libnetwork::definitions::Networks;
+use libnetwork::fault::shown;
 use libnetwork::hosts::{Hosts, host_list};
 use libnetwork::membership::Revocations;
-use networkdb::internal::NodeTag;
-use networkdb::internal::node::{MemberState, MemberStatus, NetworkDb};
+use networkdb::internal::engine::{MemberState, MemberStatus};
+use networkdb::internal::{NetworkDb, NodeTag};
 use networkdb::{NetworkId, NodeId};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 
@@ -27,7 +28,6 @@ use crate::directory;
 use crate::findings::codes;
 use crate::findings::requests::delete_entry;
 use crate::findings::tracker::Cause;
-use crate::names::shown;
 
 /// Largest number of names in the finding about what is set aside.
 const ASIDE_MAX: usize = 10;

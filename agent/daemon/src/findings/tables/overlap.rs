@@ -3,6 +3,7 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use libnetwork::fault::shown;
 use overlay_sync::record::first_key;
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 
@@ -10,7 +11,6 @@ use super::records::{self, Records};
 use crate::findings::codes;
 use crate::findings::requests::delete_entry;
 use crate::findings::tracker::Cause;
-use crate::names::shown;
 
 /// Largest number of keys in a finding.
 const KEYS_MAX: usize = 5;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use libnetwork::definitions::NetworkDefinition;
+use libnetwork::NetworkDefinition;
 use libnetwork::definitions::Networks;
 use libnetwork::fault::Coded;
 use libnetwork::hosts::{Host, Hosts};

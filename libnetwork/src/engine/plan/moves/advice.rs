@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use networkdb::internal::input::shell_word;
-use overlay_sync::Isolation;
+use overlay_sync::rules::Isolation;
 
 use super::obstacles::fixed_address_problem;
 use super::{Bridge, MoveFacts};

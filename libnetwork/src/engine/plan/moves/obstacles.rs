@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_sync::Isolation;
+use overlay_sync::rules::Isolation;
 
 use super::{Bridge, MoveFacts};
 use crate::addresses::Subnets;

@@ -1,6 +1,6 @@
 //! The names of containers with data.
 
-use overlay_sync::Isolation;
+use overlay_sync::rules::Isolation;
 
 use super::*;
 use crate::claims::{Volume, reserved_names};

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use overlay_sync::Isolation;
+use overlay_sync::rules::Isolation;
 use proptest::prelude::*;
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Containers whose label `networkdb.allow` would have no effect.
 
-use overlay_sync::Isolation;
+use overlay_sync::rules::Isolation;
 
 use super::*;
 use crate::services::access::Claimed;

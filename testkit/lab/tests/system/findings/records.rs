@@ -1,7 +1,6 @@
 //! Faults of records and settings.
 
-use overlay_sync::PeerRecord;
-use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
+use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE, PeerRecord};
 
 use super::*;
 

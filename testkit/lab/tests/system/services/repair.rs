@@ -2,8 +2,7 @@
 
 use anyhow::bail;
 use daemon::api::balanced;
-use overlay_sync::PeerRecord;
-use overlay_sync::record::PEER_TABLE;
+use overlay_sync::record::{PEER_TABLE, PeerRecord};
 
 use super::*;
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use anyhow::{Context, Result, anyhow, ensure};
 use diagnostic::logfmt::Logger;
 use diagnostic::{Access, Server};
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use nix::net::if_::InterfaceFlags;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bollard::errors::Error;
 use bollard::models::ServiceSpec;
 use bollard::models::{LocalNodeState, Node, NodeState};
-use libnetwork::definitions::NetworkDefinition;
+use libnetwork::NetworkDefinition;
 use libnetwork::engine::{EngineError, Role, Swarm, SwarmChange, SwarmService};
 use libnetwork::services::{is_for_containers, is_own_label};
 use networkdb::internal::tasks;
