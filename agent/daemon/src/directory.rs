@@ -9,14 +9,13 @@ use std::sync::{Arc, LazyLock};
 
 use base::quote::abridged;
 use diagnostic::Client;
-use libnetwork::definitions::NetworkSpecs;
-use libnetwork::fault::mask_quoted;
+use libnetwork::definitions::Networks;
+use libnetwork::fault::{foreign, mask_quoted, shown};
 use networkdb::NodeId;
 use parking_lot::RwLock;
 
 use crate::api::hosts::Hosts;
 use crate::api::networks::NetworkList;
-use crate::names::{foreign, shown};
 
 /// Number of hexadecimal digits in a generated node id.
 const NODE_DIGITS: usize = 12;
@@ -52,7 +51,7 @@ pub fn named(text: &str) -> String {
 }
 
 /// Replaces the directory of this process, and returns the new directory.
-pub(crate) fn update(hosts: &libnetwork::hosts::Hosts, networks: &NetworkSpecs) -> Arc<Directory> {
+pub(crate) fn update(hosts: &libnetwork::hosts::Hosts, networks: &Networks) -> Arc<Directory> {
     let networks = networks.iter();
     replace(
         hosts
@@ -89,7 +88,7 @@ pub async fn load(client: &Client) -> Arc<Directory> {
         return current();
     };
     let networks = client.call(&NetworkList::get()).await.into_iter();
-    let networks = networks.flat_map(|it| it.networks).map(|it| it.definition);
+    let networks = networks.flat_map(|it| it.networks);
     replace(
         hosts
             .hosts

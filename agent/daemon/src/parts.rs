@@ -4,24 +4,25 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use diagnostic::api::Problem;
+use libnetwork::Controller;
 use libnetwork::cluster::invitations::Invitations;
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::rotation::Keys;
 use libnetwork::cluster::{self, Definitions};
 use libnetwork::controller::{EXPOSED_NAME, Endpoint};
 use libnetwork::engine::{Health, Rights};
+use libnetwork::fault::Fault;
 use libnetwork::services::image::ImageLabels;
-use libnetwork::{Controller, Fault};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Lookup;
 use networkdb::{Key, NetworkId, TableName};
-use overlay_sync::DataPath;
+use overlay_sync::driver::DataPath;
 use overlay_sync::kernel::firewall::Firewall;
 use overlay_sync::kernel::wireguard::WireGuard;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use tokio::sync::watch;
 
-use crate::api::definitions::NetworkDefinition;
+use crate::api::networks::NetworkDetails;
 use crate::engines::docker::{Docker, ID_MIN};
 use crate::engines::plugged::Plugged;
 use crate::shim;
@@ -158,7 +159,7 @@ impl Parts {
             return None;
         }
         let defined = self.definitions.network_store.known();
-        let is_named = |network: &&libnetwork::definitions::NetworkSpec| {
+        let is_named = |network: &&libnetwork::NetworkDefinition| {
             network.swarm.as_ref().is_some_and(|swarm| {
                 let has_id =
                     name.len() >= ID_MIN && swarm.ids.iter().any(|id| id.starts_with(name));
@@ -171,7 +172,7 @@ impl Parts {
     }
 
     /// Returns the networks of this host.
-    pub(crate) fn networks(&self) -> Vec<NetworkDefinition> {
+    pub(crate) fn networks(&self) -> Vec<NetworkDetails> {
         let networks = self
             .started
             .borrow()
@@ -179,14 +180,14 @@ impl Parts {
             .as_ref()
             .map(Controller::networks);
         let networks = networks.unwrap_or_default().into_iter();
-        networks.filter_map(NetworkDefinition::of_host).collect()
+        networks.filter_map(NetworkDetails::of_host).collect()
     }
 
     /// Returns a network of this host, given by id or name.
-    pub(crate) fn network(&self, id_or_name: &str) -> Option<NetworkDefinition> {
+    pub(crate) fn network(&self, id_or_name: &str) -> Option<NetworkDetails> {
         let networks = self.networks().into_iter();
         let is_wanted =
-            |it: &NetworkDefinition| it.id.as_str() == id_or_name || it.name.as_str() == id_or_name;
+            |it: &NetworkDetails| it.id.as_str() == id_or_name || it.name.as_str() == id_or_name;
         networks.into_iter().find(is_wanted)
     }
 
@@ -227,7 +228,7 @@ impl Parts {
     fn definition_name(&self, id: &NetworkId) -> String {
         let of_host = self.network(id.as_str()).map(|network| network.name);
         let name = of_host.or_else(|| {
-            let defined = cluster::network_specs(&self.db);
+            let defined = cluster::known_networks(&self.db);
             defined
                 .find(id.as_str())
                 .map(|network| network.name.clone())

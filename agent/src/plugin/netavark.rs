@@ -10,10 +10,10 @@ use daemon::engines::plugged::Note;
 use daemon::engines::podman::markers;
 use daemon::engines::podman::network::{Network, PortMapping, or_default};
 use daemon::engines::users::socket::{self, Interface, Plug};
-use daemon::names::argument;
 use ipnet::IpNet;
 use libnetwork::engine::Settings;
 use libnetwork::{Name, Subnets};
+use networkdb::internal::input::shell_word;
 use overlay_sync::Mac;
 use overlay_sync::kernel::queries::ALIASES;
 use serde::Deserialize;
@@ -76,7 +76,7 @@ async fn create(network: Network) -> Result<Value, String> {
     if rootless::user().is_none() {
         require_root()?;
     } else if network.copy_of().is_none() {
-        let name = argument(&network.name);
+        let name = shell_word(&network.name);
         return Err(format!(
             "only root creates networks of the cluster; run: sudo networkdb network create {name}"
         ));
@@ -116,11 +116,10 @@ async fn define(
     let subnets = subnets.map_err(|error| error.to_string())?;
     let request = NetworkRequest::from(settings.draft(name, subnets));
     let created = call(&request.create(), WORK_MAX).await?;
-    let defined = &created.definition;
-    if defined.internal != settings.internal {
+    if created.internal != settings.internal {
         return Err(format!(
             "the cluster has a network {} with another value of --internal",
-            defined.name
+            created.name
         ));
     }
     created
@@ -131,11 +130,10 @@ async fn define(
     options.ranges = created.ip_ranges;
     options.gateways = created.gateways;
     options.encrypted = created.encrypted;
-    let defined = created.definition;
-    settings.subnets = defined.subnets.into();
-    settings.mtu = defined.mtu;
-    settings.labels = defined.labels;
-    Ok(defined.id)
+    settings.subnets = created.subnets.into();
+    settings.mtu = created.mtu;
+    settings.labels = created.labels;
+    Ok(created.id)
 }
 
 async fn setup(request: Request, namespace: &Path) -> Result<Value, String> {

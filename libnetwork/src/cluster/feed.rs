@@ -12,24 +12,25 @@ use base::tasks::{blocking, now};
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::{NetworkId, WriteError};
-use overlay_sync::driver::{BrokenTunnels, Ended};
+use overlay_sync::driver::{BrokenTunnels, DataPath, Ended};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
 use overlay_sync::kernel::wireguard::{Implementation, WireGuard, WireGuardError};
 use overlay_sync::kernel::{KernelError, wireguard};
 use overlay_sync::network::overlay_mtu;
 use overlay_sync::pace::{Pace, Turn, thread_time};
-use overlay_sync::{DataPath, DefinedNetwork, Features, relay};
+use overlay_sync::{DefinedNetwork, Features, relay};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
 use super::{Backends, NearServices, ServiceStore};
-use crate::definitions::{NetworkSpec, NetworkSpecs};
+use crate::definitions::{NetworkDefinition, Networks};
 use crate::fault::{Fault, Registry, Subject, codes, report};
+use crate::hosts::Underlay;
 use crate::life::Life;
 use crate::membership::{HostEntry, Membership};
 use crate::network::Network;
-use crate::underlay::{Underlay, hides};
+use crate::underlay::hides;
 
 /// Interval between two readings of the routes if the kernel cannot be watched, and after an error.
 const BLIND_PERIOD: Duration = Duration::from_secs(10);
@@ -184,13 +185,13 @@ impl Local {
     }
 
     /// Returns the MTU of a network on this host, `None` if it is not known.
-    pub(crate) fn mtu_of(&self, network: &NetworkSpec) -> Option<u32> {
+    pub(crate) fn mtu_of(&self, network: &NetworkDefinition) -> Option<u32> {
         Some(network.mtu_within(self.underlay.mtu_for(network)?))
     }
 
     /// Returns a network as the data path gets it. If the network's MTU does not fit this host, a smaller MTU is used,
     /// so that containers can still run.
-    fn for_data_path(&self, network: &NetworkSpec) -> Option<(NetworkId, DefinedNetwork)> {
+    fn for_data_path(&self, network: &NetworkDefinition) -> Option<(NetworkId, DefinedNetwork)> {
         let mut layout = network.config().ok()?;
         if let Some(mtu) = self.mtu_of(network).filter(|mtu| Some(*mtu) != network.mtu) {
             let plain = mtu + self.underlay.encryption(network);
@@ -373,7 +374,7 @@ impl Feed {
         &self,
         vxlan: SocketAddr,
         peers: BTreeSet<IpAddr>,
-        networks: &NetworkSpecs,
+        networks: &Networks,
         known: &mut Readings,
     ) -> Result<Local, KernelError> {
         let subnets: Vec<IpNet> = networks.iter().flat_map(|it| it.subnets.iter()).collect();

@@ -11,15 +11,16 @@ use base::tasks;
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch, WriteError};
-use overlay_sync::driver::{Balancing, DataPathError, InterfaceWatch, RegisterError};
+use overlay_sync::Mac;
+use overlay_sync::driver::{DataPath, DataPathError, InterfaceWatch, RegisterError};
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::{bridge_name, exposed};
 use overlay_sync::reconcile::QueryError;
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
+use overlay_sync::reconcile::services::Balancing;
+use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
 use overlay_sync::rules::Access;
 use overlay_sync::service::source::{is_balancer, record_key};
-use overlay_sync::{DataPath, Mac, PeerRecord};
 use tokio::net::TcpSocket;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -30,7 +31,7 @@ use super::{Change, Driver, Gateway, Knock, Network, RefusedPorts, blocking, ope
 use crate::attach_error::{AttachError, DetachError};
 use crate::cluster::leases::{Addresses, Asker, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
-use crate::definitions::NetworkSpec;
+use crate::definitions::NetworkDefinition;
 use crate::discovery;
 use crate::endpoint::{Endpoint, EndpointRecords};
 use crate::tables::delete;
@@ -90,7 +91,7 @@ impl Overlay {
         })
     }
 
-    fn definition(&self, network: &NetworkId) -> Result<NetworkSpec, AttachError> {
+    fn definition(&self, network: &NetworkId) -> Result<NetworkDefinition, AttachError> {
         let known = self.definitions.network_store.known();
         let found = known.find(network.as_str()).cloned();
         found.ok_or_else(|| AttachError::NoNetwork(network.to_string()))
@@ -174,10 +175,10 @@ impl Overlay {
                 vtep: self.path.local(),
                 moves: 0,
             };
-            let record = (&record, self.access(endpoint));
+            let access = self.access(endpoint);
             let registered = self
                 .path
-                .register_with(&endpoint.network, key, record, false);
+                .register(&endpoint.network, key, &record, access, false);
             let names = self.names(&endpoint.network);
             registered.await.map_err(|it| macs::explain(it, &names))?;
         }
@@ -247,7 +248,9 @@ impl Driver for Overlay {
 
     fn is_isolated(&self, network: &NetworkId) -> bool {
         let known = self.definitions.network_store.known();
-        known.get(network).is_some_and(NetworkSpec::is_isolated)
+        known
+            .get(network)
+            .is_some_and(NetworkDefinition::is_isolated)
     }
 
     async fn find_network(&self, id_or_name: &str) -> Result<Option<Network>, AttachError> {
@@ -303,21 +306,15 @@ impl Driver for Overlay {
         &self,
         network: &Network,
         endpoint: &Key,
-        ip: Option<IpAddr>,
-    ) -> Result<Option<Vec<IpNet>>, AttachError> {
-        let asker = Asker::Container(endpoint.to_string());
-        self.assign_for(network, (endpoint, &asker), ip).await
-    }
-
-    async fn assign_for(
-        &self,
-        network: &Network,
-        user: (&Key, &Asker),
+        asker: &Asker,
         ip: Option<IpAddr>,
     ) -> Result<Option<Vec<IpNet>>, AttachError> {
         let id = &network.id;
         let subnets = self.definition(id)?.subnets;
-        let assigned = self.addresses.assign_for(id, subnets, user, ip).await?;
+        let assigned = self
+            .addresses
+            .assign(id, subnets, endpoint, Some(asker), ip)
+            .await?;
         Ok(Some(assigned))
     }
 
@@ -368,12 +365,9 @@ impl Driver for Overlay {
                     of_host.map_or(Ok(()), |_| exposed::configure(&name, &interface.addresses))?;
                     Ok(name)
                 }
-                None => Ok(namespace.connect_as(
-                    &bridge,
-                    &mut container,
-                    &interface,
-                    fixed.as_deref(),
-                )?),
+                None => {
+                    Ok(namespace.connect(&bridge, &mut container, &interface, fixed.as_deref())?)
+                }
             }
         })
         .await
@@ -475,10 +469,6 @@ impl Driver for Overlay {
         records.mirror("").await.ok()
     }
 
-    async fn knows_all(&self, network: &NetworkId) -> bool {
-        self.unrecorded(network).await.is_some()
-    }
-
     async fn unrecorded(&self, network: &NetworkId) -> Option<BTreeSet<IpAddr>> {
         // If the data path has stopped, the answer is unknown.
         self.path.adopted(network).await.ok().flatten()
@@ -519,11 +509,7 @@ impl Driver for Overlay {
         )
     }
 
-    async fn changed(&self) -> bool {
-        self.next_change().await.is_some()
-    }
-
-    async fn next_change(&self) -> Option<Change> {
+    async fn changed(&self) -> Option<Change> {
         let (interfaces, lost) = &mut *self.changes.lock().await;
         tokio::select! {
             changed = interfaces.changed() => changed.map(Change::LinksOf),

@@ -40,10 +40,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Barred;
-use networkdb::internal::identity::ExchangeKey;
 use networkdb::internal::node::NodeStatus;
+use networkdb::internal::{ExchangeKey, NetworkDb};
 use networkdb::{Closed, Db, NetworkError, NodeId};
 use overlay_sync::driver::BrokenTunnels;
 use overlay_sync::pace::Pace;
@@ -64,7 +63,7 @@ use self::owner::{Owner, Precision};
 use self::removal::Reception;
 use self::task::Task;
 pub use self::token::TokenAddresses;
-use crate::definitions::NetworkSpecs;
+use crate::definitions::Networks;
 use crate::fault::Registry;
 use crate::hosts::Underlay;
 use crate::life::Lives;
@@ -312,7 +311,7 @@ impl Membership {
         Some(&*self.0.tunnels.get()?.device)
     }
 
-    fn known_networks(&self) -> NetworkSpecs {
+    fn known_networks(&self) -> Networks {
         self.0.networks.stored(&self.0.node)
     }
 }

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::leases::Addresses;
-use libnetwork::cluster::{CLUSTER, Definitions};
-use libnetwork::{Lease, NetworkDefinition};
+use libnetwork::cluster::{CLUSTER, ChangeError, Definitions, Run};
+use libnetwork::hosts::Hosts;
+use libnetwork::leases::Lease;
 use networkdb::internal::engine::RecordRef;
 use networkdb::internal::{NetworkDb, Version};
 use networkdb::{Db, Key, NetworkId, Raw, Table, TableName, TableOptions, WriteError};
@@ -79,7 +81,7 @@ impl Agent {
         let db = db.into_node();
         let definitions = Definitions::open(&db).await.ok()?;
         tokio::spawn(definitions.clone().maintain());
-        let addresses = Addresses::start_in(&db, definitions.faults.clone())
+        let addresses = Addresses::start(&db, definitions.faults.clone())
             .await
             .ok()?;
         Some(Self {
@@ -110,13 +112,16 @@ impl Agent {
         offset: Option<u32>,
     ) -> Result<Assigned, String> {
         let (id, subnets) = (network.id(), network.subnets);
-        let joined = self.definitions.join(network).await;
+        let joined = self.definitions.network_store.join(network).await;
         joined.map_err(|error| error.to_string())?;
         let ip = offset.and_then(|offset| subnets.addresses(offset).next());
         let (since, ip) = (now(), ip.map(|ip| ip.addr()));
         let mut own = self.addresses.endpoints().into_iter();
         let is_fixed = ip.is_some() || own.any(|it| it.endpoint == *endpoint);
-        let assigned = self.addresses.assign(&id, subnets, endpoint, ip).await;
+        let assigned = self
+            .addresses
+            .assign(&id, subnets, endpoint, None, ip)
+            .await;
         let assigned = assigned.map_err(|error| error.to_string())?;
         let took = now() - since;
         let ip = assigned[0].addr();
@@ -216,7 +221,7 @@ impl Agent {
 
     /// Returns the addresses in the leases of this host.
     pub(crate) fn leased_addresses(&self) -> Vec<(NetworkId, IpAddr)> {
-        let (networks, mut leased) = (self.definitions.known_networks(), Vec::new());
+        let (networks, mut leased) = (self.definitions.network_store.known(), Vec::new());
         for (id, lease) in self.leases() {
             let network = networks.find(id.as_str());
             if let Some(network) = network.filter(|_| lease.host == *self.db.id()) {
@@ -239,4 +244,21 @@ impl Agent {
         records.sort();
         records
     }
+}
+
+/// Gives a network an MTU and resets its other settings, as `PUT` of the API does.
+pub(crate) async fn replace_settings(
+    definitions: &Definitions,
+    network: &str,
+    mtu: u32,
+) -> Result<NetworkDefinition, ChangeError> {
+    let edit = |network: &mut NetworkDefinition, hosts: &Hosts| {
+        network.mtu = Some(mtu);
+        network.internal = false;
+        network.labels.clear();
+        network.choose_default_mtu(hosts);
+        Ok(())
+    };
+    let store = &definitions.network_store;
+    store.update(network, edit, Run::Real).await
 }

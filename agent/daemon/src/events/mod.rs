@@ -26,7 +26,9 @@ use std::time::Duration;
 use base::tasks::{self, now};
 use libnetwork::cluster::CLUSTER;
 use libnetwork::cluster::invitations::Activity;
+use libnetwork::fault::foreign;
 use networkdb::Closed;
+use networkdb::internal::tasks::{self, now};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};
@@ -41,7 +43,7 @@ use self::view::View;
 use crate::api::events::{Event, EventKind};
 use crate::directory;
 use crate::findings::{Losses, Monitor};
-use crate::names::{foreign, span};
+use crate::names::span;
 use crate::parts::Parts;
 use crate::private_file::{remove_file, write_private};
 

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use libnetwork::cluster::{CLUSTER, Definitions};
+use libnetwork::fault::foreign;
 use libnetwork::inventory::Inventory;
 use libnetwork::life::Life;
 use libnetwork::membership::HostMap;
-use libnetwork::services::ServiceSpec;
+use libnetwork::services::ServiceDefinition;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Digest;
 use networkdb::{Closed, NetworkId, NodeId, TableName};
@@ -18,7 +19,6 @@ use super::view::{Definition, End, FindingView, Host, HostView, Outage, Readines
 use crate::api::Kind;
 use crate::directory::{self, Directory};
 use crate::findings::Located;
-use crate::names::foreign;
 
 /// Prefix of the keys of networks and services in a view.
 const DEFINITION: &str = "definition/";
@@ -84,7 +84,7 @@ pub(super) async fn view(
         let key = format!("{DEFINITION}{}", network.id());
         view.definitions.insert(key, definition);
     }
-    let mut services: BTreeMap<NetworkId, Vec<ServiceSpec>> = BTreeMap::new();
+    let mut services: BTreeMap<NetworkId, Vec<ServiceDefinition>> = BTreeMap::new();
     for service in definitions.service_store.known() {
         let definition = Definition {
             name: service.name.to_string(),
@@ -102,7 +102,7 @@ pub(super) async fn view(
         if db.is_attached(network) {
             let ready = definitions.backends.ready_services(network).await?;
             is_complete &= ready.is_some();
-            let of = |it: &ServiceSpec| match ready.as_ref()?.contains(&it.key()) {
+            let of = |it: &ServiceDefinition| match ready.as_ref()?.contains(&it.key()) {
                 true => Some((service_key(it), Readiness::Ready)),
                 false => Some((service_key(it), Readiness::Unready)),
             };
@@ -208,6 +208,6 @@ fn host_key(node: &NodeId) -> String {
     format!("host/{}", node.tag())
 }
 
-fn service_key(service: &ServiceSpec) -> String {
+fn service_key(service: &ServiceDefinition) -> String {
     format!("{DEFINITION}{}", service.key())
 }

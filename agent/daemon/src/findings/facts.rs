@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use libnetwork::Fault;
 use libnetwork::cluster::rotation::Mismatch;
+use libnetwork::fault::{Fault, shown};
 use libnetwork::hosts::is_up;
 use libnetwork::membership::address::AddressState;
 use networkdb::internal::engine::{JoinProgress, MemberState, MemberStatus};
@@ -22,7 +22,6 @@ use tokio::time::Instant;
 
 use super::read::{Files, Losses};
 use super::tables::TableFacts;
-use crate::names::shown;
 use crate::shim::Health;
 
 /// Facts about this node and its host.

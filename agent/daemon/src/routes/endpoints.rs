@@ -5,13 +5,12 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::StatusCode;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
-use libnetwork::Name;
 use libnetwork::cluster::leases::AssignError;
-use libnetwork::controller::{
-    self, AttachError, Controller, CreateError, DetachError, NewEndpoint,
-};
+use libnetwork::controller::{self, AttachError, CreateError, DetachError, NewEndpoint};
 use libnetwork::drivers::Remote;
+use libnetwork::fault::shown;
 use libnetwork::services::access::Claimed;
+use libnetwork::{Controller, Name};
 use networkdb::WriteError;
 use overlay_sync::driver::RegisterError;
 use serde::Deserialize;
@@ -20,13 +19,11 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::datapath;
-use crate::api::definitions::NetworkDefinition;
 use crate::api::endpoints::{
     AttachedEndpoint, AttachedEndpoints, EndpointAccess, NewAttachedEndpoint,
 };
-use crate::api::networks::NetworkRequest;
+use crate::api::networks::{NetworkDetails, NetworkRequest};
 use crate::api::services::Membership;
-use crate::names::shown;
 use crate::parts::Parts;
 use crate::routes::addresses::assign_problem;
 use crate::routes::definitions::change_problem;
@@ -49,7 +46,7 @@ impl Parts {
     pub(crate) async fn create_network(
         &self,
         new: NetworkRequest,
-    ) -> Result<(StatusCode, Json<NetworkDefinition>), Problem> {
+    ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
         if new.vni.is_some() || new.mtu.is_some() || !new.labels.is_empty() {
             return Err(Problem::shape(
                 "a network of one host has no VNI, MTU and labels",
@@ -71,7 +68,7 @@ impl Parts {
             return Ok((StatusCode::OK, Json(existing)));
         }
         if !controller.has_driver(&new.driver) {
-            let plugin = Remote::find(&self.db, &new.driver).await;
+            let plugin = Remote::find(&self.db.clone().into(), &new.driver).await;
             controller.add_driver(Arc::new(plugin.map_err(Problem::shape)?));
         }
         let created = controller.create_network(controller::NewNetwork {
@@ -81,13 +78,13 @@ impl Parts {
             internal: new.internal,
             icc: new.icc,
         });
-        let created = NetworkDefinition::of_host(created.await.map_err(create_problem)?);
+        let created = NetworkDetails::of_host(created.await.map_err(create_problem)?);
         let created = created.ok_or_else(|| Problem::shape("the driver has no networks"))?;
         Ok((StatusCode::CREATED, Json(created)))
     }
 
     /// Removes a network of this host.
-    pub(crate) async fn remove_network(&self, network: &NetworkDefinition) -> Result<(), Problem> {
+    pub(crate) async fn remove_network(&self, network: &NetworkDetails) -> Result<(), Problem> {
         let removed = self.controller()?.remove_network(network.id.as_str()).await;
         removed.map_err(detach_problem)
     }

@@ -16,17 +16,17 @@ use base::tasks::{self, now};
 use futures_util::future::join_all;
 use libnetwork::cluster::LastingWrite;
 use libnetwork::cluster::rotation::Step;
-use libnetwork::definitions::NetworkSpec;
 use libnetwork::engine::copy_conflict;
+use libnetwork::fault::foreign;
 use libnetwork::fault::remedy::in_one_line;
 use libnetwork::hosts::Host;
-use libnetwork::membership;
 use libnetwork::services::{PortRule, Ports};
+use libnetwork::{NetworkDefinition, membership};
 use networkdb::NodeId;
-use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::MemberStatus;
-use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, Peer};
+use networkdb::internal::tasks::now;
+use networkdb::internal::{KeyId, NetworkDb, tasks};
 use overlay_sync::record::{PortConfig, Protocol};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
@@ -41,7 +41,6 @@ use crate::encryption::Question;
 use crate::engines::podman;
 use crate::events::Journal;
 use crate::findings::{Losses, Monitor};
-use crate::names::foreign;
 use crate::parts::Parts;
 
 /// Timeout for the answer of a host that first runs its slow checks.
@@ -80,7 +79,7 @@ pub(crate) enum Request {
     /// Succeeds as soon as the kernel forwards none of these ports.
     Closed(Vec<PortConfig>, Vec<PortRule>),
     /// Returns the reasons why the engines of the host cannot create a network.
-    EngineWarnings(Box<NetworkSpec>),
+    EngineWarnings(Box<NetworkDefinition>),
     /// Issues an invitation.
     Invite {
         seconds: u64,
@@ -192,7 +191,7 @@ impl Rpc {
     }
 
     /// Describes the networks that an engine of this host cannot create, each with the first step of the remedy.
-    pub(crate) async fn engine_warnings(&self, wanted: &[NetworkSpec]) -> Vec<String> {
+    pub(crate) async fn engine_warnings(&self, wanted: &[NetworkDefinition]) -> Vec<String> {
         let of_docker = async { self.parts.docker().ok()?.networks().await };
         let plugged = self.parts.plugged().ok();
         let of_podman = plugged.and_then(|it| it.podman.networks());

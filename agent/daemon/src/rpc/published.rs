@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::tasks;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use libnetwork::cluster::Definitions;
-use libnetwork::services::ServiceSpec;
+use libnetwork::services::ServiceDefinition;
 use libnetwork::services::{Port, Ports};
 use overlay_sync::kernel::firewall::open_ports;
 use overlay_sync::record::Protocol;
@@ -37,7 +37,7 @@ pub(crate) struct State {
 pub(crate) fn find(
     definitions: &Definitions,
     number: (Protocol, u16),
-) -> Option<(ServiceSpec, Vec<Port>)> {
+) -> Option<(ServiceDefinition, Vec<Port>)> {
     definitions
         .service_store
         .known()

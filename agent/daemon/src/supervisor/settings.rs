@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use base::input::SmallFile;
+use libnetwork::fault::shown;
 use libnetwork::membership::address::AddressSettings;
+use networkdb::internal::input::SmallFile;
 use networkdb::internal::{Config, NodeConfig};
 use networkdb::{Keyring, NetworkId};
 use overlay_sync::kernel::firewall::can_rewrite_headers;
@@ -17,7 +18,6 @@ use serde_json::Value;
 
 use crate::datapath::DataPathSettings;
 use crate::encryption::EncryptionChoice;
-use crate::names::shown;
 use crate::private_file::read_secret;
 use crate::process::print_error;
 use crate::routes::info::PublicSettings;

@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use libnetwork::definitions::NetworkSpecs;
+use libnetwork::definitions::Networks;
 use libnetwork::hosts::Host;
 use libnetwork::inventory::Inventory;
-use libnetwork::services::ServiceSpec;
+use libnetwork::services::ServiceDefinition;
 use libnetwork::services::ports_text;
 use networkdb::NetworkId;
+use networkdb::internal::input::one_line;
 use overlay_sync::relay::is_inner;
 use overlay_sync::relay::paths::{Path, Route};
 
@@ -21,7 +22,7 @@ use crate::api::cluster::{
 };
 use crate::directory::Directory;
 use crate::findings::{Located, codes};
-use crate::names::{down_for, line};
+use crate::names::down_for;
 use crate::rpc::Report;
 
 /// A function that returns, for a network, the address offsets held by hosts that are down.
@@ -73,7 +74,7 @@ impl From<&Host> for Asked {
 pub(super) fn cluster(
     me: &str,
     mut answers: Vec<Answer>,
-    (networks, services): (&NetworkSpecs, &[ServiceSpec]),
+    (networks, services): (&Networks, &[ServiceDefinition]),
     (directory, held): (&Directory, Held<'_>),
 ) -> Cluster {
     answers.sort_by_cached_key(|it| natural(directory.host(&it.host.node)));
@@ -189,7 +190,7 @@ fn host(
                 host.last_containers = Some(last_containers(last, &asked.node));
                 host.last_containers_omitted = Some(last.omitted).filter(|it| *it > 0);
             }
-            host.reason = Some(line(reason));
+            host.reason = Some(one_line(reason));
         }
     }
     host
@@ -213,7 +214,7 @@ fn last_containers(inventory: &Inventory, node: &str) -> Vec<ClusterContainer> {
     all
 }
 
-fn service(defined: &ServiceSpec) -> ClusterService {
+fn service(defined: &ServiceDefinition) -> ClusterService {
     ClusterService {
         name: defined.name.to_string(),
         network: defined.network.to_string(),
@@ -227,7 +228,7 @@ fn service(defined: &ServiceSpec) -> ClusterService {
 fn all_networks(
     cluster: &Cluster,
     answers: &[Answer],
-    defined: &NetworkSpecs,
+    defined: &Networks,
     (directory, held): (&Directory, Held<'_>),
 ) -> Vec<ClusterNetwork> {
     let mut used: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
@@ -374,7 +375,7 @@ mod tests {
             answer(2, HostState::Silent, None),
             answer(1, HostState::Silent, Some(report)),
         ];
-        let defined = (&NetworkSpecs::default(), &[][..]);
+        let defined = (&Networks::default(), &[][..]);
         let cluster = cluster(
             "host1",
             answers,

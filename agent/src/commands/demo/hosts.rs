@@ -22,8 +22,7 @@ use overlay_sync::kernel::balancer::BalancerKind;
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::HostBridge;
 use overlay_sync::kernel::wireguard::{self, Implementation};
-use overlay_sync::mac::Mac;
-use overlay_sync::program;
+use overlay_sync::{Mac, program};
 use rustix::mount::{MountFlags, mount};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::io::copy_bidirectional;
@@ -133,7 +132,7 @@ fn create(count: u16) -> Result<Vec<Host>> {
             gateways: Vec::new(),
         };
         let mut host = Namespace::open(&sandbox.key())?;
-        machine.connect(BRIDGE, &mut host, &interface)?;
+        machine.connect(BRIDGE, &mut host, &interface, None)?;
         hosts.push(Host {
             name,
             sandbox,

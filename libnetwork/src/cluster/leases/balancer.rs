@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
-use overlay_sync::DataPath;
+use overlay_sync::driver::DataPath;
 use overlay_sync::pace::Pace;
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use overlay_sync::service::source::{SourceLease, SourceLeases, SourceNeeds, record_key};
@@ -121,9 +121,9 @@ impl Addresses {
                 self.release(network, &endpoint).await?;
             }
         }
-        let assigned = match self.assign(network, subnets, &endpoint, wanted).await {
+        let assigned = match self.assign(network, subnets, &endpoint, None, wanted).await {
             Err(AssignError::Fixed(_) | AssignError::Taken(_)) => {
-                self.assign(network, subnets, &endpoint, None).await?
+                self.assign(network, subnets, &endpoint, None, None).await?
             }
             assigned => assigned?,
         };

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use libnetwork::Controller;
 use libnetwork::cluster::Definitions;
 use libnetwork::engine::{Container, Reconciler};
-use libnetwork::fault::Registry;
-use libnetwork::{Controller, Fault};
+use libnetwork::fault::{Fault, Registry};
 use networkdb::Db;
 use networkdb::internal::test::Disk;
 use networkdb::test::Cluster;
@@ -135,7 +135,7 @@ impl Run {
             has_crashed: AtomicBool::default(),
         });
         let agent = &driver.agent;
-        let controller = Controller::start_in(
+        let controller = Controller::start(
             &agent.db,
             vec![driver.clone()],
             None,

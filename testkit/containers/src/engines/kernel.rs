@@ -300,7 +300,7 @@ impl Driver for Overlay {
     }
 
     async fn find_network(&self, id_or_name: &str) -> Result<Option<Network>, AttachError> {
-        let known = self.agent.definitions.known_networks();
+        let known = self.agent.definitions.network_store.known();
         Ok(known.find(id_or_name).map(|definition| Network {
             id: definition.id(),
             name: definition.name.clone(),
@@ -318,15 +318,16 @@ impl Driver for Overlay {
         _: &BTreeSet<ForwardedPort>,
     ) -> Result<RefusedPorts, AttachError> {
         let (definitions, id) = (&self.agent.definitions, &network.id);
-        let definition = definitions.network(id.as_str()).await?;
+        let definition = definitions.network_store.get(id.as_str()).await?;
         if let Some(conflict) = definitions
-            .known_networks()
+            .network_store
+            .known()
             .attach_conflict(&definition, &[])
         {
             return Err(conflict.into());
         }
         if !self.agent.db.is_attached(id) {
-            definitions.join(&definition).await?;
+            definitions.network_store.join(&definition).await?;
         }
         Ok(Vec::new())
     }
@@ -337,17 +338,18 @@ impl Driver for Overlay {
         Ok(self.change_links(|links| links.retain(|_, it| it.network != *network))?)
     }
 
-    async fn assign_for(
+    async fn assign(
         &self,
         network: &Network,
-        user: (&Key, &Asker),
+        endpoint: &Key,
+        asker: &Asker,
         ip: Option<IpAddr>,
     ) -> Result<Option<Vec<IpNet>>, AttachError> {
         let subnets = network
             .subnets
             .expect("networks of the cluster have subnets");
         let addresses = &self.agent.addresses;
-        let assigned = addresses.assign_for(&network.id, subnets, user, ip);
+        let assigned = addresses.assign(&network.id, subnets, endpoint, Some(asker), ip);
         Ok(Some(assigned.await?))
     }
 
@@ -441,7 +443,12 @@ impl Driver for Overlay {
         &self,
         network: &NetworkId,
     ) -> Result<Option<(PathBuf, IpAddr)>, AttachError> {
-        let definition = self.agent.definitions.network(network.as_str()).await?;
+        let definition = self
+            .agent
+            .definitions
+            .network_store
+            .get(network.as_str())
+            .await?;
         let gateway = definition.subnets.addresses(1).next();
         Ok(gateway.map(|it| (network.as_str().into(), it.addr())))
     }
@@ -450,7 +457,7 @@ impl Driver for Overlay {
         Some(self.kernel.port.get()?.knock(network, to).await)
     }
 
-    async fn next_change(&self) -> Option<Change> {
+    async fn changed(&self) -> Option<Change> {
         let mut lost = self.lost.lock().await;
         tokio::select! {
             biased;

@@ -32,11 +32,10 @@ use anyhow::{Result, anyhow};
 use ipnet::IpNet;
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
-use libnetwork::definitions::NetworkSpec;
 use libnetwork::engine::{Engine as _, Health, Reconciler, RequestError};
 use libnetwork::fault::{Coded, codes};
 use libnetwork::services::image::ImageLabels;
-use libnetwork::{Controller, Name};
+use libnetwork::{Controller, Name, NetworkDefinition};
 use networkdb::{Table, WriteError};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -321,7 +320,7 @@ impl Podman {
 }
 
 /// Returns why Podman cannot have a network, if it reserves the name.
-pub(crate) fn reserved_name(network: &NetworkSpec) -> Option<Coded> {
+pub(crate) fn reserved_name(network: &NetworkDefinition) -> Option<Coded> {
     let name = network.local_name();
     let reason = "podman reserves that name for a mode of --network";
     MODES

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::tasks::now;
-use overlay_sync::DataPath;
+use networkdb::internal::tasks::now;
+use overlay_sync::driver::DataPath;
 use overlay_sync::reconcile::report::{State, SyncReport};
 use tokio::time::Instant;
 use tokio::time::sleep;

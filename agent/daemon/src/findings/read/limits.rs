@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use base::tasks::{self, now};
 use libnetwork::controller::Endpoint;
+use libnetwork::fault::shown;
 use networkdb::NetworkId;
 use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
@@ -15,7 +16,6 @@ use tokio::time::Instant;
 use super::PAUSE_MAX;
 use super::history::History;
 use crate::findings::facts::{Facts, FullTable, KernelFacts};
-use crate::names::shown;
 use crate::parts::Parts;
 
 /// Pace of reading the neighbour tables. It is slow, because each reading makes the kernel list all links too.
