@@ -3,7 +3,7 @@
 
 mod pinned;
 
-use networkdb::internal::Attestation;
+use networkdb::internal::identity::Attestation;
 use overlay_sync::rules::Access;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -11,8 +11,7 @@ use serde_json::Value;
 
 use crate::changes::Change;
 use crate::cluster::Trouble;
-use crate::definitions::NetworkDefinition;
-use crate::definitions::record;
+use crate::definitions::{NetworkDefinition, record};
 use crate::encryption_default::Exemptions;
 use crate::hosts::HostRecord;
 use crate::inventory::Inventory;

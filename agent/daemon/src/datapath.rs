@@ -12,7 +12,7 @@ use libnetwork::controller::HeldByShim;
 use libnetwork::membership::address::OwnAddress;
 use libnetwork::services::image::ImageLabels;
 use networkdb::NetworkId;
-use networkdb::internal::{NetworkDb, tasks};
+use networkdb::internal::NetworkDb;
 use overlay_sync::driver::{DataPath, DataPathThread, KernelAccess};
 use overlay_sync::kernel::balancer::{Balancer, BalancerKind, KernelBalancer};
 use overlay_sync::kernel::check::check;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use base::tasks;
 use libnetwork::NetworkDefinition;
 use libnetwork::cluster::Definitions;
 use libnetwork::fault::foreign;
 use libnetwork::hosts::Host;
 use networkdb::NetworkId;
-use networkdb::internal::tasks;
 use overlay_sync::driver::DataPath;
 use overlay_sync::kernel::firewall::isolation_obstacle;
 use overlay_sync::kernel::wireguard;

@@ -1,10 +1,9 @@
 //! Finds what only this host has, before it leaves, and what only other hosts have, before they are removed.
 
-use base::quote::abridged;
+use base::quote::{abridged, shell_word};
 use diagnostic::api::{check_copied, is_agent_network};
 use libnetwork::cluster::set_aside;
 use libnetwork::fault::shown;
-use networkdb::internal::input::{abridged, shell_word};
 use networkdb::internal::node::Leaving;
 use networkdb::{NetworkId, NodeId};
 

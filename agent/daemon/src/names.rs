@@ -60,8 +60,8 @@ fn push(text: &mut String, what: std::fmt::Arguments<'_>) {
 mod tests {
     use std::collections::BTreeSet;
 
+    use base::quote::{one_line, shell_word};
     use libnetwork::fault::shown;
-    use networkdb::internal::input::{one_line, shell_word};
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use base::quote::one_line;
 use daemon::api::aside::AsideList;
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError, Method};
-use networkdb::internal::input::one_line;
 
 use super::args::OutputFormat;
 use super::args::aside::{AsideAction, Selection};

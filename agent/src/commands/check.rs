@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use base::quote::one_line;
 use daemon::api::check::{CheckRequest, CheckStep, Outcome, PortCheckRequest};
 use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
 use diagnostic::ClientError;
-use networkdb::internal::input::one_line;
 
 use super::args::{CheckArgs, OutputFormat};
 use super::remedy;

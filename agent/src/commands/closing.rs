@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::quote::one_line;
 use daemon::api::services::ClosedPorts;
 use diagnostic::Client;
 use ipnet::IpNet;
 use libnetwork::fault::foreign;
 use libnetwork::services::{Port, Ports};
-use networkdb::internal::input::one_line;
 
 /// Returns the warnings for a service whose ports have changed.
 pub(super) async fn warnings(client: &Client, before: &Ports, after: &Ports) -> Vec<String> {

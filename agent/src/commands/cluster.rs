@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use anyhow::Result;
+use base::quote::one_line;
 use daemon::api::cluster::{Cluster, ClusterContainer, ClusterHost};
 use daemon::directory;
 use daemon::names::{down_for, span};
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
 use libnetwork::fault::{foreign, phrase, shown};
-use networkdb::internal::input::one_line;
 use serde::Serialize;
 
 use super::args::{ListArgs, OutputFormat, PsArgs};

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
+use base::quote::one_line;
 use daemon::api::engines::{Engine, EngineState, Engines};
 use daemon::api::grants::Grants;
 use daemon::api::networks::NetworkDetails;
@@ -15,7 +16,6 @@ use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError, ServerAddr};
 use libnetwork::Name;
 use libnetwork::engine::Rights;
-use networkdb::internal::input::one_line;
 
 use super::{grants, root};
 use crate::commands::args::{CniArgs, EngineAction, RemoveEngineArgs};

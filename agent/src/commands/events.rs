@@ -7,12 +7,12 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
+use base::quote::one_line;
 use daemon::api::cluster::HostState;
 use daemon::api::events::{Event, EventKind, EventSource, Events};
 use daemon::process::print_error;
 use diagnostic::{Client, ClientError};
 use libnetwork::fault::{foreign, shown};
-use networkdb::internal::input::one_line;
 use time::{OffsetDateTime, UtcOffset};
 use tokio::time::sleep;
 

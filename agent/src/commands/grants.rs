@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use base::quote::one_line;
 use daemon::api::grants::{Grant, Grants};
 use daemon::engines::links::create_dir;
 use daemon::engines::users::units::{DIR, SERVICE, SOCKET, condition};
@@ -16,7 +17,6 @@ use daemon::private_file::remove_file;
 use daemon::process::print_line;
 use diagnostic::Client;
 use libnetwork::Name;
-use networkdb::internal::input::one_line;
 use nix::unistd::User;
 
 use super::host::{has_systemd, systemctl};

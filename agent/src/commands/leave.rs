@@ -3,14 +3,13 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use base::quote::abridged;
+use base::quote::{abridged, one_line, shell_word};
 use daemon::api;
 use daemon::api::hosts::{Host, Hosts};
 use daemon::directory;
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use networkdb::NodeName;
-use networkdb::internal::input::{abridged, one_line, shell_word};
 
 use crate::commands::args::{LeaveArgs, PruneArgs, RemoveArgs};
 use crate::commands::report::{Refused, exit_code, is_made, no_answer, refusal};

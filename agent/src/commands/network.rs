@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use base::quote::one_line;
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
 use daemon::api::definitions::overlay;
@@ -12,7 +13,6 @@ use daemon::api::networks::{
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
 use libnetwork::Subnets;
-use networkdb::internal::input::one_line;
 use overlay_sync::rules::Isolation;
 use serde::Serialize;
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
+use base::quote::one_line;
 use daemon::api::networks::NetworkDetails;
 use daemon::names::span;
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
-use networkdb::internal::input::one_line;
 use overlay_sync::rules::{Isolation, REFUSED_TIME, no_label_reason};
 use serde_json::json;
 

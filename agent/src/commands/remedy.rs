@@ -2,10 +2,10 @@
 
 use std::io::{IsTerminal as _, stdout};
 
+use base::quote::one_line;
 use daemon::api::RemedyStep;
 use daemon::process::sudo::needs_sudo;
 use libnetwork::fault::mask_quoted;
-use networkdb::internal::input::one_line;
 
 /// Returns true if a person reads the output. A script gets one line for each finding.
 pub(super) fn is_read() -> bool {

@@ -5,10 +5,10 @@ use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
+use base::quote::one_line;
 use daemon::process::{print_error, print_line};
 use diagnostic::api::Problem;
 use diagnostic::{Client, ClientError};
-use networkdb::internal::input::one_line;
 use serde::Serialize;
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;

@@ -11,10 +11,10 @@ use std::process::{Command, Stdio};
 use std::{env, io};
 
 use anyhow::{Context as _, Result, bail};
+use base::quote::shell_word;
 use daemon::process::print_error;
 use daemon::turn::Turn;
 use diagnostic::default_socket;
-use networkdb::internal::input::shell_word;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::geteuid;
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use anyhow::Result;
+use base::quote::{one_line, shell_word};
 use daemon::api::cluster::{Cluster, Health};
 use daemon::api::definitions::EndpointMode;
 use daemon::api::networks::{NetworkDetails, NetworkList};
@@ -16,7 +17,6 @@ use diagnostic::Client;
 use libnetwork::fault::shown;
 use libnetwork::services::{Port, Ports, Selection};
 use networkdb::NetworkId;
-use networkdb::internal::input::{one_line, shell_word};
 
 use super::args::{CreateServiceArgs, Mode, OutputFormat, Scope, ServiceAction, UpdateServiceArgs};
 use super::report::{Refused, exit_code, print_json, print_table};

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use base::quote::abridged;
+use base::quote::{abridged, one_line};
 use base::tasks::now;
 use daemon::api::cluster::{Cluster, HostState};
 use daemon::api::{CodedStatus, Finding, Note, RemedyStep};
@@ -13,8 +13,6 @@ use daemon::process::print_line;
 use daemon::process::sudo::for_reader;
 use diagnostic::Client;
 use libnetwork::fault::{foreign, phrase};
-use networkdb::internal::input::{abridged, one_line};
-use networkdb::internal::tasks::now;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
+use base::quote::shell_word;
 use daemon::api::networks::NetworkRequest;
 use daemon::api::plugins::{AnnouncedNetwork, NewPluggedEndpoint, PluginEngine};
 use daemon::engines::plugged::Note;
@@ -13,7 +14,6 @@ use daemon::engines::users::socket::{self, Interface, Plug};
 use ipnet::IpNet;
 use libnetwork::engine::Settings;
 use libnetwork::{Name, Subnets};
-use networkdb::internal::input::shell_word;
 use overlay_sync::Mac;
 use overlay_sync::kernel::queries::ALIASES;
 use serde::Deserialize;

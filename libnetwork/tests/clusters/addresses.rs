@@ -13,7 +13,7 @@ use libnetwork::definitions::{NetworkDraft, NetworkOptions};
 use libnetwork::hosts::Hosts;
 use libnetwork::pool::UNUSED_TIME;
 use libnetwork::services::ServiceDefinition;
-use networkdb::internal::{NetworkDb, NodeConfig, tasks};
+use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
 use overlay_sync::driver::{DataPath, KernelAccess};

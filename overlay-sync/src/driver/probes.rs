@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use base::tasks::spawn_thread;
 use networkdb::internal::NetworkDb;
-use networkdb::internal::tasks::spawn_thread;
 use networkdb::{Closed, NetworkId, NodeId};
 use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};

@@ -6,9 +6,9 @@ mod differences;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use base::quote::one_line;
 use libnetwork::controller::EXPOSED_NAME;
 use libnetwork::fault::shown;
-use networkdb::internal::input::one_line;
 use overlay_sync::record::Protocol;
 
 use super::judge::remedy::by_engine;

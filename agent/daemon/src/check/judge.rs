@@ -10,8 +10,8 @@ mod tests;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use base::quote::{abridged, one_line};
 use libnetwork::fault::{foreign, shown};
-use networkdb::internal::input::{abridged, one_line};
 use overlay_sync::record::Protocol;
 
 use super::ends::Flow;

@@ -10,10 +10,10 @@ mod published;
 
 use std::net::SocketAddr;
 
+use base::quote::shell_word;
 use diagnostic::api::Problem;
 use futures_util::future::{OptionFuture, join_all};
 use libnetwork::fault::foreign;
-use networkdb::internal::input::shell_word;
 use overlay_sync::record::Protocol;
 use overlay_sync::rules::Isolation;
 use rand::TryRng as _;

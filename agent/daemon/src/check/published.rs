@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use base::quote::one_line;
 use ipnet::IpNet;
 use libnetwork::fault::{foreign, phrase, shown};
-use networkdb::internal::input::one_line;
 use overlay_sync::kernel::balancer::forgo_second_attempt;
 use overlay_sync::record::Protocol;
 use tokio::net::TcpSocket;

@@ -31,7 +31,6 @@ use libnetwork::cluster::Definitions;
 use libnetwork::connections::Connections;
 use libnetwork::fault::{Coded, Subject, codes};
 use libnetwork::{Controller, NetworkDefinition};
-use networkdb::internal::tasks::named;
 use networkdb::{BoxError, NetworkId};
 use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};

@@ -1,7 +1,8 @@
 //! Creates events. Every text passes through here, so none has a secret or a control character.
 
+use base::quote::one_line;
+use base::secret::hide_secrets;
 use libnetwork::fault::{foreign, mask_quoted};
-use networkdb::internal::input::{hide_secrets, one_line};
 use sha2::{Digest as _, Sha256};
 
 use crate::api::events::{Event, EventKind};

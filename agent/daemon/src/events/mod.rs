@@ -28,7 +28,6 @@ use libnetwork::cluster::CLUSTER;
 use libnetwork::cluster::invitations::Activity;
 use libnetwork::fault::foreign;
 use networkdb::Closed;
-use networkdb::internal::tasks::{self, now};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};

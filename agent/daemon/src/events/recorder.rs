@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::time::Duration;
 
+use base::quote::abridged;
 use libnetwork::fault::foreign;
-use networkdb::internal::input::abridged;
 use serde::{Deserialize, Serialize};
 
 use super::event::with_name;

@@ -24,7 +24,6 @@ use diagnostic::Families;
 use libnetwork::membership::HostEntry;
 use networkdb::Closed;
 use networkdb::internal::engine::MemberState;
-use networkdb::internal::tasks::{self, now};
 use overlay_sync::pace::{Pace, Turn, until_beat};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;

@@ -13,7 +13,6 @@ use base::secret::hide_secrets;
 use diagnostic::{Extras, Reply, Route};
 use libnetwork::membership::address::Wanted;
 use networkdb::NetworkId;
-use networkdb::internal::input::hide_secrets;
 use overlay_sync::network::NetworkConfig;
 use serde::Serialize;
 

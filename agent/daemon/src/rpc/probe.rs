@@ -14,7 +14,6 @@ use base::tasks;
 use libnetwork::controller::Endpoint;
 use libnetwork::dns;
 use networkdb::NetworkId;
-use networkdb::internal::tasks;
 use overlay_sync::kernel::RowKey;
 use overlay_sync::kernel::balancer::forgo_second_attempt;
 use overlay_sync::kernel::container::Namespace;

@@ -26,7 +26,6 @@ use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
 use libnetwork::fault::{Coded, Registry, Subject, codes};
 use libnetwork::membership::Membership;
 use libnetwork::membership::address::{OwnAddress, Restart};
-use networkdb::internal::tasks::{self, named};
 use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::{NetworkError, NetworkId, StartError, StopReason};
 use overlay_sync::driver::DataPath;

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::quote::one_line;
 use libnetwork::fault::remedy::{ANY, HERE};
 use libnetwork::fault::shown;
-use networkdb::internal::input::one_line;
 
 use crate::api::cluster::{Cluster, ClusterFinding};
 use crate::api::{Finding, Kind, RemedyStep};

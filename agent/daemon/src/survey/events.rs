@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use base::quote::one_line;
 use base::tasks::{self, now};
 use futures_util::future::join_all;
 use libnetwork::hosts::Host;
 use libnetwork::membership::HostMap;
 use networkdb::Closed;
-use networkdb::internal::input::one_line;
 use networkdb::internal::node::{Channel, Peer};
-use networkdb::internal::tasks::{self, now};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 

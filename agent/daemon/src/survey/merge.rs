@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::quote::one_line;
 use libnetwork::definitions::Networks;
 use libnetwork::hosts::Host;
 use libnetwork::inventory::Inventory;
 use libnetwork::services::ServiceDefinition;
 use libnetwork::services::ports_text;
 use networkdb::NetworkId;
-use networkdb::internal::input::one_line;
 use overlay_sync::relay::is_inner;
 use overlay_sync::relay::paths::{Path, Route};
 

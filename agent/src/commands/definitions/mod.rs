@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
+use base::quote::one_line;
 use daemon::api::definitions::{Preview, overlay};
 use daemon::api::encryption::Encryption;
 use daemon::api::hosts::Hosts;
@@ -20,7 +21,6 @@ use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
 use libnetwork::definitions::Difference;
 use libnetwork::services::Ports;
-use networkdb::internal::input::one_line;
 use tokio::time::sleep;
 
 use self::file::{File, Network, Service};

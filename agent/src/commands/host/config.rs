@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::input::SmallFile;
+use base::quote::one_line;
 use base::secret::hide_secrets;
 use daemon::address::read_stored;
 use daemon::private_file::sync_parent;
@@ -16,7 +17,6 @@ use daemon::settings::{canonical, parse_config, printed, read_config, secrets};
 use daemon::supervisor::check_settings;
 use daemon::turn::Turn;
 use libnetwork::fault::shown;
-use networkdb::internal::input::{SmallFile, hide_secrets, one_line};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 use tempfile::NamedTempFile;

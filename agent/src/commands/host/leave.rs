@@ -4,6 +4,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use base::quote::shell_word;
 use daemon::api::hosts::Hosts;
 use daemon::engines::docker::leftovers::{self, Leftovers};
 use daemon::process::{print_error, print_line};
@@ -11,7 +12,6 @@ use daemon::routes::info::CONFIG;
 use daemon::settings::system_hostname;
 use diagnostic::api::Node;
 use diagnostic::{Client, ClientError};
-use networkdb::internal::input::shell_word;
 use rustix::process::geteuid;
 use serde_json::Value;
 use tokio::time::timeout;

@@ -5,6 +5,7 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use base::quote::one_line;
 use daemon::address::read_stored;
 use daemon::process::{print_error, unix_time};
 use daemon::settings::system_hostname;
@@ -12,7 +13,6 @@ use diagnostic::api::Members;
 use libnetwork::cluster::invitations::{
     self, Claim, End, Fingerprint, Grant, RedeemError, Refusal,
 };
-use networkdb::internal::input::one_line;
 use networkdb::internal::{NodeKey, NodeTag};
 
 use super::claims::Claims;

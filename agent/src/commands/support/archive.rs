@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use base::quote::one_line;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use networkdb::internal::input::one_line;
 use tar::{Builder, Header};
 
 use super::scrub::Scrubber;

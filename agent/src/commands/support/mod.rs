@@ -31,8 +31,6 @@ use daemon::routes::info::PublicSettings;
 use daemon::settings::{read_config, system_hostname};
 use futures_util::future::join_all;
 use libnetwork::fault::shown;
-use networkdb::internal::input::SmallFile;
-use networkdb::internal::tasks::now;
 use scrub::Scrubber;
 use summary::Facts;
 use time::OffsetDateTime;

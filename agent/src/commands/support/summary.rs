@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use base::quote::one_line;
 use daemon::api::Finding;
 use diagnostic::api::{
     CheckedPeer, Consistency, Member, Network, Node, OutcomeName, Peers, StateName, Table,
 };
 use libnetwork::fault::shown;
-use networkdb::internal::input::one_line;
 
 use super::user_data::Detail;
 

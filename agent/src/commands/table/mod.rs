@@ -14,10 +14,10 @@ use std::io;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use base::quote::one_line;
 use daemon::process::print_error;
 use diagnostic::{Client, ClientError};
 use networkdb::Key;
-use networkdb::internal::input::one_line;
 
 use super::args::tables::{KeyArgs, TableAction, TableArgs};
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use base::quote::{one_line, shell_word};
 use daemon::api::definitions::overlay;
 use daemon::api::networks::NetworkDetails;
 use daemon::process::print_error;
 use diagnostic::api::{self, Networks, Readiness, ReadyState};
 use diagnostic::{Call, Client, ClientError, Method};
 use networkdb::NetworkId;
-use networkdb::internal::input::{one_line, shell_word};
 use overlay_sync::driver::{CLUSTER_NETWORK, IDLE_TABLE};
 use tokio::time::{sleep, timeout};
 

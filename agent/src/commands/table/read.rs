@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 
+use base::quote::shell_word;
 use bytes::Bytes;
 use daemon::directory;
 use daemon::process::print_error;
 use diagnostic::api::{Entry, Networks, Page, Tables};
 use diagnostic::{Client, Method};
-use networkdb::internal::input::shell_word;
 use networkdb::{Key, TableName};
 use serde::Serialize;
 use serde_json::json;

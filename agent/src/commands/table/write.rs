@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 
+use base::quote::{one_line, shell_word};
 use daemon::api::copies::{Copies, CopyRequest};
 use daemon::directory;
 use daemon::process::print_error;
@@ -11,7 +12,6 @@ use diagnostic::api::{Base64, Node, Peers, Problem, Tables};
 use diagnostic::{Client, ClientError, Method};
 use libnetwork::cluster::COPY_TABLE;
 use networkdb::internal::Config;
-use networkdb::internal::input::{one_line, shell_word};
 use networkdb::{Key, TableName};
 use overlay_sync::driver::{CONFIG_TABLE, IDLE_TABLE};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};

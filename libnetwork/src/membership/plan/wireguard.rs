@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use networkdb::internal::{ExchangeKey, NodeTag};
+use networkdb::internal::NodeTag;
+use networkdb::internal::identity::ExchangeKey;
 use overlay_sync::kernel::wireguard::Config;
 use overlay_sync::network::overlay_mtu;
 use overlay_sync::relay::Topology;

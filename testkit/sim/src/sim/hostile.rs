@@ -12,11 +12,12 @@ use networkdb::internal::engine::{
     AttachmentRecord, Body, Decision, Digest, Input, Member, NodeRecord, StreamId, TableRecord,
     WriteKind, forged_packet, value_hash,
 };
+use networkdb::internal::identity::NodeStatement;
 use networkdb::internal::wire::{
     self, Answer, Call, ConfirmRequest, ConfirmResponse, Message, Offer, PushPull, Release,
     StoreRequest, StoreResponse,
 };
-use networkdb::internal::{Epoch, LamportTime, NodeKey, NodeStatement, Stamp, Version};
+use networkdb::internal::{Epoch, LamportTime, NodeKey, Stamp, Version};
 use networkdb::{Key, NetworkId, NodeId, NodeName, TableName};
 use prost::Message as _;
 use rand::rngs::StdRng;

@@ -1,7 +1,7 @@
 //! Builds the remedies that contain a command of Docker or Podman.
 
+use base::quote::shell_word;
 use libnetwork::engine::Rights;
-use networkdb::internal::input::shell_word;
 
 use crate::api::cluster::ClusterContainer;
 

@@ -1,7 +1,7 @@
 //! Judges whether the labels of the source and the target allow a connection in an isolated network.
 
+use base::quote::shell_word;
 use libnetwork::fault::{foreign, shown};
-use networkdb::internal::input::shell_word;
 use overlay_sync::rules::{Isolation, no_label_reason, port_text};
 
 use super::{Judged, Observed, Path, ok, skipped};

@@ -9,13 +9,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use base::quote::one_line;
 use bollard::errors::Error;
 use bollard::models::NetworkDisconnectRequest;
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use http_body_util::Full;
 use hyper::Response;
 use libnetwork::engine::Network;
-use networkdb::internal::input::one_line;
 use overlay_sync::kernel::lock;
 use overlay_sync::program;
 use serde_json::Value;

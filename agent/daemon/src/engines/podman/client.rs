@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use base::quote::one_line;
 use base::tasks::now;
 use bytes::Bytes;
 use diagnostic::Method;
@@ -15,8 +16,6 @@ use libnetwork::engine::{Engine, EngineError, Rights, Settings, Snapshot, SwarmC
 use libnetwork::fault::{Fault, Reporting, Subject, codes};
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, NetworkDefinition};
-use networkdb::internal::input::one_line;
-use networkdb::internal::tasks::now;
 use overlay_sync::pace::{Pace, Turn};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};

@@ -26,7 +26,6 @@ use libnetwork::engine::Rights;
 use libnetwork::fault::{Subject, codes};
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, Name};
-use networkdb::internal::tasks;
 use networkdb::{NetworkId, Table};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use base::quote::shell_word;
 use libnetwork::fault::{Coded, shown};
-use networkdb::internal::input::shell_word;
 use overlay_sync::kernel::netns;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::{ConflictReport, FaultKind, NetworkReport};

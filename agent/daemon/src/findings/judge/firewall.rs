@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use base::quote::one_line;
 use ipnet::IpNet;
 use libnetwork::fault::Coded;
-use networkdb::internal::input::one_line;
 use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
 use overlay_sync::record::Protocol;
 use overlay_sync::relay::is_inner;

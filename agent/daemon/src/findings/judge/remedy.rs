@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use networkdb::internal::input::{one_line, shell_word};
+use base::quote::{one_line, shell_word};
 use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
 
 use crate::findings::read::{Files, Place};

@@ -4,8 +4,8 @@
 //! Each of these paths is called a way. A closed way is a finding regardless of its cause, unless another finding
 //! already explains it.
 
+use base::quote::shell_word;
 use libnetwork::fault::{Coded, Subject, foreign};
-use networkdb::internal::input::shell_word;
 use overlay_sync::kernel::firewall::Owner;
 use overlay_sync::kernel::firewall::ways::{Block, Dropping};
 

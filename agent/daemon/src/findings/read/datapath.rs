@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use base::tasks::now;
 use networkdb::NetworkId;
-use networkdb::internal::tasks::now;
 use overlay_sync::driver::Ended;
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use overlay_sync::reconcile::services::Balancing;

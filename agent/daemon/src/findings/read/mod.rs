@@ -32,7 +32,6 @@ use libnetwork::membership::address::AddressState;
 use libnetwork::membership::{HostMap, HostWatch, Membership};
 use networkdb::internal::engine::{Digest, JoinProgress, MemberState, MemberStatus};
 use networkdb::internal::node::NodeStatus;
-use networkdb::internal::tasks::{self, now};
 use networkdb::internal::{Epoch, NetworkDb};
 use networkdb::{Closed, NetworkId, NodeId};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};

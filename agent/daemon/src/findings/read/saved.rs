@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use networkdb::internal::input::shell_word;
+use base::quote::shell_word;
 use overlay_sync::kernel::firewall::{Obstacle, Owner};
 
 /// The files for IPv4 and IPv6, on Debian, Red Hat and Arch.

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use base::quote::shell_word;
+use base::secret::has_secret;
 use libnetwork::NetworkDefinition;
 use libnetwork::cluster::leases::Disconnected;
 use libnetwork::definitions::Conflict;
 use libnetwork::definitions::Networks;
 use libnetwork::fault::shown;
 use libnetwork::services::ServiceDefinition;
-use networkdb::internal::input::{has_secret, shell_word};
 
 use super::records::{Records, address};
 use crate::findings::codes;

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use base::quote::shell_word;
 use ipnet::IpNet;
-use networkdb::internal::input::shell_word;
 use overlay_sync::rules::Isolation;
 
 use super::obstacles::fixed_address_problem;
