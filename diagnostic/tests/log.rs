@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use diagnostic::Server;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -23,7 +23,7 @@ async fn every_request_is_logged_once_without_the_value() {
         bind: ([127, 0, 0, 1], 0).into(),
         ..NodeConfig::default()
     };
-    let db = NetworkDb::start(config).await.expect("the node starts");
+    let db = Node::start(config).await.expect("the node starts");
     let server = Server::bind(([127, 0, 0, 1], 0).into())
         .await
         .expect("a free port")

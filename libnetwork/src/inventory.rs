@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{NetworkId, NodeId, Raw, Table, TableName, TableOptions};
 use overlay_sync::pace::is_large;
 use serde::{Deserialize, Serialize};
@@ -54,7 +54,7 @@ pub struct Item {
 impl Inventory {
     /// Returns the last list of a host, even if that host is down. A host that never had containers has no list.
     #[must_use]
-    pub fn of(db: &NetworkDb, host: &NodeId) -> Option<Self> {
+    pub fn of(db: &Node, host: &NodeId) -> Option<Self> {
         let key = host.tag().to_string();
         let mut found = None;
         each_record(db.store(), &table_name(), &key, |record, value| {
@@ -68,7 +68,7 @@ impl Inventory {
     /// Returns this host's current list if it differs from the published list. The second value is the delay before
     /// publishing, during which further changes are batched.
     pub(crate) fn outdated(
-        db: &NetworkDb,
+        db: &Node,
         endpoints: &[Endpoint],
         networks: &Networks,
     ) -> Option<(Self, Duration)> {
@@ -132,7 +132,7 @@ impl Inventory {
         (self != published).then_some(Duration::from_secs(seconds))
     }
 
-    pub(crate) async fn publish(&self, db: &NetworkDb) -> Result<(), networkdb::WriteError> {
+    pub(crate) async fn publish(&self, db: &Node) -> Result<(), networkdb::WriteError> {
         let table: Table<Raw> = db.typed_table(&cluster(), &table_name()).unsynced();
         let value = serde_json::to_vec(self).expect("texts and addresses are JSON");
         table

@@ -8,7 +8,7 @@ pub use crate::histogram::Histogram;
 pub use crate::id::{Epoch, LamportTime, NAME_BYTES_MAX, NodeTag, Stamp, Version, VersionTagError};
 pub use crate::identity::NodeKey;
 #[cfg(feature = "node")]
-pub use crate::node::{NetworkDb, NodeConfig};
+pub use crate::node::{Node, NodeConfig};
 pub use crate::stats::Stats;
 
 /// The protocol without I/O: plain inputs and outputs, with the time as an argument.
@@ -42,7 +42,7 @@ pub mod keyring {
     pub use crate::keyring::{KEYS_MAX, KeyId};
 }
 
-/// The arguments and results of the handle [`NetworkDb`], which has the sockets and the clock. [`Db`](crate::Db) wraps it.
+/// The arguments and results of the handle [`Node`], which has the sockets and the clock. [`Db`](crate::Db) wraps it.
 #[cfg(feature = "node")]
 pub mod node {
     pub use crate::node::{

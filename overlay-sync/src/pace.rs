@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use base::tasks::now;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
@@ -115,7 +115,7 @@ impl Pace {
 
     /// Returns the time until the next turn of a cheap loop. All cheap loops of a node wake together.
     #[must_use]
-    pub fn until_beat(self, db: &NetworkDb, is_well: bool) -> Duration {
+    pub fn until_beat(self, db: &Node, is_well: bool) -> Duration {
         until_beat(
             db.unix_time(),
             self.pause(Turn::among(db.member_count(), is_well)),
@@ -188,7 +188,7 @@ pub fn is_large(hosts: usize) -> bool {
 
 /// Derives the offset of this process's beats from its node id. Without an offset, all hosts would wake at the same
 /// moment, including hosts that share a machine.
-pub fn set_phase(db: &NetworkDb) {
+pub fn set_phase(db: &Node) {
     PHASE.get_or_init(|| Duration::from_nanos(db.id().tag().0));
 }
 

@@ -12,7 +12,7 @@ use libnetwork::controller::HeldByShim;
 use libnetwork::membership::address::OwnAddress;
 use libnetwork::services::image::ImageLabels;
 use networkdb::NetworkId;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use overlay_sync::driver::{DataPath, DataPathThread, KernelAccess};
 use overlay_sync::kernel::balancer::{Balancer, BalancerKind, KernelBalancer};
 use overlay_sync::kernel::check::check;
@@ -233,12 +233,12 @@ impl DataPathSettings {
     }
 
     /// Returns the address at which other hosts reach the tunnels of this host.
-    pub(crate) fn tunnel_addr(&self, db: &NetworkDb) -> IpAddr {
+    pub(crate) fn tunnel_addr(&self, db: &Node) -> IpAddr {
         self.addr.unwrap_or_else(|| db.advertised_addr().ip())
     }
 
     /// Starts the data path.
-    pub(crate) fn start(&self, db: &NetworkDb, address: &OwnAddress) -> Result<RunningDataPath> {
+    pub(crate) fn start(&self, db: &Node, address: &OwnAddress) -> Result<RunningDataPath> {
         let local = self.tunnel_addr(db);
         if local.is_loopback() || local.is_unspecified() {
             bail!(

@@ -13,7 +13,7 @@ use libnetwork::controller::{EXPOSED_NAME, Endpoint};
 use libnetwork::engine::{Health, Rights};
 use libnetwork::fault::Fault;
 use libnetwork::services::image::ImageLabels;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Lookup;
 use networkdb::{Key, NetworkId, TableName};
 use overlay_sync::driver::DataPath;
@@ -59,7 +59,7 @@ pub(crate) struct DataPathParts {
 /// The parts of this agent. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Parts {
-    pub(crate) db: NetworkDb,
+    pub(crate) db: Node,
     pub(crate) definitions: Definitions,
     pub(crate) keys: Keys,
     pub(crate) invitations: Invitations,

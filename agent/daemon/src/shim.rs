@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::tasks::{self, now};
 use diagnostic::Families;
 use libnetwork::dns::NameServer;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use overlay_sync::pace::Pace;
 use overlay_sync::shim::Shim;
 use tokio::sync::watch;
@@ -108,7 +108,7 @@ pub fn run() -> io::Result<()> {
 
 impl Supervisor {
     /// Starts the task.
-    pub(crate) fn start(shim: Shim, db: NetworkDb) -> Self {
+    pub(crate) fn start(shim: Shim, db: Node) -> Self {
         let (sender, health) = watch::channel(Health::default());
         let task = tasks::spawn("shim-probes", supervise(shim, db, sender)).abort_handle();
         Self { health, task }
@@ -201,7 +201,7 @@ impl Judge {
     }
 }
 
-async fn supervise(shim: Shim, db: NetworkDb, sender: watch::Sender<Health>) {
+async fn supervise(shim: Shim, db: Node, sender: watch::Sender<Health>) {
     let mut judge = Judge::default();
     let mut health = Health::default();
     let mut tick = interval(PERIOD);

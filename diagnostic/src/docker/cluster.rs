@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{NetworkError, NetworkId};
 
 use super::failure::Failure;
@@ -22,7 +22,7 @@ pub(crate) const PEERS: &str = "nid=test";
 const MEMBERS_MAX: usize = 1_024;
 
 /// Handles `/join`.
-pub(crate) async fn join(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+pub(crate) async fn join(db: Node, params: Params) -> Result<Reply, Failure> {
     let members = members(params.text("members")?);
     if members.is_empty() || members.len() > MEMBERS_MAX {
         let count = members.len();
@@ -38,7 +38,7 @@ pub(crate) async fn join(db: NetworkDb, params: Params) -> Result<Reply, Failure
 }
 
 /// Handles `/leave`.
-pub(crate) async fn leave(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+pub(crate) async fn leave(db: Node, params: Params) -> Result<Reply, Failure> {
     let addrs = [db.advertised_addr(), db.gossip_addr()];
     if params.get("members").is_some() {
         let members = members(params.text("members")?);
@@ -59,7 +59,7 @@ pub(crate) async fn leave(db: NetworkDb, params: Params) -> Result<Reply, Failur
 }
 
 /// Handles `/joinnetwork`.
-pub(crate) async fn join_network(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+pub(crate) async fn join_network(db: Node, params: Params) -> Result<Reply, Failure> {
     match attach(&db, &params.name("nid")?).await {
         Ok(()) | Err(NetworkError::Incomplete { .. }) => Ok(Reply::done()),
         Err(error) => Err(Failure::network(&error)),
@@ -67,7 +67,7 @@ pub(crate) async fn join_network(db: NetworkDb, params: Params) -> Result<Reply,
 }
 
 /// Handles `/leavenetwork`.
-pub(crate) async fn leave_network(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+pub(crate) async fn leave_network(db: Node, params: Params) -> Result<Reply, Failure> {
     let network: NetworkId = params.name("nid")?;
     let checked = check_detach(&db, &network).await;
     let _leaving = checked.map_err(|it| last_copy(&it))?;
@@ -84,12 +84,12 @@ fn last_copy(problem: &Problem) -> Failure {
 }
 
 /// Handles `/clusterpeers`.
-pub(crate) async fn cluster_peers(db: NetworkDb, _: Params) -> Result<Reply, Failure> {
+pub(crate) async fn cluster_peers(db: Node, _: Params) -> Result<Reply, Failure> {
     Ok(Reply::peers(db.cluster_peers()))
 }
 
 /// Handles `/networkpeers`.
-pub(crate) async fn network_peers(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+pub(crate) async fn network_peers(db: Node, params: Params) -> Result<Reply, Failure> {
     let network = params.name("nid")?;
     Ok(Reply::peers(db.peers(&network)))
 }

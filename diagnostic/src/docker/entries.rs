@@ -1,6 +1,6 @@
 //! Endpoints that write and read entries.
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::{Write, WriteAction};
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 
@@ -36,24 +36,24 @@ impl EntryAddress {
 }
 
 /// Handles `/createentry`.
-pub(crate) async fn create(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+pub(crate) async fn create(db: Node, params: Params) -> Result<Reply, Failure> {
     let value = params.value()?.into();
     write(&db, &params, WriteAction::Create(value), Failure::create).await
 }
 
 /// Handles `/updateentry`.
-pub(crate) async fn update(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+pub(crate) async fn update(db: Node, params: Params) -> Result<Reply, Failure> {
     let value = params.value()?.into();
     write(&db, &params, WriteAction::Update(value), Failure::update).await
 }
 
 /// Handles `/deleteentry`.
-pub(crate) async fn delete(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+pub(crate) async fn delete(db: Node, params: Params) -> Result<Reply, Failure> {
     write(&db, &params, WriteAction::Delete, Failure::delete).await
 }
 
 async fn write(
-    db: &NetworkDb,
+    db: &Node,
     params: &Params,
     action: WriteAction,
     failure: fn(&WriteError) -> Failure,
@@ -70,7 +70,7 @@ async fn write(
 }
 
 /// Handles `/getentry`.
-pub(crate) async fn get(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+pub(crate) async fn get(db: Node, params: Params) -> Result<Reply, Failure> {
     let address = EntryAddress::from_params(&params)?;
     let found = db.lookup(&address.network, &address.table, &address.key);
     let value = Failure::read(&address, found)?;
@@ -78,7 +78,7 @@ pub(crate) async fn get(db: NetworkDb, params: Params) -> Result<Reply, Failure>
 }
 
 /// Handles `/gettable`.
-pub(crate) async fn table(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+pub(crate) async fn table(db: Node, params: Params) -> Result<Reply, Failure> {
     let network = params.name("nid")?;
     let table = params.name("tname")?;
     let mut entries = 0;

@@ -20,7 +20,7 @@ use hyper::header::{CONTENT_TYPE, LOCATION};
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
 use networkdb::NetworkId;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use self::failure::Failure;
@@ -54,7 +54,7 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'@');
 
 /// Adds Docker's endpoints, and `/help`, which lists all paths.
-pub(crate) fn add_endpoints(routes: &mut Routes, db: &NetworkDb) {
+pub(crate) fn add_endpoints(routes: &mut Routes, db: &Node) {
     let ready_reply = async |_, _| Ok(Reply::info("OK"));
     for route in [
         endpoint(db, "/ready", ready_reply),
@@ -95,9 +95,9 @@ pub(crate) fn add_endpoints(routes: &mut Routes, db: &NetworkDb) {
     }));
 }
 
-fn endpoint<F, A>(db: &NetworkDb, path: &str, handler: F) -> Route
+fn endpoint<F, A>(db: &Node, path: &str, handler: F) -> Route
 where
-    F: Fn(NetworkDb, Params) -> A + Send + Sync + 'static,
+    F: Fn(Node, Params) -> A + Send + Sync + 'static,
     A: Future<Output = Result<Reply, Failure>> + Send + 'static,
 {
     let db = db.clone();
@@ -105,7 +105,7 @@ where
 }
 
 /// Handles `/networkstats`.
-async fn network_stats(db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+async fn network_stats(db: Node, params: Params) -> Result<Reply, Failure> {
     let network: NetworkId = params.name("nid")?;
     let Some(stats) = db.network_stats(&network).await else {
         return Ok(Reply::counts(-1, -1));
@@ -197,7 +197,7 @@ mod tests {
             bind: "127.0.0.1:0".parse().unwrap(),
             ..NodeConfig::default()
         };
-        let db = NetworkDb::start(config).await.unwrap();
+        let db = Node::start(config).await.unwrap();
         let mut routes = Routes::default();
         add_endpoints(&mut routes, &db);
         let Ok(Found::Route(help)) = routes.find("/help") else {

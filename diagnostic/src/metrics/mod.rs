@@ -19,7 +19,7 @@ use axum::routing::get;
 use base::secret::hide_secrets;
 use networkdb::internal::engine::{MemberState, TableStats};
 use networkdb::internal::node::Timings;
-use networkdb::internal::{NetworkDb, NodeTag, Stats};
+use networkdb::internal::{Node, NodeTag, Stats};
 use networkdb::{Closed, NetworkId};
 use prometheus::{TEXT_FORMAT, TextEncoder};
 
@@ -44,12 +44,12 @@ struct Network {
 /// Sources of the metrics.
 #[derive(Clone, Debug)]
 struct Sources {
-    db: NetworkDb,
+    db: Node,
     layers: Layers,
 }
 
 /// Creates the router of `/metrics`.
-pub(crate) fn router(db: &NetworkDb, layers: Layers) -> Router {
+pub(crate) fn router(db: &Node, layers: Layers) -> Router {
     let only_get = async || Problem::method("/metrics supports only GET");
     Router::new()
         .route("/metrics", get(metrics).fallback(only_get))
@@ -94,11 +94,7 @@ async fn metrics(State(Sources { db, layers }): State<Sources>) -> Result<Respon
 }
 
 /// Adds the metrics of this node and the members it knows.
-async fn node(
-    families: &mut Families,
-    db: &NetworkDb,
-    ended: &BTreeSet<NodeTag>,
-) -> Result<(), Closed> {
+async fn node(families: &mut Families, db: &Node, ended: &BTreeSet<NodeTag>) -> Result<(), Closed> {
     let status = db.status().await?;
     families.info(
         "node_info",
@@ -157,7 +153,7 @@ async fn node(
 }
 
 /// Reads the networks that this node is attached to. A network is skipped if the node leaves it during the call.
-async fn networks_of(db: &NetworkDb, timings: &Timings, ended: BTreeSet<NodeTag>) -> Vec<Network> {
+async fn networks_of(db: &Node, timings: &Timings, ended: BTreeSet<NodeTag>) -> Vec<Network> {
     let mut networks = Vec::new();
     for (id, differs_for) in &timings.differing {
         let stats = db.network_stats(id).await;
@@ -197,7 +193,7 @@ async fn networks_of(db: &NetworkDb, timings: &Timings, ended: BTreeSet<NodeTag>
 }
 
 /// Counts the hidden entries of a network, except those of the `ended` nodes.
-fn count_hidden(db: &NetworkDb, network: &NetworkId, ended: &BTreeSet<NodeTag>) -> usize {
+fn count_hidden(db: &Node, network: &NetworkId, ended: &BTreeSet<NodeTag>) -> usize {
     let mut count = 0;
     let tables = db.store().network(network);
     for table in tables.iter().flat_map(|it| it.tables()) {

@@ -20,7 +20,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use parking_lot::RwLock;
 use socket2::SockRef;
 use tokio::net::TcpListener;
@@ -158,7 +158,7 @@ impl<A: Clone> Server<A> {
 
     /// Starts to serve a node in a new task.
     #[must_use]
-    pub fn serve(self, db: NetworkDb) -> Running<A> {
+    pub fn serve(self, db: Node) -> Running<A> {
         limit_free_memory();
         let (shutdown, stopped) = watch::channel(None);
         let mut routes = self.extras.routes();

@@ -31,7 +31,7 @@ impl Slow {
             bind: ([127, 0, 0, 1], 0).into(),
             ..NodeConfig::default()
         };
-        let db = NetworkDb::start(config).await.unwrap();
+        let db = Node::start(config).await.unwrap();
         let [called, go] = [Arc::new(Notify::new()), Arc::new(Notify::new())];
         let handles = (Arc::clone(&called), Arc::clone(&go));
         let slow = Route::new("/slow", move |_| {
@@ -168,7 +168,7 @@ async fn unix_socket_serves_the_same_endpoints() {
         bind: ([127, 0, 0, 1], 0).into(),
         ..NodeConfig::default()
     };
-    let db = NetworkDb::start(config).await.unwrap();
+    let db = Node::start(config).await.unwrap();
     let path = dir.path().join("networkdb.sock");
     let running = Server::bind_unix(path.clone()).unwrap().serve(db.clone());
     let client = crate::Client::new(crate::ServerAddr::Unix(path));

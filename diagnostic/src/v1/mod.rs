@@ -14,7 +14,6 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use networkdb::internal::NetworkDb;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 use utoipa_axum::router::OpenApiRouter;
@@ -52,7 +51,7 @@ pub use writes::is_agent_network;
 /// State shared by all handlers.
 #[derive(Clone, Debug)]
 pub(crate) struct Api {
-    db: NetworkDb,
+    db: networkdb::internal::Node,
     /// Slots for open watches.
     watches: Arc<watch::WatchSlots>,
     /// Slots for consistency checks.
@@ -80,7 +79,11 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 }
 
 /// Creates the router of a node. `added` has the endpoints of other layers.
-pub(crate) fn router(db: &NetworkDb, stopped: ShutdownSignal, added: OpenApiRouter) -> Router {
+pub(crate) fn router(
+    db: &networkdb::internal::Node,
+    stopped: ShutdownSignal,
+    added: OpenApiRouter,
+) -> Router {
     let (router, mut document) = routes().split_for_parts();
     let (added, documented) = added.split_for_parts();
     document.merge(documented);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::{JoinProgress, MergedTable, NetworkTables};
 use networkdb::internal::node::Leaving;
 use networkdb::{NetworkError, NetworkId, NodeName, Raw, TableName};
@@ -218,7 +218,7 @@ impl Sync {
 }
 
 /// Returns the digest of a network in hexadecimal.
-pub(crate) fn digest_of(db: &NetworkDb, network: &NetworkId) -> Result<String, Problem> {
+pub(crate) fn digest_of(db: &Node, network: &NetworkId) -> Result<String, Problem> {
     let digest = db
         .digest(network)
         .ok_or_else(|| Problem::network_not_attached(network))?;
@@ -226,7 +226,7 @@ pub(crate) fn digest_of(db: &NetworkDb, network: &NetworkId) -> Result<String, P
 }
 
 /// Returns a problem if this node is not attached to the network.
-pub(crate) fn check_attached(db: &NetworkDb, network: &NetworkId) -> Result<(), Problem> {
+pub(crate) fn check_attached(db: &Node, network: &NetworkId) -> Result<(), Problem> {
     if db.is_attached(network) {
         return Ok(());
     }
@@ -234,15 +234,12 @@ pub(crate) fn check_attached(db: &NetworkDb, network: &NetworkId) -> Result<(), 
 }
 
 /// Returns the tables of a network, or a problem if this node is not attached to it.
-pub(crate) fn tables_in(
-    db: &NetworkDb,
-    network: &NetworkId,
-) -> Result<Arc<NetworkTables>, Problem> {
+pub(crate) fn tables_in(db: &Node, network: &NetworkId) -> Result<Arc<NetworkTables>, Problem> {
     let tables = db.store().network(network);
     tables.ok_or_else(|| Problem::network_not_attached(network))
 }
 
-async fn tables_of(db: &NetworkDb, network: &NetworkId) -> Result<Vec<Table>, Problem> {
+async fn tables_of(db: &Node, network: &NetworkId) -> Result<Vec<Table>, Problem> {
     let tables = tables_in(db, network)?;
     let me = db.id().clone();
     let count = move |table: &MergedTable<'_>| {
@@ -263,7 +260,7 @@ async fn tables_of(db: &NetworkDb, network: &NetworkId) -> Result<Vec<Table>, Pr
 
 /// Attaches this node to a network until a caller detaches it. An agent that is attached only to keep the lasting
 /// entries would leave after their delete, so it counts as not attached.
-pub async fn attach(db: &NetworkDb, network: &NetworkId) -> Result<(), NetworkError> {
+pub async fn attach(db: &Node, network: &NetworkId) -> Result<(), NetworkError> {
     let table = TableName::new(IDLE_TABLE).expect("a short name");
     let marks = db.typed_table::<Raw>(network, &table);
     let was_idle = marks.delete(db.id().as_str()).await.is_ok();
@@ -276,7 +273,7 @@ pub async fn attach(db: &NetworkDb, network: &NetworkId) -> Result<(), NetworkEr
 /// Fails if a detach would discard the only copy of lasting entries, of their deletes, or of the definitions of networks
 /// and services. `name` is for the message. Hold the result until the node has detached.
 pub async fn check_copied(
-    db: &NetworkDb,
+    db: &Node,
     network: &NetworkId,
     name: &str,
 ) -> Result<Option<Leaving>, Problem> {
@@ -300,7 +297,7 @@ pub async fn check_copied(
 
 /// Works like [`check_copied`], and also fails if the node has set entries of the network aside.
 pub(crate) async fn check_detach(
-    db: &NetworkDb,
+    db: &Node,
     network: &NetworkId,
 ) -> Result<Option<Leaving>, Problem> {
     let mut aside = db.set_aside(network).into_iter();
@@ -321,7 +318,7 @@ fn is_of_user(network: &NetworkId, table: &TableName, key: &str) -> bool {
 }
 
 /// Works like [`check_detach`] for all networks of the node.
-pub(crate) async fn check_all_copied(db: &NetworkDb) -> Result<Vec<Leaving>, Problem> {
+pub(crate) async fn check_all_copied(db: &Node) -> Result<Vec<Leaving>, Problem> {
     let mut leaving = Vec::new();
     for network in db.networks() {
         leaving.extend(check_detach(db, &network).await?);
@@ -329,7 +326,7 @@ pub(crate) async fn check_all_copied(db: &NetworkDb) -> Result<Vec<Leaving>, Pro
     Ok(leaving)
 }
 
-async fn network_of(db: &NetworkDb, network: NetworkId) -> Result<Network, Problem> {
+async fn network_of(db: &Node, network: NetworkId) -> Result<Network, Problem> {
     let missing = || Problem::network_not_attached(&network);
     let stats = db.network_stats(&network).await.ok_or_else(missing)?;
     let progress = db.join_progress(&network).await.ok_or_else(missing)?;

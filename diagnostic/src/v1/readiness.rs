@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::MemberState;
 use networkdb::internal::node::CheckOutcome;
 use networkdb::{NetworkId, TableName, TableOptions};
@@ -63,7 +63,7 @@ impl Readiness {
 }
 
 /// Returns true if this node reaches no other member, although it knows of members or seeds that it should reach.
-async fn is_cut_off(db: &NetworkDb) -> Result<bool, Problem> {
+async fn is_cut_off(db: &Node) -> Result<bool, Problem> {
     if db.cluster_peers().len() > 1 {
         return Ok(false);
     }

@@ -1,6 +1,6 @@
 //! Performs the writes of all endpoints. They go to the merged table, and are confirmed when the disk has them.
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::{Accepted, Tenure, Write, WriteAction};
 use networkdb::{NetworkId, TableName, WriteError};
 
@@ -20,11 +20,7 @@ pub(super) fn is_definition(network: &NetworkId, table: &TableName, key: &str) -
 /// Directs a write to the merged table. `lasting` is the client's choice.
 ///
 /// A write to the state of the agents reaches only tables without options, and ends no entry of a twin.
-pub(super) fn direct(
-    db: &NetworkDb,
-    write: Write,
-    lasting: Option<bool>,
-) -> Result<Write, Problem> {
+pub(super) fn direct(db: &Node, write: Write, lasting: Option<bool>) -> Result<Write, Problem> {
     if is_agent_network(write.network.as_str())
         || is_definition(&write.network, &write.table, write.key.as_str())
     {
@@ -49,7 +45,7 @@ pub(super) fn direct(
 
 /// Performs one write.
 pub(super) async fn perform(
-    db: &NetworkDb,
+    db: &Node,
     write: Write,
     lasting: Option<bool>,
 ) -> Result<Accepted, Problem> {
@@ -64,7 +60,7 @@ pub(super) async fn perform(
 
 /// Performs writes that [`direct`] has returned, and returns the result of each.
 pub(super) async fn perform_all(
-    db: &NetworkDb,
+    db: &Node,
     writes: Vec<Write>,
 ) -> Result<Vec<Result<Accepted, WriteError>>, Problem> {
     let needs_flush = writes.iter().any(needs_flush);

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use diagnostic::{Access, Client, Running, Server, ServerAddr, Tls, Tokens};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -574,15 +574,15 @@ async fn refused_requests_are_reported() {
     }
 }
 
-async fn node() -> NetworkDb {
+async fn node() -> Node {
     let config = NodeConfig {
         bind: ([127, 0, 0, 1], 0).into(),
         ..NodeConfig::default()
     };
-    NetworkDb::start(config).await.expect("the node starts")
+    Node::start(config).await.expect("the node starts")
 }
 
-async fn server(db: &NetworkDb, with: impl FnOnce(Server) -> Server) -> Running {
+async fn server(db: &Node, with: impl FnOnce(Server) -> Server) -> Running {
     let server = Server::bind(([127, 0, 0, 1], 0).into()).await;
     with(server.expect("a free port")).serve(db.clone())
 }

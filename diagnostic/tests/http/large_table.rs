@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use diagnostic::{Running, Server};
 use networkdb::internal::engine::{Write, WriteAction};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{Key, NetworkId, Raw, TableName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 const ENTRIES: usize = 20_000;
 
 struct Rig {
-    db: NetworkDb,
+    db: Node,
     server: Running,
 }
 
@@ -24,7 +24,7 @@ impl Rig {
             bind: "127.0.0.1:0".parse().expect("an address"),
             ..NodeConfig::default()
         };
-        let db = NetworkDb::start(config).await.expect("loopback answers");
+        let db = Node::start(config).await.expect("loopback answers");
         db.join_network(&network()).await.expect("loopback answers");
         let writes = (0..ENTRIES).map(|number| Write {
             network: network(),

@@ -5,26 +5,26 @@ use std::io::{self, ErrorKind, Write as _};
 use std::process::{Command, Stdio};
 
 use diagnostic::{Client, Running, Server};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{NetworkId, Raw, TableName};
 use tokio::time::{Duration, sleep, timeout};
 
 /// Samples by name and labels.
 type Samples = BTreeMap<String, f64>;
 
-struct Node {
-    db: NetworkDb,
+struct ServedNode {
+    db: Node,
     server: Running,
 }
 
-impl Node {
+impl ServedNode {
     async fn start(join: &[String]) -> Self {
         let config = NodeConfig {
             bind: ([127, 0, 0, 1], 0).into(),
             join: join.to_vec(),
             ..NodeConfig::default()
         };
-        let db = NetworkDb::start(config).await.expect("the node starts");
+        let db = Node::start(config).await.expect("the node starts");
         if !join.is_empty() {
             db.join(join).await.expect("the other one answers");
         }
@@ -129,8 +129,8 @@ fn skip(reason: &str) {
 
 #[tokio::test]
 async fn two_nodes_report_their_entries_and_the_source_of_changes() {
-    let first = Node::start(&[]).await;
-    let second = Node::start(&[first.db.gossip_addr().to_string()]).await;
+    let first = ServedNode::start(&[]).await;
+    let second = ServedNode::start(&[first.db.gossip_addr().to_string()]).await;
     let network = NetworkId::new("net \"1\"\n").unwrap();
     let table = TableName::new("t").unwrap();
     let table = first.db.typed_table::<Raw>(&network, &table);
@@ -176,7 +176,7 @@ async fn two_nodes_report_their_entries_and_the_source_of_changes() {
 
 #[tokio::test]
 async fn only_get_is_supported_and_a_closed_node_returns_503() {
-    let node = Node::start(&[]).await;
+    let node = ServedNode::start(&[]).await;
     check_with_promtool(&node.text().await);
     let client = Client::new(node.server.local_addr().into());
     let post = client.send("POST".parse().unwrap(), "/metrics", "", "".into());

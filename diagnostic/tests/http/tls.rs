@@ -3,18 +3,18 @@
 use diagnostic::{
     Client, ClientError, ClientFiles, Running, Server, ServerAddr, Tls, TlsError, TlsFiles,
 };
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::authority::Authority;
 
-async fn serve(tls: Tls) -> (Running, NetworkDb) {
+async fn serve(tls: Tls) -> (Running, Node) {
     let config = NodeConfig {
         bind: ([127, 0, 0, 1], 0).into(),
         ..NodeConfig::default()
     };
-    let db = NetworkDb::start(config).await.expect("the node starts");
+    let db = Node::start(config).await.expect("the node starts");
     let server = Server::bind(([127, 0, 0, 1], 0).into())
         .await
         .expect("a free port");

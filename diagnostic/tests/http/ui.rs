@@ -1,17 +1,17 @@
 //! The web page for operators over a real connection: files, headers and access.
 
 use diagnostic::{Access, Running, Server, Tokens};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Starts a node whose server requires a token.
-async fn start() -> (NetworkDb, Running) {
+async fn start() -> (Node, Running) {
     let config = NodeConfig {
         bind: ([127, 0, 0, 1], 0).into(),
         ..NodeConfig::default()
     };
-    let db = NetworkDb::start(config).await.expect("the node starts");
+    let db = Node::start(config).await.expect("the node starts");
     let server = Server::bind(([127, 0, 0, 1], 0).into()).await;
     let tokens = Tokens::parse("0123456789abcdef").expect("a token");
     let server = server

@@ -1,7 +1,7 @@
 //! The API under /v1 over a real connection: writes, reads, pages, watches and errors.
 
 use diagnostic::{Running, Server};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -11,7 +11,7 @@ const ENTRIES: &str = "/v1/networks/net/tables/t/entries";
 
 struct Rig {
     server: Running,
-    db: NetworkDb,
+    db: Node,
 }
 
 struct Reply {
@@ -26,7 +26,7 @@ impl Rig {
             bind: ([127, 0, 0, 1], 0).into(),
             ..NodeConfig::default()
         };
-        let db = NetworkDb::start(config).await.expect("the node starts");
+        let db = Node::start(config).await.expect("the node starts");
         let server = Server::bind(([127, 0, 0, 1], 0).into())
             .await
             .expect("a free port")

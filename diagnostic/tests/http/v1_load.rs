@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use diagnostic::{Answer, Client, Running, Server};
 use networkdb::internal::node::HISTORY_EVENTS;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{NetworkId, Raw, TableName};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -20,7 +20,7 @@ const DEADLINE: Duration = Duration::from_secs(30);
 
 struct Rig {
     server: Running,
-    db: NetworkDb,
+    db: Node,
     client: Client,
 }
 
@@ -41,7 +41,7 @@ impl Rig {
             bind: ([127, 0, 0, 1], 0).into(),
             ..NodeConfig::default()
         };
-        let db = NetworkDb::start(config).await.expect("the node starts");
+        let db = Node::start(config).await.expect("the node starts");
         db.join_network(&NetworkId::new("net").expect("a name"))
             .await
             .expect("it is new");
@@ -397,7 +397,7 @@ async fn document_matches_the_endpoints() {
 #[tokio::test]
 async fn equal_nodes_and_a_single_node_are_consistent() {
     let rig = Rig::start().await;
-    let other = NetworkDb::start(NodeConfig {
+    let other = Node::start(NodeConfig {
         bind: ([127, 0, 0, 1], 0).into(),
         ..NodeConfig::default()
     });

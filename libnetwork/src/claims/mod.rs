@@ -11,7 +11,7 @@ mod volume;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{Node, NodeTag};
 use networkdb::{NodeId, Table, WriteError};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -152,7 +152,7 @@ pub(crate) fn are_replicas(one: &BTreeSet<String>, other: &BTreeSet<String>) -> 
 }
 
 /// Returns the claims of all hosts. The cluster owns them, so they last however long a host is down.
-pub(crate) fn table(db: &NetworkDb) -> Table<Claim> {
+pub(crate) fn table(db: &Node) -> Table<Claim> {
     db.typed_table(&cluster(), &table_name(CLAIMS))
 }
 
@@ -162,7 +162,7 @@ pub(crate) fn prefix(network: &str) -> String {
 }
 
 /// Returns the claims that hold a name in a network.
-pub(crate) fn holders(db: &NetworkDb, network: &str) -> Vec<Claim> {
+pub(crate) fn holders(db: &Node, network: &str) -> Vec<Claim> {
     let all = table(db).prefix(&prefix(network)).map(|it| it.value);
     all.filter(Claim::holds).collect()
 }
@@ -179,7 +179,7 @@ pub(crate) fn rival_of_alias<'a>(
 }
 
 /// Deletes the claims of a host that is gone for good.
-pub(crate) async fn delete_of(db: &NetworkDb, host: &NodeId) -> Result<(), WriteError> {
+pub(crate) async fn delete_of(db: &Node, host: &NodeId) -> Result<(), WriteError> {
     let claims = table(db).unsynced();
     let of_host = Vec::from_iter(claims.iter().filter(|it| it.owner == *host));
     for entry in of_host {

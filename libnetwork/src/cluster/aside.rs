@@ -3,7 +3,7 @@
 //! A host sets an entry aside if the others removed it while the host was away for longer than deletes are kept. Only
 //! entries that a person has stored are listed. The records that the agents keep for themselves are discarded.
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::ConsentError;
 use networkdb::internal::node::SetAside;
 use networkdb::{NetworkId, Raw, WriteError};
@@ -43,7 +43,7 @@ pub enum AsideKind {
 /// Lists what this host has set aside, in the order in which it can be restored: networks, services, entries.
 #[doc(hidden)]
 #[must_use]
-pub fn set_aside(node: &NetworkDb) -> Vec<Aside> {
+pub fn set_aside(node: &Node) -> Vec<Aside> {
     let mut found = Vec::new();
     for place in node.networks() {
         for entry in node.set_aside(&place) {
@@ -94,7 +94,7 @@ fn kind_of(place: &NetworkId, entry: &SetAside) -> Option<AsideKind> {
 }
 
 /// Discards the records of the agents that this host has set aside.
-pub(super) async fn discard_bookkeeping(node: &NetworkDb) -> Result<(), WriteError> {
+pub(super) async fn discard_bookkeeping(node: &Node) -> Result<(), WriteError> {
     for place in node.networks() {
         let all = node.set_aside(&place);
         for entry in all.iter().filter(|it| kind_of(&place, it).is_none()) {
@@ -104,7 +104,7 @@ pub(super) async fn discard_bookkeeping(node: &NetworkDb) -> Result<(), WriteErr
     Ok(())
 }
 
-async fn discard(node: &NetworkDb, place: &NetworkId, entry: &SetAside) -> Result<(), WriteError> {
+async fn discard(node: &Node, place: &NetworkId, entry: &SetAside) -> Result<(), WriteError> {
     match node
         .discard_set_aside(place, &entry.table, &entry.key)
         .await

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{Node, NodeTag};
 use networkdb::{Closed, NetworkId, Raw, Table, TableName, WriteError};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, Protocol};
 use overlay_sync::service::PortLimits;
@@ -31,7 +31,7 @@ const HOLDERS: &str = "service-holders";
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Backends {
-    pub(super) node: NetworkDb,
+    pub(super) node: Node,
     pub(super) membership: Membership,
     /// The troubles that this host has detected in containers of other hosts. It checks such containers only while the
     /// agent of their host does not answer.

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::{ConsentError, Digest, RecordRef};
 use networkdb::{Entry, NetworkId, Raw, Table, WriteError};
 use sha2::{Digest as _, Sha256};
@@ -22,7 +22,7 @@ use crate::tables::{NETWORKS, SERVICES, cluster, network_in, table, table_name};
 /// The changes of all networks and services. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct ChangeLog {
-    pub(super) node: NetworkDb,
+    pub(super) node: Node,
     pub(super) membership: Membership,
     /// Lock that a command holds from reading a definition until the command's change is stored.
     pub(super) changing: Arc<tokio::sync::Mutex<()>>,

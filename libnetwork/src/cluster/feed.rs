@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::tasks::{blocking, now};
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{NetworkId, WriteError};
 use overlay_sync::driver::{BrokenTunnels, DataPath, Ended};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
@@ -54,7 +54,7 @@ const ENCRYPTION_POLLS: u32 = 500;
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Feed {
-    pub(super) node: NetworkDb,
+    pub(super) node: Node,
     pub(super) membership: Membership,
     pub(super) faults: Registry,
     pub(super) services: ServiceStore,

@@ -47,7 +47,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::{ConsentRule, Decision, Proposal};
 use networkdb::{Closed, Entry, Mirror, NetworkId};
 use overlay_sync::driver::DataPath;
@@ -93,7 +93,7 @@ use crate::tables::{
 /// The definitions of networks and services. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Definitions {
-    node: NetworkDb,
+    node: Node,
     /// Networks that this host was attached to when it started.
     resumed: Arc<[NetworkId]>,
     /// The networks of the cluster.
@@ -126,7 +126,7 @@ pub struct Created<T> {
 impl Definitions {
     /// Installs the rules by which this host accepts the definitions of other hosts. The rules apply as soon as it is
     /// attached to [`CLUSTER`]. Run [`Definitions::maintain`] in a task as well.
-    pub async fn open(node: &NetworkDb) -> Result<Self, Closed> {
+    pub async fn open(node: &Node) -> Result<Self, Closed> {
         let decoded = Decoded::default();
         let index = ServiceIndex::new(node, "");
         set_consent_rules(node, &decoded, index.clone()).await?;
@@ -357,7 +357,7 @@ impl Definitions {
 
 /// Sets the rules by which this host accepts or rejects the networks and services that other hosts propose.
 async fn set_consent_rules(
-    node: &NetworkDb,
+    node: &Node,
     decoded: &Decoded,
     services: ServiceIndex,
 ) -> Result<(), Closed> {
@@ -395,7 +395,7 @@ async fn set_consent_rules(
 
 /// Returns the networks that a host knows, without waiting for the others.
 #[must_use]
-pub fn known_networks(node: &NetworkDb) -> Networks {
+pub fn known_networks(node: &Node) -> Networks {
     let records = table(node, NETWORKS).iter();
     records.filter_map(|record| network_in(&record)).collect()
 }
@@ -403,13 +403,13 @@ pub fn known_networks(node: &NetworkDb) -> Networks {
 /// Returns the services that a host knows, without waiting for other hosts. The result can include services whose
 /// network was removed.
 #[must_use]
-pub fn known_services(node: &NetworkDb) -> Vec<ServiceDefinition> {
+pub fn known_services(node: &Node) -> Vec<ServiceDefinition> {
     let records = table(node, SERVICES).iter();
     records.filter_map(|record| service_in(&record)).collect()
 }
 
 /// Follows the definitions of a network's services.
-pub(crate) async fn watch_services(node: &NetworkDb, network: &NetworkId) -> Option<ServiceWatch> {
+pub(crate) async fn watch_services(node: &Node, network: &NetworkId) -> Option<ServiceWatch> {
     let index = ServiceIndex::new(node, &format!("{network}/"));
     index.watch(node).await.ok()
 }

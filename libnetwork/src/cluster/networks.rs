@@ -6,7 +6,7 @@ use std::slice;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::ConsentError;
 use networkdb::{Closed, Entry, NetworkError, NetworkId, NodeId, Raw, Table, WriteError};
 use overlay_sync::kernel::routes::Routes;
@@ -30,7 +30,7 @@ use crate::tables::{Decoded, cluster, table};
 /// The networks of the cluster. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct NetworkStore {
-    pub(super) node: NetworkDb,
+    pub(super) node: Node,
     pub(super) membership: Membership,
     pub(super) records: Table<Raw>,
     pub(super) decoded: Decoded,

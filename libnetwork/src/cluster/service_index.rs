@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::tasks::now;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::{Bookmark, RecordRef, Store};
 use networkdb::{Closed, Key, Mirror, NetworkId};
 use parking_lot::{Mutex, MutexGuard};
@@ -72,7 +72,7 @@ enum Claim {
 }
 
 impl ServiceIndex {
-    pub(crate) fn new(node: &NetworkDb, prefix: &str) -> Self {
+    pub(crate) fn new(node: &Node, prefix: &str) -> Self {
         Self {
             store: Arc::clone(node.store()),
             prefix: prefix.into(),
@@ -108,7 +108,7 @@ impl ServiceIndex {
         rivals.cloned().collect()
     }
 
-    pub(crate) async fn watch(&self, node: &NetworkDb) -> Result<ServiceWatch, Closed> {
+    pub(crate) async fn watch(&self, node: &Node) -> Result<ServiceWatch, Closed> {
         Ok(ServiceWatch {
             index: self.clone(),
             mirror: table(node, SERVICES).mirror(&self.prefix).await?,

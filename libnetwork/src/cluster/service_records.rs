@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Closed, NetworkId, NodeId, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, Rootless};
 
@@ -55,7 +55,7 @@ impl Backends {
 }
 
 /// Returns the visible and the hidden records of a network that belong to a service.
-pub(super) fn read(db: &NetworkDb, network: &NetworkId) -> Vec<ServiceRecord> {
+pub(super) fn read(db: &Node, network: &NetworkId) -> Vec<ServiceRecord> {
     let name = TableName::new(ENDPOINT_TABLE).expect("a short name");
     let mut found = Vec::new();
     let tables = db.store().network(network);

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::ConsentError;
 use networkdb::{Closed, NetworkError, NetworkId, Raw, Table, WriteError};
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ use crate::services::{ENDPOINT_MODE, Handover, Ports, ServiceConflict, ServiceDe
 /// The services of the cluster. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ServiceStore {
-    pub(super) node: NetworkDb,
+    pub(super) node: Node,
     pub(super) records: Table<Raw>,
     pub(super) index: ServiceIndex,
     pub(super) networks: NetworkStore,

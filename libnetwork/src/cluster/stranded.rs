@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{NetworkId, NodeId};
 
 use super::service_records;
@@ -28,7 +28,7 @@ pub struct Stranded {
 /// Returns the stranded ones among some services.
 #[must_use]
 pub fn stranded_services(
-    db: &NetworkDb,
+    db: &Node,
     hosts: &Hosts,
     services: &[ServiceDefinition],
 ) -> Vec<Stranded> {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Digest;
 use networkdb::{Entry, NetworkId, WriteError};
 use tracing::info;
@@ -26,7 +26,7 @@ const FREED: &str = "freed-vips";
 const FREED_TIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Returns the freed VIPs of a network with the names of their services, the oldest first.
-pub(super) fn freed(db: &NetworkDb, network: &NetworkId) -> Vec<(IpAddr, String)> {
+pub(super) fn freed(db: &Node, network: &NetworkId) -> Vec<(IpAddr, String)> {
     let mut entries: Vec<_> = table(db, FREED).prefix(&format!("{network}/")).collect();
     entries.sort_by_key(|it| it.full_version().time);
     let parse = |it: Entry<Vec<u8>>| {
@@ -39,7 +39,7 @@ pub(super) fn freed(db: &NetworkDb, network: &NetworkId) -> Vec<(IpAddr, String)
 }
 
 /// Makes the oldest freed VIP of a network an ordinary address. Returns false if there is none.
-pub(super) async fn forget_oldest(db: &NetworkDb, network: &NetworkId) -> Result<bool, WriteError> {
+pub(super) async fn forget_oldest(db: &Node, network: &NetworkId) -> Result<bool, WriteError> {
     let Some((vip, _)) = freed(db, network).into_iter().next() else {
         return Ok(false);
     };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Key, NetworkId, Table, WriteError};
 use overlay_sync::kernel::netns::NamespaceId;
 use parking_lot::Mutex;
@@ -37,7 +37,7 @@ pub(super) struct Endpoints {
 
 impl Endpoints {
     /// Reads the endpoints of an earlier run.
-    pub(super) fn open(db: &NetworkDb) -> Self {
+    pub(super) fn open(db: &Node) -> Self {
         let table = disk::own_table(db, "endpoints");
         let stored = table
             .iter()

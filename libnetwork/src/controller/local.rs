@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Key, NetworkError, NetworkId, Table, WriteError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -71,7 +71,7 @@ pub(super) struct LocalNetworks {
 
 impl LocalNetworks {
     /// Opens the tables.
-    pub(super) async fn open(db: &NetworkDb) -> Result<Self, NetworkError> {
+    pub(super) async fn open(db: &Node) -> Result<Self, NetworkError> {
         let own = disk::network_of(db.id());
         if !db.is_attached(&own) {
             db.join_network(&own).await?;

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::tasks;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Codec, Db, Key, Table};
 use sha2::{Digest as _, Sha256};
 
@@ -79,7 +79,7 @@ pub struct Controller(Arc<ControllerState>);
 /// The state that all clones of a [`Controller`] share.
 #[derive(Debug)]
 struct ControllerState {
-    db: NetworkDb,
+    db: Node,
     drivers: Arc<Drivers>,
     namespaces: Arc<dyn Namespaces>,
     networks: Arc<LocalNetworks>,
@@ -120,7 +120,7 @@ impl Controller {
     /// server. Simulations pass their own `namespaces`.
     #[doc(hidden)]
     pub async fn start(
-        db: &NetworkDb,
+        db: &Node,
         drivers: Vec<Arc<dyn Driver>>,
         shim: Option<HeldByShim>,
         namespaces: Arc<dyn Namespaces>,
@@ -244,7 +244,7 @@ impl Controller {
             .list(|part| [NAMES, ENDPOINTS].contains(&part))
     }
 
-    pub(crate) fn node(&self) -> &NetworkDb {
+    pub(crate) fn node(&self) -> &Node {
         &self.0.db
     }
 

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Key, NetworkId};
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::netns::NamespaceId;
@@ -38,7 +38,7 @@ type Lines = BTreeSet<String>;
 /// Names and sockets that this host has passed to the name server.
 #[derive(Debug)]
 pub(super) struct Names {
-    db: NetworkDb,
+    db: Node,
     endpoints: Arc<Endpoints>,
     pub(super) drivers: Arc<Drivers>,
     pub(super) faults: Registry,
@@ -59,7 +59,7 @@ pub(super) struct Names {
 impl Names {
     /// Takes over what an earlier run has passed to the name server.
     pub(super) fn restore(
-        db: &NetworkDb,
+        db: &Node,
         held: Option<HeldByShim>,
         endpoints: &Arc<Endpoints>,
         drivers: &Arc<Drivers>,

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use aes_gcm_siv::aead::{Aead as _, Payload};
 use aes_gcm_siv::{Aes256GcmSiv, KeyInit as _, Nonce};
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{GossipKey, Key, NetworkId, Raw, Table, TableName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -109,7 +109,7 @@ pub fn is_listed(label: &str, prefixes: &BTreeSet<String>) -> bool {
     NAMING.contains(&label) || prefixes.iter().any(has)
 }
 
-pub(crate) fn table(db: &NetworkDb, network: &NetworkId) -> Table<Raw> {
+pub(crate) fn table(db: &Node, network: &NetworkId) -> Table<Raw> {
     db.typed_table(network, &TableName::new(TABLE).expect("a short name"))
 }
 
@@ -118,7 +118,7 @@ pub(crate) struct Ciphers(Vec<Aes256GcmSiv>);
 
 impl Ciphers {
     /// Returns the ciphers for a node's current gossip keys. Without a gossip key, the records are not secret.
-    pub(crate) fn of(db: &NetworkDb) -> Self {
+    pub(crate) fn of(db: &Node) -> Self {
         let keyring = db.keyring().borrow().clone();
         Self::new(keyring.map_or(vec![String::new()], |it| {
             it.keys().map(GossipKey::to_base64).collect()

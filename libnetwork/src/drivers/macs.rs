@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{NetworkId, Raw, Table, WriteError};
 use overlay_sync::Mac;
 use overlay_sync::desired::Refusal;
@@ -28,7 +28,7 @@ use crate::tables::delete;
 pub(super) struct Macs(Table<()>);
 
 impl Macs {
-    pub(super) fn new(db: &NetworkDb) -> Self {
+    pub(super) fn new(db: &Node) -> Self {
         Self(disk::own_table(db, "kept-macs"))
     }
 

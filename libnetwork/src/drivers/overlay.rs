@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use base::tasks;
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch, WriteError};
 use overlay_sync::Mac;
 use overlay_sync::driver::{DataPath, DataPathError, InterfaceWatch, RegisterError};
@@ -56,7 +56,7 @@ const ENGINE_PREFIX: &str = "dk";
 /// Connects containers to the networks of the cluster.
 #[derive(Debug)]
 pub struct Overlay {
-    db: NetworkDb,
+    db: Node,
     definitions: Definitions,
     addresses: Addresses,
     path: DataPath,
@@ -70,7 +70,7 @@ pub struct Overlay {
 impl Overlay {
     /// Creates the driver of a host whose data path runs.
     pub async fn new(
-        db: &NetworkDb,
+        db: &Node,
         definitions: &Definitions,
         addresses: &Addresses,
         path: &DataPath,

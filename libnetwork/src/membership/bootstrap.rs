@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::tasks::now;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Store;
 use networkdb::{Closed, NodeId};
 use parking_lot::Mutex;
@@ -64,7 +64,7 @@ pub(super) struct Knowledge {
 
 impl Knowledge {
     /// Continues from the stored record of this host.
-    fn resume(node: &NetworkDb) -> Self {
+    fn resume(node: &Node) -> Self {
         let own = DecodedHosts::default().records(node).remove(node.id());
         let has = |table| {
             let mut is_found = false;
@@ -102,7 +102,7 @@ impl Knowledge {
 }
 
 impl FirstSync {
-    pub(super) fn new(node: &NetworkDb, wake: &Arc<Notify>) -> Self {
+    pub(super) fn new(node: &Node, wake: &Arc<Notify>) -> Self {
         Self {
             known: Mutex::new(Knowledge::resume(node)),
             wake: Arc::clone(wake),
@@ -333,17 +333,17 @@ impl Membership {
 
 /// Returns true if a node knows that every new network of the cluster is encrypted.
 #[must_use]
-pub fn encrypts_new_networks(node: &NetworkDb) -> bool {
+pub fn encrypts_new_networks(node: &Node) -> bool {
     encrypts(node, &mut DecodedHosts::default())
 }
 
-fn encrypts(node: &NetworkDb, decoded: &mut DecodedHosts) -> bool {
+fn encrypts(node: &Node, decoded: &mut DecodedHosts) -> bool {
     encrypts_among(node, decoded.each_record(node).map(|(id, it)| (id, &**it)))
 }
 
 /// Works like [`encrypts_new_networks`], with the given records of the hosts.
 pub(super) fn encrypts_among<'a>(
-    node: &NetworkDb,
+    node: &Node,
     mut records: impl Iterator<Item = (&'a NodeId, &'a HostRecord)>,
 ) -> bool {
     // Ignore the wish for encryption of another host that has the tables, because that host writes the entry itself.

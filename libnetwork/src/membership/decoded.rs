@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use networkdb::internal::engine::{Bookmark, RecordRef};
-use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
+use networkdb::internal::{LamportTime, Node, NodeTag};
 use networkdb::{NodeId, TableName};
 use serde::de::DeserializeOwned;
 
@@ -43,7 +43,7 @@ impl DecodedHosts {
     /// Returns the records, those of failed hosts included. Ignores invalid ones, and those that another host has written.
     pub(super) fn each_record(
         &mut self,
-        db: &NetworkDb,
+        db: &Node,
     ) -> impl Iterator<Item = (&NodeId, &Arc<HostRecord>)> {
         let all = self.records.update(db, &records::table(), decode).iter();
         all.filter(|(tag, it)| it.owner.tag() == **tag)
@@ -51,7 +51,7 @@ impl DecodedHosts {
     }
 
     /// Returns the records of [`Self::each_record`] by node id.
-    pub(super) fn records(&mut self, db: &NetworkDb) -> BTreeMap<NodeId, Arc<HostRecord>> {
+    pub(super) fn records(&mut self, db: &Node) -> BTreeMap<NodeId, Arc<HostRecord>> {
         self.each_record(db)
             .map(|(id, it)| (id.clone(), Arc::clone(it)))
             .collect()
@@ -60,7 +60,7 @@ impl DecodedHosts {
     /// Returns the valid profiles, each with the time of its entry.
     pub(super) fn profiles(
         &mut self,
-        db: &NetworkDb,
+        db: &Node,
     ) -> impl Iterator<Item = (NodeTag, &Arc<Profile>, LamportTime)> {
         let all = self
             .profiles
@@ -70,7 +70,7 @@ impl DecodedHosts {
     }
 
     /// Returns the attestations, without verifying them.
-    pub(super) fn keys(&mut self, db: &NetworkDb) -> &BTreeMap<NodeTag, Held<()>> {
+    pub(super) fn keys(&mut self, db: &Node) -> &BTreeMap<NodeTag, Held<()>> {
         self.keys.update(db, &table_name(KEYS), |_| ())
     }
 }
@@ -79,7 +79,7 @@ impl<T> Values<T> {
     /// Reads the changes of a table, and returns all its entries.
     fn update(
         &mut self,
-        db: &NetworkDb,
+        db: &Node,
         name: &TableName,
         decode: fn(&[u8]) -> T,
     ) -> &BTreeMap<NodeTag, Held<T>> {

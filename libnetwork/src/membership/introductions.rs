@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::identity::Attestation;
-use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
+use networkdb::internal::{LamportTime, Node, NodeTag};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -35,7 +35,7 @@ const CALLER_TIME: Duration = Duration::from_secs(10);
 /// The attestations that are used in place of the records of their hosts.
 #[derive(Debug)]
 pub(super) struct Introductions {
-    node: NetworkDb,
+    node: Node,
     map: watch::Receiver<Arc<HostMap>>,
     /// Wakes the task, which gives a new peer to the WireGuard device.
     wake: Arc<Notify>,
@@ -76,11 +76,7 @@ impl Origin {
 }
 
 impl Introductions {
-    pub(super) fn new(
-        node: &NetworkDb,
-        map: watch::Receiver<Arc<HostMap>>,
-        wake: &Arc<Notify>,
-    ) -> Self {
+    pub(super) fn new(node: &Node, map: watch::Receiver<Arc<HostMap>>, wake: &Arc<Notify>) -> Self {
         Self {
             node: node.clone(),
             map,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::{OptionFuture, select_ok};
 use networkdb::internal::node::Peer;
-use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
+use networkdb::internal::{LamportTime, Node, NodeTag};
 use overlay_sync::relay::{self, Number};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -336,7 +336,7 @@ fn peers_for(map: &HostMap, host: NodeTag, number: Number) -> Vec<&Neighbour> {
 
 /// Returns whether a node accepts a connection at an address. Returns `None` if its machine accepts the connection, but
 /// the node answers too slowly.
-async fn reaches(db: &NetworkDb, address: SocketAddr, node: NodeTag) -> Option<bool> {
+async fn reaches(db: &Node, address: SocketAddr, node: NodeTag) -> Option<bool> {
     match db.open_channel_outside(address, Some(node)).await {
         Ok(_) => Some(true),
         Err(error) => (error.is_unconnected() || error.is_refused()).then_some(false),
@@ -347,7 +347,7 @@ async fn reaches(db: &NetworkDb, address: SocketAddr, node: NodeTag) -> Option<b
 /// tunnels. That process cannot be this one, because this process has no sockets inside the tunnels yet.
 ///
 /// A clone has the same inner address as its original, so it cannot call the original directly and must ask members.
-pub(super) async fn is_copy(db: &NetworkDb, members: &[SocketAddr]) -> bool {
+pub(super) async fn is_copy(db: &Node, members: &[SocketAddr]) -> bool {
     let ask = async {
         let request = Request::Answers(db.id().tag().0);
         let request = &request;
@@ -361,7 +361,7 @@ pub(super) async fn is_copy(db: &NetworkDb, members: &[SocketAddr]) -> bool {
 /// Sends a request to any member at an address, outside of WireGuard. The caller limits the time. The inner error is
 /// the refusal of the member.
 async fn send<T: DeserializeOwned>(
-    db: &NetworkDb,
+    db: &Node,
     addr: SocketAddr,
     request: &Request,
 ) -> Result<Result<T, String>, NoAnswer> {

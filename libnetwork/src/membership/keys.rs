@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use networkdb::internal::identity::{Attestation, ExchangeKey};
-use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
+use networkdb::internal::{LamportTime, Node, NodeTag};
 use networkdb::{Closed, GossipKey, Keyring, NodeId, WriteError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -199,13 +199,13 @@ impl OwnKey {
         self.signed.value.clone()
     }
 
-    pub(super) async fn publish(&self, db: &NetworkDb) -> Result<(), WriteError> {
+    pub(super) async fn publish(&self, db: &Node) -> Result<(), WriteError> {
         let records = table(db, KEYS).unsynced();
         let own = db.id().tag().to_string();
         records.put(&own, &self.signed.value).await.map(drop)
     }
 
-    pub(super) async fn isolate(&self, db: &NetworkDb) -> Result<(), WriteError> {
+    pub(super) async fn isolate(&self, db: &Node) -> Result<(), WriteError> {
         error!("this host was removed from the cluster for good");
         let own = Keyring::new(GossipKey::generate());
         *self.isolation.lock() = Some(own.clone());
@@ -221,7 +221,7 @@ impl OwnKey {
 impl Revocations {
     /// Returns the hosts that a node knows to be revoked.
     #[must_use]
-    pub fn read(db: &NetworkDb) -> Self {
+    pub fn read(db: &Node) -> Self {
         let mut all = BTreeMap::new();
         each_record(
             db.store(),
@@ -348,7 +348,7 @@ impl Membership {
 
 /// Revokes a node until it uses an invitation, unless it is revoked already.
 pub(super) async fn revoke_until_invited(
-    db: &NetworkDb,
+    db: &Node,
     node: NodeTag,
     address: Option<IpAddr>,
 ) -> Result<(), WriteError> {
@@ -363,7 +363,7 @@ pub(super) async fn revoke_until_invited(
     }
 }
 
-async fn store(db: &NetworkDb, node: NodeTag, revoked: &Revoked) -> Result<(), WriteError> {
+async fn store(db: &Node, node: NodeTag, revoked: &Revoked) -> Result<(), WriteError> {
     let value = serde_json::to_vec(revoked).expect("addresses are JSON");
     let key = format!("{REVOKED}{node}");
     table(db, SECURITY).put(&key, &value).await.map(drop)
@@ -371,7 +371,7 @@ async fn store(db: &NetworkDb, node: NodeTag, revoked: &Revoked) -> Result<(), W
 
 /// Decodes the attestation in `value`, which is stored under the node tag `tag`. Returns `None` unless the node with
 /// that tag has signed it. This check is needed because any member can write an entry under the tag of another node.
-fn decode(db: &NetworkDb, tag: NodeTag, value: &[u8]) -> Option<Attestation> {
+fn decode(db: &Node, tag: NodeTag, value: &[u8]) -> Option<Attestation> {
     overlay_sync::work::count_decoded();
     let attestation = Attestation::decode(value, &db.protocol().cluster);
     attestation.filter(|it| it.tag() == tag)

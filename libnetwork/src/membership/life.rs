@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use networkdb::internal::engine::{Lookup, MemberState, MemberStatus, RemovalError, Store};
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{Node, NodeTag};
 use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, Raw, TableName, WriteError};
 use overlay_sync::record::PEER_TABLE;
 use parking_lot::Mutex;
@@ -52,14 +52,14 @@ pub enum RemoveError {
 }
 
 /// Returns the hosts that a node knows.
-pub async fn lives(db: &NetworkDb) -> Result<Lives, Closed> {
+pub async fn lives(db: &Node) -> Result<Lives, Closed> {
     read(db, &Mutex::default(), None, db.members().await?).await
 }
 
 /// Returns the `attached` nodes, and all other nodes that have entries in the tables. Each comes with its record and
 /// its profile.
 fn with_entries(
-    db: &NetworkDb,
+    db: &Node,
     decoded: &mut DecodedHosts,
     attached: Vec<NodeId>,
 ) -> BTreeMap<NodeId, Facts> {
@@ -83,7 +83,7 @@ fn with_entries(
 
 /// Works like [`lives`]. If `own` is given, it replaces the published record of this host.
 pub(super) async fn read(
-    db: &NetworkDb,
+    db: &Node,
     decoded: &Mutex<DecodedHosts>,
     own: Option<Arc<HostRecord>>,
     members: Vec<MemberStatus>,
@@ -137,7 +137,7 @@ pub(super) async fn read(
 }
 
 /// Adds the stored outages to the hosts in `all`. Returns the tags of the outages that belong to no known host.
-fn add_outages(db: &NetworkDb, all: &mut BTreeMap<NodeId, Facts>) -> Vec<NodeTag> {
+fn add_outages(db: &Node, all: &mut BTreeMap<NodeId, Facts>) -> Vec<NodeTag> {
     let mut outages = BTreeMap::new();
     each_record(db.store(), &table_name(OUTAGES), "", |record, value| {
         outages.extend(tag_in(record.key()).zip(serde_json::from_slice(value).ok()));
@@ -149,7 +149,7 @@ fn add_outages(db: &NetworkDb, all: &mut BTreeMap<NodeId, Facts>) -> Vec<NodeTag
 }
 
 /// Deletes the profiles of the nodes named `name` that are not up.
-pub(crate) async fn delete_profiles(db: &NetworkDb, name: &NodeName) -> Result<(), WriteError> {
+pub(crate) async fn delete_profiles(db: &Node, name: &NodeName) -> Result<(), WriteError> {
     let profiles = table(db, PROFILES).unsynced();
     let live = db.cluster_peers();
     let is_dead = |key: &Key| {
@@ -167,7 +167,7 @@ pub(crate) async fn delete_profiles(db: &NetworkDb, name: &NodeName) -> Result<(
 
 /// Ends the leases of some failed hosts, and their records. Returns the number of leases.
 pub(crate) async fn end_leases_of(
-    db: &NetworkDb,
+    db: &Node,
     is_selected: impl Fn(&NodeId) -> bool,
 ) -> Result<usize, WriteError> {
     delete_hidden(db, &records::table(), &is_selected).await?;
@@ -195,7 +195,7 @@ pub(crate) fn failed_owners(store: &Store) -> BTreeSet<NodeId> {
 
 /// Returns the hosts whose agent is down but whose containers answer. Each comes with one network in which its
 /// containers answer.
-pub(super) fn forwarding(db: &NetworkDb, lives: &Lives) -> BTreeMap<NodeId, NetworkId> {
+pub(super) fn forwarding(db: &Node, lives: &Lives) -> BTreeMap<NodeId, NetworkId> {
     let peers = TableName::new(PEER_TABLE).expect("a short name");
     let mut found = BTreeMap::new();
     if lives.down().next().is_some() {
@@ -215,7 +215,7 @@ pub(super) fn forwarding(db: &NetworkDb, lives: &Lives) -> BTreeMap<NodeId, Netw
 /// Writes the tables about the life of hosts.
 #[derive(Debug)]
 pub struct LifeWriter {
-    pub(super) node: NetworkDb,
+    pub(super) node: Node,
     /// This host has stored that it leaves, so the plan must not restore its membership.
     pub(super) is_leaving: AtomicBool,
 }

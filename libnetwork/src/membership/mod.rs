@@ -40,7 +40,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Barred;
 use networkdb::internal::identity::ExchangeKey;
 use networkdb::internal::node::NodeStatus;
@@ -80,7 +80,7 @@ pub struct Membership(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    node: NetworkDb,
+    node: Node,
     networks: Decoded,
     faults: Registry,
     settings: Mutex<Settings>,
@@ -130,7 +130,7 @@ struct Settings {
 impl Membership {
     /// Reads the hosts for the first time.
     pub(crate) async fn open(
-        node: &NetworkDb,
+        node: &Node,
         networks: Decoded,
         faults: Registry,
     ) -> Result<Self, Closed> {

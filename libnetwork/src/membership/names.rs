@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -35,7 +35,7 @@ pub(super) fn is_name(member: &str) -> bool {
 /// Resolves the names of members, and keeps their last addresses.
 #[derive(Debug)]
 pub struct Resolver {
-    node: NetworkDb,
+    node: Node,
     /// Wakes the task after a change of the addresses.
     wake: Arc<Notify>,
     pub(super) names: Mutex<Names>,
@@ -44,7 +44,7 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    pub(super) fn new(node: &NetworkDb, wake: &Arc<Notify>) -> Self {
+    pub(super) fn new(node: &Node, wake: &Arc<Notify>) -> Self {
         Self {
             node: node.clone(),
             wake: Arc::clone(wake),

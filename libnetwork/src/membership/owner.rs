@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::engine::{Digest, MemberState, MemberStatus};
-use networkdb::internal::{Epoch, NetworkDb, NodeTag};
+use networkdb::internal::{Epoch, Node, NodeTag};
 use networkdb::{Closed, Keyring, NodeId};
 
 use super::keys::{Attestations, KEYS, Revocations};
@@ -58,7 +58,7 @@ struct Stored {
 #[derive(Debug, PartialEq)]
 struct Sources {
     tables: [Option<Digest>; 6],
-    nodes: Vec<Node>,
+    nodes: Vec<KnownNode>,
     attached: usize,
     introduced: Vec<(NodeTag, Vec<u8>)>,
     keyring: Option<Keyring>,
@@ -66,7 +66,7 @@ struct Sources {
 }
 
 #[derive(Debug, PartialEq)]
-struct Node {
+struct KnownNode {
     tag: NodeTag,
     state: MemberState,
     epoch: Epoch,
@@ -135,7 +135,7 @@ impl Sources {
         let cluster = cluster();
         let [keys, security, profiles, ends, outages] =
             [KEYS, SECURITY, PROFILES, ENDS, OUTAGES].map(table_name);
-        let nodes = members.iter().map(|it| Node {
+        let nodes = members.iter().map(|it| KnownNode {
             tag: it.id.tag(),
             // A suspected node counts as alive, because a suspicion changes neither the lives nor the peers.
             state: if crate::hosts::is_up(it) {
@@ -243,7 +243,7 @@ impl Owner {
         members: &[MemberStatus],
         out: &BTreeSet<NodeTag>,
     ) -> Peers {
-        let db: &NetworkDb = &membership.0.node;
+        let db: &Node = &membership.0.node;
         let members: BTreeMap<NodeTag, &MemberStatus> =
             members.iter().map(|it| (it.id.tag(), it)).collect();
         let is_up = |tag: NodeTag| members.get(&tag).copied().is_some_and(crate::hosts::is_up);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::internal::{NetworkDb, node::NodeStatus};
+use networkdb::internal::{Node, node::NodeStatus};
 use networkdb::{Closed, NodeId, Raw, Table, TableName, TableOptions, WriteError};
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -130,12 +130,12 @@ impl Membership {
 }
 
 /// Returns the hosts that a node knows.
-pub async fn hosts(db: &NetworkDb) -> Result<Hosts, Closed> {
+pub async fn hosts(db: &Node) -> Result<Hosts, Closed> {
     read(db, LIBRARY_VERSION, &Mutex::default()).await
 }
 
 /// Returns true if `pauses` is long enough for the most distant host to have published its record.
-async fn has_waited(db: &NetworkDb, pauses: u32) -> Result<bool, Closed> {
+async fn has_waited(db: &Node, pauses: u32) -> Result<bool, Closed> {
     let Some(more) = pauses.checked_sub(PUBLISH_PAUSES) else {
         return Ok(false);
     };
@@ -151,11 +151,7 @@ pub(crate) fn table() -> TableName {
 }
 
 /// Returns the hosts. This host is listed with `version` until it has published its record.
-async fn read(
-    db: &NetworkDb,
-    version: &str,
-    decoded: &Mutex<DecodedHosts>,
-) -> Result<Hosts, Closed> {
+async fn read(db: &Node, version: &str, decoded: &Mutex<DecodedHosts>) -> Result<Hosts, Closed> {
     let members = db.members().await?;
     let mut own = None;
     let is_published = |me| {
@@ -174,7 +170,7 @@ async fn read(
 }
 
 /// Deletes the record of a host.
-pub(super) async fn delete(db: &NetworkDb, host: &NodeId) -> Result<(), WriteError> {
+pub(super) async fn delete(db: &Node, host: &NodeId) -> Result<(), WriteError> {
     crate::tables::delete(&records(db), &key(host)).await
 }
 
@@ -182,7 +178,7 @@ fn encode(record: &HostRecord) -> Vec<u8> {
     serde_json::to_vec(record).expect("texts and numbers are JSON")
 }
 
-fn records(db: &NetworkDb) -> Table<Raw> {
+fn records(db: &Node) -> Table<Raw> {
     db.typed_table(&cluster(), &table())
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Digest;
 use networkdb::{Entry, Key, NetworkId};
 use parking_lot::Mutex;
@@ -31,7 +31,7 @@ pub(crate) struct Decoded {
 
 impl Decoded {
     /// Returns the networks that a node has in its table.
-    pub(crate) fn stored(&self, db: &NetworkDb) -> Networks {
+    pub(crate) fn stored(&self, db: &Node) -> Networks {
         let digest = || db.table_digest(&cluster(), &table_name(NETWORKS));
         let before = digest();
         if let Some((known, networks)) = &*self.stored.lock()

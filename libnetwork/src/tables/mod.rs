@@ -3,7 +3,7 @@
 mod decoded;
 
 use networkdb::internal::engine::{RecordRef, Store};
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{Node, NodeTag};
 use networkdb::{Codec, Entry, NetworkId, NodeId, Raw, Table, TableName, TableOptions, WriteError};
 
 pub(crate) use self::decoded::Decoded;
@@ -24,7 +24,7 @@ pub(crate) fn cluster() -> NetworkId {
 }
 
 /// Returns a table of [`CLUSTER`]. All hosts store it, and its entries stay until they are deleted.
-pub(crate) fn table(node: &NetworkDb, name: &str) -> Table<Raw> {
+pub(crate) fn table(node: &Node, name: &str) -> Table<Raw> {
     node.typed_table(&cluster(), &table_name(name))
 }
 
@@ -78,7 +78,7 @@ pub(crate) async fn delete<C: Codec>(table: &Table<C>, key: &str) -> Result<(), 
 
 /// Deletes the entries that the selected failed hosts have in a table. Returns the number of deleted entries.
 pub(crate) async fn delete_hidden(
-    db: &NetworkDb,
+    db: &Node,
     table: &TableName,
     is_selected: impl Fn(&NodeId) -> bool,
 ) -> Result<usize, WriteError> {

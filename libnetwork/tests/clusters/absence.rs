@@ -8,7 +8,7 @@ use libnetwork::definitions::NetworkDraft;
 use libnetwork::hosts::Hosts;
 use libnetwork::services::{ServiceDefinition, parse_ports};
 use libnetwork::{Name, NetworkDefinition};
-use networkdb::internal::{Config, NetworkDb, NodeConfig};
+use networkdb::internal::{Config, Node, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{Raw, Table, TableName, TableOptions};
 use tokio::time::sleep;
@@ -21,7 +21,7 @@ const LONG: Duration = Duration::from_secs(300);
 const SETTLED: Duration = Duration::from_secs(45);
 
 struct Host {
-    node: NetworkDb,
+    node: Node,
     all: Definitions,
 }
 
@@ -43,7 +43,7 @@ impl Host {
         Self::of(cluster.restart(name).await.into_node()).await
     }
 
-    async fn of(node: NetworkDb) -> Result<Self> {
+    async fn of(node: Node) -> Result<Self> {
         let all = Definitions::open(&node).await?;
         tokio::spawn(all.clone().maintain());
         all.network_store.all().await?;

@@ -13,7 +13,7 @@ use libnetwork::definitions::{NetworkDraft, NetworkOptions};
 use libnetwork::hosts::Hosts;
 use libnetwork::pool::UNUSED_TIME;
 use libnetwork::services::ServiceDefinition;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
 use overlay_sync::driver::{DataPath, KernelAccess};
@@ -33,7 +33,7 @@ const WRITTEN: Duration = Duration::from_secs(1);
 
 /// A running agent. Its calls are about the network `app`.
 struct Host {
-    db: NetworkDb,
+    db: Node,
     definitions: Definitions,
     addresses: Addresses,
 }
@@ -500,7 +500,7 @@ async fn restored_backup_defines_a_removed_network_again_only_if_the_host_stays(
 }
 
 /// Starts a host alone, with room for 200 entries in a network.
-async fn small_node() -> Result<(Cluster, NetworkDb)> {
+async fn small_node() -> Result<(Cluster, Node)> {
     let (cluster, mut config) = (Cluster::new(40), NodeConfig::default());
     config.protocol.entries_max = 200;
     let db = cluster.start_with("a", config).await?;

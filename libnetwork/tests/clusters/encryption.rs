@@ -8,7 +8,7 @@ use std::time::Duration;
 use libnetwork::NetworkDefinition;
 use libnetwork::cluster::{CLUSTER, CreateError, Definitions, EncryptionError, Run};
 use libnetwork::definitions::NetworkDraft;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{Keyring, NodeName, Raw, Table, TableName, TableOptions};
 use proptest::prelude::*;
@@ -54,7 +54,7 @@ impl World {
     }
 
     /// Founds a second cluster with a host that publishes no record.
-    async fn found_without_record(&mut self, host: usize) -> NetworkDb {
+    async fn found_without_record(&mut self, host: usize) -> Node {
         let node = self.start(host, None).await;
         self.hosts
             .insert(host, Definitions::open(&node).await.unwrap());
@@ -62,7 +62,7 @@ impl World {
         node
     }
 
-    async fn start(&self, host: usize, seed: Option<usize>) -> NetworkDb {
+    async fn start(&self, host: usize, seed: Option<usize>) -> Node {
         let is_known = self.hosts.contains_key(&host);
         self.cluster.crash(NAMES[host]).await;
         let config = NodeConfig {
@@ -79,7 +79,7 @@ impl World {
         self.run(host, &node, false).await;
     }
 
-    async fn run(&mut self, host: usize, node: &NetworkDb, has_lost_state: bool) {
+    async fn run(&mut self, host: usize, node: &Node, has_lost_state: bool) {
         let definitions = Definitions::open(node).await.unwrap();
         if has_lost_state {
             definitions.membership.first_sync().note_lost_state();
@@ -166,7 +166,7 @@ async fn host_that_joins_only_a_host_without_a_record_creates_no_plain_network()
 
 #[tokio::test(start_paused = true)]
 async fn record_that_overtakes_the_setting_allows_no_plain_network() {
-    let records = |node: &NetworkDb| -> Table<Raw> {
+    let records = |node: &Node| -> Table<Raw> {
         let name = TableName::with_options("hosts", TableOptions::default().stored());
         node.typed_table(&CLUSTER.parse().unwrap(), &name.unwrap())
     };

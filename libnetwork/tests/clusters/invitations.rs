@@ -20,7 +20,7 @@ use libnetwork::cluster::invitations::{
 use libnetwork::cluster::rotation::{KeyFile, Keys, Ring};
 use networkdb::Keyring;
 use networkdb::internal::node::Guest;
-use networkdb::internal::{NetworkDb, NodeConfig, NodeKey};
+use networkdb::internal::{Node, NodeConfig, NodeKey};
 use networkdb::test::Cluster;
 use parking_lot::Mutex;
 use proptest::collection::vec;
@@ -86,7 +86,7 @@ struct World {
     disk: Arc<Disk>,
     issuer: Mutex<(Invitations, Keys, JoinHandle<()>)>,
     /// The new hosts call from its machine. It has the secret as its gossip key.
-    stranger: NetworkDb,
+    stranger: Node,
     guest: Guest,
     fingerprint: Fingerprint,
 }
@@ -100,7 +100,7 @@ enum Fault {
     Revoke,
 }
 
-async fn serve(node: &NetworkDb, disk: &Arc<Disk>) -> (Invitations, Keys, JoinHandle<()>) {
+async fn serve(node: &Node, disk: &Arc<Disk>) -> (Invitations, Keys, JoinHandle<()>) {
     let definitions = Definitions::open(node).await.unwrap();
     let keys = Keys::new(&definitions, Some(Arc::new(FixedKeys(KEYS[0].to_owned()))));
     let invitations = Invitations::new(&definitions, &keys, Some(Arc::clone(disk) as _));

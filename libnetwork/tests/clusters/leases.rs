@@ -15,7 +15,7 @@ use libnetwork::definitions::NetworkDraft;
 use libnetwork::fault::Registry;
 use libnetwork::leases::Lease;
 use networkdb::internal::engine::RemovalError;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
@@ -35,7 +35,7 @@ fn subnets(texts: &[&str]) -> Subnets {
 
 /// A running agent.
 struct Host {
-    db: NetworkDb,
+    db: Node,
     addresses: Addresses,
     subnets: Subnets,
 }
@@ -148,7 +148,7 @@ async fn addresses_of_own_blocks_need_no_other_host() {
 }
 
 /// Returns the messages that a node has sent, and its writes. Each write to its disk waits for one sync.
-async fn effort(db: &NetworkDb) -> [u64; 2] {
+async fn effort(db: &Node) -> [u64; 2] {
     let stats = db.stats().await.expect("the node is running");
     let messages = stats.datagrams_sent + stats.frames_sent;
     let writes = stats.local_creates + stats.local_updates + stats.local_deletes;
@@ -195,7 +195,7 @@ async fn network_and_block_take_three_round_trips_at_most() {
         ));
     }
     let all = NetworkId::new(CLUSTER).unwrap();
-    let knows_all = |db: &NetworkDb| db.peers(&all).len() == HOSTS;
+    let knows_all = |db: &Node| db.peers(&all).len() == HOSTS;
     eventually(|| hosts.iter().all(|(.., db)| knows_all(db))).await;
     // Data takes a millisecond from host to host.
     let limit = Duration::from_millis(6);

@@ -14,7 +14,7 @@ use super::Db;
 use crate::config::Config;
 use crate::id::NodeName;
 use crate::keyring::Keyring;
-use crate::node::{NetworkDb, NodeConfig, StartError};
+use crate::node::{Node, NodeConfig, StartError};
 
 /// Default of [`Builder::join_timeout`].
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -159,7 +159,7 @@ impl Builder {
             let mut config = self.node;
             config.node_id = self.node_id.map(NodeName::new).transpose()?;
             let seeds = config.join.clone();
-            let node = NetworkDb::start(config).await?;
+            let node = Node::start(config).await?;
             if !self.joins_in_background && !seeds.is_empty() {
                 join(&node, &seeds, self.join_timeout).await?;
             }
@@ -169,11 +169,7 @@ impl Builder {
 }
 
 /// Waits until another member is known, or until this node may start the cluster.
-async fn join(
-    node: &NetworkDb,
-    seeds: &[String],
-    limit: Option<Duration>,
-) -> Result<(), StartError> {
+async fn join(node: &Node, seeds: &[String], limit: Option<Duration>) -> Result<(), StartError> {
     let mut reason = "no answer".to_owned();
     let answered = Arc::new(Notify::new());
     let attempts = async {
@@ -214,7 +210,7 @@ async fn join(
 }
 
 /// Returns true if the node itself is among the seeds.
-async fn is_seed(node: &NetworkDb, seeds: &[String]) -> bool {
+async fn is_seed(node: &Node, seeds: &[String]) -> bool {
     let mut lookups = JoinSet::new();
     for seed in seeds {
         let (node, seed) = (node.clone(), seed.clone());
@@ -231,7 +227,7 @@ async fn is_seed(node: &NetworkDb, seeds: &[String]) -> bool {
 }
 
 /// Returns true if the node listens at an address.
-fn is_own(node: &NetworkDb, addr: SocketAddr) -> bool {
+fn is_own(node: &Node, addr: SocketAddr) -> bool {
     let bound = node.gossip_addr();
     // Only an address of this host can be bound.
     let is_local = || UdpSocket::bind((addr.ip(), 0)).is_ok();

@@ -1,4 +1,4 @@
-//! The API for programs that embed the database: typed tables on top of [`NetworkDb`].
+//! The API for programs that embed the database: typed tables on top of [`Node`].
 //!
 //! [`Db`] is a running node, [`Network`] a group of nodes that share tables, and [`Table`] reads and writes entries.
 //! [`Watch`] reports changes, and [`Mirror`] is a decoded copy of a table that is kept up to date. Reads use the node's
@@ -8,7 +8,7 @@ use std::fmt;
 
 use crate::engine::NetworkError;
 use crate::id::{NetworkId, NodeId};
-use crate::node::{NetworkDb, StopReason};
+use crate::node::{Node, StopReason};
 
 mod builder;
 mod codec;
@@ -49,7 +49,7 @@ pub use written::Written;
 /// ```
 #[derive(Clone)]
 pub struct Db {
-    node: NetworkDb,
+    node: Node,
 }
 
 impl Db {
@@ -110,7 +110,7 @@ impl Db {
     /// Returns the handle that the other crates of this repository use.
     #[doc(hidden)]
     #[must_use]
-    pub fn into_node(self) -> NetworkDb {
+    pub fn into_node(self) -> Node {
         self.node
     }
 
@@ -129,8 +129,8 @@ impl fmt::Debug for Db {
 }
 
 #[doc(hidden)]
-impl From<NetworkDb> for Db {
-    fn from(node: NetworkDb) -> Self {
+impl From<Node> for Db {
+    fn from(node: Node) -> Self {
         Self { node }
     }
 }

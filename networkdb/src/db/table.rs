@@ -17,7 +17,7 @@ use crate::engine::{
     Write, WriteAction, WriteError,
 };
 use crate::id::{Key, LamportTime, NetworkId, NodeId, Stamp, TableName, Version, VersionTag};
-use crate::node::{Closed, NetworkDb};
+use crate::node::{Closed, Node};
 use crate::record::WriteKind;
 use crate::sync::RwLock;
 
@@ -140,7 +140,7 @@ pub(super) enum Caller {
 
 /// The part of a [`Table`] that does not depend on its type.
 struct Inner {
-    node: NetworkDb,
+    node: Node,
     network: NetworkId,
     name: TableName,
     caller: Caller,
@@ -222,7 +222,7 @@ fn encode<C: Codec>(value: &C::Value) -> Result<bytes::Bytes, WriteError> {
     encoded.map(Into::into)
 }
 
-impl NetworkDb {
+impl Node {
     /// Returns a table. It can be used while this node is attached to the network.
     #[must_use]
     pub fn typed_table<C: Codec>(&self, network: &NetworkId, name: &TableName) -> Table<C> {
@@ -231,12 +231,7 @@ impl NetworkDb {
 }
 
 impl<C: Codec> Table<C> {
-    pub(super) fn new(
-        node: &NetworkDb,
-        network: &NetworkId,
-        name: &TableName,
-        caller: Caller,
-    ) -> Self {
+    pub(super) fn new(node: &Node, network: &NetworkId, name: &TableName, caller: Caller) -> Self {
         let inner = Inner {
             node: node.clone(),
             network: network.clone(),

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use super::{Codec, Entry, ReadError};
 use crate::engine::{RecordRef, Removal, Store, TableChange};
 use crate::id::{Key, NetworkId, NodeId, TableName, Version};
-use crate::node::{self, Closed, NetworkDb, WatchEvent, WatchFilter, WatchItem};
+use crate::node::{self, Closed, Node, WatchEvent, WatchFilter, WatchItem};
 
 /// A change of an entry.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -205,7 +205,7 @@ pub(super) struct Feed {
 
 impl Feed {
     pub(super) async fn start(
-        node: &NetworkDb,
+        node: &Node,
         (network, table): (&NetworkId, &TableName),
         prefix: &str,
     ) -> Result<Self, Closed> {

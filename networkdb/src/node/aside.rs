@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::NetworkDb;
+use super::Node;
 use crate::engine::{Write, WriteAction, WriteError};
 use crate::id::{Key, NetworkId, TableName, TableOptions};
 
@@ -17,7 +17,7 @@ pub struct SetAside {
     pub value: Bytes,
 }
 
-impl NetworkDb {
+impl Node {
     /// Lists the entries of a network that this node has set aside, sorted by table and key.
     #[must_use]
     pub fn set_aside(&self, network: &NetworkId) -> Vec<SetAside> {

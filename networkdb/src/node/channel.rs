@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::driver::{Command, now};
 use super::host::{Host, Stream};
 use super::tcp::{self, ConnectionError, Context, Seals};
-use super::{Closed, NetworkDb, Peer};
+use super::{Closed, Node, Peer};
 use crate::engine::StreamId;
 use crate::id::NodeTag;
 use crate::keyring::KeyId;
@@ -70,7 +70,7 @@ pub(super) trait AnyStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> AnyStream for T {}
 
-impl NetworkDb {
+impl Node {
     /// Connects to another node.
     pub async fn open_channel(&self, peer: &Peer) -> Result<Channel, ChannelError> {
         self.open_channel_to(peer.addr, peer.id.tag(), true).await
@@ -288,8 +288,8 @@ mod tests {
             keyring: Some(ring(&old)),
             ..NodeConfig::default()
         };
-        let thief = NetworkDb::start(config.clone()).await.unwrap();
-        let host = NetworkDb::start(config).await.unwrap();
+        let thief = Node::start(config.clone()).await.unwrap();
+        let host = Node::start(config).await.unwrap();
         let mut requests = host.accept_requests().await.unwrap();
         tokio::spawn(async move {
             while let Some(request) = requests.recv().await {

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::driver::Command;
-use super::{Closed, NetworkDb, Peer};
+use super::{Closed, Node, Peer};
 use crate::engine::{Difference, Inspected, Question, StateHash};
 use crate::id::{NetworkId, TableName};
 
@@ -69,13 +69,13 @@ pub enum CheckError {
     Closed(#[from] Closed),
 }
 
-impl NetworkDb {
+impl Node {
     /// Compares the contents of a network with every attached peer and lists the keys that differ, deleted ones
     /// included.
     ///
     /// A difference counts if it persists for about 0.6 s without another change of the key, so writes in flight are
     /// not reported. Each answer of a peer may take up to `within`. The result has one item for each node in
-    /// [`NetworkDb::peers`] except this node.
+    /// [`Node::peers`] except this node.
     ///
     /// With `hash_table`, a peer also counts as different if it holds the same records of that table, but its readers
     /// see different entries. Only in that case does the check change anything: it starts a sync of the whole table.

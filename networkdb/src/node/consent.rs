@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
-use super::NetworkDb;
+use super::Node;
 use super::driver::Command;
 use crate::engine::{Answers, ConsentError, ConsentRule, RecordName, SeenError, WriteError};
 use crate::id::{NetworkId, TableName};
@@ -35,7 +35,7 @@ impl SeenRequests {
     }
 }
 
-impl NetworkDb {
+impl Node {
     pub(crate) fn seen_requests(&self) -> SeenRequests {
         SeenRequests(self.commands.downgrade())
     }

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::driver::Command;
 use super::host::Stream;
 use super::tcp::{self, ConnectionError, Context};
-use super::{Closed, NetworkDb};
+use super::{Closed, Node};
 use crate::id::NodeTag;
 use crate::keyring::{GossipKey, Keyring};
 use crate::wire::frame::{Hello, SealError, StreamSeal};
@@ -114,7 +114,7 @@ impl Guest {
     #[cfg(feature = "test-util")]
     pub async fn request_from(
         &self,
-        from: &NetworkDb,
+        from: &Node,
         node: SocketAddr,
         body: &[u8],
     ) -> Result<Bytes, GuestError> {
@@ -164,7 +164,7 @@ impl GuestRequest {
     }
 }
 
-impl NetworkDb {
+impl Node {
     /// Returns a receiver for the requests of guests. It replaces the receiver of an earlier call. While there is no
     /// receiver, the connections of guests are closed.
     pub async fn accept_guests(&self) -> Result<mpsc::Receiver<GuestRequest>, Closed> {

@@ -2,10 +2,10 @@
 //! forwards container traffic) sends the probes.
 
 use super::driver::Command;
-use super::{Closed, NetworkDb};
+use super::{Closed, Node};
 use crate::id::{NetworkId, NodeId};
 
-impl NetworkDb {
+impl Node {
     /// Returns the nodes whose hosts must be probed now; see [`crate::engine::Engine::hosts_to_probe`].
     pub async fn hosts_to_probe(&self) -> Result<Vec<(NetworkId, NodeId)>, Closed> {
         self.request(Command::HostsToProbe).await

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::driver::{Command, now};
-use super::{Closed, NetworkDb, RefusedNode};
+use super::{Closed, Node, RefusedNode};
 use crate::engine::{Digest, MemberStatus, StateHash, TableStats};
 use crate::histogram::Histogram;
 use crate::id::{Epoch, NetworkId, NodeId, TableName};
@@ -55,8 +55,8 @@ pub struct Timings {
     pub differing: Vec<(NetworkId, Duration)>,
 }
 
-impl NetworkDb {
-    /// Tries once to join the node at an address. Unlike [`NetworkDb::join`], it does not replace the list of seeds.
+impl Node {
+    /// Tries once to join the node at an address. Unlike [`Node::join`], it does not replace the list of seeds.
     pub async fn call(&self, addr: std::net::SocketAddr) {
         // Ignore the result, because the caller can see it in the list of members.
         drop(self.request(|to| Command::Join(addr, to)).await);
@@ -123,7 +123,7 @@ impl NetworkDb {
         Some(self.store.network(network)?.table(table)?.stats())
     }
 
-    /// Returns the digest of all records of a table, or `None` as [`NetworkDb::table_stats`] does.
+    /// Returns the digest of all records of a table, or `None` as [`Node::table_stats`] does.
     #[must_use]
     pub fn table_digest(&self, network: &NetworkId, table: &TableName) -> Option<Digest> {
         Some(self.store.network(network)?.table(table)?.digest())

@@ -10,9 +10,9 @@ use tokio::task::JoinSet;
 use super::address::split_host;
 use super::driver::Command;
 use super::seeds::Seed;
-use super::{Closed, JoinError, JoinFailure, NetworkDb};
+use super::{Closed, JoinError, JoinFailure, Node};
 
-impl NetworkDb {
+impl Node {
     /// Joins a cluster through the given members, each as `HOST[:PORT]`. Succeeds if at least one of them answers,
     /// other than this node itself. Returns when all attempts have ended. A member without a port is tried at this
     /// node's port first, and then at [`GOSSIP_PORT`](super::GOSSIP_PORT).
@@ -23,7 +23,7 @@ impl NetworkDb {
         self.join_notifying(members, &Arc::default()).await
     }
 
-    /// Joins like [`NetworkDb::join`], and notifies `answered` as soon as a member has answered.
+    /// Joins like [`Node::join`], and notifies `answered` as soon as a member has answered.
     pub(crate) async fn join_notifying(
         &self,
         members: &[String],

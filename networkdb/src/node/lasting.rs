@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::driver::now;
-use super::{CheckOutcome, NetworkDb, PeerCheck};
+use super::{CheckOutcome, Node, PeerCheck};
 use crate::engine::{NetworkTables, WriteError};
 use crate::id::{NetworkId, NodeId, TableName};
 
@@ -53,7 +53,7 @@ impl Drop for Leaving {
     }
 }
 
-impl NetworkDb {
+impl Node {
     /// Returns true if this node keeps records in a state directory.
     #[must_use]
     pub fn keeps_records(&self) -> bool {

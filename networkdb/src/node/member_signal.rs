@@ -4,7 +4,7 @@ use tokio::sync::watch;
 
 use super::driver::Command;
 use super::shared::SharedEngine;
-use super::{Closed, NetworkDb};
+use super::{Closed, Node};
 use crate::engine::MemberSummary;
 
 /// The driver's end of the signal.
@@ -14,8 +14,8 @@ pub(super) struct MemberSignal {
     summary: MemberSummary,
 }
 
-impl NetworkDb {
-    /// Returns a signal for changes of [`NetworkDb::members`]. It fires when a member's state, address or epoch
+impl Node {
+    /// Returns a signal for changes of [`Node::members`]. It fires when a member's state, address or epoch
     /// changes, and when a round trip becomes known or unknown. In a large cluster, the signal does not fire for every
     /// first measurement of a round trip, but only for the first ten measured members. The value of the signal is true
     /// while a node is suspected or has failed. The signal is closed when the node stops.

@@ -1,9 +1,9 @@
 //! A node with sockets, and the handle that programs embed.
 //!
-//! [`NetworkDb::start`] binds a UDP and a TCP socket on the same port and spawns the driver, the task that drives the
+//! [`Node::start`] binds a UDP and a TCP socket on the same port and spawns the driver, the task that drives the
 //! engine. The handle is cheap to clone. It sends commands to the driver, and reads tables and members directly, so
 //! reads never wait for the protocol. Writes are also direct while the engine is free. The node stops when the last handle
-//! is dropped or [`NetworkDb::close`] is called.
+//! is dropped or [`Node::close`] is called.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -218,7 +218,7 @@ fn waits_for_disk(write: &Write) -> bool {
 
 /// Handle to a running node. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct NetworkDb {
+pub struct Node {
     id: NodeId,
     key: Arc<NodeKey>,
     keyring: watch_channel::Receiver<Option<Keyring>>,
@@ -238,7 +238,7 @@ pub struct NetworkDb {
     protocol: CheckedConfig,
 }
 
-impl NetworkDb {
+impl Node {
     /// Returns the id of this node.
     #[must_use]
     pub fn id(&self) -> &NodeId {
@@ -339,7 +339,7 @@ impl NetworkDb {
     ///
     /// On success, this node has every entry that each live attached peer had at the call. If a peer does not answer
     /// within `join_network_timeout`, the result is [`NetworkError::Incomplete`], but the node is still attached. A
-    /// node that has resumed from its state directory can already be attached; [`NetworkDb::synced`] then waits for the
+    /// node that has resumed from its state directory can already be attached; [`Node::synced`] then waits for the
     /// entries.
     pub async fn join_network(&self, network: &NetworkId) -> Result<(), NetworkError> {
         let network = network.clone();
@@ -350,7 +350,7 @@ impl NetworkDb {
 
     /// Waits until this node has every entry that each live attached peer had at the call. Returns at once if this node
     /// has already had a complete copy of the network in this run. Fails if this node is not attached, or for the same
-    /// reasons as [`NetworkDb::join_network`].
+    /// reasons as [`Node::join_network`].
     pub async fn synced(&self, network: &NetworkId) -> Result<(), NetworkError> {
         let network = network.clone();
         self.request(|to| Command::AwaitNetwork(network, to))
@@ -371,7 +371,7 @@ impl NetworkDb {
     /// Executes a write. When the call returns, the write is visible on this node. In a stored or a merged table, the
     /// write is then also on this node's disk.
     ///
-    /// Do not call this within [`NetworkDb::walk`] and similar methods, which lock the table.
+    /// Do not call this within [`Node::walk`] and similar methods, which lock the table.
     pub async fn perform(&self, write: Write) -> Result<Accepted, WriteError> {
         // A loop of writes must yield to other tasks, even if no write waits.
         consume_budget().await;
@@ -524,7 +524,7 @@ impl NetworkDb {
     }
 
     /// Returns the progress of the first sync of a network, or `None` if this node is not attached to it. Works while
-    /// [`NetworkDb::join_network`] waits.
+    /// [`Node::join_network`] waits.
     pub async fn join_progress(&self, network: &NetworkId) -> Option<JoinProgress> {
         let network = network.clone();
         self.request(|to| Command::JoinProgress(network, to))

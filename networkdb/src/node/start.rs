@@ -21,7 +21,7 @@ use super::shared::SharedEngine;
 use super::source::Source;
 use super::state_dir::{LastRun, StateDirError};
 use super::table_limits::TableLimits;
-use super::{BindError, Closed, NetworkDb, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
+use super::{BindError, Closed, Node, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
 use crate::config::CheckedConfig;
 use crate::engine::{Engine, Identity};
 use crate::id::{NameError, NodeName};
@@ -158,10 +158,10 @@ pub(super) fn random_name(host: &Host) -> NodeName {
     NodeName::new(id).expect("12 hex digits")
 }
 
-impl NetworkDb {
+impl Node {
     /// Starts a node. When this returns, its sockets are bound and it answers other nodes.
     ///
-    /// Members in [`NodeConfig::join`] are contacted in the background. [`NetworkDb::join`] waits for an answer.
+    /// Members in [`NodeConfig::join`] are contacted in the background. [`Node::join`] waits for an answer.
     pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
         let (db, _driver) = Self::start_on(Host::System, config).await?;
         Ok(db)

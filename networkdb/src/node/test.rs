@@ -61,7 +61,7 @@ use super::host::Host;
 use super::memory::{MemoryHost, Switch};
 use super::shared::SharedEngine;
 use super::state_dir::State;
-use super::{GOSSIP_PORT, NetworkDb, NodeConfig, StartError};
+use super::{GOSSIP_PORT, Node, NodeConfig, StartError};
 use crate::db::Db;
 use crate::engine::{Engine, TableRecord};
 use crate::id::NodeName;
@@ -235,7 +235,7 @@ impl Cluster {
         mut config: NodeConfig,
         key: NodeKey,
         last_run: Option<(State, Vec<TableRecord>)>,
-    ) -> Result<NetworkDb, StartError> {
+    ) -> Result<Node, StartError> {
         let (addr, others) = self.place(name);
         let mut seeds = match config.join.is_empty() {
             true => others,
@@ -252,7 +252,7 @@ impl Cluster {
         }
         let host = MemoryHost::new(Arc::clone(&self.switch), addr, key.clone(), last_run);
         let host = Host::Memory(Arc::new(host));
-        let (db, driver) = NetworkDb::start_on(host, on_host).await?;
+        let (db, driver) = Node::start_on(host, on_host).await?;
         let run = Run {
             name: db.id().name().clone(),
             key,

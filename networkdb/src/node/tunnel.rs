@@ -16,12 +16,12 @@ use super::channel::AnyStream;
 use super::driver::Command;
 use super::host::{DatagramSocket, Host};
 use super::source::{SMALL_SEGMENT, Source};
-use super::{Closed, NetworkDb, tcp, udp};
+use super::{Closed, Node, tcp, udp};
 
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: i32 = 128;
 
-/// Size of a TCP segment that fits the smallest MTU of IPv6. [`NetworkDb::fit_path`] never allows larger segments, even
+/// Size of a TCP segment that fits the smallest MTU of IPv6. [`Node::fit_path`] never allows larger segments, even
 /// for a large MTU, because a new node does not know yet whether the path to some peer has a smaller MTU.
 const SAFE_SEGMENT: u32 = 1_220;
 
@@ -44,7 +44,7 @@ pub(super) struct OpenTunnel {
 /// Guard that removes the tunnel from the node when it is dropped.
 struct InUse<'a>(&'a Source);
 
-impl NetworkDb {
+impl Node {
     /// Opens the ports of this node in a tunnel, and uses the tunnel until the future is dropped or the node stops.
     pub async fn serve_tunnel(&self, tunnel: Arc<dyn Tunnel>) -> io::Result<()> {
         let context = self.context().await?;
@@ -80,7 +80,7 @@ impl NetworkDb {
         self.context().await?.source.connect(to).await
     }
 
-    /// Connects like [`NetworkDb::connect`], but also works in a simulated network.
+    /// Connects like [`Node::connect`], but also works in a simulated network.
     pub async fn connect_stream(
         &self,
         to: SocketAddr,

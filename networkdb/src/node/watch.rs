@@ -25,7 +25,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::driver::Command;
 use super::history::{HISTORY_EVENTS, History, Position};
-use super::{Closed, NetworkDb};
+use super::{Closed, Node};
 use crate::engine::{Audience, LostEntry, Roster, Store, TableChange, key_position};
 use crate::id::{Key, NetworkId, NodeId, TableName};
 use crate::sync::Mutex;
@@ -522,7 +522,7 @@ impl Watch {
     }
 }
 
-impl NetworkDb {
+impl Node {
     /// Watches the visible entries: reports a snapshot as creates, then every change.
     pub async fn watch(&self, filter: WatchFilter) -> Result<Watch, Closed> {
         let (watch, watcher) = Watch::new(filter, false, &self.commands);
@@ -530,7 +530,7 @@ impl NetworkDb {
         Ok(watch)
     }
 
-    /// Watches like [`NetworkDb::watch`], and can resume at a position of an earlier watch with the same filter.
+    /// Watches like [`Node::watch`], and can resume at a position of an earlier watch with the same filter.
     ///
     /// The watch starts with the events after the position. If these are no longer recorded, or if the earlier watch
     /// ended among merged events, it starts with [`WatchEvent::Resync`] and a snapshot.

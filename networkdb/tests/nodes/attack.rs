@@ -10,7 +10,7 @@ use std::time::Duration;
 use networkdb::internal::wire::frame::{
     FRAME_BYTES_MAX, HELLO_BYTES, Hello, PROTOCOL_VERSION, StreamSeal, TAG_BYTES,
 };
-use networkdb::internal::{Config, NetworkDb, NodeConfig, NodeTag};
+use networkdb::internal::{Config, Node, NodeConfig, NodeTag};
 use networkdb::{GossipKey, Keyring};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
@@ -40,8 +40,8 @@ fn config() -> NodeConfig {
     }
 }
 
-async fn start(config: NodeConfig) -> NetworkDb {
-    NetworkDb::start(config).await.expect("the node starts")
+async fn start(config: NodeConfig) -> Node {
+    Node::start(config).await.expect("the node starts")
 }
 
 /// Returns the number of connections that the program at an address has open.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Lookup;
 use networkdb::internal::node::WatchFilter;
 use networkdb::test::{Cluster, eventually};
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::node::{create, key, network, read, table};
 
 /// Starts nodes that are attached to the network.
-async fn start(cluster: &Cluster, names: &[&str]) -> Vec<NetworkDb> {
+async fn start(cluster: &Cluster, names: &[&str]) -> Vec<Node> {
     let mut nodes = Vec::new();
     for name in names {
         let node = cluster.start(name).await.into_node();
@@ -23,7 +23,7 @@ async fn start(cluster: &Cluster, names: &[&str]) -> Vec<NetworkDb> {
 }
 
 /// Returns true if a node has an entry whose owner it believes to have failed.
-fn is_hidden(node: &NetworkDb, name: &str) -> bool {
+fn is_hidden(node: &Node, name: &str) -> bool {
     node.lookup(&network(), &table(), &key(name)) == Lookup::Hidden
 }
 
@@ -115,7 +115,7 @@ async fn restarted_node_has_its_state_and_a_new_one_has_none() {
 #[tokio::test(start_paused = true)]
 async fn wall_clock_advances_with_the_paused_clock() {
     let cluster = Cluster::new(1);
-    let epoch = async |node: NetworkDb| node.status().await.expect("it is running").epoch.0;
+    let epoch = async |node: Node| node.status().await.expect("it is running").epoch.0;
     let first = epoch(cluster.start("a").await.into_node()).await;
     tokio::time::sleep(Duration::from_secs(3_600)).await;
     let second = epoch(cluster.restart("a").await.into_node()).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::node::JoinFailure;
-use networkdb::internal::{Config, NetworkDb, NodeConfig};
+use networkdb::internal::{Config, Node, NodeConfig};
 use networkdb::{Key, NetworkError, StartError};
 use tokio::runtime::Runtime;
 use tokio::sync::{Barrier, Mutex};
@@ -16,7 +16,7 @@ use super::node::{addr, config, create, entries, network, start};
 const NODES: usize = 3;
 const ROUNDS: usize = 20;
 
-fn keys(node: &NetworkDb) -> BTreeSet<Key> {
+fn keys(node: &Node) -> BTreeSet<Key> {
     entries(node).iter().map(|entry| entry.key).collect()
 }
 
@@ -29,7 +29,7 @@ struct Round {
 }
 
 /// Starts a node, joins the others, reads, and writes an entry. Returns the keys that the first read lacks.
-async fn run_program(number: usize, round: Arc<Round>) -> (NetworkDb, BTreeSet<Key>) {
+async fn run_program(number: usize, round: Arc<Round>) -> (Node, BTreeSet<Key>) {
     let node = start(config()).await;
     round.addrs.lock().await.push(addr(&node));
     round.all_started.wait().await;
@@ -62,7 +62,7 @@ async fn nodes_that_start_join_and_write_at_once_read_all_earlier_entries() {
 }
 
 /// Starts a node that crashes when its runtime is shut down.
-async fn start_to_crash(config: NodeConfig) -> (Runtime, NetworkDb) {
+async fn start_to_crash(config: NodeConfig) -> (Runtime, Node) {
     let runtime = Runtime::new().expect("a few threads");
     let started = runtime.spawn(start(config)).await;
     (runtime, started.expect("the node starts"))
@@ -89,7 +89,7 @@ async fn resumed_node_can_wait_for_the_entries_of_its_peers() {
     // The directory is locked until the last state is stored.
     let restarting = async {
         loop {
-            match NetworkDb::start(stored.clone()).await {
+            match Node::start(stored.clone()).await {
                 Ok(node) => return node,
                 Err(StartError::Setting {
                     name: "state_dir", ..

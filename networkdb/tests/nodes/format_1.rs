@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{Db, StartError, StopReason};
 use tempfile::TempDir;
 
@@ -86,13 +86,13 @@ fn old_directory() -> TempDir {
     dir
 }
 
-async fn start(dir: Option<&Path>) -> NetworkDb {
+async fn start(dir: Option<&Path>) -> Node {
     let config = NodeConfig {
         state_dir: dir.map(Path::to_owned),
         bind: ([127, 0, 0, 1], 0).into(),
         ..NodeConfig::default()
     };
-    NetworkDb::start(config).await.expect("the node starts")
+    Node::start(config).await.expect("the node starts")
 }
 
 /// Starts and stops the node, and checks its id and its networks.

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use networkdb::StopReason;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::Cluster;
 
 use super::node::{DEADLINE, addr, config, start};
@@ -43,7 +43,7 @@ async fn node_with_a_copied_state_directory_stops() {
     assert_eq!(other.cluster_peers().len(), 2);
 }
 
-async fn check_only_second_stops(first: &NetworkDb, second: &NetworkDb) {
+async fn check_only_second_stops(first: &Node, second: &Node) {
     let stopped = tokio::time::timeout(DEADLINE, second.stopped()).await;
     let addr = first.gossip_addr();
     assert_eq!(stopped, Ok(Some(StopReason::DuplicateNodeId { addr })));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use networkdb::internal::engine::{TableChange, Write, WriteAction};
 use networkdb::internal::node::{CheckError, CheckOutcome, Peer, WatchEvent, WatchFilter};
-use networkdb::internal::{Config, NetworkDb, NodeConfig};
+use networkdb::internal::{Config, Node, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{
     GossipKey, Key, Keyring, NetworkId, NodeName, Raw, Removal, StartError, Table, TableName,
@@ -42,8 +42,8 @@ fn keyring(seed: u64) -> Keyring {
     Keyring::new(GossipKey::generate_from(&mut StdRng::seed_from_u64(seed)))
 }
 
-pub(crate) async fn start(config: NodeConfig) -> NetworkDb {
-    NetworkDb::start(config).await.expect("the node starts")
+pub(crate) async fn start(config: NodeConfig) -> Node {
+    Node::start(config).await.expect("the node starts")
 }
 
 /// Starts a node at the port of one that has stopped. Another test may have that port for a moment: in a connection, or in a
@@ -63,23 +63,23 @@ pub(crate) async fn when_port_is_free<T>(start: impl AsyncFn() -> Result<T, Star
     started.expect("the port is free")
 }
 
-pub(crate) fn addr(node: &NetworkDb) -> String {
+pub(crate) fn addr(node: &Node) -> String {
     node.gossip_addr().to_string()
 }
 
 /// Returns two nodes in memory that are attached to the network.
-async fn pair(with: NodeConfig) -> (NetworkDb, NetworkDb) {
+async fn pair(with: NodeConfig) -> (Node, Node) {
     pair_of(&Cluster::new(1), with).await
 }
 
-async fn pair_of(cluster: &Cluster, with: NodeConfig) -> (NetworkDb, NetworkDb) {
+async fn pair_of(cluster: &Cluster, with: NodeConfig) -> (Node, Node) {
     let first = cluster.start_with("a", with.clone()).await;
     let second = cluster.start_with("b", with).await;
     attach(first.expect("it starts"), second.expect("it starts")).await
 }
 
 /// Returns two nodes with sockets that are attached to the network.
-async fn pair_with_sockets() -> (NetworkDb, NetworkDb) {
+async fn pair_with_sockets() -> (Node, Node) {
     let (first, second) = (start(config()).await, start(config()).await);
     second
         .join(&[addr(&first)])
@@ -88,7 +88,7 @@ async fn pair_with_sockets() -> (NetworkDb, NetworkDb) {
     attach(first, second).await
 }
 
-async fn attach(first: NetworkDb, second: NetworkDb) -> (NetworkDb, NetworkDb) {
+async fn attach(first: Node, second: Node) -> (Node, Node) {
     for node in [&first, &second] {
         node.join_network(&network()).await.expect("not joined yet");
     }
@@ -96,17 +96,17 @@ async fn attach(first: NetworkDb, second: NetworkDb) -> (NetworkDb, NetworkDb) {
 }
 
 /// Returns the table of these tests on a node.
-pub(crate) fn entries(node: &NetworkDb) -> Table<Raw> {
+pub(crate) fn entries(node: &Node) -> Table<Raw> {
     node.typed_table(&network(), &table())
 }
 
-pub(crate) async fn create(node: &NetworkDb, key: &str, value: impl Into<Vec<u8>>) {
+pub(crate) async fn create(node: &Node, key: &str, value: impl Into<Vec<u8>>) {
     let created = entries(node).create(key, &value.into()).await;
     created.expect("the key is free");
 }
 
 /// Returns the value under a key on a node.
-pub(crate) fn read(node: &NetworkDb, key: &str) -> Option<Vec<u8>> {
+pub(crate) fn read(node: &Node, key: &str) -> Option<Vec<u8>> {
     let entry = entries(node).get(key).ok()??;
     Some(entry.value)
 }
@@ -249,7 +249,7 @@ async fn closing_tells_the_others_and_frees_the_port() {
         bind: bound,
         ..config()
     };
-    let started = when_port_is_free(async || NetworkDb::start(again.clone()).await).await;
+    let started = when_port_is_free(async || Node::start(again.clone()).await).await;
     assert_eq!(started.gossip_addr(), bound);
 }
 
@@ -274,7 +274,7 @@ async fn the_state_directory_keeps_the_id_and_the_key() {
     };
     let first = start(with_state.clone()).await;
     let id = first.id().clone();
-    let locked = NetworkDb::start(with_state.clone()).await.unwrap_err();
+    let locked = Node::start(with_state.clone()).await.unwrap_err();
     assert!(locked.to_string().contains("locked"), "{locked}");
     first.close().await;
     let second = start(with_state.clone()).await;
@@ -284,7 +284,7 @@ async fn the_state_directory_keeps_the_id_and_the_key() {
         node_id: Some(NodeName::new("other").unwrap()),
         ..with_state
     };
-    let refused = NetworkDb::start(other).await.unwrap_err();
+    let refused = Node::start(other).await.unwrap_err();
     assert!(matches!(refused, StartError::OtherNode { .. }), "{refused}");
 }
 
@@ -294,7 +294,7 @@ async fn plain_gossip_beyond_loopback_is_refused_with_advice() {
         bind: ([0, 0, 0, 0], 0).into(),
         ..config()
     };
-    let refused = NetworkDb::start(open).await.unwrap_err().to_string();
+    let refused = Node::start(open).await.unwrap_err().to_string();
     assert!(refused.contains("set gossip keys"), "{refused}");
 }
 
@@ -305,13 +305,13 @@ async fn a_port_in_use_and_an_impossible_member_are_named() {
         bind: node.gossip_addr(),
         ..config()
     };
-    let refused = NetworkDb::start(taken).await.unwrap_err().to_string();
+    let refused = Node::start(taken).await.unwrap_err().to_string();
     assert!(refused.contains(&addr(&node)), "{refused}");
     let lost = NodeConfig {
         join: vec!["host:port".to_owned()],
         ..config()
     };
-    let refused = NetworkDb::start(lost).await.unwrap_err().to_string();
+    let refused = Node::start(lost).await.unwrap_err().to_string();
     assert!(refused.contains("host:port"), "{refused}");
     let nobody = node.join(&["127.0.0.1:1".to_owned()]).await.unwrap_err();
     assert!(nobody.to_string().contains("127.0.0.1:1"), "{nobody}");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use networkdb::internal::engine::TableChange;
 use networkdb::internal::node::{Position, Watch, WatchEvent, WatchFilter, WatchItem};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{GossipKey, Key, Keyring, NetworkId, Raw, Table, TableName};
 use rand::SeedableRng as _;
@@ -35,11 +35,11 @@ fn config() -> NodeConfig {
     }
 }
 
-async fn start(config: NodeConfig) -> NetworkDb {
-    NetworkDb::start(config).await.expect("the node starts")
+async fn start(config: NodeConfig) -> Node {
+    Node::start(config).await.expect("the node starts")
 }
 
-async fn join(node: &NetworkDb, other: &NetworkDb) {
+async fn join(node: &Node, other: &Node) {
     let addr = other.gossip_addr().to_string();
     node.join(&[addr]).await.expect("the other answers");
 }
@@ -248,7 +248,7 @@ async fn a_watch_goes_on_where_another_one_was() {
     assert_eq!(watch.next_told().await, Some(resync));
 }
 
-async fn watch_from(node: &NetworkDb, position: Option<Position>) -> Watch {
+async fn watch_from(node: &Node, position: Option<Position>) -> Watch {
     let watch = node.watch_from(WatchFilter::default(), position).await;
     watch.expect("not closed")
 }

@@ -2,7 +2,7 @@
 //!
 //! The mark is an entry that the host owns in the network itself. So it survives a restart, and ends with the attachment.
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Store;
 use networkdb::{NetworkId, NodeId, Raw, TableName, WriteError};
 
@@ -24,7 +24,7 @@ pub fn is_idle(store: &Store, node: &NodeId, network: &NetworkId) -> bool {
 }
 
 /// Marks this host as idle in a network, or removes the mark. Returns when the disk has the change.
-pub async fn set_idle(db: &NetworkDb, network: &NetworkId, idle: bool) -> Result<(), WriteError> {
+pub async fn set_idle(db: &Node, network: &NetworkId, idle: bool) -> Result<(), WriteError> {
     let marks = db.typed_table::<Raw>(network, &table_name());
     match (is_idle(db.store(), db.id(), network), idle) {
         (false, true) => marks.put(db.id().as_str(), &Vec::new()).await?,

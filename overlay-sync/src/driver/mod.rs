@@ -23,7 +23,7 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use base::tasks::spawn_thread;
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{Node, NodeTag};
 use networkdb::{NetworkId, NodeId, NodeName, Raw, Table, TableName};
 use tokio::runtime::Builder;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -84,7 +84,7 @@ pub type BrokenTunnels = BTreeMap<NodeId, BTreeSet<NetworkId>>;
 /// The data path of a node. Cheap to clone; the thread ends when [`DataPath::stop`] is called or the node stops.
 #[derive(Clone, Debug)]
 pub struct DataPath {
-    db: NetworkDb,
+    db: Node,
     local: IpAddr,
     requests: mpsc::Sender<Request>,
     /// Hosts to probe.
@@ -177,7 +177,7 @@ impl DataPath {
     /// Starts the thread. `configs` are the network configurations of this host. The configurations of other networks
     /// are read from [`CONFIG_TABLE`].
     pub fn start<K: Kernel + 'static>(
-        db: &NetworkDb,
+        db: &Node,
         access: KernelAccess<K>,
         configs: BTreeMap<NetworkId, NetworkConfig>,
         settings: Settings,
@@ -476,7 +476,7 @@ impl DataPath {
 }
 
 /// Returns the endpoint table of a network.
-fn peers(db: &NetworkDb, network: &NetworkId) -> Table<Raw> {
+fn peers(db: &Node, network: &NetworkId) -> Table<Raw> {
     db.typed_table(network, &peer_table())
 }
 

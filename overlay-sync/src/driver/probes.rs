@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use base::tasks::spawn_thread;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Closed, NetworkId, NodeId};
 use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};
@@ -149,7 +149,7 @@ pub(super) struct Tunnel {
 pub(super) struct Prober {
     pub(super) local: IpAddr,
     pub(super) dir: PathBuf,
-    pub(super) db: NetworkDb,
+    pub(super) db: Node,
     pub(super) requests: mpsc::Sender<Request>,
     /// Runs requests to the database.
     pub(super) runtime: Runtime,
@@ -176,7 +176,7 @@ pub(super) struct Prober {
 pub(super) fn start(
     local: IpAddr,
     dir: PathBuf,
-    (db, requests): (NetworkDb, mpsc::Sender<Request>),
+    (db, requests): (Node, mpsc::Sender<Request>),
     (targets, losses): (SharedTargets, broadcast::Sender<IpAddr>),
 ) -> io::Result<TunnelReports> {
     let reports = TunnelReports::default();

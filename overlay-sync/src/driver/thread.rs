@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Closed, NetworkId};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, error, warn};
@@ -24,7 +24,7 @@ const EVENTS_MAX: usize = 1_000;
 /// State of the thread.
 #[derive(Debug)]
 pub(super) struct Driver<K> {
-    pub(super) db: NetworkDb,
+    pub(super) db: Node,
     pub(super) watcher: TableWatcher,
     pub(super) reconciler: Reconciler<K>,
     pub(super) targets: SharedTargets,

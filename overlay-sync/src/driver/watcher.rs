@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use networkdb::internal::engine::Lookup;
 use networkdb::internal::node::{Watch, WatchEvent, WatchFilter};
-use networkdb::internal::{NetworkDb, NodeTag, Version};
+use networkdb::internal::{Node, NodeTag, Version};
 use networkdb::{Closed, Key, NetworkId, Raw, TableName, WriteError};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep_until};
@@ -46,7 +46,7 @@ pub(super) enum Event {
 /// Watches the tables of the node for the reconciler.
 #[derive(Debug)]
 pub(super) struct TableWatcher {
-    db: NetworkDb,
+    db: Node,
     clock: Clock,
     watches: Option<Watches>,
     /// Configurations of this host.
@@ -81,7 +81,7 @@ struct Watches {
 
 impl TableWatcher {
     pub(super) fn new(
-        db: NetworkDb,
+        db: Node,
         configs: BTreeMap<NetworkId, NetworkConfig>,
         detection: Duration,
     ) -> Self {

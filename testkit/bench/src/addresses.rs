@@ -16,7 +16,7 @@ use libnetwork::fault::Registry;
 use libnetwork::leases::Lease;
 use libnetwork::services::ServiceDefinition;
 use libnetwork::{Name, NetworkDefinition, Subnets};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{Key, NetworkId, Raw, TableName, TableOptions};
 use overlay_sync::Vni;
 use tokio::time::sleep;
@@ -42,7 +42,7 @@ const SECTOR_BYTES: u64 = 512;
 /// A node that manages networks and addresses.
 #[derive(Debug)]
 struct Host {
-    node: NetworkDb,
+    node: Node,
     definitions: Definitions,
     addresses: Addresses,
 }
@@ -56,7 +56,7 @@ struct Times {
 }
 
 impl Host {
-    async fn start(node: &NetworkDb) -> Result<Self> {
+    async fn start(node: &Node) -> Result<Self> {
         let host = Self {
             definitions: Definitions::open(node).await?,
             addresses: Addresses::start(node, Registry::default()).await?,
@@ -148,12 +148,12 @@ async fn start_all(count: usize, dir: &Path) -> Result<(Cluster, Vec<Host>)> {
 }
 
 /// Starts a node with a state directory, and joins it to another one.
-async fn start_with(dir: &Path, seed: &NetworkDb) -> Result<NetworkDb> {
+async fn start_with(dir: &Path, seed: &Node) -> Result<Node> {
     let config = NodeConfig {
         state_dir: Some(dir.into()),
         ..cluster::sealed()
     };
-    let node = NetworkDb::start(config).await?;
+    let node = Node::start(config).await?;
     node.join(&[seed.gossip_addr().to_string()]).await?;
     Ok(node)
 }
@@ -177,7 +177,7 @@ pub(super) fn ready(mode: Mode, report: Report) -> Result<()> {
     let networks = mode.pick(10, 1_000, 1_000);
     let runtime = cluster::runtime()?;
     let (memory, joined) = runtime.block_on(async {
-        let node = NetworkDb::start(cluster::sealed()).await?;
+        let node = Node::start(cluster::sealed()).await?;
         let host = Host::start(&node).await?;
         host.use_network("first").await?;
         let before = resident_bytes()?;
@@ -213,7 +213,7 @@ pub(super) fn ready(mode: Mode, report: Report) -> Result<()> {
 }
 
 /// Writes networks with one service and some leases each.
-async fn fill(node: &NetworkDb, networks: u32) -> Result<()> {
+async fn fill(node: &Node, networks: u32) -> Result<()> {
     let (cluster, options) = (NetworkId::new(CLUSTER)?, TableOptions::default().stored());
     let table = |name, options| {
         let name = TableName::with_options(name, options)?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use networkdb::internal::engine::{Lookup, Write, WriteAction};
-use networkdb::internal::{NetworkDb, NodeConfig, Stats};
+use networkdb::internal::{Node, NodeConfig, Stats};
 use networkdb::{GossipKey, Key, Keyring, NetworkId, TableName, WriteError};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -30,7 +30,7 @@ pub(super) const BATCH: usize = 64;
 /// A cluster whose nodes are all attached to one network.
 #[derive(Debug)]
 pub(super) struct Cluster {
-    pub nodes: Vec<NetworkDb>,
+    pub nodes: Vec<Node>,
     pub network: NetworkId,
     pub table: TableName,
 }
@@ -66,7 +66,7 @@ impl Cluster {
             table: TableName::new("table")?,
         };
         for _ in 0..count {
-            cluster.nodes.push(NetworkDb::start(with.clone()).await?);
+            cluster.nodes.push(Node::start(with.clone()).await?);
         }
         let seed = [cluster.nodes[0].gossip_addr().to_string()];
         for joiners in cluster.nodes[1..].chunks(JOINS_AT_ONCE) {
@@ -79,20 +79,20 @@ impl Cluster {
                 joined??;
             }
         }
-        let all_members = |node: &NetworkDb| node.cluster_peers().len() == count;
+        let all_members = |node: &Node| node.cluster_peers().len() == count;
         let members = || cluster.nodes.iter().all(all_members);
         wait_until("all nodes to know all members", FORMING_MAX, members).await?;
         for node in &cluster.nodes {
             node.join_network(&cluster.network).await?;
         }
-        let all_peers = |node: &NetworkDb| node.peers(&cluster.network).len() == count;
+        let all_peers = |node: &Node| node.peers(&cluster.network).len() == count;
         let attached = || cluster.nodes.iter().all(all_peers);
         wait_until("all nodes to know all attachments", FORMING_MAX, attached).await?;
         Ok(cluster)
     }
 
     /// Returns true if a key is visible on a node.
-    pub(super) fn shows(&self, node: &NetworkDb, key: &Key) -> bool {
+    pub(super) fn shows(&self, node: &Node, key: &Key) -> bool {
         let found = node.lookup(&self.network, &self.table, key);
         matches!(found, Lookup::Visible { .. })
     }
@@ -157,7 +157,7 @@ fn creation((network, table): (&NetworkId, &TableName), key: Key, value: Bytes) 
 
 /// Creates a batch of entries and waits until all are accepted.
 pub(super) async fn write_batch(
-    node: &NetworkDb,
+    node: &Node,
     table: (&NetworkId, &TableName),
     batch: Vec<(Key, Bytes)>,
 ) -> Result<()> {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use networkdb::internal::{Config, NetworkDb, NodeConfig};
+use networkdb::internal::{Config, Node, NodeConfig};
 use tokio::runtime::{Builder, Runtime};
 
 use super::cluster::{self, Cluster, Simulated, wait_until};
@@ -82,7 +82,7 @@ fn crashes(clusters: usize, with: &NodeConfig) -> Result<Vec<Duration>> {
 }
 
 /// Starts a cluster in which one node has its own runtime.
-async fn with_victim(with: &NodeConfig) -> Result<(Cluster, Runtime, NetworkDb)> {
+async fn with_victim(with: &NodeConfig) -> Result<(Cluster, Runtime, Node)> {
     let cluster = Cluster::start(NODES - 1, with).await?;
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
@@ -91,7 +91,7 @@ async fn with_victim(with: &NodeConfig) -> Result<(Cluster, Runtime, NetworkDb)>
     let (with, seed) = (with.clone(), cluster.nodes[0].gossip_addr().to_string());
     let network = cluster.network.clone();
     let starting = runtime.spawn(async move {
-        let node = NetworkDb::start(with).await?;
+        let node = Node::start(with).await?;
         node.join(&[seed]).await?;
         node.join_network(&network).await?;
         Ok::<_, anyhow::Error>(node)

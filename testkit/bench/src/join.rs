@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 
 use super::cluster::{self, Cluster, received_bytes, wait_until};
 use super::figure::{Report, Unit};
@@ -67,13 +67,13 @@ async fn rounds_of(holders: usize, entries: usize, rounds: usize) -> Result<Vec<
 }
 
 async fn once(cluster: &Cluster, entries: usize) -> Result<Outcome> {
-    let joiner = NetworkDb::start(cluster::sealed()).await?;
+    let joiner = Node::start(cluster::sealed()).await?;
     let seed = cluster.nodes[0].gossip_addr().to_string();
     joiner.join(&[seed]).await?;
     let members = cluster.nodes.len() + 1;
     let knows = || joiner.peers(&cluster.network).len() + 1 == members;
     wait_until("the joiner to know all attachments", LIMIT, knows).await?;
-    let known_by = |node: &NetworkDb| node.cluster_peers().len() == members;
+    let known_by = |node: &Node| node.cluster_peers().len() == members;
     let is_known = || cluster.nodes.iter().all(known_by);
     wait_until("all nodes to know the joiner", LIMIT, is_known).await?;
     let before = joiner.stats().await?;

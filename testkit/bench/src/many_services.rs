@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use lab::e2e::process::now;
 use lab::hosts::{enter_file, run_in};
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Key, Raw, TableName};
 use overlay_sync::driver::{DataPath, DataPathThread, KernelAccess};
 use overlay_sync::kernel::Flavour;
@@ -112,7 +112,7 @@ async fn measure(
 
 fn start_data_path(
     host: &Host,
-    db: &NetworkDb,
+    db: &Node,
     kind: BalancerKind,
 ) -> Result<(DataPath, DataPathThread)> {
     let device = device()?;

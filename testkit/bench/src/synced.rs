@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use lab::e2e::process::now;
 use networkdb::internal::engine::{Tenure, Write, WriteAction};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{NetworkId, TableName};
 use tokio::task::JoinSet;
 
@@ -51,7 +51,7 @@ async fn measure(tenure: Tenure, clients: u64, writes: usize) -> Result<(Vec<Dur
         state_dir: Some(dir.path().to_owned()),
         ..NodeConfig::default()
     };
-    let node = NetworkDb::start(config).await?;
+    let node = Node::start(config).await?;
     let (network, table) = (NetworkId::new("bench")?, TableName::new("table")?);
     node.join_network(&network).await?;
     let mut tasks = JoinSet::new();

@@ -10,7 +10,7 @@ use libnetwork::cluster::{CLUSTER, ChangeError, Definitions, Run};
 use libnetwork::hosts::Hosts;
 use libnetwork::leases::Lease;
 use networkdb::internal::engine::RecordRef;
-use networkdb::internal::{NetworkDb, Version};
+use networkdb::internal::{Node, Version};
 use networkdb::{Db, Key, NetworkId, Raw, Table, TableName, TableOptions, WriteError};
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ use crate::addresses::allowed;
 /// A running agent. After a crash, its tables are those on the disk of its host.
 #[derive(Clone, Debug)]
 pub(crate) struct Agent {
-    pub db: NetworkDb,
+    pub db: Node,
     pub definitions: Definitions,
     pub addresses: Addresses,
 }
@@ -56,7 +56,7 @@ fn table(name: &str, options: TableOptions) -> TableName {
 }
 
 /// Calls `each` with every record of a table, also with deleted and hidden ones.
-fn walk(db: &NetworkDb, table: &TableName, each: impl FnMut(&RecordRef<'_>)) {
+fn walk(db: &Node, table: &TableName, each: impl FnMut(&RecordRef<'_>)) {
     let tables = db.store().network(&cluster());
     if let Some(table) = tables.and_then(|tables| tables.table(table)) {
         table.walk(each);
@@ -64,7 +64,7 @@ fn walk(db: &NetworkDb, table: &TableName, each: impl FnMut(&RecordRef<'_>)) {
 }
 
 /// Returns the keys of a table of the cluster, each with its value unless it is deleted. Those of failed hosts are included.
-pub(crate) fn entries(db: &NetworkDb, name: &str) -> Vec<(String, Option<Vec<u8>>)> {
+pub(crate) fn entries(db: &Node, name: &str) -> Vec<(String, Option<Vec<u8>>)> {
     let (stored, mut found) = (TableOptions::default().stored(), Vec::new());
     for options in [stored, stored.cluster_owned()] {
         walk(db, &table(name, options), |record| {

@@ -16,7 +16,7 @@ use networkdb::Keyring;
 use networkdb::internal::identity::Attestation;
 use networkdb::internal::node::Guest;
 use networkdb::internal::wire::frame::{HELLO_BYTES, Hello};
-use networkdb::internal::{NetworkDb, NodeConfig, NodeKey, NodeTag};
+use networkdb::internal::{Node, NodeConfig, NodeKey, NodeTag};
 use parking_lot::Mutex;
 use simulate::fuzz::script;
 use simulate::seeds::has_panicked;
@@ -48,7 +48,7 @@ struct Files {
 }
 
 struct Issuer {
-    db: NetworkDb,
+    db: Node,
     invitations: Invitations,
     files: Arc<Files>,
 }
@@ -130,7 +130,7 @@ impl Issuer {
             keyring: Some(keyring()),
             ..NodeConfig::default()
         };
-        let db = NetworkDb::start(config).await.expect("a node starts");
+        let db = Node::start(config).await.expect("a node starts");
         let definitions = Definitions::open(&db).await.expect("the node runs");
         let files = Arc::new(Files::default());
         let keys = Keys::new(&definitions, Some(Arc::clone(&files) as _));

@@ -15,14 +15,14 @@ use std::sync::Arc;
 
 use diagnostic::{Extras, Failure, Params, Reply, Route};
 use networkdb::TableName;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::node::WatchFilter;
 
 use self::watched::Watched;
 
 /// Returns the paths for a node.
 #[must_use]
-pub fn extras(db: &NetworkDb) -> Extras {
+pub fn extras(db: &Node) -> Extras {
     let ip = db.advertised_addr().ip().to_canonical();
     let my_ip = move |_| std::future::ready(Ok(Reply::text(format!("{ip}\n"))));
 
@@ -40,7 +40,7 @@ pub fn extras(db: &NetworkDb) -> Extras {
 }
 
 /// Starts to watch a table, unless it is watched already. Ignores the parameter for the network, as Docker's server does.
-async fn watch(watched: Arc<Watched>, db: NetworkDb, params: Params) -> Result<Reply, Failure> {
+async fn watch(watched: Arc<Watched>, db: Node, params: Params) -> Result<Reply, Failure> {
     let table: TableName = params.name("tname")?;
     let started = Ok(Reply::text("OK\n"));
     let Some(entries) = watched.add(&table)? else {

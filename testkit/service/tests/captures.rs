@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use diagnostic::{Running, Server};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -80,14 +80,14 @@ async fn rules_without_a_row_hold() -> Result<()> {
     Ok(())
 }
 
-struct Node {
-    db: NetworkDb,
+struct ServedNode {
+    db: Node,
     server: Running,
 }
 
 /// Three nodes with their servers. The nodes have not joined each other.
 struct Cluster {
-    nodes: Vec<Node>,
+    nodes: Vec<ServedNode>,
     /// Port of all gossip addresses.
     port: u16,
 }
@@ -116,7 +116,7 @@ impl Cluster {
                 let server = server
                     .with_extras(networkdb_test::extras(&db))
                     .serve(db.clone());
-                nodes.push(Node { db, server });
+                nodes.push(ServedNode { db, server });
             }
             return Ok(Self { nodes, port });
         }
@@ -408,12 +408,12 @@ impl Cluster {
     }
 }
 
-async fn start_node(host: u8, port: u16) -> Result<NetworkDb> {
+async fn start_node(host: u8, port: u16) -> Result<Node> {
     let config = NodeConfig {
         bind: SocketAddr::from(([127, 0, 0, host], port)),
         ..NodeConfig::default()
     };
-    Ok(NetworkDb::start(config).await?)
+    Ok(Node::start(config).await?)
 }
 
 /// Sends a request and reads until the server closes the connection.

@@ -9,7 +9,7 @@ use libnetwork::inventory::Inventory;
 use libnetwork::life::Life;
 use libnetwork::membership::HostMap;
 use libnetwork::services::ServiceDefinition;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Digest;
 use networkdb::{Closed, NetworkId, NodeId, TableName};
 use overlay_sync::record::ENDPOINT_TABLE;
@@ -32,7 +32,7 @@ pub(super) struct Inputs {
 }
 
 impl Inputs {
-    pub(super) fn read(db: &NetworkDb, map: Arc<HostMap>) -> Self {
+    pub(super) fn read(db: &Node, map: Arc<HostMap>) -> Self {
         let endpoints = TableName::new(ENDPOINT_TABLE).expect("a short name");
         let digests = db.networks().into_iter().map(|network| {
             let digest = match network.as_str() == CLUSTER {
@@ -63,7 +63,7 @@ impl Inputs {
 
 /// Reads the view, without the findings and the id of the boot. The second result is false if a network is still syncing.
 pub(super) async fn view(
-    db: &NetworkDb,
+    db: &Node,
     definitions: &Definitions,
     inputs: &Inputs,
 ) -> Result<(View, bool), Closed> {
@@ -132,7 +132,7 @@ pub(super) async fn view(
     Ok((view, is_complete))
 }
 
-fn read_hosts(db: &NetworkDb, map: &HostMap, directory: &Directory, view: &mut View) {
+fn read_hosts(db: &Node, map: &HostMap, directory: &Directory, view: &mut View) {
     let outages = BTreeMap::from_iter(map.lives().outages());
     for host in map.hosts().iter() {
         let outage = (map.lives().of(&host.id) == Some(Life::Down)).then(|| Outage {

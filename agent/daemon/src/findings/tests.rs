@@ -13,7 +13,7 @@ use libnetwork::cluster::{CLUSTER, Definitions};
 use libnetwork::definitions::Networks;
 use libnetwork::membership::address::AddressState;
 use libnetwork::services::ServiceDefinition;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::node::{NodeStatus, RefusedNode};
 use networkdb::internal::{Epoch, NodeTag};
@@ -593,7 +593,7 @@ impl Rig {
         }
     }
 
-    async fn watch(&mut self, name: &str, db: NetworkDb) {
+    async fn watch(&mut self, name: &str, db: Node) {
         let definitions = Definitions::open(&db).await.unwrap();
         tokio::spawn(definitions.membership.clone().run_unless_started());
         let watcher = Watcher::new(Sources {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Error, Result, bail};
 use futures_util::FutureExt as _;
 use networkdb::StopReason;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::node::renew_identity;
 use tracing::warn;
 
@@ -19,7 +19,7 @@ const ATTEMPTS: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Replaces an error by the reason why the node has stopped, if the node has stopped.
-pub(crate) fn or_stopped<T>(db: &NetworkDb, result: Result<T, impl Into<Error>>) -> Result<T> {
+pub(crate) fn or_stopped<T>(db: &Node, result: Result<T, impl Into<Error>>) -> Result<T> {
     result.map_err(|error| {
         let reason = tokio::task::unconstrained(db.stopped()).now_or_never();
         reason.flatten().map_or_else(|| error.into(), Error::from)

@@ -11,7 +11,7 @@ use base::quote::abridged;
 use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
 use libnetwork::fault::{foreign, shown};
 use libnetwork::membership::life::RemoveError;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::RemovalError;
 use networkdb::internal::node::Leaving;
 use networkdb::{Key, NodeName, TableName};
@@ -230,7 +230,7 @@ fn removal_problem(error: RemovalError) -> Problem {
 
 /// Lists the endpoints of containers on this host: those that this agent has `attached`, and those whose records other
 /// programs have written.
-fn containers(db: &NetworkDb, attached: BTreeMap<Key, Option<String>>) -> Vec<String> {
+fn containers(db: &Node, attached: BTreeMap<Key, Option<String>>) -> Vec<String> {
     let table = TableName::new(PEER_TABLE).expect("a short name");
     let mut found = Vec::new();
     for network in db.networks() {
@@ -258,7 +258,7 @@ fn refusal(used: &[String]) -> String {
 }
 
 /// Leaves all networks, and waits until the data path has removed them from the kernel.
-async fn remove_networks(db: &NetworkDb, path: &DataPath) -> Result<(), Problem> {
+async fn remove_networks(db: &Node, path: &DataPath) -> Result<(), Problem> {
     for network in db.networks() {
         db.leave_network(&network).await?;
     }

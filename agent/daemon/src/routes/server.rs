@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use diagnostic::{Access, Extras, Running, Server, Tls, TlsFiles, Tokens, UnixSocketError};
 use futures_util::future::OptionFuture;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use tracing::{info, warn};
 
 use crate::private_file::read_secret;
@@ -40,7 +40,7 @@ pub(crate) struct SocketSettings {
 /// The diagnostic server of one node.
 #[derive(Debug)]
 pub(crate) struct DiagnosticServer {
-    db: NetworkDb,
+    db: Node,
     extras: Extras,
     /// True if changes can redirect the traffic of containers.
     controls_data_path: bool,
@@ -185,7 +185,7 @@ impl ServerSettings {
 impl DiagnosticServer {
     /// Serves `db` on listeners that were bound before. A listener that is `None` stays off.
     pub(crate) fn start(
-        db: NetworkDb,
+        db: Node,
         extras: Extras,
         controls_data_path: bool,
         socket: Option<Server<PathBuf>>,
@@ -320,7 +320,7 @@ impl DiagnosticServer {
 }
 
 /// Starts a server, and logs and prints its address.
-pub fn serve(server: Server, db: &NetworkDb) -> Running {
+pub fn serve(server: Server, db: &Node) -> Running {
     let addr = server.local_addr();
     info!(
         "Starting the diagnostic server listening on {} for commands",

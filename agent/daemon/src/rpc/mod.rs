@@ -23,7 +23,7 @@ use libnetwork::hosts::Host;
 use libnetwork::services::{PortRule, Ports};
 use libnetwork::{NetworkDefinition, membership};
 use networkdb::NodeId;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::MemberStatus;
 use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, Peer};
@@ -284,7 +284,7 @@ pub(crate) fn peer(member: &MemberStatus) -> Option<Peer> {
 /// Sends a request, and returns its result, its duration and the channel. Reuses the channel `open` if it is given.
 /// Opens a new channel if the other host has closed `open`.
 pub(crate) async fn request<T: DeserializeOwned>(
-    db: &NetworkDb,
+    db: &Node,
     peer: &Peer,
     open: Option<Channel>,
     request: &Request,
@@ -316,7 +316,7 @@ pub(crate) async fn request<T: DeserializeOwned>(
 }
 
 /// Returns true if a peer answers probes, but with a long round trip.
-async fn is_far(db: &NetworkDb, peer: &Peer) -> bool {
+async fn is_far(db: &Node, peer: &Peer) -> bool {
     // If this node is closed, the list is empty and no peer is far.
     let mut members = db.members().await.unwrap_or_default().into_iter();
     members.any(|it| it.id == peer.id && it.round_trip >= Some(FAR))

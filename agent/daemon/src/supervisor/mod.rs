@@ -26,7 +26,7 @@ use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
 use libnetwork::fault::{Coded, Registry, Subject, codes};
 use libnetwork::membership::Membership;
 use libnetwork::membership::address::{OwnAddress, Restart};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{NetworkError, NetworkId, StartError, StopReason};
 use overlay_sync::driver::DataPath;
 use overlay_sync::reconcile::services::Balancing;
@@ -74,7 +74,7 @@ const OWN_RESTART_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 struct Agent {
-    db: NetworkDb,
+    db: Node,
     diagnostics: DiagnosticServer,
     log: Log,
     info: AgentInfo,
@@ -208,9 +208,9 @@ async fn bind_diagnostics(
     }
 }
 
-async fn start_node(config: NodeConfig) -> Result<NetworkDb> {
+async fn start_node(config: NodeConfig) -> Result<Node> {
     let new_dir = config.state_dir.clone().filter(|it| !upgrade::has_node(it));
-    let db = NetworkDb::start(config).await.map_err(name_flags)?;
+    let db = Node::start(config).await.map_err(name_flags)?;
     new_dir.as_deref().map_or(Ok(()), upgrade::skip)?;
     print_line(&format!("gossip listening on {}", db.gossip_addr()));
     overlay_sync::pace::set_phase(&db);
@@ -258,7 +258,7 @@ fn reserve_host(settings: &Settings) -> Result<Option<diagnostic::Server<PathBuf
 }
 
 async fn open_definitions(
-    db: &NetworkDb,
+    db: &Node,
     has_lost_state: bool,
     expiry: Option<Duration>,
     version: &str,
@@ -438,7 +438,7 @@ async fn join_and_serve(
 }
 
 /// Starts address allocation on this host, and retries until that succeeds. Returns `None` if the node has stopped.
-async fn start_addresses(db: &NetworkDb, definitions: &Definitions) -> Option<Addresses> {
+async fn start_addresses(db: &Node, definitions: &Definitions) -> Option<Addresses> {
     loop {
         match Addresses::start(db, definitions.faults.clone()).await {
             Ok(addresses) => {
@@ -536,7 +536,7 @@ fn report_start(definitions: &Definitions, cause: Option<Coded>) {
 }
 
 /// Connects to the network plugins of existing networks. They may start later than this agent.
-async fn find_plugins(db: &NetworkDb, controller: &Controller, registry: &Registry) {
+async fn find_plugins(db: &Node, controller: &Controller, registry: &Registry) {
     loop {
         let mut faults = Vec::new();
         for network in controller.networks() {
@@ -563,7 +563,7 @@ async fn find_plugins(db: &NetworkDb, controller: &Controller, registry: &Regist
     }
 }
 
-async fn attach(db: NetworkDb, networks: Vec<NetworkId>) {
+async fn attach(db: Node, networks: Vec<NetworkId>) {
     let attach = |network| {
         let db = db.clone();
         async move {
@@ -580,7 +580,7 @@ async fn attach(db: NetworkDb, networks: Vec<NetworkId>) {
 }
 
 /// Logs the result of joining. If no member responds, the node itself keeps retrying.
-async fn report_join(db: NetworkDb, members: Vec<String>) {
+async fn report_join(db: Node, members: Vec<String>) {
     if members.is_empty() {
         return;
     }

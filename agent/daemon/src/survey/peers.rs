@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::tasks::{self, now};
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::node::{Channel, Peer};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -36,7 +36,7 @@ impl Reports {
     /// previous report.
     pub(super) async fn get(
         &self,
-        db: &NetworkDb,
+        db: &Node,
         peer: Peer,
         limit: Duration,
         wait: Option<Duration>,
@@ -66,13 +66,7 @@ impl Reports {
 
 impl Slot {
     /// Queries the host, unless another caller has started a query after `since`. Returns the start time of the query.
-    async fn refresh(
-        &self,
-        db: &NetworkDb,
-        peer: &Peer,
-        limit: Duration,
-        since: Instant,
-    ) -> Instant {
+    async fn refresh(&self, db: &Node, peer: &Peer, limit: Duration, since: Instant) -> Instant {
         let mut channel = self.channel.lock().await;
         let last = self.last.lock().as_ref().map(|it| it.0);
         if let Some(started) = last.filter(|started| *started >= since) {
@@ -91,7 +85,7 @@ impl Slot {
 
 /// Requests the report of a host.
 pub(super) async fn report(
-    db: &NetworkDb,
+    db: &Node,
     peer: &Peer,
     open: Option<Channel>,
     is_full: bool,

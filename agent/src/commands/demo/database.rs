@@ -14,7 +14,7 @@ use daemon::routes::server;
 use daemon::routes::server::ServerSettings;
 use daemon::settings::args::{LogFormat, LogLevel};
 use diagnostic::{Running, Server};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{Keyring, NetworkId, NodeName, Raw, Table, TableName};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The running nodes with their network and table.
 #[derive(Debug)]
 struct Demo {
-    nodes: Vec<NetworkDb>,
+    nodes: Vec<Node>,
     addrs: Vec<SocketAddr>,
     network: NetworkId,
     table: TableName,
@@ -99,7 +99,7 @@ async fn start(servers: Vec<Server>) -> Result<(Demo, Vec<Running>)> {
             keyring: Some(keyring.clone()),
             ..NodeConfig::default()
         };
-        let node = NetworkDb::start(config).await.context("gossip")?;
+        let node = Node::start(config).await.context("gossip")?;
         print_line(&format!("gossip listening on {}", node.gossip_addr()));
         running.push(server::serve(server, &node));
         demo.nodes.push(node);
@@ -139,7 +139,7 @@ impl Demo {
     /// Waits until every node knows that all others are attached.
     async fn wait_for_peers(&self) {
         let count = self.nodes.len();
-        let knows = |node: &NetworkDb| node.peers(&self.network).len() == count;
+        let knows = |node: &Node| node.peers(&self.network).len() == count;
         while !self.nodes.iter().all(knows) {
             tokio::time::sleep(FIRST_POLL_INTERVAL).await;
         }
@@ -180,7 +180,7 @@ impl Demo {
 
     /// Returns the status line with the counts of each node.
     fn line(&self) -> String {
-        let counts = |count: &dyn Fn(&NetworkDb) -> usize| {
+        let counts = |count: &dyn Fn(&Node) -> usize| {
             let counts: Vec<_> = self
                 .nodes
                 .iter()
@@ -204,12 +204,12 @@ impl Demo {
         self.nodes.iter().all(|node| self.entries(node) == first)
     }
 
-    fn table_of(&self, node: &NetworkDb) -> Table<Raw> {
+    fn table_of(&self, node: &Node) -> Table<Raw> {
         node.typed_table(&self.network, &self.table)
     }
 
     /// Returns the keys and values of the table on a node.
-    fn entries(&self, node: &NetworkDb) -> BTreeMap<String, Vec<u8>> {
+    fn entries(&self, node: &Node) -> BTreeMap<String, Vec<u8>> {
         let mut entries = BTreeMap::new();
         if let Some(tables) = node.store().network(&self.network) {
             tables.merged(&self.table).walk(

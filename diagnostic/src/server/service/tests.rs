@@ -3,7 +3,7 @@
 use std::future::ready;
 use std::sync::atomic::AtomicUsize;
 
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -320,7 +320,7 @@ async fn start() -> Started {
         bind: ([127, 0, 0, 1], 0).into(),
         ..NodeConfig::default()
     };
-    let db = NetworkDb::start(config).await.unwrap();
+    let db = Node::start(config).await.unwrap();
     let server = Server::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     Started {
         calls,

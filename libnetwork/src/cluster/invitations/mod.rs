@@ -24,7 +24,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use networkdb::Keyring;
 use networkdb::internal::node::{Guest, GuestRequest};
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{Node, NodeTag};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep};
@@ -105,7 +105,7 @@ pub enum Activity {
 /// The invitations of this host. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Invitations {
-    db: NetworkDb,
+    db: Node,
     membership: Membership,
     keys: Keys,
     /// The file that stores the invitations. `None` if the host has no state directory.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use networkdb::internal::engine::{Lookup, Store};
-use networkdb::internal::{LamportTime, NetworkDb};
+use networkdb::internal::{LamportTime, Node};
 use networkdb::{Codec as _, Key, NetworkId, NodeId, NodeName, Table, TableName, TableOptions};
 use networkdb::{Entry, NameError, WriteError};
 use overlay_sync::driver::HOST_NETWORK_PREFIX;
@@ -116,7 +116,7 @@ pub(crate) fn table(name: &str) -> TableName {
 }
 
 /// Opens a stored table that only this host has.
-pub(crate) fn own_table<C: networkdb::Codec>(db: &NetworkDb, name: &str) -> Table<C> {
+pub(crate) fn own_table<C: networkdb::Codec>(db: &Node, name: &str) -> Table<C> {
     db.typed_table(&network_of(db.id()), &table(name))
 }
 
@@ -166,7 +166,7 @@ fn use_of(
 }
 
 impl Disk {
-    pub(super) fn new(db: &NetworkDb) -> Self {
+    pub(super) fn new(db: &Node) -> Self {
         let network = network_of(db.id());
         Self {
             me: db.id().clone(),

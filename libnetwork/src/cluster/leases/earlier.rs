@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use networkdb::internal::engine::Store;
-use networkdb::internal::{LamportTime, NetworkDb};
+use networkdb::internal::{LamportTime, Node};
 use networkdb::{Key, NetworkId};
 use serde::Deserialize;
 
@@ -23,7 +23,7 @@ struct Change {
 }
 
 /// Returns the names to which this host would return a freed address.
-pub(crate) fn former_holders(db: &NetworkDb, network: &NetworkId) -> BTreeSet<String> {
+pub(crate) fn former_holders(db: &Node, network: &NetworkId) -> BTreeSet<String> {
     let disk = Disk::new(db);
     let Some(subnets) = disk.subnets(network) else {
         return BTreeSet::new();
@@ -33,7 +33,7 @@ pub(crate) fn former_holders(db: &NetworkDb, network: &NetworkId) -> BTreeSet<St
     returnable.map(|(name, ..)| name.to_owned()).collect()
 }
 
-pub(super) fn history(db: &NetworkDb, disk: &Disk, network: &NetworkId) -> History {
+pub(super) fn history(db: &Node, disk: &Disk, network: &NetworkId) -> History {
     let mut history = disk.history(network);
     history.since = created(db.store(), network);
     let tables = db.store().network(&cluster());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::engine::{Answers, ConsentRule, Decision, Lookup, Store};
-use networkdb::internal::{NetworkDb, Version};
+use networkdb::internal::{Node, Version};
 use networkdb::{Closed, Key, NetworkId, NodeId, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
 use overlay_sync::service::source::is_balancer;
@@ -57,7 +57,7 @@ struct Vip {
 impl<'a> Known<'a> {
     /// Reads a defined network, whose services have the VIPs `defined`.
     pub(crate) fn of(
-        db: &'a NetworkDb,
+        db: &'a Node,
         definition: &NetworkDefinition,
         defined: BTreeMap<u32, String>,
     ) -> Self {
@@ -68,13 +68,13 @@ impl<'a> Known<'a> {
 
     /// Reads the addresses of a network. Ignores a grant on this host's disk if another host has deleted the record of
     /// its lease.
-    pub(super) fn read(db: &'a NetworkDb, disk: &Disk, place: Place<'_>) -> Self {
+    pub(super) fn read(db: &'a Node, disk: &Disk, place: Place<'_>) -> Self {
         let defined = defined_vips(db.store(), place.network, place.subnets);
         Self::with_vips(db, disk, place, defined)
     }
 
     fn with_vips(
-        db: &'a NetworkDb,
+        db: &'a Node,
         disk: &Disk,
         place: Place<'_>,
         mut vips: BTreeMap<u32, String>,
@@ -147,7 +147,7 @@ impl<'a> Known<'a> {
 }
 
 /// Returns which hosts can be asked for a lease, and whether all are up.
-pub(crate) async fn reach(db: &NetworkDb) -> Result<Reach, Closed> {
+pub(crate) async fn reach(db: &Node) -> Result<Reach, Closed> {
     let hosts = hosts(db).await?;
     // A silent host counts as up, but requests to it time out, so it is treated like a host that is down.
     let is_any_silent = !db.status().await?.silent.is_empty();
@@ -158,7 +158,7 @@ pub(crate) async fn reach(db: &NetworkDb) -> Result<Reach, Closed> {
 }
 
 /// Returns the addresses of this host's containers in a network.
-pub(crate) fn container_addresses(db: &NetworkDb, network: &NetworkId) -> BTreeSet<IpAddr> {
+pub(crate) fn container_addresses(db: &Node, network: &NetworkId) -> BTreeSet<IpAddr> {
     let disk = Disk::new(db);
     let Some(subnets) = disk.subnets(network) else {
         return BTreeSet::new();
@@ -182,7 +182,7 @@ pub struct Held {
 /// Returns the leases of hosts that are not up.
 #[doc(hidden)]
 #[must_use]
-pub fn held_by_down_hosts(db: &NetworkDb, network: &NetworkId) -> Held {
+pub fn held_by_down_hosts(db: &Node, network: &NetworkId) -> Held {
     let failed = failed_owners(db.store());
     let mut held = Held::default();
     if failed.is_empty() {
@@ -226,7 +226,7 @@ pub(crate) fn accept_vip(
 /// Returns an error if the VIP of a new service lies in a block of a host that has not consented to the service. This
 /// can happen because this host does not ask the members that it considers down.
 pub(crate) fn unasked_owner(
-    db: &NetworkDb,
+    db: &Node,
     service: &ServiceDefinition,
     answers: &Answers,
 ) -> Option<FixedAddressError> {
@@ -244,7 +244,7 @@ pub(crate) fn unasked_owner(
 
 /// Adds to the refusal of a used address who has it, as far as the records of the network show that.
 pub(crate) fn name_user(
-    db: &NetworkDb,
+    db: &Node,
     network: &NetworkId,
     error: FixedAddressError,
 ) -> FixedAddressError {
@@ -290,8 +290,8 @@ pub(crate) fn leases_in(store: &Store, network: &NetworkId) -> Vec<Lease> {
 }
 
 /// Returns the rule by which this host answers lease requests. The rule captures only the store and the node's id,
-/// because a `NetworkDb` handle in the rule would keep the node from stopping.
-pub(super) fn consent_rule(db: &NetworkDb) -> ConsentRule {
+/// because a `Node` handle in the rule would keep the node from stopping.
+pub(super) fn consent_rule(db: &Node) -> ConsentRule {
     let store = Arc::clone(db.store());
     let me = db.id().clone();
     ConsentRule::new(move |new| {
@@ -370,7 +370,7 @@ fn defined_vips(store: &Store, network: &NetworkId, subnets: Subnets) -> BTreeMa
 }
 
 /// Returns the VIPs in the records of a network's endpoints. Programs can write these without a definition.
-fn served_vips(db: &NetworkDb, place: Place<'_>) -> BTreeMap<u32, String> {
+fn served_vips(db: &Node, place: Place<'_>) -> BTreeMap<u32, String> {
     let mut vips = BTreeMap::new();
     let table = TableName::new(ENDPOINT_TABLE).expect("a short name");
     db.walk(place.network, &table, |_, value, _| {
@@ -384,7 +384,7 @@ fn served_vips(db: &NetworkDb, place: Place<'_>) -> BTreeMap<u32, String> {
 }
 
 /// Returns the hosts with a running container or a balancer for each address, from the records of the network.
-fn running(db: &NetworkDb, place: Place<'_>) -> BTreeMap<u32, BTreeSet<NodeId>> {
+fn running(db: &Node, place: Place<'_>) -> BTreeMap<u32, BTreeSet<NodeId>> {
     let mut running: BTreeMap<u32, BTreeSet<NodeId>> = BTreeMap::new();
     walk_peers(db, place.network, |_, record, owner| {
         if let Some(offset) = place.subnets.offset_of(record.endpoint.addr()) {
@@ -394,11 +394,7 @@ fn running(db: &NetworkDb, place: Place<'_>) -> BTreeMap<u32, BTreeSet<NodeId>> 
     running
 }
 
-fn walk_peers(
-    db: &NetworkDb,
-    network: &NetworkId,
-    mut each: impl FnMut(&str, PeerRecord, &NodeId),
-) {
+fn walk_peers(db: &Node, network: &NetworkId, mut each: impl FnMut(&str, PeerRecord, &NodeId)) {
     let table = TableName::new(PEER_TABLE).expect("a short name");
     db.walk(network, &table, |key, value, owner| {
         if let Ok(record) = PeerRecord::decode(value) {

@@ -39,7 +39,7 @@ use std::sync::atomic::AtomicU64;
 
 use base::tasks;
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Closed, Key, NetworkError, NetworkId, NodeName, Raw, Table, Watch, WriteError};
 use overlay_sync::service::source::is_balancer;
 use tokio::sync::{Mutex, mpsc};
@@ -95,7 +95,7 @@ impl Addresses {
     /// Answers the requests of other hosts from now on, and looks after the leases of this host until all handles are dropped.
     ///
     /// Call this function on every host, because a lease request waits for the answers of all live hosts.
-    pub async fn start(db: &NetworkDb, faults: Registry) -> Result<Self, StartError> {
+    pub async fn start(db: &Node, faults: Registry) -> Result<Self, StartError> {
         let host = Host {
             leases: db.typed_table(&cluster(), &table()),
             disk: Disk::new(db),
@@ -213,7 +213,7 @@ impl Addresses {
 
 /// Returns the endpoints of this host that have lost their address to another host.
 #[must_use]
-pub fn disconnected(db: &NetworkDb) -> Vec<Disconnected> {
+pub fn disconnected(db: &Node) -> Vec<Disconnected> {
     let disk = Disk::new(db);
     disk.disconnected()
         .iter()
@@ -226,7 +226,7 @@ pub fn disconnected(db: &NetworkDb) -> Vec<Disconnected> {
 ///
 /// Without this call, the leases expire a day after the failure. Does nothing if this node is not attached to
 /// [`CLUSTER`](super::CLUSTER).
-pub async fn end_leases(db: &NetworkDb, host: &NodeName) -> Result<usize, WriteError> {
+pub async fn end_leases(db: &Node, host: &NodeName) -> Result<usize, WriteError> {
     delete_profiles(db, host).await?;
     end_leases_of(db, |owner| owner.name() == host).await
 }
@@ -241,7 +241,7 @@ struct Place<'a> {
 /// State and tables of this host.
 #[derive(Debug)]
 struct Host {
-    db: NetworkDb,
+    db: Node,
     leases: Table<Raw>,
     disk: Disk,
     /// Held while the leases of this host change.

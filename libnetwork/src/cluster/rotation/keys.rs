@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use networkdb::internal::keyring::KeyId;
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{Node, NodeTag};
 use networkdb::{GossipKey, Keyring};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -69,7 +69,7 @@ pub trait KeyFile: fmt::Debug + Send + Sync {
 /// The gossip keys. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Keys {
-    pub(super) db: NetworkDb,
+    pub(super) db: Node,
     pub(super) membership: Membership,
     /// The key file, or `None` if the node has no gossip keys. The lock is held while the keys change.
     file: Arc<Mutex<Option<Arc<dyn KeyFile>>>>,

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::iter;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Lookup;
 use networkdb::{BoxError, Key, Mirror, NetworkId, NodeId, Raw, Table, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
@@ -365,6 +365,6 @@ fn table_name(name: &str) -> TableName {
     TableName::new(name).expect("a short name")
 }
 
-fn lookup(db: &NetworkDb, network: &NetworkId, table: &str, key: &Key) -> Lookup {
+fn lookup(db: &Node, network: &NetworkId, table: &str, key: &Key) -> Lookup {
     db.lookup(network, &table_name(table), key)
 }

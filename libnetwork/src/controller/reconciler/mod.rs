@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::tasks::{self, now};
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Closed, Key, NetworkId};
 use overlay_sync::kernel::container::Kept;
 use overlay_sync::pace::{PORT_PAUSE, Pace};
@@ -68,7 +68,7 @@ const PARALLEL: usize = 4;
 /// configure containers, and remembers the effects of all steps.
 #[derive(Debug)]
 pub(super) struct Executor {
-    db: NetworkDb,
+    db: Node,
     endpoints: Arc<Endpoints>,
     networks: Arc<LocalNetworks>,
     drivers: Arc<Drivers>,
@@ -112,7 +112,7 @@ type Ended = (String, bool, Result<(), String>);
 
 impl Executor {
     pub(super) fn new(
-        db: &NetworkDb,
+        db: &Node,
         endpoints: &Arc<Endpoints>,
         networks: &Arc<LocalNetworks>,
         drivers: &Arc<Drivers>,

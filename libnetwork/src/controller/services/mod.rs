@@ -10,7 +10,7 @@ mod plan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Digest;
 use networkdb::{Closed, NetworkId};
 use tokio::time::Instant;
@@ -58,7 +58,7 @@ impl Counter {
     #[expect(clippy::disallowed_methods, reason = "measures the age of a reading")]
     pub(super) async fn count(
         &mut self,
-        (db, definitions): (&NetworkDb, &Definitions),
+        (db, definitions): (&Node, &Definitions),
         known: &Known,
         members: &[Endpoint],
     ) -> Result<&Census, Closed> {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{BoxError, Raw, TableName, WriteError};
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use overlay_sync::rules::Access;
@@ -268,7 +268,7 @@ impl OwnAddress {
     /// Gives the records of this host's containers the tunnel address of this run, and stores the addresses.
     pub async fn move_records(
         &mut self,
-        db: &NetworkDb,
+        db: &Node,
         tunnel: Option<IpAddr>,
     ) -> Result<(), AddressError> {
         if let (Some(old), Some(new)) = (self.stored.tunnel, tunnel)

@@ -10,7 +10,7 @@ use crate::id::{Epoch, NodeName, TableOptions};
 use crate::identity::NodeKey;
 use crate::node::fabric::Fabric;
 use crate::node::state_dir::State;
-use crate::node::{NetworkDb, NodeConfig, StartError};
+use crate::node::{Node, NodeConfig, StartError};
 
 /// Copy of a node's disk, with its settings.
 #[derive(Clone, Debug)]
@@ -72,11 +72,7 @@ impl Cluster {
     ///
     /// If [`NodeConfig::join`] lists members, the node joins only these members. Otherwise it joins all running nodes.
     /// The cluster selects the addresses, and keeps the state in memory instead of [`NodeConfig::state_dir`].
-    pub async fn start_with(
-        &self,
-        name: &str,
-        config: NodeConfig,
-    ) -> Result<NetworkDb, StartError> {
+    pub async fn start_with(&self, name: &str, config: NodeConfig) -> Result<Node, StartError> {
         let key = NodeKey::from_secret(self.switch.random_bytes());
         self.run(name, config, key, None).await
     }

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use base::tasks::now;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::node::Tunnel;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
@@ -57,7 +57,7 @@ impl WireGuard {
     }
 
     /// Chooses the paths, and gives the node its sockets inside the tunnels. Does nothing while all paths are fixed.
-    pub async fn keep_paths(&self, db: &NetworkDb) {
+    pub async fn keep_paths(&self, db: &Node) {
         let mut active = self.0.active.subscribe();
         loop {
             let is_active = active.borrow_and_update().is_some();
@@ -77,7 +77,7 @@ impl WireGuard {
         }
     }
 
-    async fn serve(&self, db: &NetworkDb) -> io::Result<()> {
+    async fn serve(&self, db: &Node) -> io::Result<()> {
         let namespace = self.namespace().map_err(io::Error::other)?;
         let pinger = Pinger::open(&namespace, db.advertised_addr().is_ipv6(), now().into_std())?;
         let wireguard = self.clone();
@@ -92,7 +92,7 @@ impl WireGuard {
         }
     }
 
-    async fn ping(&self, pinger: &Pinger, db: &NetworkDb) -> io::Result<()> {
+    async fn ping(&self, pinger: &Pinger, db: &Node) -> io::Result<()> {
         self.0.state.lock().socket_error = None;
         loop {
             let at = now().into_std();

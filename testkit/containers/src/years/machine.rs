@@ -14,7 +14,7 @@ use libnetwork::cluster::rotation::{Caller, KeyFile, Keys, Rank, Ring, Step};
 use libnetwork::fault::Coded;
 use libnetwork::membership::Tunnels;
 use libnetwork::membership::address::{AddressFile, OwnAddress, Restart, Stored, Wanted};
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::node::Peer;
 use networkdb::internal::test::Disk;
 use networkdb::{BoxError, GossipKey, NodeId, StopReason};
@@ -70,7 +70,7 @@ pub(super) struct Settings {
 
 /// The parts of a machine that an agent starts with.
 pub(super) struct Start<'a> {
-    pub db: NetworkDb,
+    pub db: Node,
     pub address: OwnAddress,
     pub device: Arc<WireGuard>,
     pub has_containers: bool,
@@ -97,7 +97,7 @@ pub(super) struct Machine {
 /// The parts of an agent that decide about hosts, keys, encryption and definitions.
 #[derive(Clone, Debug)]
 pub(super) struct Agent {
-    pub db: NetworkDb,
+    pub db: Node,
     pub definitions: Definitions,
     pub keys: Keys,
     pub monitor: Monitor,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use daemon::findings::{self, DataPathFacts, Facts, MachineFacts};
 use libnetwork::cluster::Definitions;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::NetworkReport;
 use serde_json::json;
@@ -20,7 +20,7 @@ const LOST: u64 = 3;
 
 #[derive(Debug)]
 pub(super) struct Probes {
-    db: NetworkDb,
+    db: Node,
     definitions: Definitions,
     device: Arc<WireGuard>,
     /// The report of the network that each host has containers in, if they have any.
@@ -31,7 +31,7 @@ pub(super) struct Probes {
 
 impl Probes {
     pub(super) fn new(
-        db: &NetworkDb,
+        db: &Node,
         definitions: &Definitions,
         device: &Arc<WireGuard>,
         has_containers: bool,

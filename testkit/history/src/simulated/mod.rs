@@ -9,7 +9,7 @@ mod steps;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use networkdb::internal::{Config, NetworkDb, NodeConfig, Rule};
+use networkdb::internal::{Config, Node, NodeConfig, Rule};
 use networkdb::test::Cluster;
 use networkdb::{NetworkError, NodeName};
 use rand::rngs::StdRng;
@@ -43,7 +43,7 @@ pub struct Outcome {
 struct Host {
     name: String,
     /// `None` while the node is down.
-    db: Option<NetworkDb>,
+    db: Option<Node>,
     is_paused: bool,
     holders: BTreeMap<&'static str, Holder>,
     clients: BTreeMap<&'static str, Client>,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::{ConsentRule, Decision};
 use networkdb::internal::node::{Position, Watch, WatchEvent, WatchFilter, WatchItem};
 use networkdb::{NetworkId, Table, TableName, TableOptions};
@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(4);
 /// The use of one network by one process.
 #[derive(Debug)]
 pub(super) struct Client {
-    db: NetworkDb,
+    db: Node,
     network: &'static str,
     pub reader: Reader,
     watcher: Reader,
@@ -57,7 +57,7 @@ pub(super) fn parse_value(bytes: &[u8]) -> WriteId {
 impl Client {
     /// Begins to use a network that the node is attached to.
     pub(super) async fn new(
-        db: &NetworkDb,
+        db: &Node,
         network: &'static str,
         holder: Holder,
         history: &mut History,

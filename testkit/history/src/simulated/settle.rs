@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use networkdb::internal::{NetworkDb, Stats};
+use networkdb::internal::{Node, Stats};
 use tokio::time::sleep;
 
 use super::node::{claims, network_id, parse_value};
@@ -35,7 +35,7 @@ impl World {
             // Records that expire differ between the nodes for a moment.
             sleep(2 * self.protocol.stored_reap_interval).await;
         }
-        let nodes: Vec<NetworkDb> = self.hosts.iter().filter_map(|it| it.db.clone()).collect();
+        let nodes: Vec<Node> = self.hosts.iter().filter_map(|it| it.db.clone()).collect();
         self.check_quiet(&nodes).await;
         for network in NETWORKS {
             let mut digests: Vec<_> = nodes
@@ -72,8 +72,8 @@ impl World {
         }
     }
 
-    async fn check_quiet(&mut self, nodes: &[NetworkDb]) {
-        let count = async |db: &NetworkDb| repairs(&db.stats().await.expect("the node runs"));
+    async fn check_quiet(&mut self, nodes: &[Node]) {
+        let count = async |db: &Node| repairs(&db.stats().await.expect("the node runs"));
         let mut before = Vec::new();
         for db in nodes {
             before.push(count(db).await);

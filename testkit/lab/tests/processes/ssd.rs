@@ -10,7 +10,7 @@ use diagnostic::Server;
 use lab::e2e::agent::Agent;
 use lab::e2e::process::{SOON, Signal, ssd_binary, until};
 use networkdb::internal::engine::{Write, WriteAction};
-use networkdb::internal::{Config, NetworkDb, NodeConfig};
+use networkdb::internal::{Config, Node, NodeConfig};
 use networkdb::{Key, NetworkId, NodeName, TableName};
 use serde_json::Value;
 
@@ -95,7 +95,7 @@ fn missing_network_and_data_path_are_reported() -> Result<()> {
 }
 
 /// Starts a node with a diagnostic server that pushes hardly any event and sends no digests.
-async fn node_without_repair(id: &str) -> Result<(NetworkDb, diagnostic::Running)> {
+async fn node_without_repair(id: &str) -> Result<(Node, diagnostic::Running)> {
     let hour = Duration::from_secs(3_600);
     let protocol = Config {
         digest_delay: hour,
@@ -104,7 +104,7 @@ async fn node_without_repair(id: &str) -> Result<(NetworkDb, diagnostic::Running
         feed_from: usize::MAX,
         ..Config::lan()
     };
-    let db = NetworkDb::start(NodeConfig {
+    let db = Node::start(NodeConfig {
         bind: ([127, 0, 0, 1], 0).into(),
         node_id: Some(NodeName::new(id)?),
         protocol,
@@ -120,7 +120,7 @@ async fn node_without_repair(id: &str) -> Result<(NetworkDb, diagnostic::Running
 async fn differing_node_is_reported_with_its_keys() -> Result<()> {
     let binary = tokio::task::spawn_blocking(ssd_binary).await??;
     let (network, table) = (NetworkId::new(TABLE.0)?, TableName::new(TABLE.1)?);
-    let mut nodes: Vec<(NetworkDb, diagnostic::Running)> = Vec::new();
+    let mut nodes: Vec<(Node, diagnostic::Running)> = Vec::new();
     for id in ["n1", "n2", "n3"] {
         let (db, server) = node_without_repair(id).await?;
         if let Some((first, _)) = nodes.first() {

@@ -13,7 +13,7 @@ use libnetwork::drivers::Bridge;
 use libnetwork::sandbox::SandboxOptions;
 use libnetwork::{Controller, Name, Sandbox};
 use networkdb::Db;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use tokio::runtime::Runtime;
 
 /// Variable with the address of a host that has no route to the containers.
@@ -100,7 +100,7 @@ async fn check(outside: IpAddr) -> Result<()> {
         state_dir: Some(state.path().to_owned()),
         ..NodeConfig::default()
     };
-    let db = Db::from(NetworkDb::start(node()).await?);
+    let db = Db::from(Node::start(node()).await?);
     let controller = Controller::new(&db, vec![Arc::new(Bridge::default())]).await?;
     for (network, is_internal) in [("app", false), ("other", false), ("inside", true)] {
         let mut new = NewNetwork::new("bridge", name(network)?);
@@ -124,7 +124,7 @@ async fn check(outside: IpAddr) -> Result<()> {
     db.close().await;
     let rules = Command::new("nft").args(["flush", "ruleset"]).status()?;
     ensure!(rules.success());
-    let db = Db::from(NetworkDb::start(node()).await?);
+    let db = Db::from(Node::start(node()).await?);
     let controller = Controller::new(&db, vec![Arc::new(Bridge::default())]).await?;
     ensure!(controller.endpoints().len() == 4);
     let used = controller.remove_network("app").await;

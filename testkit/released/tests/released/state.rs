@@ -14,7 +14,7 @@ use lab::e2e::http;
 use lab::e2e::process::{SOON, until};
 use libnetwork::Controller;
 use networkdb::internal::engine::Persistent;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{Keyring, Raw};
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 use serde::Serialize;
@@ -128,7 +128,7 @@ pub(crate) fn start_agent(dir: &Path) -> Result<Agent> {
     Agent::start_unnamed("", args.as_flattened())
 }
 
-pub(crate) async fn start_node(dir: &Path) -> Result<NetworkDb> {
+pub(crate) async fn start_node(dir: &Path) -> Result<Node> {
     let keys = fs::read_to_string(dir.join("gossip.key"))?;
     let config = NodeConfig {
         bind: (Ipv4Addr::LOCALHOST, 0).into(),
@@ -136,7 +136,7 @@ pub(crate) async fn start_node(dir: &Path) -> Result<NetworkDb> {
         state_dir: Some(dir.to_owned()),
         ..NodeConfig::default()
     };
-    Ok(NetworkDb::start(config).await?)
+    Ok(Node::start(config).await?)
 }
 
 pub(crate) fn add_values(path: &str, value: &impl Serialize, facts: &mut Facts) -> Result<()> {

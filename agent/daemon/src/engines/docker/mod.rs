@@ -58,7 +58,7 @@ use libnetwork::controller::{Endpoint, PublishedPort};
 use libnetwork::engine::{Engine as _, Network, Reconciler, SwarmChange};
 use libnetwork::fault::{Subject, codes};
 use libnetwork::services::image::ImageLabels;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{NetworkId, Table, WriteError};
 use overlay_sync::kernel::firewall::Firewall;
 use overlay_sync::kernel::firewall::ways::Translated;
@@ -107,7 +107,7 @@ const LIFE_PERIOD: Duration = Duration::from_secs(10);
 /// The Docker engine of this host. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Docker {
-    db: NetworkDb,
+    db: Node,
     client: Arc<Client>,
     reconciler: Reconciler,
     definitions: Definitions,
@@ -147,7 +147,7 @@ impl Docker {
 
     /// Creates the engine. [`Docker::run`] connects it.
     pub(crate) fn new(
-        (db, controller): (&NetworkDb, &Controller),
+        (db, controller): (&Node, &Controller),
         definitions: &Definitions,
         shim: Shim,
         socket: Option<PathBuf>,

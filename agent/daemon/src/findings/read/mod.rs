@@ -32,7 +32,7 @@ use libnetwork::membership::address::AddressState;
 use libnetwork::membership::{HostMap, HostWatch, Membership};
 use networkdb::internal::engine::{Digest, JoinProgress, MemberState, MemberStatus};
 use networkdb::internal::node::NodeStatus;
-use networkdb::internal::{Epoch, NetworkDb};
+use networkdb::internal::{Epoch, Node};
 use networkdb::{Closed, NetworkId, NodeId};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use tokio::sync::watch;
@@ -84,7 +84,7 @@ pub trait Machine: fmt::Debug + Send + Sync {
 /// The parts of an agent that findings are about.
 #[derive(Debug)]
 pub struct Sources {
-    pub db: NetworkDb,
+    pub db: Node,
     pub membership: Membership,
     pub keys: Keys,
     /// The members through which the node joins its cluster, as configured.
@@ -96,7 +96,7 @@ pub struct Sources {
 /// Reads the facts.
 #[derive(Debug)]
 pub(super) struct Reader {
-    pub(super) db: NetworkDb,
+    pub(super) db: Node,
     membership: Membership,
     keys: Keys,
     join: Vec<String>,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use networkdb::internal::engine::MemberStatus;
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{Node, NodeTag};
 use overlay_sync::relay::is_inner;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
@@ -39,11 +39,11 @@ pub(crate) struct TcpProbes {
     updates: usize,
     /// The node. Probes connect in the same way as the node's own streams: from the advertised address, or through
     /// WireGuard.
-    db: NetworkDb,
+    db: Node,
 }
 
 impl TcpProbes {
-    pub(crate) fn new(db: NetworkDb) -> Self {
+    pub(crate) fn new(db: Node) -> Self {
         Self {
             answers: BTreeMap::new(),
             running: JoinSet::new(),
@@ -123,7 +123,7 @@ impl TcpProbes {
 
 /// Connects to a member's address outside the tunnel, to find out whether another node now has that address.
 async fn call_outside(
-    db: &NetworkDb,
+    db: &Node,
     addr: SocketAddr,
     member: NodeTag,
     limit: Duration,
@@ -135,7 +135,7 @@ async fn call_outside(
     }
 }
 
-async fn call(db: &NetworkDb, addr: SocketAddr, limit: Duration) -> TcpAnswer {
+async fn call(db: &Node, addr: SocketAddr, limit: Duration) -> TcpAnswer {
     let mut stream = match timeout(limit, db.connect_stream(addr)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -168,7 +168,7 @@ mod tests {
             bind: ([127, 0, 0, 1], 0).into(),
             ..NodeConfig::default()
         };
-        let db = NetworkDb::start(config).await.unwrap();
+        let db = Node::start(config).await.unwrap();
         assert_eq!(
             call(&db, db.gossip_addr(), TIMEOUT).await,
             TcpAnswer::Answers

@@ -18,7 +18,7 @@ use libnetwork::fault::shown;
 use libnetwork::hosts::{Hosts, host_list};
 use libnetwork::membership::Revocations;
 use networkdb::internal::engine::{MemberState, MemberStatus};
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{Node, NodeTag};
 use networkdb::{NetworkId, NodeId};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 
@@ -58,7 +58,7 @@ pub(in crate::findings) struct Owned {
 /// Checks the contents of all tables. `running` are the networks with a data path; the data path itself reports the
 /// conflicts in those networks.
 pub(in crate::findings) fn walk(
-    db: &NetworkDb,
+    db: &Node,
     (members, hosts): (&[MemberStatus], &Hosts),
     running: &BTreeSet<String>,
     encrypts_new_networks: bool,
@@ -106,7 +106,7 @@ pub(in crate::findings) fn walk(
 }
 
 /// Finds what this host has set aside. Returns true if there is something.
-fn set_aside(db: &NetworkDb, causes: &mut Vec<Cause>) -> bool {
+fn set_aside(db: &Node, causes: &mut Vec<Cause>) -> bool {
     let mut all = Vec::from_iter(cluster::set_aside(db).into_iter().map(|it| it.name));
     all.dedup();
     if all.is_empty() {
@@ -122,7 +122,7 @@ fn set_aside(db: &NetworkDb, causes: &mut Vec<Cause>) -> bool {
 
 /// Returns the records of a network, and finds its entries without an owner.
 fn read_network(
-    db: &NetworkDb,
+    db: &Node,
     network: &NetworkId,
     members: &[MemberStatus],
     causes: &mut Vec<Cause>,
@@ -170,7 +170,7 @@ fn outdated_hosts(hosts: &Hosts, causes: &mut Vec<Cause>) {
 }
 
 /// Finds networks in which several hosts that are down together hold at least half of the addresses.
-fn held_addresses(db: &NetworkDb, networks: &Networks, causes: &mut Vec<Cause>) {
+fn held_addresses(db: &Node, networks: &Networks, causes: &mut Vec<Cause>) {
     for network in networks.iter() {
         let held = leases::held_by_down_hosts(db, &network.id());
         let count = held.offsets.len();

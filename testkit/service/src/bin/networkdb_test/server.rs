@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use anyhow::{Context, Result, anyhow, ensure};
 use diagnostic::logfmt::Logger;
 use diagnostic::{Access, Server};
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use nix::net::if_::InterfaceFlags;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
@@ -45,7 +45,7 @@ pub(crate) async fn run(args: ServerArgs, log: Logger) -> Result<()> {
         ..NodeConfig::default()
     };
     // The text includes those of the sources.
-    let db = NetworkDb::start(config)
+    let db = Node::start(config)
         .await
         .map_err(|error| anyhow!("{error}"))?;
     let server = server.with_extras(networkdb_test::extras(&db));
