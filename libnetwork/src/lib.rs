@@ -23,53 +23,27 @@
 //! Controllers and drivers start background tasks. A program should also wait for [`task_failed`], and exit if a task
 //! has panicked.
 
-pub mod addresses;
-mod attach_error;
-mod changes;
-mod claims;
-pub mod cluster;
 #[doc(hidden)]
 pub mod connections;
 pub mod controller;
-pub mod definitions;
 #[doc(hidden)]
 pub mod discovery;
 pub mod dns;
 pub mod drivers;
-mod encryption_default;
-mod endpoint;
 pub mod engine;
 pub mod fault;
 pub mod hosts;
-#[doc(hidden)]
-pub mod inventory;
-mod ipam;
-#[doc(hidden)]
-pub mod life;
-mod locks;
-#[doc(hidden)]
-pub mod membership;
-mod network;
-mod peers;
-pub mod plugin;
-mod ports;
-mod protection;
+pub mod keys;
+pub mod model;
 #[cfg(test)]
 mod released;
 pub mod resolvconf;
 pub mod sandbox;
 mod schedule;
-pub mod services;
-#[doc(hidden)]
-pub mod sites;
-mod tables;
-mod text_form;
-pub mod underlay;
-mod unknown;
+pub mod store;
 
-pub use addresses::Subnets;
 pub use base::tasks::{TaskFailure, failed as task_failed};
 pub use controller::Controller;
-pub use definitions::{Name, NetworkDefinition};
-pub use ipam::{leases, overlaps, pool};
+pub use model::addresses::Subnets;
+pub use model::networks::{Name, NetworkDefinition};
 pub use sandbox::Sandbox;

@@ -9,15 +9,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::changes::Change;
-use crate::cluster::Trouble;
-use crate::definitions::{NetworkDefinition, record};
-use crate::encryption_default::Exemptions;
-use crate::hosts::HostRecord;
-use crate::inventory::Inventory;
-use crate::life::{End, Profile};
-use crate::peers::Statement;
-use crate::services::ServiceDefinition;
+use crate::hosts::encryption_default::Exemptions;
+use crate::hosts::inventory::Inventory;
+use crate::hosts::life::{End, Profile};
+use crate::hosts::list::HostRecord;
+use crate::hosts::peers::Statement;
+use crate::model::changes::Change;
+use crate::model::networks::{NetworkDefinition, record};
+use crate::model::services::ServiceDefinition;
+use crate::store::Trouble;
 
 /// Name of the recorded clusters.
 const CLUSTER: &str = "default";

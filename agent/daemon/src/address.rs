@@ -1,4 +1,4 @@
-//! Implements the traits through which [address selection](libnetwork::membership::address) reads the interfaces, the
+//! Implements the traits through which [address selection](libnetwork::hosts::membership::address) reads the interfaces, the
 //! routes and the address file of this machine.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
 use base::secret::has_secret;
-use libnetwork::membership::address::{
+use libnetwork::hosts::membership::address::{
     AddressFile, AddressSettings, HostView, Interfaces, Local, Machine, OwnAddress, Stored,
 };
 use networkdb::BoxError;

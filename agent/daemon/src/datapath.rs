@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use base::tasks;
-use libnetwork::cluster::Definitions;
 use libnetwork::controller::HeldByShim;
-use libnetwork::membership::address::OwnAddress;
-use libnetwork::services::image::ImageLabels;
+use libnetwork::hosts::membership::address::OwnAddress;
+use libnetwork::model::services::image::ImageLabels;
+use libnetwork::store::Definitions;
 use networkdb::NetworkId;
 use networkdb::internal::Node;
 use overlay_sync::driver::{DataPath, DataPathThread, KernelAccess};

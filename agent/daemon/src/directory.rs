@@ -9,8 +9,8 @@ use std::sync::{Arc, LazyLock};
 
 use base::quote::abridged;
 use diagnostic::Client;
-use libnetwork::definitions::Networks;
 use libnetwork::fault::{foreign, mask_quoted, shown};
+use libnetwork::model::networks::Networks;
 use networkdb::NodeId;
 use parking_lot::RwLock;
 
@@ -51,7 +51,10 @@ pub fn named(text: &str) -> String {
 }
 
 /// Replaces the directory of this process, and returns the new directory.
-pub(crate) fn update(hosts: &libnetwork::hosts::Hosts, networks: &Networks) -> Arc<Directory> {
+pub(crate) fn update(
+    hosts: &libnetwork::hosts::list::Hosts,
+    networks: &Networks,
+) -> Arc<Directory> {
     let networks = networks.iter();
     replace(
         hosts

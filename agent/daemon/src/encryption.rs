@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use base::tasks;
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::Definitions;
 use libnetwork::fault::foreign;
-use libnetwork::hosts::Host;
+use libnetwork::hosts::list::Host;
+use libnetwork::store::Definitions;
 use networkdb::NetworkId;
 use overlay_sync::driver::DataPath;
 use overlay_sync::kernel::firewall::isolation_obstacle;

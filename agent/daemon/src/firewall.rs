@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use libnetwork::cluster::Definitions;
-use libnetwork::membership::{HostEntry, HostMap};
-use libnetwork::underlay::HIDES_ROUTES;
+use libnetwork::hosts::membership::{HostEntry, HostMap};
+use libnetwork::hosts::underlay::HIDES_ROUTES;
+use libnetwork::store::Definitions;
 use networkdb::Closed;
 use overlay_sync::kernel::firewall::Members;
 use tokio::time::sleep;

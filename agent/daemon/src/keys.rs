@@ -1,5 +1,5 @@
 //! The files that store the gossip keys and the invitations. The logic for keys and invitations is in
-//! [`libnetwork::cluster`].
+//! [`libnetwork::store`].
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use std::{fs, io};
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
-use libnetwork::cluster::invitations::{Content, LedgerFile};
-use libnetwork::cluster::rotation::{KeyFile, Ring};
+use libnetwork::keys::invitations::{Content, LedgerFile};
+use libnetwork::keys::rotation::{KeyFile, Ring};
 use networkdb::GossipKey;
 use rand::SeedableRng as _;
 use rand::rngs::{StdRng, SysRng};

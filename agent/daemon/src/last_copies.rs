@@ -2,8 +2,8 @@
 
 use base::quote::{abridged, shell_word};
 use diagnostic::api::{check_copied, is_agent_network};
-use libnetwork::cluster::set_aside;
 use libnetwork::fault::shown;
+use libnetwork::store::set_aside;
 use networkdb::internal::node::Leaving;
 use networkdb::{NetworkId, NodeId};
 

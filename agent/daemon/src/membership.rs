@@ -1,4 +1,4 @@
-//! Connects the [task for the hosts](libnetwork::membership) with the data path and the sockets of this machine.
+//! Connects the [task for the hosts](libnetwork::hosts::membership) with the data path and the sockets of this machine.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libnetwork::fault::{Subject, codes};
-use libnetwork::membership::address::AddressHandle;
-use libnetwork::membership::{HostMap, Tunnels};
+use libnetwork::hosts::membership::address::AddressHandle;
+use libnetwork::hosts::membership::{HostMap, Tunnels};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 

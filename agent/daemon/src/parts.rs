@@ -5,14 +5,15 @@ use std::path::PathBuf;
 
 use diagnostic::api::Problem;
 use libnetwork::Controller;
-use libnetwork::cluster::invitations::Invitations;
-use libnetwork::cluster::leases::Addresses;
-use libnetwork::cluster::rotation::Keys;
-use libnetwork::cluster::{self, Definitions};
-use libnetwork::controller::{EXPOSED_NAME, Endpoint};
+use libnetwork::controller::Endpoint;
 use libnetwork::engine::{Health, Rights};
 use libnetwork::fault::Fault;
-use libnetwork::services::image::ImageLabels;
+use libnetwork::keys::invitations::Invitations;
+use libnetwork::keys::rotation::Keys;
+use libnetwork::model::endpoint::EXPOSED_NAME;
+use libnetwork::model::services::image::ImageLabels;
+use libnetwork::store::leases::Addresses;
+use libnetwork::store::{self, Definitions};
 use networkdb::internal::Node;
 use networkdb::internal::engine::Lookup;
 use networkdb::{Key, NetworkId, TableName};
@@ -228,7 +229,7 @@ impl Parts {
     fn definition_name(&self, id: &NetworkId) -> String {
         let of_host = self.network(id.as_str()).map(|network| network.name);
         let name = of_host.or_else(|| {
-            let defined = cluster::known_networks(&self.db);
+            let defined = store::known_networks(&self.db);
             defined
                 .find(id.as_str())
                 .map(|network| network.name.clone())

@@ -1,11 +1,10 @@
-//! Runs a [rotation](libnetwork::cluster::rotation) of the gossip key for a client, and names the hosts in its result.
+//! Runs a [rotation](libnetwork::keys::rotation) of the gossip key for a client, and names the hosts in its result.
 
 use async_trait::async_trait;
 use diagnostic::api::Problem;
-use libnetwork::cluster::rotation::{Caller, Members, Rank, Reasons, RotationError, Step};
 use libnetwork::fault::{foreign, shown};
-use networkdb::WriteError;
-use networkdb::{GossipKey, NodeId};
+use libnetwork::keys::rotation::{Caller, Members, Rank, Reasons, RotationError, Step};
+use networkdb::{GossipKey, NodeId, WriteError};
 
 use crate::api::encryption::{RotatedHost, Rotation, RotationRequest};
 use crate::api::events::EventKind;

@@ -7,7 +7,7 @@ use daemon::api::services::ClosedPorts;
 use diagnostic::Client;
 use ipnet::IpNet;
 use libnetwork::fault::foreign;
-use libnetwork::services::{Port, Ports};
+use libnetwork::model::services::{Port, Ports};
 
 /// Returns the warnings for a service whose ports have changed.
 pub(super) async fn warnings(client: &Client, before: &Ports, after: &Ports) -> Vec<String> {

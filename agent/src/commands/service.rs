@@ -15,7 +15,7 @@ use daemon::directory;
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
 use libnetwork::fault::shown;
-use libnetwork::services::{Port, Ports, Selection};
+use libnetwork::model::services::{Port, Ports, Selection};
 use networkdb::NetworkId;
 
 use super::args::{CreateServiceArgs, Mode, OutputFormat, Scope, ServiceAction, UpdateServiceArgs};

@@ -8,12 +8,12 @@ use networkdb::Key;
 use overlay_sync::Mac;
 
 use super::{AttachError, Controller, ControllerState, Endpoint, NewEndpoint, Stored};
-use crate::claims::Withheld;
-use crate::definitions::Name;
 use crate::drivers::engine_port;
-use crate::endpoint::split_names;
-use crate::services::Member;
-use crate::services::access::Claimed;
+use crate::model::claims::Withheld;
+use crate::model::endpoint::split_names;
+use crate::model::networks::Name;
+use crate::model::services::Member;
+use crate::model::services::access::Claimed;
 
 /// A partial update of an endpoint. A field that is `None` keeps its value.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

@@ -17,10 +17,10 @@ use super::{
     AttachError, ControllerState, DetachError, Endpoint, HOST, NewEndpoint, NoEndpoint,
     PublishedPort, Stored,
 };
-use crate::claims::Withheld;
-use crate::cluster::leases::Asker;
 use crate::drivers::{Driver, Gateway, Network};
-use crate::endpoint::Owner;
+use crate::model::claims::Withheld;
+use crate::model::endpoint::Owner;
+use crate::store::leases::Asker;
 
 /// The [`Owner`] of an endpoint to create, with the values that the endpoint gets from it.
 #[derive(Clone, Debug, Eq, PartialEq)]

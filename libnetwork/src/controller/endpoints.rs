@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Endpoint;
-use crate::cluster::leases::disk;
-use crate::tables::delete;
+use crate::model::tables::delete;
+use crate::store::leases::disk;
 
 /// State of an endpoint.
 #[derive(Clone, Debug, Deserialize, Serialize)]

@@ -10,10 +10,10 @@ use overlay_sync::Mac;
 use super::gateway::INTERFACE;
 use super::reconciler::NetworkRepair;
 use super::{AttachError, Controller, DetachError, Endpoint, HOST, NewEndpoint, NewOwner};
-use crate::cluster::leases::{Asker, former_holders};
-use crate::definitions::Name;
-use crate::endpoint::{CNI, Phase};
-use crate::tables::delete;
+use crate::model::endpoint::{CNI, Phase};
+use crate::model::networks::Name;
+use crate::model::tables::delete;
+use crate::store::leases::{Asker, former_holders};
 
 impl Controller {
     /// Creates an endpoint for a container that an engine is about to start. The endpoint's interface is created in the

@@ -17,13 +17,11 @@ use super::{
     AttachError, Controller, ControllerState, DetachError, Endpoint, HOST, NAMES, NewEndpoint,
     NewOwner,
 };
-use crate::definitions::Name;
 use crate::dns::Scope;
 use crate::drivers::{Network, blocking, port_name};
 use crate::fault::{Subject, codes};
-
-/// Name of the endpoint, the same on all hosts.
-pub const EXPOSED_NAME: &str = "networkdb-host";
+use crate::model::endpoint::EXPOSED_NAME;
+use crate::model::networks::Name;
 
 /// A network that the programs of this host use.
 #[derive(Clone, Debug)]

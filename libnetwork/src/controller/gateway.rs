@@ -15,11 +15,11 @@ use super::attach::NewOwner;
 use super::{
     AttachError, ControllerState, DetachError, Endpoint, GATEWAY, NewEndpoint, NewNetwork, Stored,
 };
-use crate::addresses::Subnets;
-use crate::cluster::leases::Asker;
 use crate::controller::CreateError;
-use crate::definitions::Name;
 use crate::drivers::{Driver, Gateway, Network, port_name};
+use crate::model::addresses::Subnets;
+use crate::model::networks::Name;
+use crate::store::leases::Asker;
 
 /// Private IPv6 subnet (RFC 4193) of the gateway network. It is behind NAT, so all hosts can use the same subnet.
 const IPV6: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd6e, 0x9c41, 0x27d3, 0, 0, 0, 0, 0), 64);

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use super::{ControllerState, CreateError, DetachError, GATEWAY};
-use crate::addresses::Subnets;
-use crate::addresses::defaults::{HOST_RANGES, free_subnet, subnet_of, subnets_in};
-use crate::cluster::leases::{AssignError, disk};
-use crate::definitions::{Name, Networks};
 use crate::drivers::{Driver, Network};
-use crate::ipam::layout::Layout;
-use crate::pool::FixedAddressError;
-use crate::tables::delete;
+use crate::model::addresses::Subnets;
+use crate::model::addresses::defaults::{HOST_RANGES, free_subnet, subnet_of, subnets_in};
+use crate::model::ipam::layout::Layout;
+use crate::model::ipam::pool::FixedAddressError;
+use crate::model::networks::{Name, Networks};
+use crate::model::tables::delete;
+use crate::store::leases::{AssignError, disk};
 
 /// A network to create on this host.
 #[derive(Clone, Debug)]
@@ -215,7 +215,7 @@ impl LocalNetworks {
         let used: Vec<IpNet> = used.flat_map(Subnets::iter).collect();
         let all = |range| (0..subnets_in(range)).map(move |number| subnet_of(range, number));
         let candidates = HOST_RANGES.into_iter().flat_map(all);
-        let free = free_subnet(candidates, &used, &crate::cluster::routes())?;
+        let free = free_subnet(candidates, &used, &crate::store::routes())?;
         Subnets::new([free.into()]).ok()
     }
 }
@@ -242,7 +242,7 @@ impl ControllerState {
         }
         let free = || {
             self.networks
-                .free_subnet(&crate::cluster::known_networks(&self.db))
+                .free_subnet(&crate::store::known_networks(&self.db))
         };
         let subnets = new.subnets.or_else(free);
         let id = self.new_id(new.name.as_str());

@@ -39,7 +39,7 @@ use self::drivers::Drivers;
 use self::endpoints::{Endpoints, Stored};
 pub(crate) use self::engines::temporary_name;
 #[doc(hidden)]
-pub use self::exposed::{EXPOSED_NAME, Exposure};
+pub use self::exposed::Exposure;
 use self::local::LocalNetworks;
 pub use self::local::NewNetwork;
 pub use self::names::HeldByShim;
@@ -51,16 +51,15 @@ use self::reconciler::Executor;
 #[doc(hidden)]
 pub use self::reconciler::Sender;
 pub use self::steps::DriverInfo;
-pub use crate::attach_error::{AttachError, CreateError, DetachError, NoEndpoint};
-use crate::cluster::leases::Asker;
-use crate::cluster::leases::disk;
 pub(crate) use crate::drivers::GATEWAY;
+pub use crate::drivers::attach_error::{AttachError, CreateError, DetachError, NoEndpoint};
 use crate::drivers::{Driver, Network};
-use crate::endpoint::HOST;
-pub use crate::endpoint::{Endpoint, EndpointRecords, NewEndpoint, Plug};
 use crate::fault::{Fault, Registry};
-use crate::locks::Locks;
-pub use crate::ports::{PortError, PortRange, PublishedPort};
+use crate::model::endpoint::HOST;
+pub use crate::model::endpoint::{Endpoint, EndpointRecords, NewEndpoint, Plug};
+use crate::model::locks::Locks;
+pub use crate::model::ports::{PortError, PortRange, PublishedPort};
+use crate::store::leases::{Asker, disk};
 
 /// Length of the random part of an id.
 const RANDOM_BYTES: usize = 12;

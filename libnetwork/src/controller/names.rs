@@ -24,10 +24,10 @@ use tracing::warn;
 use super::drivers::Drivers;
 use super::endpoints::Endpoints;
 use super::{AttachError, Controller, Endpoint, GATEWAY, Locks, NAMES, digits};
-use crate::cluster::NearServices;
 use crate::dns::{self, EngineText, Projects, Scope, View};
 use crate::drivers::{Network, blocking, open};
 use crate::fault::{Coded, Registry, Subject, codes};
+use crate::store::NearServices;
 
 /// The shim, and the entries that it held when this process connected to it.
 pub type HeldByShim = (Shim, Vec<Entry>);

@@ -29,7 +29,7 @@ use tokio::net::TcpSocket;
 use super::reconciler::Sender;
 use super::{AttachError, Endpoint};
 use crate::drivers::{Driver, Network, blocking, open, open_container, port_name};
-use crate::endpoint::Phase;
+use crate::model::endpoint::Phase;
 
 /// The network namespaces of a host.
 #[async_trait]

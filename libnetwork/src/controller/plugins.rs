@@ -14,12 +14,12 @@ use super::{
     AttachError, Controller, ControllerState, DetachError, Endpoint, NewEndpoint, NewOwner, Plug,
     PublishedPort, gateway, temporary_name,
 };
-use crate::claims::Withheld;
-use crate::definitions::Name;
 use crate::drivers::{Network, blocking, open};
-use crate::endpoint::split_names;
-use crate::services::access::Claimed;
-use crate::services::{Member, excerpt, read_labels};
+use crate::model::claims::Withheld;
+use crate::model::endpoint::split_names;
+use crate::model::networks::Name;
+use crate::model::services::access::Claimed;
+use crate::model::services::{Member, excerpt, read_labels};
 
 /// Longest name of an interface, in bytes.
 const INTERFACE_MAX: usize = 15;

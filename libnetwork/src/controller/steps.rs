@@ -11,8 +11,8 @@ use super::{
     NoEndpoint, PublishedPort, Stored,
 };
 use crate::Sandbox;
-use crate::definitions::Name;
 use crate::drivers::port_name;
+use crate::model::networks::Name;
 
 /// Properties of an endpoint that its driver has set.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -10,8 +10,8 @@ use networkdb::NetworkId;
 use overlay_sync::record::Protocol;
 
 use super::{Listing, routes, trouble_key};
-use crate::cluster::Troubles;
-use crate::services::HostPort;
+use crate::model::services::HostPort;
+use crate::store::Troubles;
 
 /// The TCP ports on which a container does not answer.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -168,7 +168,7 @@ pub(crate) fn list(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Trouble;
+    use crate::store::Trouble;
 
     fn ip(last: u8) -> IpAddr {
         [10, 0, 0, last].into()

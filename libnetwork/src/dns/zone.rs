@@ -8,9 +8,9 @@ use overlay_sync::record::EndpointRecord;
 use overlay_sync::rules::Access;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::NearServices;
-use crate::definitions::Name;
-use crate::services::ServiceDefinition;
+use crate::model::networks::Name;
+use crate::model::services::ServiceDefinition;
+use crate::store::NearServices;
 
 /// Limit on the length of a name that a query can have, with its escapes.
 const NAME_MAX: usize = 512;

@@ -15,9 +15,9 @@ use tracing::warn;
 
 use super::stale_flows::StaleFlows;
 use super::{Change, Driver, Gateway, Network, RefusedPorts, blocking, is_port_name, port_name};
-use crate::addresses::Subnets;
-use crate::attach_error::{AttachError, DetachError};
-use crate::endpoint::{Endpoint, HOST};
+use crate::drivers::attach_error::{AttachError, DetachError};
+use crate::model::addresses::Subnets;
+use crate::model::endpoint::{Endpoint, HOST};
 
 /// Number of characters of the network's id that appear in the name of its bridge. A link name has at most 15
 /// characters.

@@ -8,8 +8,8 @@ use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 
 use super::{Driver, Network, RefusedPorts, built_in, is_running};
-use crate::attach_error::{AttachError, DetachError};
-use crate::endpoint::Endpoint;
+use crate::drivers::attach_error::{AttachError, DetachError};
+use crate::model::endpoint::Endpoint;
 
 /// Leaves containers in the network namespace of the host.
 #[derive(Clone, Copy, Debug, Default)]

@@ -14,10 +14,10 @@ use overlay_sync::driver::{DataPathError, RegisterError};
 use overlay_sync::reconcile::QueryError;
 use overlay_sync::record::{EndpointRecord, PeerRecord};
 
-use crate::attach_error::AttachError;
-use crate::cluster::leases::disk;
-use crate::endpoint::Endpoint;
-use crate::tables::delete;
+use crate::drivers::attach_error::AttachError;
+use crate::model::endpoint::Endpoint;
+use crate::model::tables::delete;
+use crate::store::leases::disk;
 
 /// The MAC addresses that containers have requested, and that this host could also choose automatically for another
 /// container. The table keys are `NETWORK/MAC`.

@@ -13,6 +13,7 @@
 //! the kernel to match. The controller repeats a call that has failed or was interrupted by a crash, so each call must
 //! be idempotent.
 
+pub(crate) mod attach_error;
 mod bridge;
 mod host;
 mod macs;
@@ -47,10 +48,10 @@ pub(crate) use self::overlay::engine_port;
 #[doc(hidden)]
 pub use self::records::publish_names;
 pub use self::remote::{PluginError, Remote};
-use crate::attach_error::{AttachError, DetachError};
-use crate::cluster::leases::Asker;
-use crate::endpoint::{Endpoint, Phase};
-pub use crate::network::Network;
+use crate::drivers::attach_error::{AttachError, DetachError};
+use crate::model::endpoint::{Endpoint, Phase};
+pub use crate::model::local_network::Network;
+use crate::store::leases::Asker;
 
 /// Name of the network through which containers of other networks reach the outside.
 pub(crate) const GATEWAY: &str = "networkdb-gateway";

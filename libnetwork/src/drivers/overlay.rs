@@ -28,13 +28,13 @@ use tokio::time::{sleep, timeout};
 use super::macs::{self, Macs};
 use super::records::{further_keys, publish_names, record_keys};
 use super::{Change, Driver, Gateway, Knock, Network, RefusedPorts, blocking, open, port_name};
-use crate::attach_error::{AttachError, DetachError};
-use crate::cluster::leases::{Addresses, Asker, Disconnected, disk};
-use crate::cluster::{ChangeError, Definitions};
-use crate::definitions::NetworkDefinition;
 use crate::discovery;
-use crate::endpoint::{Endpoint, EndpointRecords};
-use crate::tables::delete;
+use crate::drivers::attach_error::{AttachError, DetachError};
+use crate::model::endpoint::{Endpoint, EndpointRecords};
+use crate::model::networks::NetworkDefinition;
+use crate::model::tables::delete;
+use crate::store::leases::{Addresses, Asker, Disconnected, disk};
+use crate::store::{ChangeError, Definitions};
 
 /// Longest wait for the bridge of a network that this host has just joined or left.
 const BRIDGE_WAIT: Duration = Duration::from_secs(5);

@@ -6,12 +6,12 @@ use networkdb::{Key, Raw, Table, WriteError};
 use overlay_sync::record::{EndpointRecord, FURTHER, Rootless};
 use overlay_sync::service::PortLimits;
 
-use crate::cluster::Definitions;
-use crate::definitions::Name;
 use crate::dns;
-use crate::endpoint::Endpoint;
-use crate::services::{Labels, ServiceDefinition};
-use crate::tables::delete;
+use crate::model::endpoint::Endpoint;
+use crate::model::networks::Name;
+use crate::model::services::{Labels, ServiceDefinition};
+use crate::model::tables::delete;
+use crate::store::Definitions;
 
 /// Writes the records with the names of an endpoint, unless they are current.
 #[doc(hidden)]

@@ -26,14 +26,14 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::{Driver, Gateway, Network, RefusedPorts, blocking, open};
-use crate::attach_error::{AttachError, DetachError};
-use crate::cluster::leases::disk;
-use crate::endpoint::Endpoint;
-use crate::plugin::{
+use crate::drivers::attach_error::{AttachError, DetachError};
+use crate::model::endpoint::Endpoint;
+use crate::model::plugin::{
     Activation, CreateEndpoint, CreateNetwork, CreatedEndpoint, DeleteNetwork, EndpointId,
     EndpointInterface, Join, Joined, Pool, Refusal,
 };
-use crate::tables::delete;
+use crate::model::tables::delete;
+use crate::store::leases::disk;
 
 /// Folder with the sockets of plugins.
 const SOCKETS: &str = "/run/docker/plugins";

@@ -2,22 +2,21 @@
 
 use std::time::Duration;
 
-use networkdb::WriteError;
 use networkdb::internal::engine::ConsentError;
-use networkdb::{BoxError, NetworkId};
+use networkdb::{BoxError, NetworkId, WriteError};
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use super::plan::{Action, Step, argument};
 use super::{EngineError, Reconciler, Settings, SwarmChange};
-use crate::addresses::Subnets;
-use crate::cluster::{ChangeError, CreateError, Created, Remover, Run};
 use crate::controller::{Endpoint, EndpointChange};
-use crate::definitions::{Name, NetworkDefinition};
 use crate::dns::View;
-use crate::endpoint::Phase;
 use crate::fault::{Fault, Subject, codes};
-use crate::tables::delete;
+use crate::model::addresses::Subnets;
+use crate::model::endpoint::Phase;
+use crate::model::networks::{Name, NetworkDefinition};
+use crate::model::tables::delete;
+use crate::store::{ChangeError, CreateError, Created, Remover, Run};
 
 /// Interval between two attempts to remove a network from the cluster. The removal is retried because another host may
 /// just be leaving the network.

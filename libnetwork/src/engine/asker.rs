@@ -13,8 +13,8 @@ use networkdb::NetworkId;
 use tokio::time::timeout;
 
 use super::{Attachment, Container, Network, Reconciler, RequestError};
-use crate::cluster::leases::Asker;
 use crate::controller::Endpoint;
+use crate::store::leases::Asker;
 
 /// Longest wait for the next answer of the engine. Another container may be locked for as long as its own start takes.
 const ANSWER_MAX: Duration = Duration::from_secs(1);

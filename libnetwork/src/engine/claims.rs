@@ -1,4 +1,4 @@
-//! Reads and writes the [claims](crate::claims) of an engine's containers to their names.
+//! Reads and writes the [claims](crate::model::claims) of an engine's containers to their names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,10 @@ use networkdb::{NetworkId, NodeId, Table, WriteError};
 
 use super::plan::{Claims, MoveFacts, chain, network_in};
 use super::{Reconciler, Snapshot};
-use crate::claims::{self, Claim, Decision, Volume};
 use crate::controller::Controller;
-use crate::definitions::{Name, NetworkDefinition, Networks};
-use crate::tables::{delete, made};
+use crate::model::claims::{self, Claim, Decision, Volume};
+use crate::model::networks::{Name, NetworkDefinition, Networks};
+use crate::model::tables::{delete, made};
 
 /// The tables with the claims of an engine.
 #[derive(Debug)]

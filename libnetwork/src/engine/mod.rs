@@ -47,7 +47,7 @@ pub use self::snapshot::{
 pub use self::snapshot::{Details, Placeholder, SwarmService};
 use crate::NetworkDefinition;
 #[doc(hidden)]
-pub use crate::claims::Volume;
+pub use crate::model::claims::Volume;
 
 /// A container engine of this host. Networks and containers are given by their ids in the engine.
 #[async_trait]

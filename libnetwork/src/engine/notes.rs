@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::plan::{Action, Plan, Step};
 use super::{Container, Network, Snapshot, SwarmService};
-use crate::definitions::Networks;
 use crate::fault::{Fault, Subject, codes};
+use crate::model::networks::Networks;
 
 /// Prefixes of the labels for programs that take the addresses of tasks from swarm's API.
 const READERS: [&str; 3] = ["traefik.", "caddy", "prometheus"];

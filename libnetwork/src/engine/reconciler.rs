@@ -19,13 +19,13 @@ use super::apply::fault;
 use super::claims::ClaimTables;
 use super::plan::{Facts, Memory, Plan, Pool, Requested, Step, plan};
 use super::{Container, Engine, Network, Rights, Snapshot, SwarmChange};
-use crate::cluster::Definitions;
 use crate::controller::{Controller, Endpoint};
-use crate::definitions::Networks;
-use crate::endpoint::{CNI, Phase};
 use crate::fault::{Fault, Subject, codes};
-use crate::locks::Locks;
+use crate::model::endpoint::{CNI, Phase};
+use crate::model::locks::Locks;
+use crate::model::networks::Networks;
 use crate::schedule::Schedule;
+use crate::store::Definitions;
 
 /// Interval between two full readings of the engine. A full reading finds the changes that the engine's events have
 /// missed.

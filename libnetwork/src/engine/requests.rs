@@ -18,13 +18,13 @@ use tokio::time::timeout;
 use super::plan::{Creation, Pool, Requested};
 use super::reconciler::State;
 use super::{Reconciler, Settings};
-use crate::addresses::{Subnets, SubnetsError};
-use crate::cluster::leases::Asker;
-use crate::cluster::{CreateError, EncryptionError, RemovedNetwork};
 use crate::controller::{AttachError, DetachError, Endpoint, EndpointChange, PlugRequest};
-use crate::definitions::{Conflict, Name, NetworkDefinition, OptionsError};
 use crate::dns::View;
-use crate::endpoint::Phase;
+use crate::model::addresses::{Subnets, SubnetsError};
+use crate::model::endpoint::Phase;
+use crate::model::networks::{Conflict, Name, NetworkDefinition, OptionsError};
+use crate::store::leases::Asker;
+use crate::store::{CreateError, EncryptionError, RemovedNetwork};
 
 /// Longest wait after the agent's start until the running containers have their addresses back. The wait must be
 /// limited, because Docker does not describe its containers while it starts.

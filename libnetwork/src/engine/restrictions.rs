@@ -10,7 +10,7 @@ use tracing::warn;
 use super::plan::Memory;
 use super::{Container, Reconciler, RequestError, Snapshot};
 use crate::controller::Endpoint;
-use crate::services::access::Claimed;
+use crate::model::services::access::Claimed;
 
 /// Key of the entry with the exempt containers.
 const KEY: &str = "containers";

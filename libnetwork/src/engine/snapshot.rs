@@ -8,13 +8,13 @@ use ipnet::IpNet;
 use networkdb::NetworkId;
 use overlay_sync::Mac;
 
-use crate::addresses::{Subnets, overlap};
-use crate::claims::Volume;
 use crate::controller::PublishedPort;
-use crate::definitions::{Name, NetworkDefinition, NetworkDraft, NetworkOptions};
-use crate::services::access::{Claimed, USER_PROJECT};
-use crate::services::image::Inherited;
-use crate::services::read_labels;
+use crate::model::addresses::{Subnets, overlap};
+use crate::model::claims::Volume;
+use crate::model::networks::{Name, NetworkDefinition, NetworkDraft, NetworkOptions};
+use crate::model::services::access::{Claimed, USER_PROJECT};
+use crate::model::services::image::Inherited;
+use crate::model::services::read_labels;
 
 /// State of an engine.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

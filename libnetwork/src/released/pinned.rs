@@ -8,9 +8,9 @@ use std::fmt::Write as _;
 
 use networkdb::Key;
 
-use crate::changes::Mergeable;
-use crate::definitions::NetworkDefinition as Network;
-use crate::services::ServiceDefinition as Service;
+use crate::model::changes::Mergeable;
+use crate::model::networks::NetworkDefinition as Network;
+use crate::model::services::ServiceDefinition as Service;
 
 /// The start of each record of a network.
 const NETWORK: &str = r#"{"name":"app","vni":5000,"subnets":["10.0.0.0/24"]"#;

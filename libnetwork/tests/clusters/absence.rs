@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use libnetwork::cluster::{CLUSTER, Definitions, Run, VipRequest, set_aside};
-use libnetwork::definitions::NetworkDraft;
-use libnetwork::hosts::Hosts;
-use libnetwork::services::{ServiceDefinition, parse_ports};
+use libnetwork::hosts::list::Hosts;
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::model::services::{ServiceDefinition, parse_ports};
+use libnetwork::store::{CLUSTER, Definitions, Run, VipRequest, set_aside};
 use libnetwork::{Name, NetworkDefinition};
 use networkdb::internal::{Config, Node, NodeConfig};
 use networkdb::test::Cluster;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use libnetwork::cluster::{CLUSTER, Definitions, Run, VipRequest};
-use libnetwork::definitions::NetworkDraft;
-use libnetwork::services::{ServiceDefinition, parse_ports, ports_text};
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::model::services::{ServiceDefinition, parse_ports, ports_text};
+use libnetwork::store::{CLUSTER, Definitions, Run, VipRequest};
 use networkdb::test::Cluster;
 use networkdb::{Db, Raw, TableName, TableOptions};
 use tokio::time::sleep;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use libnetwork::cluster::{CLUSTER, CreateError, Created, Definitions, Run, VipRequest};
-use libnetwork::definitions::NetworkDraft;
-use libnetwork::hosts::Hosts;
-use libnetwork::services::ServiceDefinition;
+use libnetwork::hosts::list::Hosts;
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::model::services::ServiceDefinition;
+use libnetwork::store::{CLUSTER, CreateError, Created, Definitions, Run, VipRequest};
 use libnetwork::{Name, NetworkDefinition};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Db, Raw, Table, TableName, TableOptions};

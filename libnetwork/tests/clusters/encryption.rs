@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::{CLUSTER, CreateError, Definitions, EncryptionError, Run};
-use libnetwork::definitions::NetworkDraft;
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::store::{CLUSTER, CreateError, Definitions, EncryptionError, Run};
 use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{Keyring, NodeName, Raw, Table, TableName, TableOptions};

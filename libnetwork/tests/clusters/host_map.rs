@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use libnetwork::cluster::Definitions;
-use libnetwork::life::Life;
-use libnetwork::membership::HostEntry;
+use libnetwork::hosts::life::Life;
+use libnetwork::hosts::membership::HostEntry;
+use libnetwork::store::Definitions;
 use networkdb::internal::engine::MemberState;
 use networkdb::test::Cluster;
 use tokio::time::{sleep, timeout};

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use libnetwork::cluster::Definitions;
-use libnetwork::cluster::invitations::{
+use libnetwork::keys::invitations::{
     Claim, Content, End, Fingerprint, Invitations, LedgerFile, RedeemError, Refusal, redeem_claim,
 };
-use libnetwork::cluster::rotation::{KeyFile, Keys, Ring};
+use libnetwork::keys::rotation::{KeyFile, Keys, Ring};
+use libnetwork::store::Definitions;
 use networkdb::Keyring;
 use networkdb::internal::node::Guest;
 use networkdb::internal::{Node, NodeConfig, NodeKey};

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use libnetwork::Subnets;
-use libnetwork::addresses::Block;
-use libnetwork::cluster::leases::{Addresses, AssignError, disconnected, end_leases};
-use libnetwork::cluster::{CLUSTER, Definitions, Run};
-use libnetwork::definitions::NetworkDraft;
 use libnetwork::fault::Registry;
-use libnetwork::leases::Lease;
+use libnetwork::model::addresses::Block;
+use libnetwork::model::ipam::leases::Lease;
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::store::leases::{Addresses, AssignError, disconnected, end_leases};
+use libnetwork::store::{CLUSTER, Definitions, Run};
 use networkdb::internal::engine::RemovalError;
 use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::{Cluster, eventually};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use libnetwork::definitions::NetworkOptions;
-use libnetwork::services::ServiceDefinition;
+use libnetwork::model::networks::NetworkOptions;
+use libnetwork::model::services::ServiceDefinition;
 use libnetwork::{NetworkDefinition, Subnets};
 use networkdb::{Key, NetworkId};
 

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::leases::Addresses;
-use libnetwork::cluster::{CLUSTER, ChangeError, Definitions, Run};
-use libnetwork::hosts::Hosts;
-use libnetwork::leases::Lease;
+use libnetwork::hosts::list::Hosts;
+use libnetwork::model::ipam::leases::Lease;
+use libnetwork::store::leases::Addresses;
+use libnetwork::store::{CLUSTER, ChangeError, Definitions, Run};
 use networkdb::internal::engine::RecordRef;
 use networkdb::internal::{Node, Version};
 use networkdb::{Db, Key, NetworkId, Raw, Table, TableName, TableOptions, WriteError};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::{CLUSTER, Definitions};
 use libnetwork::fault::{Fault, Subject};
+use libnetwork::store::{CLUSTER, Definitions};
 use networkdb::Key;
 
 use crate::agent::{Agent, now};

@@ -9,9 +9,9 @@ use std::{fmt, io};
 
 use async_trait::async_trait;
 use daemon::engines::users::socket::Request as UserRequest;
-use libnetwork::cluster::Definitions;
-use libnetwork::cluster::invitations::{Content, Invitations, LedgerFile};
-use libnetwork::cluster::rotation::{KeyFile, Keys, Ring};
+use libnetwork::keys::invitations::{Content, Invitations, LedgerFile};
+use libnetwork::keys::rotation::{KeyFile, Keys, Ring};
+use libnetwork::store::Definitions;
 use networkdb::Keyring;
 use networkdb::internal::identity::Attestation;
 use networkdb::internal::node::Guest;

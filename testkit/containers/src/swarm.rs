@@ -6,9 +6,9 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use libnetwork::cluster::{ChangeError, Run, VipRequest, known_services};
-use libnetwork::definitions::NetworkDraft;
-use libnetwork::services::ServiceDefinition;
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::model::services::ServiceDefinition;
+use libnetwork::store::{ChangeError, Run, VipRequest, known_services};
 use libnetwork::{Name, NetworkDefinition};
 use networkdb::Key;
 use overlay_sync::Vni;

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use libnetwork::cluster::Run;
-use libnetwork::definitions::NetworkDraft;
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::store::Run;
 use libnetwork::{NetworkDefinition, Subnets};
 use networkdb::internal::NodeConfig;
 use networkdb::internal::engine::Digest;

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use libnetwork::cluster::leases::end_leases;
+use libnetwork::store::leases::end_leases;
 use networkdb::internal::test::Disk;
 use networkdb::internal::{Config, NodeConfig, Rule};
 use networkdb::test::Cluster;

@@ -91,7 +91,7 @@ SHARED='Network Conflict Gateway Tables DataPath Register Detach Other'
 # A new variant needs a function `cause_VARIANT`, or a place in one of these lists. A refusal meets a first start, or one by the policy.
 list_refusals() {
     local variant
-    for variant in NoAgent NoAddress Exhausted $(sed -n '/^pub enum AttachError/,/^}/s/^    \([A-Z][A-Za-z]*\).*/\1/p' "$SOURCES/libnetwork/src/attach_error.rs"); do
+    for variant in NoAgent NoAddress Exhausted $(sed -n '/^pub enum AttachError/,/^}/s/^    \([A-Z][A-Za-z]*\).*/\1/p' "$SOURCES/libnetwork/src/drivers/attach_error.rs"); do
         [[ " $UNREACHABLE $SHARED " != *" $variant "* ]] || continue
         declare -F "cause_$variant" >/dev/null || { say "no function causes the refusal $variant" && return 1; }
         printf "$variant %s\n" {docker,podman}' '{first,restart}

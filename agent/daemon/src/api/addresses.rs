@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use diagnostic::{Call, Method};
 use ipnet::IpNet;
-use libnetwork::cluster::leases;
+use libnetwork::store::leases;
 use networkdb::{Key, NetworkId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

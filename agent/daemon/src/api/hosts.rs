@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use diagnostic::Call;
 use ipnet::IpNet;
-use libnetwork::hosts;
+use libnetwork::hosts::list;
 use networkdb::NodeName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -67,8 +67,8 @@ impl Hosts {
     }
 }
 
-impl From<hosts::Hosts> for Hosts {
-    fn from(hosts: hosts::Hosts) -> Self {
+impl From<list::Hosts> for Hosts {
+    fn from(hosts: list::Hosts) -> Self {
         let hosts = hosts.iter().cloned().map(|host| Host {
             node: host.id.name().clone(),
             name: host.name,

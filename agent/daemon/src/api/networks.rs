@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use diagnostic::{Call, Method};
 use ipnet::IpNet;
-use libnetwork::cluster::CreateError;
-use libnetwork::definitions::{NetworkDraft, NetworkOptions, OptionsError, SwarmNetwork};
 use libnetwork::drivers::Network;
-use libnetwork::hosts::Hosts;
+use libnetwork::hosts::list::Hosts;
+use libnetwork::model::networks::{NetworkDraft, NetworkOptions, OptionsError, SwarmNetwork};
+use libnetwork::store::CreateError;
 use libnetwork::{Name, NetworkDefinition, Subnets};
 use networkdb::NetworkId;
 use overlay_sync::Vni;

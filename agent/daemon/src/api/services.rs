@@ -4,7 +4,9 @@ use std::net::IpAddr;
 
 use diagnostic::{Call, Method};
 use libnetwork::Name;
-use libnetwork::services::{Check, PortRule, Ports, Selection, ServiceDefinition, checked_ports};
+use libnetwork::model::services::{
+    Check, PortRule, Ports, Selection, ServiceDefinition, checked_ports,
+};
 use networkdb::NetworkId;
 use overlay_sync::record::PortConfig;
 use overlay_sync::service::Scheduler;

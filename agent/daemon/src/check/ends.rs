@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use base::quote::one_line;
-use libnetwork::controller::EXPOSED_NAME;
 use libnetwork::fault::shown;
+use libnetwork::model::endpoint::EXPOSED_NAME;
 use overlay_sync::record::Protocol;
 
 use super::judge::remedy::by_engine;

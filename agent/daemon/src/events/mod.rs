@@ -24,9 +24,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::tasks::{self, now};
-use libnetwork::cluster::CLUSTER;
-use libnetwork::cluster::invitations::Activity;
 use libnetwork::fault::foreign;
+use libnetwork::keys::invitations::Activity;
+use libnetwork::store::CLUSTER;
 use networkdb::Closed;
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use serde::{Deserialize, Serialize};

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use libnetwork::cluster::{CLUSTER, Definitions};
 use libnetwork::fault::foreign;
-use libnetwork::inventory::Inventory;
-use libnetwork::life::Life;
-use libnetwork::membership::HostMap;
-use libnetwork::services::ServiceDefinition;
+use libnetwork::hosts::inventory::Inventory;
+use libnetwork::hosts::life::Life;
+use libnetwork::hosts::membership::HostMap;
+use libnetwork::model::services::ServiceDefinition;
+use libnetwork::store::{CLUSTER, Definitions};
 use networkdb::internal::Node;
 use networkdb::internal::engine::Digest;
 use networkdb::{Closed, NetworkId, NodeId, TableName};

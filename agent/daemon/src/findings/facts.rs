@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use libnetwork::cluster::rotation::Mismatch;
 use libnetwork::fault::{Fault, shown};
-use libnetwork::hosts::is_up;
-use libnetwork::membership::address::AddressState;
+use libnetwork::hosts::list::is_up;
+use libnetwork::hosts::membership::address::AddressState;
+use libnetwork::keys::rotation::Mismatch;
 use networkdb::internal::engine::{JoinProgress, MemberState, MemberStatus};
 use networkdb::internal::node::NodeStatus;
 use networkdb::{NetworkId, NodeId};

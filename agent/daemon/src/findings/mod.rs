@@ -21,7 +21,7 @@ use std::time::Duration;
 use base::tasks::{self, now};
 use clap::ValueEnum as _;
 use diagnostic::Families;
-use libnetwork::membership::HostEntry;
+use libnetwork::hosts::membership::HostEntry;
 use networkdb::Closed;
 use networkdb::internal::engine::MemberState;
 use overlay_sync::pace::{Pace, Turn, until_beat};

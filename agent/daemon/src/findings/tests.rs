@@ -7,16 +7,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::leases::Disconnected;
-use libnetwork::cluster::rotation::Keys;
-use libnetwork::cluster::{CLUSTER, Definitions};
-use libnetwork::definitions::Networks;
-use libnetwork::membership::address::AddressState;
-use libnetwork::services::ServiceDefinition;
-use networkdb::internal::Node;
+use libnetwork::hosts::membership::address::AddressState;
+use libnetwork::keys::rotation::Keys;
+use libnetwork::model::networks::Networks;
+use libnetwork::model::services::ServiceDefinition;
+use libnetwork::store::leases::Disconnected;
+use libnetwork::store::{CLUSTER, Definitions};
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::node::{NodeStatus, RefusedNode};
-use networkdb::internal::{Epoch, NodeTag};
+use networkdb::internal::{Epoch, Node, NodeTag};
 use networkdb::test::Cluster;
 use networkdb::{Key, NetworkId, NodeId, Raw, Table, TableName, TableOptions};
 use overlay_sync::reconcile::report::NetworkReport;
@@ -129,7 +128,7 @@ fn service_is_lost_only_if_all_its_containers_are_known_to_be_gone() {
             facts.members[at].id.clone()
         });
         facts.tcp.insert(facts.members[2].addr.unwrap(), answer);
-        let service = |name: &str, hosts: &[_]| libnetwork::cluster::Stranded {
+        let service = |name: &str, hosts: &[_]| libnetwork::store::Stranded {
             network: "app".parse().unwrap(),
             name: name.to_owned(),
             hosts: hosts.iter().cloned().collect(),

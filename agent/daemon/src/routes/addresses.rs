@@ -3,9 +3,9 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
-use libnetwork::cluster::ChangeError;
-use libnetwork::cluster::leases::AssignError;
-use libnetwork::pool::FixedAddressError;
+use libnetwork::model::ipam::pool::FixedAddressError;
+use libnetwork::store::ChangeError;
+use libnetwork::store::leases::AssignError;
 use networkdb::internal::engine::ConsentError;
 use networkdb::{Key, NetworkId};
 use serde::Deserialize;

@@ -3,8 +3,8 @@
 use axum::extract::State;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, Problem};
 use futures_util::future::join_all;
-use libnetwork::hosts::Host;
-use libnetwork::services::{Ports, checked_ports};
+use libnetwork::hosts::list::Host;
+use libnetwork::model::services::{Ports, checked_ports};
 use tokio::time::timeout;
 use utoipa_axum::routes;
 

@@ -5,7 +5,7 @@ use axum::extract::State;
 use axum::middleware::from_fn;
 use base::tasks;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, Problem, no_query};
-use libnetwork::cluster::Run;
+use libnetwork::store::Run;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use base::secret::hide_secrets;
 use diagnostic::{Extras, Reply, Route};
-use libnetwork::membership::address::Wanted;
+use libnetwork::hosts::membership::address::Wanted;
 use networkdb::NetworkId;
 use overlay_sync::network::NetworkConfig;
 use serde::Serialize;

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use diagnostic::api::{JsonBody, OpenApiRouter, PathParams, Problem};
-use libnetwork::services::access::Claimed;
+use libnetwork::model::services::access::Claimed;
 use utoipa_axum::routes;
 
 use super::endpoints::{EndpointPath, attach_problem, find_endpoint};

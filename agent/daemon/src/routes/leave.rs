@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use base::quote::abridged;
 use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
 use libnetwork::fault::{foreign, shown};
-use libnetwork::membership::life::RemoveError;
+use libnetwork::hosts::membership::life::RemoveError;
 use networkdb::internal::Node;
 use networkdb::internal::engine::RemovalError;
 use networkdb::internal::node::Leaving;

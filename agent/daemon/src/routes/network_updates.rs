@@ -7,9 +7,9 @@
 use axum::extract::State;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams};
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::Run;
-use libnetwork::definitions::OptionsError;
-use libnetwork::hosts::Hosts;
+use libnetwork::hosts::list::Hosts;
+use libnetwork::model::networks::OptionsError;
+use libnetwork::store::Run;
 use networkdb::{NetworkId, NodeId};
 use utoipa_axum::routes;
 

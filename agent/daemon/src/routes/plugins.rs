@@ -6,7 +6,7 @@ use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem};
 use libnetwork::Name;
 use libnetwork::controller::PlugRequest;
 use libnetwork::engine::RequestError;
-use libnetwork::services::access::Claimed;
+use libnetwork::model::services::access::Claimed;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;

@@ -3,8 +3,8 @@
 use axum::extract::State;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, Problem};
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::{CLUSTER, Run};
-use libnetwork::hosts::Hosts;
+use libnetwork::hosts::list::Hosts;
+use libnetwork::store::{CLUSTER, Run};
 use networkdb::NetworkId;
 use utoipa_axum::routes;
 

@@ -11,7 +11,7 @@ use axum::http::header::HOST;
 use axum::http::uri::Authority;
 use diagnostic::Families;
 use diagnostic::api::{Json, OpenApiRouter, Problem, QueryParams};
-use libnetwork::cluster::Definitions;
+use libnetwork::store::Definitions;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use base::tasks;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use libnetwork::cluster::Definitions;
-use libnetwork::services::ServiceDefinition;
-use libnetwork::services::{Port, Ports};
+use libnetwork::model::services::{Port, Ports, ServiceDefinition};
+use libnetwork::store::Definitions;
 use overlay_sync::kernel::firewall::open_ports;
 use overlay_sync::record::Protocol;
 use serde::{Deserialize, Serialize};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use libnetwork::controller::Endpoint;
-use libnetwork::{cluster, engine};
+use libnetwork::{engine, store};
 use overlay_sync::rules::{Grant, RefusedConnection};
 use serde::{Deserialize, Serialize};
 
@@ -109,7 +109,7 @@ impl Rpc {
 }
 
 fn containers(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
-    let services = LazyCell::new(|| cluster::known_services(&parts.db));
+    let services = LazyCell::new(|| store::known_services(&parts.db));
     let is_checked = |endpoint: &Endpoint| {
         let mut own = services.iter().filter(|it| it.network == endpoint.network);
         own.any(|it| Some(&it.name) == endpoint.service() && it.check.is_some())

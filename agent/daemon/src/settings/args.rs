@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use clap::builder::BoolishValueParser;
-use libnetwork::membership::address::Wanted;
+use libnetwork::hosts::membership::address::Wanted;
 use networkdb::{NetworkId, NodeName};
 use overlay_sync::network::NetworkConfig;
 use serde::de::{SeqAccess, Visitor};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use base::input::SmallFile;
 use libnetwork::fault::shown;
-use libnetwork::membership::address::AddressSettings;
+use libnetwork::hosts::membership::address::AddressSettings;
 use networkdb::internal::{Config, NodeConfig};
 use networkdb::{Keyring, NetworkId};
 use overlay_sync::kernel::firewall::can_rewrite_headers;

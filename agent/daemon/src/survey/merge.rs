@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::quote::one_line;
-use libnetwork::definitions::Networks;
-use libnetwork::hosts::Host;
-use libnetwork::inventory::Inventory;
-use libnetwork::services::ServiceDefinition;
-use libnetwork::services::ports_text;
+use libnetwork::hosts::inventory::Inventory;
+use libnetwork::hosts::list::Host;
+use libnetwork::model::networks::Networks;
+use libnetwork::model::services::{ServiceDefinition, ports_text};
 use networkdb::NetworkId;
 use overlay_sync::relay::is_inner;
 use overlay_sync::relay::paths::{Path, Route};

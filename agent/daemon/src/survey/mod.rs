@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
-use libnetwork::cluster;
-use libnetwork::hosts::Host;
-use libnetwork::inventory::Inventory;
+use libnetwork::hosts::inventory::Inventory;
+use libnetwork::hosts::list::Host;
+use libnetwork::store;
 use networkdb::Closed;
 use networkdb::internal::engine::MemberStatus;
 use tokio::sync::Semaphore;
@@ -110,8 +110,8 @@ impl Survey {
         let answers = answers.await;
         let networks = definitions.network_store.known();
         let directory = directory::update(&hosts, &networks);
-        let defined = (&networks, &cluster::known_services(db)[..]);
-        let held = |network: &_| cluster::leases::held_by_down_hosts(db, network).offsets;
+        let defined = (&networks, &store::known_services(db)[..]);
+        let held = |network: &_| store::leases::held_by_down_hosts(db, network).offsets;
         Ok(merge::cluster(
             db.id().as_str(),
             answers,

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use diagnostic::flags::ServerArgs;
 use libnetwork::Name;
 use libnetwork::controller::PortRange;
-use libnetwork::services::access::Claimed;
+use libnetwork::model::services::access::Claimed;
 
 use super::networks::{OutputFormat, name};
 

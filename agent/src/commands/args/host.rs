@@ -10,8 +10,8 @@ use clap::{Subcommand, ValueEnum as _};
 use daemon::settings::args::DiagnosticChanges;
 use daemon::settings::values::TimeSpan;
 use diagnostic::flags::ServerArgs;
-use libnetwork::cluster::invitations::{LIFE_MAX, USES_MAX};
-use libnetwork::membership::address::Wanted;
+use libnetwork::hosts::membership::address::Wanted;
+use libnetwork::keys::invitations::{LIFE_MAX, USES_MAX};
 
 use super::OutputFormat;
 

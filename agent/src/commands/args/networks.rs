@@ -8,7 +8,7 @@ use clap::{Subcommand, ValueEnum};
 use diagnostic::flags::ServerArgs;
 use ipnet::IpNet;
 use libnetwork::Name;
-use libnetwork::definitions::NameError;
+use libnetwork::model::networks::NameError;
 use overlay_sync::Vni;
 use overlay_sync::rules::Isolation;
 

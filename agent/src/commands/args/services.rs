@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use clap::{Subcommand, ValueEnum};
 use diagnostic::flags::ServerArgs;
 use libnetwork::Name;
-use libnetwork::services::{Check, Ports, PortsError, Selection};
+use libnetwork::model::services::{Check, Ports, PortsError, Selection};
 
 use super::networks::{OutputFormat, name};
 

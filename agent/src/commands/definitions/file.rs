@@ -13,7 +13,9 @@ use daemon::api::definitions::EndpointMode;
 use daemon::api::networks::{NetworkDetails, NetworkRequest};
 use daemon::api::services::ServiceDetails;
 use ipnet::IpNet;
-use libnetwork::services::{self, Check, Port, PortRule, Selection, parse_ports, ports_text};
+use libnetwork::model::services::{
+    self, Check, Port, PortRule, Selection, parse_ports, ports_text,
+};
 use libnetwork::{Name, Subnets};
 use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;

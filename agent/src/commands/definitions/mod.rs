@@ -19,8 +19,8 @@ use daemon::api::networks::{NetworkDetails, NetworkList};
 use daemon::api::services::{ServiceDetails, ServiceList, ServiceRequest};
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
-use libnetwork::definitions::Difference;
-use libnetwork::services::Ports;
+use libnetwork::model::networks::Difference;
+use libnetwork::model::services::Ports;
 use tokio::time::sleep;
 
 use self::file::{File, Network, Service};

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use daemon::api::definitions::overlay;
 use daemon::api::networks::NetworkChange;
 use ipnet::IpNet;
-use libnetwork::cluster::{CreateError, check_network};
-use libnetwork::definitions::{Conflict, Networks, SwarmNetwork};
-use libnetwork::hosts::Hosts;
+use libnetwork::hosts::list::Hosts;
+use libnetwork::model::networks::{Conflict, Networks, SwarmNetwork};
+use libnetwork::store::{CreateError, check_network};
 use libnetwork::{Name, NetworkDefinition, Subnets};
 
 use super::file::Network;

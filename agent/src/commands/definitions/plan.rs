@@ -7,7 +7,7 @@ use daemon::api::hosts::Host;
 use daemon::api::networks::{NetworkChange, NetworkDetails, NetworkRequest};
 use daemon::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
 use libnetwork::Name;
-use libnetwork::definitions::Difference;
+use libnetwork::model::networks::Difference;
 use networkdb::internal::Config;
 
 use super::file::File;

@@ -10,9 +10,9 @@ use std::slice;
 use daemon::api::definitions::EndpointMode;
 use daemon::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
 use ipnet::IpNet;
-use libnetwork::cluster::check_service;
-use libnetwork::definitions::Networks;
-use libnetwork::services::{Port, Ports, ServiceDefinition};
+use libnetwork::model::networks::Networks;
+use libnetwork::model::services::{Port, Ports, ServiceDefinition};
+use libnetwork::store::check_service;
 use libnetwork::{Name, NetworkDefinition};
 use overlay_sync::record::Protocol;
 

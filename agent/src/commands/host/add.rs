@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use daemon::address::read_host;
 use daemon::api::invitations::Invitation;
 use daemon::process::{print_error, print_line};
-use libnetwork::membership::address::{Named, Stored, Wanted, is_domain};
+use libnetwork::hosts::membership::address::{Named, Stored, Wanted, is_domain};
 
 use super::{Home, address, check_membership, current_token, encryption, invite, root, up};
 use crate::commands::args::{AddArgs, HostFlags, UpArgs};

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use base::secret::has_secret;
 use daemon::address::{read_host, read_stored};
 use diagnostic::api::{Node, StateName};
-use libnetwork::membership::address::{
+use libnetwork::hosts::membership::address::{
     Address, Choice, HostView, Local, Named, Stored, Wanted, no_address,
 };
 use overlay_sync::relay::is_inner;

@@ -10,7 +10,7 @@ use std::fs;
 use anyhow::Result;
 use daemon::keys::fresh_key;
 use daemon::private_file::{read_secret, write_private};
-use libnetwork::cluster::invitations::show;
+use libnetwork::keys::invitations::show;
 use networkdb::internal::NodeKey;
 use sha2::{Digest as _, Sha256};
 

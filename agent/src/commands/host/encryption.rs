@@ -10,7 +10,7 @@ use daemon::process::print_error;
 use daemon::settings::request;
 use diagnostic::ClientError;
 use diagnostic::api::Node;
-use libnetwork::sites::is_public;
+use libnetwork::hosts::sites::is_public;
 
 use super::Home;
 

@@ -5,7 +5,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use libnetwork::cluster::invitations::Fingerprint;
+use libnetwork::keys::invitations::Fingerprint;
 use networkdb::Keyring;
 use networkdb::internal::node::Guest;
 use prost::Message as _;

@@ -9,7 +9,7 @@ use daemon::api::invitations::{self as api, IssuedInvitation};
 use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
 use diagnostic::ClientError;
-use libnetwork::cluster::invitations::{Fingerprint, show};
+use libnetwork::keys::invitations::{Fingerprint, show};
 use networkdb::internal::NodeTag;
 use networkdb::internal::node::Guest;
 use serde_json::json;

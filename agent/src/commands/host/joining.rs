@@ -11,7 +11,7 @@ use daemon::api::definitions::overlay;
 use daemon::api::endpoints::AttachedEndpoints;
 use daemon::api::networks::NetworkList;
 use diagnostic::api::{Members, StateName};
-use libnetwork::sites::is_public;
+use libnetwork::hosts::sites::is_public;
 use overlay_sync::relay::is_inner;
 use tokio::time::{sleep, timeout};
 

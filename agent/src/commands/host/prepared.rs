@@ -10,7 +10,7 @@ use anyhow::{Result, bail};
 use daemon::keys;
 use daemon::private_file::write_private;
 use futures_util::future::join_all;
-use libnetwork::cluster::rotation::{Ring, TokenFit};
+use libnetwork::keys::rotation::{Ring, TokenFit};
 use sha2::{Digest as _, Sha256};
 use tokio::net::lookup_host;
 use tokio::time::timeout;

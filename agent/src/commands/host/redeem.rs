@@ -10,9 +10,7 @@ use daemon::address::read_stored;
 use daemon::process::{print_error, unix_time};
 use daemon::settings::system_hostname;
 use diagnostic::api::Members;
-use libnetwork::cluster::invitations::{
-    self, Claim, End, Fingerprint, Grant, RedeemError, Refusal,
-};
+use libnetwork::keys::invitations::{self, Claim, End, Fingerprint, Grant, RedeemError, Refusal};
 use networkdb::internal::{NodeKey, NodeTag};
 
 use super::claims::Claims;

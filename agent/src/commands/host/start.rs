@@ -15,7 +15,7 @@ use daemon::settings::{canonical, request};
 use diagnostic::ClientError;
 use diagnostic::api::Members;
 use futures_util::FutureExt as _;
-use libnetwork::membership::address::Stored;
+use libnetwork::hosts::membership::address::Stored;
 use serde_json::json;
 use tokio::time::sleep;
 

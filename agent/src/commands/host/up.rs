@@ -14,7 +14,7 @@ use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
 use diagnostic::ClientError;
 use diagnostic::api::{Node, StateName};
-use libnetwork::controller::EXPOSED_NAME;
+use libnetwork::model::endpoint::EXPOSED_NAME;
 use overlay_sync::fast_path::FastPathReport;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};

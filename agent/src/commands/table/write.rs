@@ -10,7 +10,7 @@ use daemon::directory;
 use daemon::process::print_error;
 use diagnostic::api::{Base64, Node, Peers, Problem, Tables};
 use diagnostic::{Client, ClientError, Method};
-use libnetwork::cluster::COPY_TABLE;
+use libnetwork::store::COPY_TABLE;
 use networkdb::internal::Config;
 use networkdb::{Key, TableName};
 use overlay_sync::driver::{CONFIG_TABLE, IDLE_TABLE};

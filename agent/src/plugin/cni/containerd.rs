@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use daemon::api::plugins::Image;
 use daemon::engines::podman::network::or_default;
-use libnetwork::services::image::ImageLabels;
+use libnetwork::model::services::image::ImageLabels;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::net::UnixStream;

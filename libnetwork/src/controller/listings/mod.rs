@@ -9,9 +9,9 @@ use networkdb::{BoxError, Key, NetworkId};
 
 use self::reader::Reader;
 use super::{Controller, DetachError, Endpoint};
-use crate::cluster::Definitions;
 use crate::discovery::{Ciphers, Listing, table};
-use crate::tables::delete;
+use crate::model::tables::delete;
+use crate::store::Definitions;
 
 /// Name of the holder that keeps this host attached to a network while clients list its containers.
 const HOLDER: &str = "discovery";

@@ -20,13 +20,13 @@ use networkdb::{BoxError, Key, Mirror, NetworkId, NodeId, Raw, Table, TableName}
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
 use tokio::time::sleep;
 
-use crate::cluster::Definitions;
 use crate::controller::services::{PARALLEL, observe_listed};
 use crate::controller::{Controller, EndpointRecords};
 use crate::discovery::{self, Ciphers, Closed, Found, Listing, Member, table};
 use crate::drivers::Driver;
-use crate::membership::{HostEntry, HostMap};
-use crate::tables::delete;
+use crate::hosts::membership::{HostEntry, HostMap};
+use crate::model::tables::delete;
+use crate::store::Definitions;
 
 /// Interval between two tests of whether the first list is complete.
 const PAUSE: Duration = Duration::from_millis(50);

@@ -16,12 +16,12 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{Lines, Names};
-use crate::claims::{self, Claim};
-use crate::cluster::{self, Definitions, NearServices, ServiceWatch};
 use crate::controller::NAMES;
 use crate::dns::{self, ZoneText};
 use crate::drivers::{Driver, Network};
 use crate::fault::{Subject, codes};
+use crate::model::claims::{self, Claim};
+use crate::store::{self, Definitions, NearServices, ServiceWatch};
 
 /// Longest wait for the names of a network when its first container is attached.
 const NAMES_WAIT: Duration = Duration::from_secs(1);
@@ -126,7 +126,7 @@ async fn follow(
 ) {
     let mut endpoints = names.endpoints.watch();
     let mut records = driver.names(&network.id).await;
-    let mut services = cluster::watch_services(&names.db, &network.id).await;
+    let mut services = store::watch_services(&names.db, &network.id).await;
     let mut of_services = lines_of_services(services.as_ref());
     let prefix = claims::prefix(network.name.as_str());
     let mut claims = claims::table(&names.db).mirror(&prefix).await.ok();

@@ -10,7 +10,6 @@ use tracing::info;
 
 use super::Executor;
 use super::plan::{Action, Prepared};
-use crate::cluster::{self, Definitions, VipRequest};
 use crate::controller::services::{
     Backend, HOLDER, Step, Verdict, network_name, observe_unattended,
 };
@@ -18,9 +17,10 @@ use crate::controller::{
     AttachError, Controller, ControllerState, Endpoint, EndpointChange, GATEWAY,
 };
 use crate::drivers::bridge_name;
-use crate::endpoint::{Owner, Phase};
 use crate::fault::{Fault, Subject, codes};
-use crate::services::{Handover, ServiceDefinition};
+use crate::model::endpoint::{Owner, Phase};
+use crate::model::services::{Handover, ServiceDefinition};
+use crate::store::{self, Definitions, VipRequest};
 
 impl Controller {
     /// Performs an action, and records its effect in [`Executor::memory`].
@@ -318,7 +318,7 @@ impl Executor {
     fn network_name(&self, id: &NetworkId) -> String {
         match self.networks.stored(id) {
             Some(stored) => stored.network.name.to_string(),
-            None => network_name(&cluster::known_networks(&self.db), id),
+            None => network_name(&store::known_networks(&self.db), id),
         }
     }
 }

@@ -32,11 +32,11 @@ use super::services::{Backend, Counter, HOLDER, Known};
 use super::{
     Controller, ControllerState, Drivers, ENDPOINTS, Endpoints, LocalNetworks, Namespaces,
 };
-use crate::cluster::Definitions;
-use crate::cluster::leases::disk;
 use crate::drivers::{Change, Driver};
-use crate::inventory::Inventory;
+use crate::hosts::inventory::Inventory;
 use crate::schedule::Schedule;
+use crate::store::Definitions;
+use crate::store::leases::disk;
 
 /// Polling interval for changes that cause no event: exited containers, and the records of other hosts.
 const TICK: Duration = Duration::from_secs(1);

@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use networkdb::Key;
 
 use super::Executor;
-use crate::cluster::Definitions;
 use crate::controller::{AttachError, Endpoint, GATEWAY};
-use crate::endpoint::Phase;
+use crate::model::endpoint::Phase;
+use crate::store::Definitions;
 
 /// MTU of Ethernet, which a bridge has by default.
 const ETHERNET: u32 = 1_500;

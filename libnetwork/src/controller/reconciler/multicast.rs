@@ -12,8 +12,8 @@ use overlay_sync::kernel::netns::NamespaceId;
 
 use super::Executor;
 use crate::controller::{AttachError, Endpoint, GATEWAY};
-use crate::definitions::Networks;
-use crate::endpoint::Phase;
+use crate::model::endpoint::Phase;
+use crate::model::networks::Networks;
 
 /// The route of a container's outgoing multicast.
 #[derive(Clone, Debug, Eq, PartialEq)]

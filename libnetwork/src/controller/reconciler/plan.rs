@@ -10,14 +10,14 @@ use overlay_sync::kernel::netns::NamespaceId;
 
 use super::mtu::{Fitted, Interface, Wanted};
 use super::multicast::Sender;
-use crate::cluster::Trouble;
 use crate::controller::services::{self, Backend, Census, Known, Verdict};
-use crate::definitions::Networks;
-use crate::endpoint::Endpoint;
 use crate::fault::{Fault, Subject, codes};
-use crate::inventory::Inventory;
+use crate::hosts::inventory::Inventory;
+use crate::model::endpoint::Endpoint;
+use crate::model::networks::Networks;
+use crate::model::services::ServiceDefinition;
 use crate::schedule::Step;
-use crate::services::ServiceDefinition;
+use crate::store::Trouble;
 
 /// Delay before a service that is defined by labels is removed after its last container has gone. If a container is
 /// replaced within this time, the service keeps its VIP.

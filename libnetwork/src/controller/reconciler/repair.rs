@@ -13,7 +13,7 @@ use crate::controller::{
     AttachError, ControllerState, DetachError, Endpoint, GATEWAY, Stored, is_own_id,
 };
 use crate::drivers::{Driver, Network, is_port_name, port_name};
-use crate::endpoint::Phase;
+use crate::model::endpoint::Phase;
 
 /// Next action on an endpoint.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -14,12 +14,12 @@ use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use super::health::{Failure, Seen, targets};
-use crate::cluster::Trouble;
 use crate::controller::{AttachError, Endpoint, Inside, Namespaces};
-use crate::definitions::{Name, NetworkDefinition};
 use crate::discovery;
 use crate::drivers::Driver;
-use crate::services::{Check, ServiceDefinition};
+use crate::model::networks::{Name, NetworkDefinition};
+use crate::model::services::{Check, ServiceDefinition};
+use crate::store::Trouble;
 
 /// Interval between two health checks.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);

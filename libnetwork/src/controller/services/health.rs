@@ -14,10 +14,10 @@ use networkdb::NetworkId;
 use overlay_sync::record::Protocol;
 
 use super::Known;
-use crate::cluster::{Definitions, Trouble};
 use crate::discovery::Closed;
 use crate::drivers::{Driver, Knock};
-use crate::services::{HostPort, ServiceDefinition, host_port_text};
+use crate::model::services::{HostPort, ServiceDefinition, host_port_text};
+use crate::store::{Definitions, Trouble};
 
 /// Limit on the ports of a container at which a host knocks.
 const KNOCKS_MAX: usize = 8;

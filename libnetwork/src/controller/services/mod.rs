@@ -19,9 +19,9 @@ pub(super) use self::backend::{Backend, Verdict};
 pub(super) use self::health::{PARALLEL, observe_listed, observe_unattended};
 pub(super) use self::plan::{Census, Known, Step, network_name, plan};
 use super::{AttachError, Controller, Endpoint, EndpointChange};
-use crate::cluster::{Definitions, Replica};
-use crate::definitions::Name;
-use crate::services::Member;
+use crate::model::networks::Name;
+use crate::model::services::Member;
+use crate::store::{Definitions, Replica};
 
 /// Name of the holder that keeps this host attached to the networks with published ports.
 pub(super) const HOLDER: &str = "services";

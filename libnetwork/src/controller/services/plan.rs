@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use networkdb::NetworkId;
 
-use crate::cluster::{Replica, Troubles, obstacle};
-use crate::definitions::{Name, Networks};
-use crate::endpoint::Endpoint;
 use crate::fault::{Coded, Fault, Subject, codes};
-use crate::services::{
+use crate::model::endpoint::Endpoint;
+use crate::model::networks::{Name, Networks};
+use crate::model::services::{
     HostPort, Labels, Port, Ports, Selection, ServiceDefinition, host_port, host_port_text,
     port_owners,
 };
+use crate::store::{Replica, Troubles, obstacle};
 
 /// Time for which running containers may fail to answer before that is a fault. It is chosen so that the fault appears
 /// within a minute.

@@ -1,4 +1,4 @@
-//! Withholds the names of a container that lead to other data. The rules for one name are in [`crate::claims`].
+//! Withholds the names of a container that lead to other data. The rules for one name are in [`crate::model::claims`].
 //!
 //! A container claims each name twice: as `NAME`, and as `NAME@PROJECT`, where the project can be empty. So two projects in one network
 //! each keep their own `db`.
@@ -11,10 +11,10 @@ use std::time::Duration;
 use networkdb::{NetworkId, NodeId};
 
 use super::{Action, Facts, Plan, groups};
-use crate::claims::{Claim, Contest, Decision, Standing, Volume, Want, Withheld};
-use crate::definitions::{Name, NetworkDefinition};
 use crate::engine::{Attachment, Container};
 use crate::fault::Subject;
+use crate::model::claims::{Claim, Contest, Decision, Standing, Volume, Want, Withheld};
+use crate::model::networks::{Name, NetworkDefinition};
 
 /// Limit on the decisions for data without a container. Beyond it the oldest are forgotten, and refusals last.
 const REMEMBERED_MAX: usize = 1_024;

@@ -9,11 +9,11 @@ use networkdb::{Key, NetworkId};
 use super::names::{Views, names};
 use super::{Action, Facts, LATE, Plan, SHORTLY, Stage, UNFINISHED, argument};
 use crate::controller::{Endpoint, EndpointChange, Plug, PlugRequest};
-use crate::definitions::Name;
 use crate::dns::View;
-use crate::endpoint::Phase;
 use crate::engine::{Attachment, Container, Network};
 use crate::fault::{Subject, codes, foreign};
+use crate::model::endpoint::Phase;
+use crate::model::networks::Name;
 
 /// Reason why a container does not work.
 const UNDEFINED: &str = "the cluster does not have that network";

@@ -12,7 +12,7 @@ use super::{Action, Facts, LATE, Plan, argument, containers};
 use crate::controller::{Endpoint, EndpointChange};
 use crate::engine::{Attachment, Container, Snapshot};
 use crate::fault::{Subject, codes};
-use crate::services::{LABEL_PREFIX, Member, read_labels};
+use crate::model::services::{LABEL_PREFIX, Member, read_labels};
 
 /// Prefix of the name of the container that Nomad creates only to hold the namespace of a task group.
 const NOMAD_HOLDER: &str = "nomad_init_";

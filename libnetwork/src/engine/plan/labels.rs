@@ -8,11 +8,11 @@ use networkdb::NetworkId;
 use super::groups::service;
 use super::{Action, Facts, LATE, Plan, SHORTLY};
 use crate::controller::Endpoint;
-use crate::definitions::Name;
 use crate::engine::{Attachment, Container, Role, Task};
 use crate::fault::{Subject, codes, foreign};
-use crate::services::access::Claimed;
-use crate::services::{LABEL_PREFIX, Labels, Member, is_for_containers, read_labels};
+use crate::model::networks::Name;
+use crate::model::services::access::Claimed;
+use crate::model::services::{LABEL_PREFIX, Labels, Member, is_for_containers, read_labels};
 
 /// Reason why the labels for access have no effect.
 const SHARED_ACCESS: &str = "it has its network from CNI or another container, so for access only the labels of that one count";

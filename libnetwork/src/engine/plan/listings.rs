@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::{Action, Facts, Plan};
 use crate::controller::Endpoint;
 use crate::discovery::{Listing, is_listed};
-use crate::endpoint::Phase;
 use crate::engine::{Container, Health};
 use crate::fault::Subject;
+use crate::model::endpoint::Phase;
 
 /// Keeps the record of an endpoint in line with its container.
 pub(super) fn plan(

@@ -35,13 +35,13 @@ pub use self::moves::{Move, MoveFacts};
 pub use self::networks::copy_conflict;
 pub use self::rights::Rights;
 use super::{Container, Health, Settings, Snapshot, SwarmChange};
-use crate::claims::{Decision, Withheld};
 use crate::controller::{Endpoint, EndpointChange, PlugRequest};
-use crate::definitions::{Name, NetworkDefinition, Networks};
 use crate::discovery::Listing;
 use crate::dns::View;
-use crate::endpoint::Phase;
 use crate::fault::{Fault, Subject};
+use crate::model::claims::{Decision, Withheld};
+use crate::model::endpoint::Phase;
+use crate::model::networks::{Name, NetworkDefinition, Networks};
 
 /// Time in which an engine normally reports a change.
 const SHORTLY: Duration = Duration::from_secs(1);

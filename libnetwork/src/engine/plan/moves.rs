@@ -16,10 +16,10 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::{Action, Facts, Plan, networks, returns};
-use crate::claims::Claim;
-use crate::definitions::NetworkDefinition;
 use crate::engine::{Attachment, Container, Network, Snapshot};
 use crate::fault::foreign;
+use crate::model::claims::Claim;
+use crate::model::networks::NetworkDefinition;
 
 /// Start of the refusal of a move that has not begun.
 const NOT_MOVED: &str = "nothing was moved.";

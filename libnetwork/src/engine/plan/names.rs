@@ -7,9 +7,9 @@ use networkdb::NetworkId;
 
 use super::Facts;
 use crate::controller::{Endpoint, temporary_name};
-use crate::definitions::Name;
 use crate::dns::{Origin, Source, View, Zone, line_of};
 use crate::engine::{Attachment, Container, Network, Snapshot};
+use crate::model::networks::Name;
 
 /// Computes the views of the containers in one snapshot.
 #[derive(Debug)]

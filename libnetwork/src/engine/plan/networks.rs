@@ -12,9 +12,9 @@ use networkdb::NetworkId;
 
 use super::swarm::{self, is_for_swarm};
 use super::{Action, CREATION, Facts, LATE, Plan, Pool, Requested, SHORTLY, UNFINISHED, argument};
-use crate::definitions::{Name, NetworkDefinition};
 use crate::engine::{Container, Network, Settings};
 use crate::fault::{Coded, Subject, codes};
+use crate::model::networks::{Name, NetworkDefinition};
 
 /// A network of our driver in the engine.
 #[derive(Clone, Copy, Debug)]

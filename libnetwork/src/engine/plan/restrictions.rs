@@ -11,7 +11,7 @@ use super::{Action, Facts, Plan, containers, groups};
 use crate::controller::Endpoint;
 use crate::engine::{Attachment, Container};
 use crate::fault::{Coded, Subject, codes};
-use crate::services::access::{Claimed, Restriction};
+use crate::model::services::access::{Claimed, Restriction};
 
 /// Reason why the label of a sidecar, or of a container that CNI has connected, is ignored.
 const SHARED: &str =

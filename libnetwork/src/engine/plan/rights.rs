@@ -17,11 +17,11 @@ use networkdb::NetworkId;
 
 use super::{Action, LATE, Plan, argument};
 use crate::controller::{Endpoint, Plug, PlugRequest};
-use crate::definitions::{Name, NetworkDefinition, Networks};
-use crate::endpoint::USER_ENGINE;
 use crate::engine::{Container, Network, Snapshot, SwarmChange};
 use crate::fault::{Coded, Fault, Subject, codes};
-use crate::services::{LABEL_PREFIX, UNPUBLISHED};
+use crate::model::endpoint::USER_ENGINE;
+use crate::model::networks::{Name, NetworkDefinition, Networks};
+use crate::model::services::{LABEL_PREFIX, UNPUBLISHED};
 
 /// Limit on the endpoints of a user.
 const ENDPOINTS_MAX: usize = 256;

@@ -15,9 +15,9 @@ use networkdb::NetworkId;
 
 use super::networks::{key, subject, uses};
 use super::{Action, Facts, LATE, Plan, SHORTLY, UNFINISHED, argument};
-use crate::definitions::{NetworkDefinition, SwarmNetwork};
 use crate::engine::{Network, Role, SwarmChange};
 use crate::fault::{Coded, Subject, codes};
+use crate::model::networks::{NetworkDefinition, SwarmNetwork};
 
 /// A network of the cluster that swarm uses.
 #[derive(Debug)]

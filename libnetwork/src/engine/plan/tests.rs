@@ -7,7 +7,7 @@ use serde_json::json;
 use super::*;
 use crate::dns::Origin;
 use crate::engine::{Attachment, Container, Network};
-use crate::services::read_labels;
+use crate::model::services::read_labels;
 
 mod claims;
 mod groups;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use libnetwork::NetworkDefinition;
 use libnetwork::engine::Container;
-use libnetwork::services::{Selection, ServiceDefinition};
+use libnetwork::model::services::{Selection, ServiceDefinition};
 use networkdb::{NetworkId, NodeId, Raw, Table, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use overlay_sync::service::Frontend;
@@ -69,7 +69,7 @@ pub(super) fn check_services(
     let (agent, mut count) = (&run.driver.agent, 0);
     let (networks, services) = (
         agent.definitions.network_store.known(),
-        libnetwork::cluster::known_services(&agent.db),
+        libnetwork::store::known_services(&agent.db),
     );
     let broken = || all.iter().filter(|it| it.link.is_none());
     for connection in all

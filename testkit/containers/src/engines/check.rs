@@ -11,9 +11,9 @@
 
 use std::collections::BTreeSet;
 
-use libnetwork::definitions::Networks;
 use libnetwork::engine::{Attachment, Container, Network};
 use libnetwork::fault::{Fault, Subject};
+use libnetwork::model::networks::Networks;
 use networkdb::{NetworkId, TableName};
 
 use super::balancing::{Connection, check_mtu, check_services};

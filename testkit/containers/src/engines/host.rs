@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use libnetwork::Controller;
-use libnetwork::cluster::Definitions;
 use libnetwork::engine::{Container, Reconciler};
 use libnetwork::fault::{Fault, Registry};
+use libnetwork::store::Definitions;
 use networkdb::Db;
 use networkdb::internal::test::Disk;
 use networkdb::test::Cluster;

@@ -9,12 +9,12 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use ipnet::IpNet;
-use libnetwork::cluster::leases::{Asker, Disconnected};
 use libnetwork::controller::{AttachError, DetachError, Endpoint, Inside, Namespaces, Sender};
 use libnetwork::discovery;
 use libnetwork::drivers::{
     Change, Driver, Gateway, Knock, Network, RefusedPorts, port_name, publish_names,
 };
+use libnetwork::store::leases::{Asker, Disconnected};
 use networkdb::{BoxError, Key, NetworkId, Raw, Table, TableName, Watch, WriteError};
 use overlay_sync::Mac;
 use overlay_sync::kernel::container::Namespace;

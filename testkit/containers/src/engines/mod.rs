@@ -18,8 +18,8 @@ mod wire;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use libnetwork::cluster::Run;
-use libnetwork::definitions::NetworkDraft;
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::store::Run;
 use networkdb::test::Cluster;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use libnetwork::controller::PlugRequest;
 use libnetwork::engine::Container;
-use libnetwork::pool::UNUSED_TIME;
+use libnetwork::model::ipam::pool::UNUSED_TIME;
 use networkdb::test::Cluster;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;

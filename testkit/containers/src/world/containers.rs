@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::leases::disconnected;
+use libnetwork::store::leases::disconnected;
 use networkdb::{Key, NetworkId};
 
 use super::{Container, Done, Failure, Host, Life, State, World};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libnetwork::fault::Coded;
-use libnetwork::membership::address::{self, AddressSettings, OwnAddress, Restart, Wanted};
+use libnetwork::hosts::membership::address::{self, AddressSettings, OwnAddress, Restart, Wanted};
 use networkdb::NodeName;
 use networkdb::internal::test::Disk;
 use networkdb::internal::{Config, NodeConfig};

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::{Run, VipRequest};
-use libnetwork::definitions::NetworkDraft;
-use libnetwork::hosts::Hosts;
-use libnetwork::life::Life;
-use libnetwork::membership::life::lives;
-use libnetwork::services::ServiceDefinition;
+use libnetwork::hosts::life::Life;
+use libnetwork::hosts::list::Hosts;
+use libnetwork::hosts::membership::life::lives;
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::model::services::ServiceDefinition;
+use libnetwork::store::{Run, VipRequest};
 use libnetwork::{Name, NetworkDefinition, Subnets};
 use networkdb::{Key, NodeId};
 use overlay_sync::record::{PortConfig, Protocol};
@@ -49,7 +49,7 @@ impl Change {
                     .is_some_and(|it| it.labels.contains_key(label))
             }
             Self::Port(service, port, is_open) => {
-                let all = libnetwork::cluster::known_services(&agent.db);
+                let all = libnetwork::store::known_services(&agent.db);
                 let found = all.iter().find(|it| it.name.as_str() == service);
                 found.is_some_and(|it| {
                     it.ports.plain.iter().any(|it| it.published_port == *port) == *is_open

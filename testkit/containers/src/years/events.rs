@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use libnetwork::sites::is_public;
+use libnetwork::hosts::sites::is_public;
 use overlay_sync::relay::is_inner;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use daemon::findings::{Monitor, Sources};
-use libnetwork::cluster::Definitions;
-use libnetwork::cluster::leases::Addresses;
-use libnetwork::cluster::rotation::{Caller, KeyFile, Keys, Rank, Ring, Step};
 use libnetwork::fault::Coded;
-use libnetwork::membership::Tunnels;
-use libnetwork::membership::address::{AddressFile, OwnAddress, Restart, Stored, Wanted};
+use libnetwork::hosts::membership::Tunnels;
+use libnetwork::hosts::membership::address::{AddressFile, OwnAddress, Restart, Stored, Wanted};
+use libnetwork::keys::rotation::{Caller, KeyFile, Keys, Rank, Ring, Step};
+use libnetwork::store::Definitions;
+use libnetwork::store::leases::Addresses;
 use networkdb::internal::Node;
 use networkdb::internal::node::Peer;
 use networkdb::internal::test::Disk;

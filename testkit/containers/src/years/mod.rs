@@ -38,8 +38,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use libnetwork::cluster::rotation::Ring;
-use libnetwork::membership::address::Stored;
+use libnetwork::hosts::membership::address::Stored;
+use libnetwork::keys::rotation::Ring;
 use networkdb::test::Cluster;
 use networkdb::{GossipKey, NodeId, NodeName};
 use rand::rngs::StdRng;

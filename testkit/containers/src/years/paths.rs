@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use libnetwork::cluster::encrypts_new_networks;
-use libnetwork::membership::life::lives;
+use libnetwork::hosts::membership::life::lives;
+use libnetwork::store::encrypts_new_networks;
 use networkdb::NodeId;
 use networkdb::internal::node::Peer;
 

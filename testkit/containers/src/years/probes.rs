@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use daemon::findings::{self, DataPathFacts, Facts, MachineFacts};
-use libnetwork::cluster::Definitions;
+use libnetwork::store::Definitions;
 use networkdb::internal::Node;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::NetworkReport;

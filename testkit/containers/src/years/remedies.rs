@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::leases::disconnected;
-use libnetwork::cluster::rotation::TokenFit;
 use libnetwork::fault::Coded;
-use libnetwork::membership::address::Wanted;
-use libnetwork::sites::is_public;
+use libnetwork::hosts::membership::address::Wanted;
+use libnetwork::hosts::sites::is_public;
+use libnetwork::keys::rotation::TokenFit;
+use libnetwork::store::leases::disconnected;
 use networkdb::NodeId;
 use overlay_sync::relay::is_inner;
 

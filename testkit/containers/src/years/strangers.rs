@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use libnetwork::cluster::rotation::Ring;
+use libnetwork::keys::rotation::Ring;
 use networkdb::GossipKey;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;

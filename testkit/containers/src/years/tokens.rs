@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use libnetwork::cluster::rotation::{Ring, TokenFit};
-use libnetwork::membership::address::Stored;
+use libnetwork::hosts::membership::address::Stored;
+use libnetwork::keys::rotation::{Ring, TokenFit};
 use rand::RngExt as _;
 
 use super::World;

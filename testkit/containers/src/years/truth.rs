@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::encrypts_new_networks;
 use libnetwork::fault::Coded;
+use libnetwork::store::encrypts_new_networks;
 use overlay_sync::relay::is_inner;
 
 use super::World;

@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 use anyhow::{Context as _, Result, bail};
 use daemon::api::invitations::{Invitation, Invitations};
 use lab::e2e::agent::Agent;
-use libnetwork::cluster::invitations::{Claim, Fingerprint, RedeemError, Refusal, redeem_claim};
+use libnetwork::keys::invitations::{Claim, Fingerprint, RedeemError, Refusal, redeem_claim};
 use networkdb::Keyring;
 use networkdb::internal::NodeKey;
 use networkdb::internal::node::Guest;

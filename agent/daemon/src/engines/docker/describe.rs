@@ -12,8 +12,8 @@ use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
 use libnetwork::controller::PublishedPort;
 use libnetwork::engine::{Attachment, Container, Health, Network, Settings, Task};
-use libnetwork::services::image::SWARM_SERVICE;
-use libnetwork::services::is_own_label;
+use libnetwork::model::services::image::SWARM_SERVICE;
+use libnetwork::model::services::is_own_label;
 use overlay_sync::kernel::firewall::Assigned;
 use serde_json::{Value, json};
 

@@ -14,10 +14,10 @@ use ipnet::IpNet;
 use libnetwork::controller::Endpoint;
 use libnetwork::dns;
 use libnetwork::engine::{Engine as _, NetworkRequest};
-use libnetwork::plugin::{
+use libnetwork::model::plugin::{
     CreateEndpoint, CreateNetwork, CreatedEndpoint, EndpointInterface, InterfaceName, Join, Joined,
 };
-use libnetwork::services::access::Claimed;
+use libnetwork::model::services::access::Claimed;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::firewall::needs_advertisements;
 use overlay_sync::kernel::routes::RouteWatch;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bollard::errors::Error;
-use libnetwork::services::access::Claimed;
-use libnetwork::services::image::{ImageLabels, Inherited};
+use libnetwork::model::services::access::Claimed;
+use libnetwork::model::services::image::{ImageLabels, Inherited};
 use networkdb::{Key, Table};
 use tracing::warn;
 

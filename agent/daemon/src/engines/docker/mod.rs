@@ -43,21 +43,20 @@ mod subnets;
 pub mod swarm;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::{Result, anyhow};
 use libnetwork::Controller;
-use libnetwork::cluster::Definitions;
 use libnetwork::controller::{Endpoint, PublishedPort};
 use libnetwork::engine::{Engine as _, Network, Reconciler, SwarmChange};
 use libnetwork::fault::{Subject, codes};
-use libnetwork::services::image::ImageLabels;
+use libnetwork::model::services::image::ImageLabels;
+use libnetwork::store::Definitions;
 use networkdb::internal::Node;
 use networkdb::{NetworkId, Table, WriteError};
 use overlay_sync::kernel::firewall::Firewall;
@@ -75,9 +74,8 @@ use self::ipam::Ipam;
 pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
 pub(crate) use self::probe::probe_driver;
 use super::shared::REFUSED;
-use crate::SHARED_SOCKET;
 use crate::api::engines::{Engine as Status, EngineState};
-use crate::private_file;
+use crate::{SHARED_SOCKET, private_file};
 
 /// Length of the ids in the output of Docker.
 pub(crate) const ID_MIN: usize = 12;

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use libnetwork::definitions::NetworkOptions;
 use libnetwork::engine::Settings;
-use libnetwork::services::access::resembles;
+use libnetwork::model::networks::NetworkOptions;
+use libnetwork::model::services::access::resembles;
 use networkdb::NetworkId;
 
 /// The MTU of the containers.

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::future::join_all;
 use ipnet::IpNet;
 use libnetwork::Name;
-use libnetwork::cluster::RemovedNetwork;
+use libnetwork::store::RemovedNetwork;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 use serde_json::json;

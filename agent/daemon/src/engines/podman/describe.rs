@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
-use libnetwork::definitions::Networks;
 use libnetwork::engine::{self, Attachment, Container, Health, Settings, Volume};
-use libnetwork::services::access::Claimed;
-use libnetwork::services::image::Inherited;
-use libnetwork::services::is_own_label;
+use libnetwork::model::networks::Networks;
+use libnetwork::model::services::access::Claimed;
+use libnetwork::model::services::image::Inherited;
+use libnetwork::model::services::is_own_label;
 use libnetwork::{Name, NetworkDefinition};
 use serde::Deserialize;
 use serde::de::IgnoredAny;

@@ -30,11 +30,11 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use ipnet::IpNet;
-use libnetwork::cluster::Definitions;
 use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
 use libnetwork::engine::{Engine as _, Health, Reconciler, RequestError};
 use libnetwork::fault::{Coded, codes};
-use libnetwork::services::image::ImageLabels;
+use libnetwork::model::services::image::ImageLabels;
+use libnetwork::store::Definitions;
 use libnetwork::{Controller, Name, NetworkDefinition};
 use networkdb::{Table, WriteError};
 use tokio::sync::watch;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use libnetwork::definitions::FEATURE_OPTIONS;
 use libnetwork::engine::Settings;
+use libnetwork::model::networks::FEATURE_OPTIONS;
 use networkdb::NetworkId;
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -7,8 +7,8 @@ use base::tasks::now;
 use libnetwork::Name;
 use libnetwork::engine::EngineError;
 use libnetwork::fault::{Fault, Subject, codes};
-use libnetwork::services::access::Claimed;
-use libnetwork::services::image::ImageLabels;
+use libnetwork::model::services::access::Claimed;
+use libnetwork::model::services::image::ImageLabels;
 use tokio::time::Instant;
 
 use super::describe::{self, Image, Inspected, Listed};

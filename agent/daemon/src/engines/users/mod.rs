@@ -21,10 +21,10 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::tasks;
-use libnetwork::cluster::Definitions;
 use libnetwork::engine::Rights;
 use libnetwork::fault::{Subject, codes};
-use libnetwork::services::image::ImageLabels;
+use libnetwork::model::services::image::ImageLabels;
+use libnetwork::store::Definitions;
 use libnetwork::{Controller, Name};
 use networkdb::{NetworkId, Table};
 use parking_lot::Mutex;

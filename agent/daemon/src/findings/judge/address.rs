@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use libnetwork::fault::Coded;
-use libnetwork::membership::address::{AddressState, Trouble};
+use libnetwork::hosts::membership::address::{AddressState, Trouble};
 use overlay_sync::probe::report::TunnelState;
 
 use crate::findings::codes;

@@ -3,10 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use libnetwork::cluster::CLUSTER;
-use libnetwork::cluster::rotation::Mismatch;
 use libnetwork::fault::{foreign, shown};
-use libnetwork::membership::address::Trouble;
+use libnetwork::hosts::membership::address::Trouble;
+use libnetwork::keys::rotation::Mismatch;
+use libnetwork::store::CLUSTER;
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use overlay_sync::record::Protocol;
 use overlay_sync::relay::is_inner;

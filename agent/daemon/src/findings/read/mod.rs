@@ -26,10 +26,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use base::tasks::{self, now};
-use libnetwork::cluster::rotation::Keys;
-use libnetwork::hosts::{Hosts, is_up};
-use libnetwork::membership::address::AddressState;
-use libnetwork::membership::{HostMap, HostWatch, Membership};
+use libnetwork::hosts::list::{Hosts, is_up};
+use libnetwork::hosts::membership::address::AddressState;
+use libnetwork::hosts::membership::{HostMap, HostWatch, Membership};
+use libnetwork::keys::rotation::Keys;
 use networkdb::internal::engine::{Digest, JoinProgress, MemberState, MemberStatus};
 use networkdb::internal::node::NodeStatus;
 use networkdb::internal::{Epoch, Node};

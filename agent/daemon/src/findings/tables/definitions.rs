@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use base::quote::shell_word;
 use base::secret::has_secret;
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::leases::Disconnected;
-use libnetwork::definitions::Conflict;
-use libnetwork::definitions::Networks;
 use libnetwork::fault::shown;
-use libnetwork::services::ServiceDefinition;
+use libnetwork::model::networks::{Conflict, Networks};
+use libnetwork::model::services::ServiceDefinition;
+use libnetwork::store::leases::Disconnected;
 
 use super::records::{Records, address};
 use crate::findings::codes;

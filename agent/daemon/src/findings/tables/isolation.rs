@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use libnetwork::NetworkDefinition;
-use libnetwork::definitions::Networks;
+use libnetwork::model::networks::Networks;
 use overlay_sync::record::first_key;
 use overlay_sync::rules::{Access, HOST};
 

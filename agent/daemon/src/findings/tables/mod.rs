@@ -12,11 +12,11 @@ pub(crate) mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use libnetwork::cluster::{self, Stranded, leases};
-use libnetwork::definitions::Networks;
 use libnetwork::fault::shown;
-use libnetwork::hosts::{Hosts, host_list};
-use libnetwork::membership::Revocations;
+use libnetwork::hosts::list::{Hosts, host_list};
+use libnetwork::hosts::membership::Revocations;
+use libnetwork::model::networks::Networks;
+use libnetwork::store::{self, Stranded, leases};
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::{Node, NodeTag};
 use networkdb::{NetworkId, NodeId};
@@ -64,8 +64,8 @@ pub(in crate::findings) fn walk(
     encrypts_new_networks: bool,
 ) -> TableFacts {
     let mut facts = TableFacts::default();
-    let networks = cluster::known_networks(db);
-    let services = cluster::known_services(db);
+    let networks = store::known_networks(db);
+    let services = store::known_services(db);
     directory::update(hosts, &networks);
     for network in db.networks() {
         let records = read_network(db, &network, members, &mut facts.causes);
@@ -88,7 +88,7 @@ pub(in crate::findings) fn walk(
         facts.has_services |= endpoints.any(|(_, endpoint)| !endpoint.service_id.is_empty());
     }
     facts.has_services |= services.iter().any(|it| !it.ports.is_empty());
-    facts.stranded = cluster::stranded_services(db, hosts, &services);
+    facts.stranded = store::stranded_services(db, hosts, &services);
     outdated_hosts(hosts, &mut facts.causes);
     let is_used = networks.iter().any(|it| it.options.encrypted) || encrypts_new_networks;
     facts.is_all_encrypted = is_used && networks.iter().all(|it| it.options.encrypted);
@@ -107,7 +107,7 @@ pub(in crate::findings) fn walk(
 
 /// Finds what this host has set aside. Returns true if there is something.
 fn set_aside(db: &Node, causes: &mut Vec<Cause>) -> bool {
-    let mut all = Vec::from_iter(cluster::set_aside(db).into_iter().map(|it| it.name));
+    let mut all = Vec::from_iter(store::set_aside(db).into_iter().map(|it| it.name));
     all.dedup();
     if all.is_empty() {
         return false;

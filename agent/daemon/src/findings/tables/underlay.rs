@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use libnetwork::NetworkDefinition;
-use libnetwork::definitions::Networks;
 use libnetwork::fault::Coded;
-use libnetwork::hosts::{Host, Hosts};
-use libnetwork::underlay::HIDES_ROUTES;
+use libnetwork::hosts::list::{Host, Hosts};
+use libnetwork::hosts::underlay::HIDES_ROUTES;
+use libnetwork::model::networks::Networks;
 
 use crate::findings::codes;
 use crate::findings::tracker::Cause;

@@ -3,9 +3,9 @@ use overlay_sync::record::{PortConfig, Protocol};
 use serde_json::json;
 
 use super::*;
-use crate::cluster::Trouble;
-use crate::endpoint::Plug;
-use crate::services::parse_ports;
+use crate::model::endpoint::Plug;
+use crate::model::services::parse_ports;
+use crate::store::Trouble;
 
 fn ports(text: &str) -> Vec<PortConfig> {
     parse_ports(text).unwrap_or_default()
@@ -212,7 +212,7 @@ fn ports_move_while_the_containers_of_the_former_network_still_serve() {
     let (without, with) = (
         service("web", "", true),
         ServiceDefinition {
-            handover: crate::services::Handover::Incoming,
+            handover: crate::model::services::Handover::Incoming,
             ..service("web", "80:8", true)
         },
     );

@@ -6,9 +6,9 @@ use std::time::Duration;
 use base::quote::abridged;
 use networkdb::NodeId;
 
-use crate::claims::{Claim, Contest, Decision, Standing};
 use crate::engine::plan::{Facts, Plan};
 use crate::fault::{Coded, Subject, codes, foreign, shown};
+use crate::model::claims::{Claim, Contest, Decision, Standing};
 
 /// Time for which the former holder's host reports that a name has passed to other data.
 const PASSED_TIME: Duration = Duration::from_secs(24 * 3_600);

@@ -8,9 +8,9 @@ use overlay_sync::rules::Isolation;
 
 use super::obstacles::fixed_address_problem;
 use super::{Bridge, MoveFacts};
-use crate::addresses::Subnets;
-use crate::definitions::{NetworkDefinition, NetworkOptions};
-use crate::ipam::layout::Layout;
+use crate::model::addresses::Subnets;
+use crate::model::ipam::layout::Layout;
+use crate::model::networks::{NetworkDefinition, NetworkOptions};
 
 /// Prefix of the labels by which Compose recognizes its networks. They are not copied, because `docker compose down`
 /// would then remove the network, and `up` would return to a bridge without a warning.

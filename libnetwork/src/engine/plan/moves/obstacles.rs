@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use overlay_sync::rules::Isolation;
 
 use super::{Bridge, MoveFacts};
-use crate::addresses::Subnets;
-use crate::claims::are_replicas;
-use crate::definitions::NetworkDefinition;
 use crate::engine::{Container, Network, Settings};
 use crate::fault::foreign;
-use crate::ipam::layout::Layout;
-use crate::pool::FixedAddressError;
+use crate::model::addresses::Subnets;
+use crate::model::claims::are_replicas;
+use crate::model::ipam::layout::Layout;
+use crate::model::ipam::pool::FixedAddressError;
+use crate::model::networks::NetworkDefinition;
 
 /// Advice for a container that cannot move, even if it is stopped.
 const RECREATE: &str = "Remove the container, and create it again after the move.";

@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use super::Bridge;
-use crate::definitions::NetworkDefinition;
 use crate::engine::Settings;
 use crate::fault::foreign;
+use crate::model::networks::NetworkDefinition;
 
 /// Label with the key that a network has in its Compose file.
 const COMPOSE_KEY: &str = "com.docker.compose.network";

@@ -3,8 +3,8 @@
 use overlay_sync::rules::Isolation;
 
 use super::*;
-use crate::claims::{Volume, reserved_names};
-use crate::services::access::Claimed;
+use crate::model::claims::{Volume, reserved_names};
+use crate::model::services::access::Claimed;
 
 impl Host {
     /// Runs the container `PROJECT-db-1` with the alias `db` and a volume.

@@ -7,9 +7,9 @@ use overlay_sync::rules::Isolation;
 use proptest::prelude::*;
 
 use super::*;
-use crate::claims::{Claim, Volume};
-use crate::definitions::options::tests::options;
 use crate::engine::Placeholder;
+use crate::model::claims::{Claim, Volume};
+use crate::model::networks::options::tests::options;
 
 fn host() -> Host {
     let mut host = Host::new();

@@ -3,7 +3,7 @@
 use overlay_sync::rules::Isolation;
 
 use super::*;
-use crate::services::access::Claimed;
+use crate::model::services::access::Claimed;
 
 fn claimed(key: &str, value: &str) -> Option<Claimed> {
     let mut labels = [(key.to_owned(), value.to_owned())].into();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::controller::Plug;
-use crate::services::access::Claimed;
+use crate::model::services::access::Claimed;
 
 const USER: &str = "podman:deploy";
 

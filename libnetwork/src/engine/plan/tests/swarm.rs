@@ -5,8 +5,8 @@
 )]
 
 use super::*;
-use crate::definitions::SwarmNetwork;
 use crate::engine::{Role, Task};
+use crate::model::networks::SwarmNetwork;
 
 impl Host {
     /// Returns a host whose engine has the local copy of a network for swarm.

@@ -15,7 +15,7 @@ use std::path::Path;
 use libnetwork::discovery::Listing;
 use libnetwork::drivers::Knock;
 use libnetwork::engine::Health;
-use libnetwork::membership::HostEntry;
+use libnetwork::hosts::membership::HostEntry;
 use overlay_sync::record::PEER_TABLE;
 use overlay_sync::service::Frontend;
 

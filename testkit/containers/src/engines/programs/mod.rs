@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::Run;
-use libnetwork::definitions::{NetworkDraft, NetworkOptions};
 use libnetwork::discovery::Listing;
 use libnetwork::engine::{Container, Health};
+use libnetwork::model::networks::{NetworkDraft, NetworkOptions};
+use libnetwork::store::Run;
 use networkdb::test::Cluster;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;

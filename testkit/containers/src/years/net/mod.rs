@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use ipnet::IpNet;
-use libnetwork::membership::address::{HostView, Interfaces, Local};
+use libnetwork::hosts::membership::address::{HostView, Interfaces, Local};
 use networkdb::BoxError;
 use networkdb::internal::test::{Arrival, Fabric, NameAnswer, Packet};
 use parking_lot::Mutex;

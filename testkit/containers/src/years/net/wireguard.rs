@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use libnetwork::membership::Device;
+use libnetwork::hosts::membership::Device;
 use networkdb::internal::test::{Arrival, Packet};
 use overlay_sync::kernel::wireguard::{self, Config, Implementation, PublicKey, WireGuardError};
 use overlay_sync::relay::paths::{Path, Paths, Route};

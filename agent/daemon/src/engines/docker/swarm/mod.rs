@@ -13,11 +13,10 @@ use std::time::Duration;
 
 use base::tasks;
 use bollard::errors::Error;
-use bollard::models::ServiceSpec;
-use bollard::models::{LocalNodeState, Node, NodeState};
+use bollard::models::{LocalNodeState, Node, NodeState, ServiceSpec};
 use libnetwork::NetworkDefinition;
 use libnetwork::engine::{EngineError, Role, Swarm, SwarmChange, SwarmService};
-use libnetwork::services::{is_for_containers, is_own_label};
+use libnetwork::model::services::{is_for_containers, is_own_label};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};

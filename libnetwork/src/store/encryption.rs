@@ -1,0 +1,199 @@
+//! Reads and changes whether new networks are encrypted. Also keeps encrypted networks from becoming plain again.
+//!
+//! The rules for the default are in [`encryption_default`](crate::hosts::encryption_default).
+
+use std::collections::BTreeSet;
+
+use networkdb::internal::engine::Store;
+use networkdb::{Closed, NetworkId, WriteError};
+use tracing::{debug, warn};
+
+use super::commands::await_creation;
+use super::{EncryptionError, NetworkStore, SECURITY, each_record, network_in, table, table_name};
+use crate::hosts::encryption_default::Exemptions;
+use crate::hosts::membership::bootstrap::{
+    CHOSEN, DEFAULT, encrypts_new_networks, is_chosen, setting,
+};
+use crate::model::networks::NetworkDefinition;
+
+/// Value of the entry that turns encryption on for new networks.
+///
+/// Release 0.1.2 has stored an empty value, without the lists of [`Exemptions`]. The lists are therefore
+/// valid only if the entry has this value.
+const HAS_LISTS: &[u8] = b"listed";
+
+/// Start of the keys of the lists of [`Exemptions`]. The tag of the node follows.
+const LISTS: &str = "plain/";
+
+impl NetworkStore {
+    /// Returns whether new networks are encrypted, or `None` if this host does not know. Waits up to 5 s for the tables of live hosts.
+    pub(super) async fn await_encryption_default(&self) -> Result<Option<bool>, EncryptionError> {
+        self.membership.attach().await?;
+        let can_encrypt = self.node.keyring().borrow().is_some();
+        let is_known = encrypts_new_networks(&self.node)
+            || !can_encrypt
+            || self.membership.await_tables().await?;
+        let is_due = self.membership.first_sync().is_encryption_due();
+        let is_on = is_due || encrypts_new_networks(&self.node);
+        Ok((is_known || is_on).then_some(is_on))
+    }
+
+    /// Refuses unless the cluster can have encrypted networks.
+    pub(super) async fn require_encryption(&self) -> Result<(), EncryptionError> {
+        self.log.require_gossip_key()?;
+        Ok(self.membership.require_fit().await??)
+    }
+
+    /// Implements [`Definitions::encrypt_new_networks`](super::Definitions::encrypt_new_networks).
+    pub(super) async fn set_encryption_default(&self, is_on: bool) -> Result<(), EncryptionError> {
+        self.membership.attach().await?;
+        self.membership.await_tables().await?;
+        let is_set = setting(self.node.store()).is_some();
+        if is_on && !is_set {
+            self.require_encryption().await?;
+        } else if !is_on && is_set {
+            table(&self.node, SECURITY)
+                .unsynced()
+                .delete(DEFAULT)
+                .await?;
+            self.delete_lists().await?;
+        }
+        self.membership.first_sync().choose_encryption(is_on);
+        self.write_setting().await?;
+        if !is_on {
+            self.note_choice().await?;
+        }
+        let status = self.node.status().await?;
+        self.membership.publish_host(&status).await?;
+        Ok(self.node.flush_to_disk().await?)
+    }
+
+    /// Stores that the setting has been chosen, so that the agents leave it as it is.
+    pub(super) async fn note_choice(&self) -> Result<(), WriteError> {
+        if !is_chosen(self.node.store()) {
+            let entries = table(&self.node, SECURITY).unsynced();
+            entries.put(CHOSEN, &Vec::new()).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the entry that turns encryption on for new networks, if the operator has requested that. Does nothing
+    /// until this host has the tables of its cluster.
+    pub(super) async fn write_setting(&self) -> Result<(), EncryptionError> {
+        if !self.membership.first_sync().is_encryption_due() {
+            return Ok(());
+        }
+        if setting(self.node.store()).is_none() {
+            self.require_encryption().await?;
+        }
+        // Check again: during the wait above, another host's entry may have arrived with an earlier list.
+        if setting(self.node.store()).is_none() {
+            self.delete_lists().await?;
+            let list = Exemptions::new(self.known().iter(), self.node.unix_time());
+            let list = serde_json::to_vec(&list).expect("a number and texts are JSON");
+            let entries = table(&self.node, SECURITY).unsynced();
+            let key = format!("{LISTS}{}", self.node.id().tag());
+            entries.put(&key, &list).await?;
+            entries.put(DEFAULT, &HAS_LISTS.to_vec()).await?;
+        }
+        self.membership.first_sync().note_encryption_stored();
+        Ok(())
+    }
+
+    async fn delete_lists(&self) -> Result<(), WriteError> {
+        let entries = table(&self.node, SECURITY).unsynced();
+        let keys: Vec<_> = entries.iter().map(|entry| entry.key).collect();
+        for key in keys.iter().filter(|key| key.as_str().starts_with(LISTS)) {
+            match entries.delete(key.as_str()).await {
+                // A missing entry is no error, because a request and the background task can write the setting at the
+                // same time.
+                Ok(_) | Err(WriteError::Missing { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the plain networks whose creating host did not know that the cluster encrypts new networks.
+    pub(super) fn wrongly_plain_networks(&self) -> BTreeSet<NetworkId> {
+        let Some(list) = exemptions(self.node.store()) else {
+            return BTreeSet::new();
+        };
+        let networks = self.known();
+        let plain = networks.iter().filter(|it| list.is_violated_by(it));
+        plain.map(NetworkDefinition::id).collect()
+    }
+
+    /// Encrypts a network if it is one of the [wrongly plain](Self::wrongly_plain_networks) ones.
+    pub(super) async fn correct_plain_network(&self, id: &NetworkId) -> Result<(), WriteError> {
+        let find = || {
+            let found = self.record(id.as_str()).ok();
+            let list = exemptions(self.node.store())?;
+            found.filter(|(_, network)| list.is_violated_by(network))
+        };
+        if find().is_none() {
+            return Ok(());
+        }
+        // Wait for the creation to finish, because the creator withdraws the network if a host has rejected it.
+        await_creation(&self.records, id.as_str()).await;
+        let hosts = self
+            .membership
+            .hosts()
+            .await
+            .map_err(|Closed| WriteError::Closed)?;
+        while let Some((record, mut network)) = find() {
+            network.encrypt(&hosts);
+            let edited = self.log.edited_record(network.clone());
+            match self.records.amend(&record, &edited).await {
+                Ok(()) => {
+                    warn!(network = %network.name, "a host that was cut off has created a plain network; it is now encrypted")
+                }
+                Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {
+                    debug!(%id, "the network has changed; reading it again")
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks a network as encrypted again if its [copy](Self::copies) is encrypted. This is needed because a host that
+    /// was cut off can overwrite the definition with an unencrypted one.
+    pub(super) async fn keep_encryption(&self, id: &NetworkId) -> Result<(), WriteError> {
+        let copy = self.copies(id).get(id.as_str()).ok().flatten();
+        if let Some(copy) = copy.and_then(|it| network_in(&it))
+            && copy.options.encrypted
+            && let Ok((record, mut network)) = self.record(id.as_str())
+            && !network.options.encrypted
+        {
+            warn!(network = %network.name, "an encrypted network was written as a plain one; it stays encrypted");
+            network.mtu = copy.mtu;
+            network.recorded_mtu = copy.default_mtu();
+            network.options.encrypted = true;
+            let edited = self.log.edited_record(network);
+            match self.records.amend(&record, &edited).await {
+                // The change of the record causes another call.
+                Ok(()) | Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the reason to reject a new plain network if the cluster encrypts new networks. Such a network can be
+/// proposed by a host that has just returned and does not know the setting yet.
+pub(super) fn objection(store: &Store, new: &NetworkDefinition) -> Option<String> {
+    let text = "all new networks of this cluster are encrypted, and this one is not";
+    (!new.options.encrypted && setting(store).is_some()).then(|| text.to_owned())
+}
+
+/// Returns the networks that may stay plain. Returns `None` if the setting is off, or if the list is not known.
+fn exemptions(store: &Store) -> Option<Exemptions> {
+    setting(store).filter(|value| value == HAS_LISTS)?;
+    let mut lists = Vec::new();
+    each_record(store, &table_name(SECURITY), LISTS, |_, value| {
+        lists.extend(serde_json::from_slice::<Exemptions>(value));
+    });
+    lists.into_iter().min()
+}
