@@ -4,7 +4,7 @@
 mod pinned;
 
 use networkdb::internal::identity::Attestation;
-use overlay_sync::rules::Access;
+use overlay_sync::model::isolation::Access;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

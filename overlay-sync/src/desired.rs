@@ -26,18 +26,18 @@ use networkdb::{Key, NodeId};
 use self::hosts::RemoteHosts;
 pub(crate) use self::hosts::SharedOwners;
 use crate::kernel::{Device, RowKey};
-use crate::mac::Mac;
-use crate::network::NetworkConfig;
-use crate::record::{PeerRecord, RecordError};
+use crate::model::mac::Mac;
+use crate::model::network::NetworkConfig;
+use crate::model::record::{PeerRecord, RecordError};
+use crate::model::vni::Vni;
 use crate::service::source;
-use crate::vni::Vni;
 
 pub use layout::CutOff;
 use layout::without_endpoints;
 pub use origin::{Origin, earlier_run};
 pub use registration::Refusal;
 
-pub use crate::underlay::Underlay;
+pub use crate::model::underlay::Underlay;
 
 /// Desired state of one segment.
 #[derive(Clone, Debug, Eq, PartialEq)]

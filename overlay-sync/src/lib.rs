@@ -5,36 +5,24 @@
 //! [`plan`]. It is applied in batches, after each change and on a timer. Correct state is never rewritten, so a restart
 //! loses no packet, and state that other programs made is left alone.
 
-mod checksum;
 pub mod desired;
 pub mod driver;
 #[doc(hidden)]
 pub mod fast_path;
-mod features;
 pub mod kernel;
-mod mac;
-mod namespace_id;
-pub mod network;
+pub mod model;
 #[doc(hidden)]
 pub mod pace;
 pub mod plan;
 pub mod probe;
 pub mod program;
 pub mod reconcile;
-pub mod record;
 #[doc(hidden)]
 pub mod relay;
-#[doc(hidden)]
-pub mod rules;
-mod scheduler;
 pub mod service;
 pub mod shim;
-mod underlay;
-mod vni;
-#[doc(hidden)]
-pub mod work;
 
 #[doc(hidden)]
-pub use features::{DefinedNetwork, Features};
-pub use mac::{Mac, MacError};
-pub use vni::Vni;
+pub use model::features::{DefinedNetwork, Features};
+pub use model::mac::{Mac, MacError};
+pub use model::vni::Vni;

@@ -10,8 +10,8 @@ use std::net::IpAddr;
 
 use crate::desired::{Desired, DesiredSegment};
 use crate::kernel::{Actual, ActualSegment, FdbRow, NeighbourRow, Op, RowKey};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// Lists the operations that turn `actual` into `desired`; without a desired state, everything we made is removed.
 #[must_use]

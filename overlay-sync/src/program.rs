@@ -13,7 +13,7 @@ use std::{fs, thread};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tracing::warn;
 
-use crate::namespace_id::NamespaceId;
+use crate::model::namespace_id::NamespaceId;
 
 /// Interval between two checks of a running program.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -19,7 +19,7 @@ use overlay_sync::kernel::check::check;
 use overlay_sync::kernel::mounts::are_private;
 use overlay_sync::kernel::netlink::NetlinkKernel;
 use overlay_sync::kernel::{Flavour, limits, lock, netns};
-use overlay_sync::network::NetworkConfig;
+use overlay_sync::model::network::NetworkConfig;
 use overlay_sync::reconcile::services::Balancing;
 use overlay_sync::reconcile::{Settings, Timing};
 use overlay_sync::shim::Shim;

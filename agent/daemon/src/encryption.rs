@@ -13,7 +13,7 @@ use networkdb::NetworkId;
 use overlay_sync::driver::DataPath;
 use overlay_sync::kernel::firewall::isolation_obstacle;
 use overlay_sync::kernel::wireguard;
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::warn;

@@ -20,7 +20,7 @@ use networkdb::{Key, NetworkId, TableName};
 use overlay_sync::driver::DataPath;
 use overlay_sync::kernel::firewall::Firewall;
 use overlay_sync::kernel::wireguard::WireGuard;
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord};
 use tokio::sync::watch;
 
 use crate::api::networks::NetworkDetails;

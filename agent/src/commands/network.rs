@@ -13,7 +13,7 @@ use daemon::api::networks::{
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
 use libnetwork::Subnets;
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 use serde::Serialize;
 
 use super::cluster::{self, Listed};

@@ -8,7 +8,7 @@ use daemon::api::networks::NetworkDetails;
 use daemon::names::span;
 use daemon::process::{print_error, print_line};
 use diagnostic::Client;
-use overlay_sync::rules::{Isolation, REFUSED_TIME, no_label_reason};
+use overlay_sync::model::isolation::{Isolation, REFUSED_TIME, no_label_reason};
 use serde_json::json;
 
 use super::cluster;

@@ -22,7 +22,7 @@ use overlay_sync::kernel::firewall::Assigned;
 use overlay_sync::kernel::host_bridge::DOCKER_GATEWAY;
 use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::kernel::routes::{Route, Routes};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 

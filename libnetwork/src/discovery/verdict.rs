@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use networkdb::NetworkId;
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 
 use super::{Listing, routes, trouble_key};
 use crate::model::services::HostPort;

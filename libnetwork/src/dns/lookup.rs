@@ -179,7 +179,7 @@ impl<'a> Network<'a> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_sync::record::EndpointRecord;
+    use overlay_sync::model::record::EndpointRecord;
 
     use super::*;
     use crate::dns::view::Source;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use networkdb::NodeId;
-use overlay_sync::record::EndpointRecord;
-use overlay_sync::rules::Access;
+use overlay_sync::model::isolation::Access;
+use overlay_sync::model::record::EndpointRecord;
 use serde::{Deserialize, Serialize};
 
 use crate::model::networks::Name;
@@ -268,7 +268,7 @@ fn is_possible(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use overlay_sync::record::{PortConfig, Protocol};
+    use overlay_sync::model::record::{PortConfig, Protocol};
     use proptest::prelude::*;
 
     use super::*;

@@ -11,8 +11,8 @@ use networkdb::{NetworkId, Raw, Table, WriteError};
 use overlay_sync::Mac;
 use overlay_sync::desired::Refusal;
 use overlay_sync::driver::{DataPathError, RegisterError};
+use overlay_sync::model::record::{EndpointRecord, PeerRecord};
 use overlay_sync::reconcile::QueryError;
-use overlay_sync::record::{EndpointRecord, PeerRecord};
 
 use crate::drivers::attach_error::AttachError;
 use crate::model::endpoint::Endpoint;

@@ -37,7 +37,7 @@ use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::netns::NamespaceId;
-use overlay_sync::record::EndpointRecord;
+use overlay_sync::model::record::EndpointRecord;
 
 pub use self::bridge::Bridge;
 pub(crate) use self::bridge::bridge_name;

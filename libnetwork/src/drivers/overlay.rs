@@ -16,10 +16,10 @@ use overlay_sync::driver::{DataPath, DataPathError, InterfaceWatch, RegisterErro
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::{bridge_name, exposed};
+use overlay_sync::model::isolation::Access;
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
 use overlay_sync::reconcile::QueryError;
 use overlay_sync::reconcile::services::Balancing;
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
-use overlay_sync::rules::Access;
 use overlay_sync::service::source::{is_balancer, record_key};
 use tokio::net::TcpSocket;
 use tokio::sync::Mutex;

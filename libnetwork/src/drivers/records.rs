@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use networkdb::{Key, Raw, Table, WriteError};
-use overlay_sync::record::{EndpointRecord, FURTHER, Rootless};
+use overlay_sync::model::record::{EndpointRecord, FURTHER, Rootless};
 use overlay_sync::service::PortLimits;
 
 use crate::dns;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use networkdb::{BoxError, NetworkId, WriteError};
 use overlay_sync::Mac;
-use overlay_sync::network::NetworkConfigError;
+use overlay_sync::model::network::NetworkConfigError;
 use tokio::time::timeout;
 
 use super::plan::{Creation, Pool, Requested};

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use overlay_sync::record::cidr;
+use overlay_sync::model::record::cidr;
 use serde::{Deserialize, Serialize};
 
 /// Largest number of bits in an offset, which is enough for an IPv4 /8 subnet. Only the start of a larger subnet is

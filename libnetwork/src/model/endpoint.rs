@@ -11,8 +11,8 @@ use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::netns::NamespaceId;
-use overlay_sync::record::EndpointRecord;
-use overlay_sync::rules::{self, Access};
+use overlay_sync::model::isolation::{self, Access};
+use overlay_sync::model::record::EndpointRecord;
 use serde::{Deserialize, Serialize};
 
 use crate::model::claims::Withheld;
@@ -269,7 +269,7 @@ impl Endpoint {
     #[must_use]
     pub fn access(&self) -> Access {
         let access = match (self.owner(), &self.claimed) {
-            (Owner::Host, _) => Access::new(rules::HOST, None),
+            (Owner::Host, _) => Access::new(isolation::HOST, None),
             (_, None) if self.engine().is_some_and(|it| it != CNI) => Access::default(),
             (_, claimed) => claimed
                 .clone()

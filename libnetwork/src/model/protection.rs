@@ -3,7 +3,7 @@
 //! An engine creates a network from a file, which lacks what `network update` has added since. So a network that
 //! returns with the same request gets those additions again. A changed request wins, setting by setting.
 
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 
 /// The settings that protect a network.
@@ -44,7 +44,7 @@ impl EarlierProtection {
 
 #[cfg(test)]
 mod tests {
-    use overlay_sync::rules::Isolation::{Off, On, Watch};
+    use overlay_sync::model::isolation::Isolation::{Off, On, Watch};
 
     use super::*;
 

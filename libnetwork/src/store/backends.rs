@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use networkdb::internal::{Node, NodeTag};
 use networkdb::{Closed, NetworkId, Raw, Table, TableName, WriteError};
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, Protocol};
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, Protocol};
 use overlay_sync::service::PortLimits;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

@@ -11,7 +11,7 @@ use base::tasks;
 use networkdb::{BoxError, Closed, Table};
 use overlay_sync::driver::DataPath;
 use overlay_sync::kernel::container::Namespace;
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use overlay_sync::service::{DefinedService, DefinedServices};
 use tokio::time::sleep;
 

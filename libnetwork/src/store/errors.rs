@@ -2,7 +2,7 @@
 
 use networkdb::internal::engine::ConsentError;
 use networkdb::{Closed, NetworkError, WriteError};
-use overlay_sync::network::NetworkConfigError;
+use overlay_sync::model::network::NetworkConfigError;
 
 use crate::hosts::list::UnfitHosts;
 use crate::model::ipam::pool::FixedAddressError;

@@ -16,7 +16,7 @@ use overlay_sync::driver::{BrokenTunnels, DataPath, Ended};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
 use overlay_sync::kernel::wireguard::{Implementation, WireGuard, WireGuardError};
 use overlay_sync::kernel::{KernelError, wireguard};
-use overlay_sync::network::overlay_mtu;
+use overlay_sync::model::network::overlay_mtu;
 use overlay_sync::pace::{Pace, Turn, thread_time};
 use overlay_sync::{DefinedNetwork, Features, relay};
 use tokio::sync::watch;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use networkdb::internal::Node;
 use networkdb::{Closed, NetworkId, NodeId, TableName};
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, Rootless};
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, Rootless};
 
 use super::Backends;
 

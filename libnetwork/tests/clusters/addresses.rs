@@ -264,12 +264,12 @@ async fn new_service_decodes_no_untouched_ones() -> Result<()> {
     let (_cluster, a, _b) = plain(5, "10.7.0.0/20").await?;
     let mut counts = Vec::new();
     for numbers in [0..5, 5..55, 55..60] {
-        let before = overlay_sync::work::decoded();
+        let before = overlay_sync::model::work::decoded();
         for number in numbers {
             a.service(&format!("s{number}"), None).await?;
         }
         sleep(WRITTEN * 2).await;
-        counts.push(overlay_sync::work::decoded() - before);
+        counts.push(overlay_sync::model::work::decoded() - before);
     }
     ensure!(counts[2] <= 2 * counts[0], "{counts:?}");
     Ok(())

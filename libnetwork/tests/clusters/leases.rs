@@ -18,7 +18,7 @@ use networkdb::internal::engine::RemovalError;
 use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
 use tokio::time::{sleep, timeout};
 
 /// Time after which a host that does not answer has failed.

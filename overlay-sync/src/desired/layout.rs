@@ -12,10 +12,10 @@ use super::{
     Claim, Claimant, Desired, DesiredSegment, Origin, Overlay, OverlayError, Rejection, Underlay,
 };
 use crate::kernel::Device;
-use crate::network::{NetworkConfig, SegmentConfig};
-use crate::record::PeerRecord;
+use crate::model::network::{NetworkConfig, SegmentConfig};
+use crate::model::record::PeerRecord;
+use crate::model::vni::Vni;
 use crate::service::source;
-use crate::vni::Vni;
 
 /// Largest number of endpoints that a [`CutOff`] names.
 const NAMED_MAX: usize = 5;

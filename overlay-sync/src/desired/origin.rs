@@ -11,7 +11,7 @@ use networkdb::{Key, NodeId, NodeName};
 
 use super::{Claim, Overlay};
 use crate::kernel::RowKey;
-use crate::record::PeerRecord;
+use crate::model::record::PeerRecord;
 
 /// Origin of a claim. If several claims compete for one address, a later variant of this enum beats an earlier one.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

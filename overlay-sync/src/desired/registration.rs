@@ -7,10 +7,10 @@ use networkdb::{Key, NodeName};
 
 use super::{Claimant, Overlay, Rank, Rejection, RowClaims, row_keys};
 use crate::kernel::RowKey;
-use crate::mac::Mac;
-use crate::record::PeerRecord;
+use crate::model::mac::Mac;
+use crate::model::record::PeerRecord;
+use crate::model::vni::Vni;
 use crate::service::source;
-use crate::vni::Vni;
 
 /// Why an endpoint is not registered or not deleted. Nothing has changed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]

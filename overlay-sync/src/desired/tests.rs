@@ -5,7 +5,7 @@ use networkdb::internal::{LamportTime, NodeTag, Stamp};
 use proptest::prelude::*;
 
 use super::*;
-use crate::underlay::Flavour;
+use crate::model::underlay::Flavour;
 
 fn config() -> NetworkConfig {
     let text = br#"{"segments":[{"vni":4097,"subnets":["10.0.1.0/24","fd00:1::/64"]},{"vni":4098,"subnets":["10.0.2.0/24"]}]}"#;

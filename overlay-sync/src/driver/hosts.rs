@@ -23,11 +23,11 @@ use super::probes::{Prober, Tunnel};
 use super::{BrokenTunnels, Request};
 use crate::desired::{SharedOwners, earlier_run};
 use crate::kernel::packet_socket::{IPV6, PacketSocket};
-use crate::mac::BridgeMacs;
+use crate::model::mac::BridgeMacs;
+use crate::model::vni::Vni;
 use crate::pace::{Pace, Turn, is_large};
 use crate::probe::packet::{PAYLOAD_MIN, PacketKind, subject};
 use crate::probe::solicitation::{ADVERTISEMENT_BYTES, advertiser, solicitation};
-use crate::vni::Vni;
 
 /// Interval at which the database is asked for the hosts to probe. Each of these hosts is probed twice a second.
 const PERIOD: Duration = Duration::from_millis(100);

@@ -7,7 +7,7 @@ use networkdb::NetworkId;
 use tokio::time::sleep;
 
 use super::{DataPath, Ended, Request};
-use crate::rules::{Isolation, RefusedConnection};
+use crate::model::isolation::{Isolation, RefusedConnection};
 
 /// Pause between two checks of a network whose definition has just changed.
 const PAUSE: Duration = Duration::from_millis(10);

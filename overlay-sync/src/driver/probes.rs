@@ -31,13 +31,13 @@ use super::{Request, clock};
 use crate::desired::SharedOwners;
 use crate::kernel::packet_socket::PacketSocket;
 use crate::kernel::traffic::TrafficReader;
+use crate::model::vni::Vni;
 use crate::pace::{Pace, Turn};
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
 use crate::probe::report::{Coverage, TunnelReport, TunnelState};
 use crate::probe::targets::ProbeTargets;
 use crate::probe::turns::Probes;
 use crate::reconcile::Clock;
-use crate::vni::Vni;
 
 /// Interval at which the sockets and the MTUs of the paths are checked.
 const TARGETS_PERIOD: Duration = Duration::from_secs(1);

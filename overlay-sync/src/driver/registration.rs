@@ -9,9 +9,9 @@ use networkdb::{Key, NetworkId, WriteError};
 use super::{DataPath, DataPathError, Driver, Ended, Request, peer_table, peers, set_idle};
 use crate::desired::{Claimant, Refusal};
 use crate::kernel::Kernel;
+use crate::model::isolation::Access;
+use crate::model::record::PeerRecord;
 use crate::reconcile::{QueryError, RecordKey};
-use crate::record::PeerRecord;
-use crate::rules::Access;
 
 /// The reason why an endpoint was not registered or deleted. Nothing has changed.
 #[derive(Debug, thiserror::Error)]

@@ -18,10 +18,10 @@ use tracing::{debug, info, warn};
 use super::{CONFIG_TABLE, clock, is_internal, peer_table};
 use crate::desired::{Claim, Origin};
 use crate::kernel::Kernel;
-use crate::network::NetworkConfig;
+use crate::model::network::NetworkConfig;
+use crate::model::record::{ENDPOINT_TABLE, EndpointRecord, PeerRecord};
 use crate::pace::{Pace, Turn, until_beat};
 use crate::reconcile::{Clock, Reconciler, Record, RecordKey};
-use crate::record::{ENDPOINT_TABLE, EndpointRecord, PeerRecord};
 use crate::service::source::is_balancer;
 use crate::service::table::ServiceClaim;
 

@@ -11,10 +11,10 @@ use super::{
     ADDRESSES_MAX, BACKENDS_MAX, Carrier, Client, Found, Group, Inside, MEMBERS_MAX, Obstacles,
     PORTS_MAX, Port, Receiver, SERVICES_MAX, State,
 };
-use crate::mac::Mac;
-use crate::network::NetworkConfig;
+use crate::model::mac::Mac;
+use crate::model::network::NetworkConfig;
+use crate::model::vni::Vni;
 use crate::service::{Forwarding, Frontend, Scheduler, VirtualService};
-use crate::vni::Vni;
 
 /// An endpoint of this host whose interface is up and on its bridge.
 #[derive(Clone, Debug, Eq, PartialEq)]

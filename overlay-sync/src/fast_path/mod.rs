@@ -22,8 +22,8 @@ use utoipa::ToSchema;
 pub(crate) use self::desired::{Container, NetworkView, desired};
 pub(crate) use self::plan::plan;
 pub use self::plan::{FastOp, ReceiveOp};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 // Sizes of the maps in `bpf/`. Traffic of entries that do not fit takes the ordinary path.
 pub(crate) const ADDRESSES_MAX: usize = 8;

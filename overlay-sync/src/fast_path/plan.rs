@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use networkdb::NetworkId;
 
 use super::{Carrier, Client, Found, Group, Place, Port, Receiver, State};
-use crate::vni::Vni;
+use crate::model::vni::Vni;
 
 /// Change of the fast path. `None` removes the object. Operations are idempotent.
 #[derive(Clone, Debug, Eq, PartialEq)]

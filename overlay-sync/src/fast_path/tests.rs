@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::network::NetworkConfig;
+use crate::model::network::NetworkConfig;
 use crate::service::{Forwarding, Frontend, Scheduler, Target, VirtualService};
 
 /// The facts behind a [`NetworkView`]. Network N has the VNI 4096 + N and the subnet 10.0.N.0/24.

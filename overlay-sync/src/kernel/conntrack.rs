@@ -23,7 +23,7 @@ use super::sys::socket::{
     Attributes, Frames, NESTED, RequestError, enlarge, find_attribute, parse_error, push_attribute,
     receive_into,
 };
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 use crate::service::{Frontend, Published, Target};
 
 /// `NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_GET`.

@@ -14,7 +14,7 @@ use super::firewall::{self, Assigned, flows, forwarding, host, ports};
 use super::sys::links::{self, Link};
 use super::sys::socket::{RequestError, Socket, kernel_error};
 use super::sys::{addresses, netns};
-use crate::mac::Mac;
+use crate::model::mac::Mac;
 
 pub use super::firewall::bridge::HostBridge;
 #[doc(hidden)]

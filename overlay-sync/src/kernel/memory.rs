@@ -15,7 +15,7 @@ use super::fast_path::FastPath;
 use super::fast_path::memory::MemoryFastPath;
 use super::firewall::{RefusedPacket, Rules};
 use super::{Actual, Device, Interface, Kernel, KernelError, Op, OpFailure, PortOf};
-use crate::rules::Isolation;
+use crate::model::isolation::Isolation;
 
 /// Linux errors, numbered as in `errno.h`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -378,8 +378,8 @@ mod tests {
 
     use super::*;
     use crate::kernel::Flavour;
-    use crate::mac::Mac;
-    use crate::vni::Vni;
+    use crate::model::mac::Mac;
+    use crate::model::vni::Vni;
 
     fn id(name: &str) -> NetworkId {
         NetworkId::new(name).unwrap()

@@ -47,8 +47,8 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use networkdb::NetworkId;
 
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 #[doc(hidden)]
 pub use containers::diagnosis;
@@ -62,7 +62,7 @@ pub(crate) use overlay::{packet_socket, traffic};
 pub use sys::links::bridge_name;
 pub use sys::{mounts, netns};
 
-pub use crate::underlay::Flavour;
+pub use crate::model::underlay::Flavour;
 
 /// VXLAN device of a segment and the bridge it is attached to.
 #[derive(Clone, Debug, Eq, PartialEq)]

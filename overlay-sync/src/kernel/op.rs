@@ -5,8 +5,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use super::{Actual, ActualSegment, Device, FdbRow, NamespaceFault, NeighbourRow};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// Change of the kernel's state. Operations are idempotent: creating an existing object or removing a missing one
 /// succeeds.

@@ -8,8 +8,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// EtherType for local experiments (IEEE Std 802, `ETH_P_802_EX1` in linux/if_ether.h).
 pub(crate) const ETHER_TYPE: u16 = 0x88b5;

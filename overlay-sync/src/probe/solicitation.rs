@@ -9,8 +9,8 @@
 //! as no VLAN. The sender uses its own link-local address as the source, because solicitations from `::` are answered
 //! to a multicast address.
 
-use crate::checksum::checksum;
-use crate::mac::{Mac, link_local};
+use crate::model::checksum::checksum;
+use crate::model::mac::{Mac, link_local};
 
 /// Size of the received part of an advertisement: Ethernet header, IPv6 header, and message without options.
 pub(crate) const ADVERTISEMENT_BYTES: usize = 14 + 40 + 24;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::desired::SharedOwners;
-use crate::vni::Vni;
+use crate::model::vni::Vni;
 
 /// Hosts to probe in a network.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

@@ -10,9 +10,9 @@ use networkdb::{NetworkId, NodeId};
 use super::network::Network;
 use super::services::ServicesReport;
 use super::{Reconciler, running_mut};
-use crate::features::Features;
 use crate::kernel::{Kernel, RowKey};
-use crate::mac::Mac;
+use crate::model::features::Features;
+use crate::model::mac::Mac;
 use crate::service::source::record_key;
 use crate::service::{DefinedService, DefinedServices, ReturnPaths};
 

@@ -6,7 +6,7 @@ use networkdb::{Key, NetworkId};
 
 use super::{QueryError, Reconciler, require_running, running_mut};
 use crate::kernel::Kernel;
-use crate::rules::{Access, Isolation, RefusedConnection};
+use crate::model::isolation::{Access, Isolation, RefusedConnection};
 
 impl<K: Kernel> Reconciler<K> {
     /// Reads the identity and the admitted clients from the value of a record. Call it before the record itself is set.

@@ -14,7 +14,7 @@ use super::sources::leases_in;
 use super::{AttachedNetwork, Reconciler};
 use crate::desired::Underlay;
 use crate::kernel::{Kernel, KernelError};
-use crate::network::NetworkConfig;
+use crate::model::network::NetworkConfig;
 
 impl<K: Kernel> Reconciler<K> {
     /// Starts or reconfigures the data path of an attached network. Returns true if it has started, so that the caller

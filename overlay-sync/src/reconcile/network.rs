@@ -29,12 +29,12 @@ use super::{Clock, Timing, advance};
 use crate::desired::{Overlay, OverlayError, Refusal, Underlay, earlier_run};
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Actual, Kernel, KernelError, Notification, Op, OpFailure, RowKey};
-use crate::network::NetworkConfig;
+use crate::model::network::NetworkConfig;
+use crate::model::record::PeerRecord;
+use crate::model::vni::Vni;
 use crate::pace::{Pace, Turn};
 use crate::plan::{plan, plan_rows};
 use crate::probe::targets::ProbeTargets;
-use crate::record::PeerRecord;
-use crate::vni::Vni;
 
 /// One overlay network on this host.
 #[derive(Debug)]

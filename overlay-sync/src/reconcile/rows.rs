@@ -8,8 +8,8 @@ use utoipa::ToSchema;
 
 use crate::desired::Overlay;
 use crate::kernel::{Actual, RowKey};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// A row of the kernel's tables.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]

@@ -21,7 +21,7 @@ use super::{Clock, Timing, advance};
 use crate::kernel::balancer::{Balancer, BalancerState};
 use crate::kernel::fast_path::FastPath;
 use crate::kernel::{KernelError, OpFailure};
-use crate::network::NetworkConfig;
+use crate::model::network::NetworkConfig;
 use crate::pace::{Pace, Stopwatch, Turn};
 use crate::service::plan::{ServiceOp, plan};
 use crate::service::table::{ServiceClaim, Services};

@@ -11,7 +11,7 @@ use super::network::Network;
 use super::report::{RejectedReport, SyncReport};
 use super::service_sync::ServiceSync;
 use crate::kernel::balancer::BalancerState;
-use crate::record::PortConfig;
+use crate::model::record::PortConfig;
 use crate::service::plan::ServiceOp;
 use crate::service::table::{Backend, BackendState, ServiceView};
 use crate::service::{Frontend, PortScopes, VirtualService};

@@ -16,10 +16,10 @@ use super::service_sync::ServiceSync;
 use super::{Reconciler, Timing, advance, running_mut};
 use crate::desired::Overlay;
 use crate::kernel::{Kernel, RowKey};
-use crate::mac::Mac;
-use crate::record::PeerRecord;
+use crate::model::mac::Mac;
+use crate::model::record::PeerRecord;
+use crate::model::vni::Vni;
 use crate::service::source::{self, SourceLease, SourceLeases, SourceNeeds};
-use crate::vni::Vni;
 
 /// Delay before an unpublished record is returned again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

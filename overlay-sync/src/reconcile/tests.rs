@@ -9,9 +9,9 @@ use super::*;
 use crate::desired::{Claim, Origin};
 use crate::kernel::memory::MemoryKernel;
 use crate::kernel::{DeviceFault, FdbRow, Interface, NamespaceFault, PortOf};
-use crate::mac::Mac;
-use crate::record::PeerRecord;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::record::PeerRecord;
+use crate::model::vni::Vni;
 
 /// A reconciler with its kernel and its clock.
 struct Rig {
@@ -404,7 +404,7 @@ fn new_change_does_not_wait_for_a_retry() {
 
 #[test]
 fn open_network_is_watched_until_its_records_have_their_identities() {
-    use crate::rules::{Access, Isolation};
+    use crate::model::isolation::{Access, Isolation};
 
     for (identified, milliseconds) in [(12..16, 1_000), (12..15, 3_000)] {
         let mut rig = Rig::synced();
@@ -860,7 +860,10 @@ fn endpoint_that_replaces_one_of_a_failed_host_stays_when_the_host_returns() {
 
 impl<K: Kernel> Reconciler<K> {
     /// Gives some networks a mode of isolation, and no other feature.
-    pub(super) fn isolate(&mut self, modes: BTreeMap<NetworkId, crate::rules::Isolation>) {
+    pub(super) fn isolate(
+        &mut self,
+        modes: BTreeMap<NetworkId, crate::model::isolation::Isolation>,
+    ) {
         let with = |mode| Features {
             isolation: Some(mode),
             ..Features::default()

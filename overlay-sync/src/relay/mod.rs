@@ -205,7 +205,7 @@ pub(crate) fn assumed_mtu(local: IpAddr) -> Option<u32> {
 pub fn inner_mtu(outside: u32) -> u32 {
     outside
         .min(ROUTER_MTU)
-        .saturating_sub(crate::underlay::overhead(true))
+        .saturating_sub(crate::model::underlay::overhead(true))
 }
 
 /// Returns the relay number and the host number in an address; `None` outside the range of inner addresses and aliases.

@@ -11,9 +11,9 @@ use networkdb::NetworkId;
 
 use super::Scheduler;
 use super::near::Distances;
-use crate::mac::Mac;
-use crate::record::{PortConfig, Protocol};
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::record::{PortConfig, Protocol};
+use crate::model::vni::Vni;
 
 /// Defined services by network and id.
 #[doc(hidden)]

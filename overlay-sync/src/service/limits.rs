@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::record::{PortConfig, Protocol};
+use crate::model::record::{PortConfig, Protocol};
 
 /// Start of the name of an unpublished port that encodes a limit. Docker's format has no other place for it.
 const NAME: &str = "=only";

@@ -26,9 +26,9 @@ use ipnet::IpNet;
 
 pub use self::defined::{DefinedService, DefinedServices, PortScope, PortScopes, ReturnPaths};
 pub use self::limits::{PortLimit, PortLimits};
-use crate::record::Protocol;
-pub use crate::scheduler::{Forwarding, Scheduler};
-use crate::vni::Vni;
+use crate::model::record::Protocol;
+pub use crate::model::scheduler::{Forwarding, Scheduler};
+use crate::model::vni::Vni;
 
 /// Addresses of the link between the host and the namespace of the first network with published ports.
 pub const UPLINK: UplinkAddresses = UplinkAddresses {

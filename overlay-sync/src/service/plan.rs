@@ -11,7 +11,7 @@ use ipnet::IpNet;
 
 use super::state::BalancerState;
 use super::{BalancerConfig, Frontend, Target, VirtualService};
-use crate::vni::Vni;
+use crate::model::vni::Vni;
 
 /// Change of the load balancing state in a namespace. Operations are idempotent: adding an existing object or removing
 /// a missing one succeeds.

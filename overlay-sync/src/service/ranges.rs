@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{DefinedService, Frontend, PortScope, PortScopes, Published, Target, VirtualService};
-use crate::record::PortConfig;
+use crate::model::record::PortConfig;
 
 /// Smallest length of a range that gets its own firewall rule. Rules for shorter ranges would be too many.
 const PORTS_MIN: usize = 64;
@@ -96,7 +96,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::record::Protocol;
+    use crate::model::record::Protocol;
 
     /// Returns a service with the ports from 65,000 on. Each oddity makes one of them differ.
     fn service(oddities: &BTreeMap<u16, u8>) -> DefinedService {

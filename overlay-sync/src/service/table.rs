@@ -26,9 +26,9 @@ use networkdb::{Key, NodeId};
 use self::records::Records;
 pub use self::view::{Backend, BackendState, ServiceView};
 use super::{BalancerConfig, DefinedService, Frontend, Standby, Target};
-use crate::network::NetworkConfig;
-use crate::record::{EndpointRecord, EndpointRecordError};
-use crate::vni::Vni;
+use crate::model::network::NetworkConfig;
+use crate::model::record::{EndpointRecord, EndpointRecordError};
+use crate::model::vni::Vni;
 
 /// Endpoint record with its version and owner, which decide conflicts.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -10,8 +10,8 @@ use daemon::api::networks::NetworkRequest;
 use lab::e2e::process::{SOON, until};
 use lab::hosts::run_in;
 use lab::overlay::{Container, Overlay};
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
-use overlay_sync::rules::Access;
+use overlay_sync::model::isolation::Access;
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
 use serde_json::json;
 
 use super::cost::{LOADS, Way};

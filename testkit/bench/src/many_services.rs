@@ -13,10 +13,10 @@ use overlay_sync::driver::{DataPath, DataPathThread, KernelAccess};
 use overlay_sync::kernel::Flavour;
 use overlay_sync::kernel::balancer::{BalancerKind, KernelBalancer};
 use overlay_sync::kernel::netlink::NetlinkKernel;
-use overlay_sync::network::NetworkConfig;
+use overlay_sync::model::network::NetworkConfig;
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord};
 use overlay_sync::reconcile::services::Balancing;
 use overlay_sync::reconcile::{Settings, Timing};
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use tokio::time::sleep;
 
 use super::cluster::{self, Cluster};

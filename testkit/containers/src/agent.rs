@@ -12,7 +12,7 @@ use libnetwork::store::{CLUSTER, ChangeError, Definitions, Run};
 use networkdb::internal::engine::RecordRef;
 use networkdb::internal::{Node, Version};
 use networkdb::{Db, Key, NetworkId, Raw, Table, TableName, TableOptions, WriteError};
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
 use tokio::time::Instant;
 
 use crate::addresses::allowed;

@@ -21,9 +21,9 @@ use overlay_sync::Mac;
 use overlay_sync::desired::{Claim, Origin};
 use overlay_sync::kernel::Flavour;
 use overlay_sync::kernel::memory::MemoryKernel;
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::model::work::decoded;
 use overlay_sync::reconcile::{Clock, Reconciler, Record, RecordKey, Settings, Timing};
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
-use overlay_sync::work::decoded;
 use tokio::time::sleep;
 
 use crate::agent::{Agent, cluster, now};

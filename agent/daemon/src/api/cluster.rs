@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use diagnostic::Call;
 use ipnet::IpNet;
-use overlay_sync::rules::{Access, Isolation, RefusedConnection};
+use overlay_sync::model::isolation::{Access, Isolation, RefusedConnection};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

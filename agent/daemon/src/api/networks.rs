@@ -12,7 +12,7 @@ use libnetwork::store::CreateError;
 use libnetwork::{Name, NetworkDefinition, Subnets};
 use networkdb::NetworkId;
 use overlay_sync::Vni;
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

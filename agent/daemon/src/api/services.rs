@@ -8,7 +8,7 @@ use libnetwork::model::services::{
     Check, PortRule, Ports, Selection, ServiceDefinition, checked_ports,
 };
 use networkdb::NetworkId;
-use overlay_sync::record::PortConfig;
+use overlay_sync::model::record::PortConfig;
 use overlay_sync::service::Scheduler;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;

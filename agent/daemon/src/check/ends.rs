@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use base::quote::one_line;
 use libnetwork::fault::shown;
 use libnetwork::model::endpoint::EXPOSED_NAME;
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 
 use super::judge::remedy::by_engine;
 use super::judge::{failed, listed};

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 use base::quote::{abridged, one_line};
 use libnetwork::fault::{foreign, shown};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 
 use super::ends::Flow;
 use crate::api::check::{CheckStep, Outcome, Step};

@@ -9,7 +9,7 @@ use base::quote::one_line;
 use ipnet::IpNet;
 use libnetwork::fault::{foreign, phrase, shown};
 use overlay_sync::kernel::balancer::forgo_second_attempt;
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 

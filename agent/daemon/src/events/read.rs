@@ -12,7 +12,7 @@ use libnetwork::store::{CLUSTER, Definitions};
 use networkdb::internal::Node;
 use networkdb::internal::engine::Digest;
 use networkdb::{Closed, NetworkId, NodeId, TableName};
-use overlay_sync::record::ENDPOINT_TABLE;
+use overlay_sync::model::record::ENDPOINT_TABLE;
 
 use super::event::fingerprint;
 use super::view::{Definition, End, FindingView, Host, HostView, Outage, Readiness, View};

@@ -13,7 +13,7 @@ use base::secret::hide_secrets;
 use diagnostic::{Extras, Reply, Route};
 use libnetwork::hosts::membership::address::Wanted;
 use networkdb::NetworkId;
-use overlay_sync::network::NetworkConfig;
+use overlay_sync::model::network::NetworkConfig;
 use serde::Serialize;
 
 use crate::process::recent::Recent;

@@ -16,7 +16,7 @@ use networkdb::internal::engine::RemovalError;
 use networkdb::internal::node::Leaving;
 use networkdb::{Key, NodeName, TableName};
 use overlay_sync::driver::DataPath;
-use overlay_sync::record::PEER_TABLE;
+use overlay_sync::model::record::PEER_TABLE;
 use overlay_sync::service::source::is_balancer;
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};

@@ -3,10 +3,10 @@
 use diagnostic::{Families, Labels};
 use overlay_sync::driver::DataPath;
 use overlay_sync::fast_path::FastPathReport;
+use overlay_sync::model::isolation::Isolation;
 use overlay_sync::probe::report::TunnelState;
 use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
 use overlay_sync::reconcile::services::{Balancing, ServicesReport};
-use overlay_sync::rules::Isolation;
 
 /// Collects the metric families; empty if the data path has stopped.
 pub(super) async fn families(path: DataPath) -> Families {

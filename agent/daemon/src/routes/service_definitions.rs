@@ -12,7 +12,7 @@ use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryP
 use futures_util::future::join_all;
 use libnetwork::model::services::ServiceDefinition;
 use libnetwork::store::{Definitions, ServiceRecord, VipRequest};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use serde::Deserialize;
 use tokio::time::timeout;
 use utoipa::IntoParams;

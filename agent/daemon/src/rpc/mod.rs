@@ -28,7 +28,7 @@ use networkdb::internal::Node;
 use networkdb::internal::engine::MemberStatus;
 use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, Peer};
-use overlay_sync::record::{PortConfig, Protocol};
+use overlay_sync::model::record::{PortConfig, Protocol};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 use serde::de::DeserializeOwned;

@@ -9,7 +9,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use libnetwork::model::services::{Port, Ports, ServiceDefinition};
 use libnetwork::store::Definitions;
 use overlay_sync::kernel::firewall::open_ports;
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use libnetwork::controller::Endpoint;
 use libnetwork::{engine, store};
-use overlay_sync::rules::{Grant, RefusedConnection};
+use overlay_sync::model::isolation::{Grant, RefusedConnection};
 use serde::{Deserialize, Serialize};
 
 use super::{Rpc, now};

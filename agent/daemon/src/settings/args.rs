@@ -12,7 +12,7 @@ use clap::ValueEnum;
 use clap::builder::BoolishValueParser;
 use libnetwork::hosts::membership::address::Wanted;
 use networkdb::{NetworkId, NodeName};
-use overlay_sync::network::NetworkConfig;
+use overlay_sync::model::network::NetworkConfig;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_sync::rules::{Access, RefusedConnection};
+use overlay_sync::model::isolation::{Access, RefusedConnection};
 
 use crate::api::cluster::{ClusterContainer, ClusterNetwork};
 

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use libnetwork::Name;
 use libnetwork::model::networks::NameError;
 use overlay_sync::Vni;
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct NetworkArgs {

@@ -18,8 +18,8 @@ use libnetwork::model::services::{
 };
 use libnetwork::{Name, Subnets};
 use overlay_sync::Vni;
-use overlay_sync::record::PortConfig;
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
+use overlay_sync::model::record::PortConfig;
 use serde::de::IgnoredAny;
 use serde::{Deserialize as _, Serialize};
 

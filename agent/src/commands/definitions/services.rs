@@ -14,7 +14,7 @@ use libnetwork::model::networks::Networks;
 use libnetwork::model::services::{Port, Ports, ServiceDefinition};
 use libnetwork::store::check_service;
 use libnetwork::{Name, NetworkDefinition};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 
 use super::file::{File, Network, Service};
 use super::plan::{Present, Step, check_size};

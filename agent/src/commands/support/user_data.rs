@@ -6,8 +6,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use diagnostic::api::{Entry, is_agent_network};
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
-use overlay_sync::rules::Access;
+use overlay_sync::model::isolation::Access;
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
 use serde_json::Value;
 
 /// The text that replaces each part.

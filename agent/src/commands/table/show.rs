@@ -6,7 +6,9 @@ use std::io::{self, BufWriter, Write};
 use base::quote::is_plain;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord, PortConfig};
+use overlay_sync::model::record::{
+    ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord, PortConfig,
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -192,7 +194,7 @@ fn push_bytes(text: &mut String, bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use overlay_sync::record::{EndpointMessage, PortMessage};
+    use overlay_sync::model::record::{EndpointMessage, PortMessage};
     use proptest::prelude::*;
     use prost::Message as _;
 

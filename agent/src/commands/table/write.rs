@@ -14,7 +14,7 @@ use libnetwork::store::COPY_TABLE;
 use networkdb::internal::Config;
 use networkdb::{Key, TableName};
 use overlay_sync::driver::{CONFIG_TABLE, IDLE_TABLE};
-use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
+use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

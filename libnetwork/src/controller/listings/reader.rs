@@ -17,7 +17,7 @@ use futures_util::stream::iter;
 use networkdb::internal::Node;
 use networkdb::internal::engine::Lookup;
 use networkdb::{BoxError, Key, Mirror, NetworkId, NodeId, Raw, Table, TableName};
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
 use tokio::time::sleep;
 
 use crate::controller::services::{PARALLEL, observe_listed};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use base::tasks;
 use futures_util::future::OptionFuture;
 use networkdb::{Mirror, NetworkId, NodeId};
-use overlay_sync::record::EndpointRecord;
+use overlay_sync::model::record::EndpointRecord;
 use overlay_sync::shim::Entry;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

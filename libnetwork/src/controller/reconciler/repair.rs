@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use networkdb::{Key, NetworkId, Raw, TableName};
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
 use tokio::sync::MutexGuard;
 use tracing::info;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use ipnet::IpNet;
 use networkdb::{BoxError, Key, NetworkId};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tracing::info;

@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::iter;
 use networkdb::NetworkId;
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 
 use super::Known;
 use crate::discovery::Closed;

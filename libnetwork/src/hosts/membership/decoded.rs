@@ -126,6 +126,6 @@ impl<T> Held<T> {
 }
 
 fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<Arc<T>> {
-    overlay_sync::work::count_decoded();
+    overlay_sync::model::work::count_decoded();
     serde_json::from_slice(value).ok().map(Arc::new)
 }

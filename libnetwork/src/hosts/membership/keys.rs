@@ -372,7 +372,7 @@ async fn store(db: &Node, node: NodeTag, revoked: &Revoked) -> Result<(), WriteE
 /// Decodes the attestation in `value`, which is stored under the node tag `tag`. Returns `None` unless the node with
 /// that tag has signed it. This check is needed because any member can write an entry under the tag of another node.
 fn decode(db: &Node, tag: NodeTag, value: &[u8]) -> Option<Attestation> {
-    overlay_sync::work::count_decoded();
+    overlay_sync::model::work::count_decoded();
     let attestation = Attestation::decode(value, &db.protocol().cluster);
     attestation.filter(|it| it.tag() == tag)
 }

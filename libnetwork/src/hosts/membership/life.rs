@@ -9,7 +9,7 @@ use std::time::Duration;
 use networkdb::internal::engine::{Lookup, MemberState, MemberStatus, RemovalError, Store};
 use networkdb::internal::{Node, NodeTag};
 use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, Raw, TableName, WriteError};
-use overlay_sync::record::PEER_TABLE;
+use overlay_sync::model::record::PEER_TABLE;
 use parking_lot::Mutex;
 use tracing::info;
 

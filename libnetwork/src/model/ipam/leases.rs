@@ -54,7 +54,7 @@ impl Lease {
     /// Returns the lease of a record and its network, `None` if the key is invalid or names another host than the writer.
     #[must_use]
     pub fn parse(key: &Key, writer: &NodeId, time: LamportTime) -> Option<(NetworkId, Self)> {
-        overlay_sync::work::count_decoded();
+        overlay_sync::model::work::count_decoded();
         let (network, block) = Self::place_in(key)?;
         let is_own = Self::key(&network, block, writer).as_ref() == Ok(key);
         let host = writer.clone();

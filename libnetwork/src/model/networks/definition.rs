@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use networkdb::NetworkId;
 use overlay_sync::Vni;
-use overlay_sync::network::{NetworkConfig, NetworkConfigError, SegmentConfig, ServicesConfig};
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
+use overlay_sync::model::network::{
+    NetworkConfig, NetworkConfigError, SegmentConfig, ServicesConfig,
+};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 

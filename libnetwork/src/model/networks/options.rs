@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 use ipnet::IpNet;
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 
 use crate::model::addresses::Subnets;

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 use networkdb::Key;
 use overlay_sync::Vni;
-use overlay_sync::network::NetworkConfigError;
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
+use overlay_sync::model::network::NetworkConfigError;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -87,7 +87,7 @@ struct Wrapped<T> {
 impl NetworkDefinition {
     /// Decodes the record of a network. Any host may write anything into the table, so all fields are checked.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, DefinitionError> {
-        overlay_sync::work::count_decoded();
+        overlay_sync::model::work::count_decoded();
         let json = unwrapped(value).unwrap_or(value);
         let (record, is_wrapped): (Record, _) = match serde_json::from_slice(json) {
             Ok(plain) => (plain, false),

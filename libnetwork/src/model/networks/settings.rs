@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 use serde_json::json;
 
 use super::options::PREFIXES;

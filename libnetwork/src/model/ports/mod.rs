@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use serde::{Deserialize, Serialize};
 
 pub use self::range::{PortError, PortRange};

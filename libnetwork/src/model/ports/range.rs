@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use overlay_sync::kernel::host_bridge::is_free_port;
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 
 use super::PublishedPort;
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_sync::rules::{ALLOW_MAX, Access, is_identity};
+use overlay_sync::model::isolation::{ALLOW_MAX, Access, is_identity};
 use serde::{Deserialize, Serialize};
 
 use super::excerpt;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_sync::record::{PortConfig, Protocol};
+use overlay_sync::model::record::{PortConfig, Protocol};
 use overlay_sync::service::PortLimits;
 use serde::{Deserialize, Serialize};
 

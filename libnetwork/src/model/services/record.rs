@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use networkdb::{Key, NetworkId};
-use overlay_sync::record::PortConfig;
+use overlay_sync::model::record::PortConfig;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -50,7 +50,7 @@ pub(super) struct Record {
 impl ServiceDefinition {
     /// Decodes the record of a service. Any host may write anything into the table, so all fields are checked.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, DefinitionError> {
-        overlay_sync::work::count_decoded();
+        overlay_sync::model::work::count_decoded();
         let service: Self = serde_json::from_slice(value)?;
         match service.key() == key.as_str() {
             true => Ok(service),

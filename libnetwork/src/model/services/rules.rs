@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use ipnet::IpNet;
-use overlay_sync::record::{PortConfig, Protocol};
+use overlay_sync::model::record::{PortConfig, Protocol};
 use overlay_sync::service::{PortLimit, PortLimits};
 use serde::{Deserialize, Serialize};
 

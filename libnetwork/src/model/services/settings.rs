@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_sync::record::PortConfig;
+use overlay_sync::model::record::PortConfig;
 
 use super::record::{CHECK, NEAR, SCHEDULER};
 use super::{PortRule, ServiceDefinition, host_port, host_port_text};

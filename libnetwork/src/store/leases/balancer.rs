@@ -11,8 +11,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 use overlay_sync::driver::DataPath;
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
 use overlay_sync::pace::Pace;
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use overlay_sync::service::source::{SourceLease, SourceLeases, SourceNeeds, record_key};
 use tokio::time::timeout;
 

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use networkdb::internal::engine::{Digest, Lookup};
 use networkdb::internal::node::{WatchEvent, WatchFilter};
 use networkdb::{Closed, Key, NetworkId, TableName};
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
 
 use super::{Host, cluster, table};
 use crate::model::addresses::Subnets;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use networkdb::internal::engine::{Answers, ConsentRule, Decision, Lookup, Store};
 use networkdb::internal::{Node, Version};
 use networkdb::{Closed, Key, NetworkId, NodeId, TableName};
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
 use overlay_sync::service::source::is_balancer;
 use serde::Deserialize;
 

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use networkdb::internal::engine::Lookup;
 
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
+use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE};
 use overlay_sync::pace::is_large;
-use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 use tokio::sync::mpsc;
 use tokio::time::interval;
 use tracing::{info, warn};

@@ -9,8 +9,8 @@ use networkdb::NetworkId;
 use crate::kernel::overlay::devices::OpenNamespace;
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::socket::RequestError;
+use crate::model::vni::Vni;
 use crate::service::plan::ServiceOp;
-use crate::vni::Vni;
 
 /// Returns the addresses of our bridges that are not gateways.
 pub(super) fn addresses(

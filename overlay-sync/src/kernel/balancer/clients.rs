@@ -29,7 +29,7 @@ use crate::kernel::sys::links::{self, bridge_name, vxlan_name};
 use crate::kernel::sys::netns;
 use crate::kernel::sys::policy::{self, Rule, Selector};
 use crate::kernel::sys::socket::{Request, RequestError};
-use crate::mac::Mac;
+use crate::model::mac::Mac;
 use crate::service::ReturnPaths;
 
 /// Name of the table, in the families `inet` and `bridge`.

@@ -16,7 +16,7 @@ use crate::kernel::nft::netlink::{INET, chains, held_elements};
 use crate::kernel::nft::table::{self, Table, element_scripts, set_for, set_of};
 use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::socket::RequestError;
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, Published, Scheduler, Target, VirtualService};
 

@@ -14,11 +14,11 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tracing::warn;
 
 use super::ranges::Paths;
-use crate::checksum::checksum;
 use crate::kernel::conntrack;
 use crate::kernel::sys::netns;
 use crate::kernel::sys::socket::RequestError;
-use crate::record;
+use crate::model::checksum::checksum;
+use crate::model::record;
 
 /// Successive pauses, in milliseconds, of the wait for the kernel to forget ended connections.
 const PAUSES: [u64; 6] = [4, 8, 16, 32, 64, 128];

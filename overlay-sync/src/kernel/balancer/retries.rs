@@ -26,7 +26,7 @@ use crate::kernel::host::uplink::UPLINK_RANGES;
 use crate::kernel::nft;
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table::{Table, element_changes, set_for};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 use crate::service::plan::ServiceOp;
 use crate::service::{Forwarding, Frontend, SPARES_MAX, Scheduler, Standby, VirtualService};
 

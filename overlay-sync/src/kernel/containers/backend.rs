@@ -23,7 +23,7 @@ use crate::kernel::sys::links::{self, parse_ip};
 use crate::kernel::sys::policy::{self, MAIN, Rule, Selector};
 use crate::kernel::sys::socket::{Attributes, Request, RequestError, Socket, kernel_error};
 use crate::kernel::sys::{addresses, netns};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 
 /// Priority of the first routing rule for replies.
 const PRIORITY: u32 = 32_000;

@@ -11,7 +11,7 @@ use super::namespace::Namespace;
 use crate::kernel::sys::socket::{RequestError, kernel_error};
 use crate::kernel::sys::{addresses, links, netns, rows};
 use crate::kernel::{FdbRow, KernelError, NeighbourRow};
-use crate::mac::Mac;
+use crate::model::mac::Mac;
 
 /// State of an interface of a container.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

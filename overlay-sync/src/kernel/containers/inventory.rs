@@ -11,7 +11,7 @@ use crate::kernel::KernelError;
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::links::{self, parse_ip};
 use crate::kernel::sys::socket::{Attributes, RequestError, Socket, kernel_error};
-use crate::mac::Mac;
+use crate::model::mac::Mac;
 
 // Attributes of routes, the main table, and the origin of the routes that belong to addresses (linux/rtnetlink.h).
 const RTA_DST: u16 = 1;

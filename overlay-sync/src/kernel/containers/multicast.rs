@@ -19,7 +19,7 @@ use super::namespace::Namespace;
 use crate::kernel::KernelError;
 use crate::kernel::sys::socket::{Request, RequestError, kernel_error};
 use crate::kernel::sys::{addresses, links, netns};
-use crate::mac::Mac;
+use crate::model::mac::Mac;
 
 const GROUPS: [&str; 3] = ["224.0.0.0/4", "255.255.255.255/32", "ff00::/8"];
 

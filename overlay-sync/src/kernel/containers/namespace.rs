@@ -22,7 +22,7 @@ use crate::kernel::sys::links::{self, ContainerEnd, LOOPBACK, Link};
 use crate::kernel::sys::netns::{self, HostView, NamespaceId};
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::kernel::sys::{addresses, tc};
-use crate::mac::Mac;
+use crate::model::mac::Mac;
 
 /// Prefix of the names of interfaces in containers. A number follows it.
 const INTERFACE: &str = "eth";

@@ -8,8 +8,8 @@ use rustix::io::Errno;
 
 use crate::fast_path::{ADDRESSES_MAX, BACKENDS_MAX, Client, Place, Port};
 use crate::kernel::sys::socket::RequestError;
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 // Sizes of the structs.
 pub(super) const PLACE: usize = 20;

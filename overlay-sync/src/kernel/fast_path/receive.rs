@@ -19,7 +19,7 @@ use crate::kernel::sys::links::{self, Link, parse_u32};
 use crate::kernel::sys::netns::{self, NamespaceId, Namespaces};
 use crate::kernel::sys::socket::{Raw, RequestError, Socket, find_attribute};
 use crate::kernel::sys::{addresses, gro};
-use crate::vni::Vni;
+use crate::model::vni::Vni;
 
 // From linux/xfrm.h.
 const XFRM_MSG_GETSPDINFO: u16 = 0x25;

@@ -12,7 +12,7 @@ use crate::kernel::conntrack::{self, Flow, Selection};
 use crate::kernel::host::ports::ForwardedPort;
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::socket::{RequestError, Socket};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 
 /// Published ports by protocol and port of the host.
 type Ports<'a> = BTreeMap<(u8, u16), Vec<&'a ForwardedPort>>;

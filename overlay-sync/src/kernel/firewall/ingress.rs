@@ -22,7 +22,7 @@ use crate::kernel::nft::table::{Table, element_changes, header, set_for};
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::kernel::sys::{addresses, links, settings};
 use crate::kernel::{KernelError, nft};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 use crate::service::Published;
 
 const TABLE: &str = "networkdb-ingress";

@@ -19,7 +19,7 @@ use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::tc::{self, Match, Program, Verdict};
 use crate::kernel::sys::{addresses, rows};
-use crate::mac::{Mac, link_local};
+use crate::model::mac::{Mac, link_local};
 
 /// The filters that this process has set, by link and priority. A lost filter is restored from this map and not rebuilt
 /// from the container's addresses, so a container cannot influence its filter by changing its addresses.

@@ -28,7 +28,7 @@ use crate::kernel::host::watch::{AnyChange, HostWatch, Ports};
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table;
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
-use crate::vni::Vni;
+use crate::model::vni::Vni;
 
 /// Pause after a notification, to batch the many changes of a program that reloads its rules.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -32,8 +32,8 @@ use crate::kernel::nft::table::{self, Table, element_scripts, set_for, set_of};
 use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::socket::RequestError;
 use crate::kernel::{ActualSegment, Op, nft};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 pub(super) const TABLE: &str = "networkdb-tunnels";
 

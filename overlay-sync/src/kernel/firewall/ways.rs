@@ -30,7 +30,7 @@ use crate::kernel::sys::addresses::{self, Route, find_route, forwarding_query, r
 use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::netns::Namespaces;
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 
 /// IP protocol of the test packet, reserved for experiments (RFC 3692). TCP and UDP are unsuitable, because a
 /// transparent proxy would forward them.

@@ -7,7 +7,7 @@ use super::reserved::ReservedPort;
 use crate::kernel::KernelError;
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::socket::{RequestError, kernel_error};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 
 /// Port of the host that is forwarded to a container.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

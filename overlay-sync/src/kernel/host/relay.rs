@@ -19,7 +19,7 @@ use tracing::debug;
 use super::reserved::bind;
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::socket::RequestError;
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 
 /// Limit on the clients of a port. Further connections wait, and datagrams of further senders are dropped.
 const CLIENTS_MAX: usize = 1_024;

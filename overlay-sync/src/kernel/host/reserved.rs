@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use socket2::{Domain, Protocol as SocketProtocol, SockFilter, Socket, Type};
 
 use crate::kernel::sys::socket::RequestError;
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 
 /// BPF instruction that drops a packet (`BPF_RET | BPF_K` in linux/bpf_common.h).
 const DROP: u16 = 0x06;

@@ -16,13 +16,13 @@ use socket2::{Domain, Socket, Type};
 use tracing::warn;
 
 use super::devices::OpenNamespace;
-use crate::checksum::checksum;
 use crate::kernel::Op;
 use crate::kernel::sys::links::Link;
 use crate::kernel::sys::socket::RequestError;
 use crate::kernel::sys::{netns, rows};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::checksum::checksum;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// Largest number of remembered addresses. For further addresses, containers learn a new MAC address only when their
 /// caches expire.

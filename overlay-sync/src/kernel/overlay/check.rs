@@ -14,8 +14,8 @@ use crate::kernel::sys::netns::{self, Namespaces};
 use crate::kernel::sys::rows;
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::{Device, Flavour, Op};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// Missing requirements, worded for an operator.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]

@@ -22,8 +22,8 @@ use crate::kernel::sys::links::{self, LOOPBACK, Link, bridge_name, vxlan_name};
 use crate::kernel::sys::netns::{self, NamespaceId, Namespaces};
 use crate::kernel::sys::socket::{Request, RequestError, Socket};
 use crate::kernel::sys::{addresses, gro};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// Smallest MTU of IPv6. A link with a smaller MTU has no IPv6, and some kernels refuse IPv6 addresses on such a link
 /// with `EINVAL`.

@@ -9,7 +9,7 @@ use crate::kernel::host::uplink::NAMESPACE_END;
 use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::{Interface, PortOf};
-use crate::vni::Vni;
+use crate::model::vni::Vni;
 
 /// Name of the loopback device.
 pub(in crate::kernel) const LOOPBACK: &str = "lo";

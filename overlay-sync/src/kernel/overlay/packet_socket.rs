@@ -11,7 +11,7 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
 use crate::kernel::sys::links::{bridge_name, vxlan_name};
 use crate::kernel::sys::netns::{self, Namespaces};
-use crate::vni::Vni;
+use crate::model::vni::Vni;
 
 /// EtherType of IPv6. A socket for this EtherType gets a filter that passes only neighbour advertisements.
 pub(crate) const IPV6: u16 = 0x86dd;

@@ -13,8 +13,8 @@ use networkdb::NetworkId;
 use crate::kernel::sys::netns::{self, Namespaces};
 use crate::kernel::sys::rows;
 use crate::kernel::sys::socket::{RequestError, Socket};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// Reads the forwarding rows of all segments of a network. The reader keeps the namespace alive.
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 
 use super::links::{self, parse_ip, parse_u32};
 use super::socket::{Attributes, Request, RequestError, Socket, find_attribute};
-use crate::mac;
+use crate::model::mac;
 
 // Types of messages and attributes, from linux/rtnetlink.h and linux/if_addr.h.
 pub(crate) const RTM_NEWADDR: u16 = 20;

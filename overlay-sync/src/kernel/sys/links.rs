@@ -23,8 +23,8 @@ use super::addresses;
 use super::settings::BridgeSettings;
 use super::socket::{Attributes, Request, RequestError, Socket, find_attribute, parse_text};
 use crate::kernel::{Device, Flavour};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// Index of the loopback device in every namespace (`LOOPBACK_IFINDEX` in linux/net.h).
 pub(crate) const LOOPBACK: u32 = 1;

@@ -33,7 +33,7 @@ use tracing::{error, info, warn};
 
 use super::links;
 use super::socket::Socket;
-pub use crate::namespace_id::NamespaceId;
+pub use crate::model::namespace_id::NamespaceId;
 use crate::shim::{Entry, Shim};
 
 /// Default directory for namespaces.

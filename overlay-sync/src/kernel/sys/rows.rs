@@ -25,8 +25,8 @@ use super::addresses::family;
 use super::links::parse_ip;
 use super::socket::{Attributes, Request, RequestError, Socket, find_attribute};
 use crate::kernel::{FdbRow, NeighbourRow, Op, RowKey};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// Originator of our neighbour rows. No routing protocol uses this number (rt_protos of iproute2).
 const ORIGINATOR: u8 = 110;

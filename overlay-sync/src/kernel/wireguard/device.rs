@@ -21,7 +21,7 @@ use crate::kernel::containers::namespace::Namespace;
 use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::{addresses, netns};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 use crate::relay::{inner_mtu, is_inner};
 
 /// Name of the device. The systemd unit of `wireguard-go` uses the same name.

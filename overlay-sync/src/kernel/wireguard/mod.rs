@@ -43,10 +43,10 @@ use self::restarts::Restarts;
 use super::KernelError;
 use super::sys::netns::{self, NamespaceId, Namespaces};
 use super::sys::socket::{RequestError, kernel_error};
+pub use crate::model::underlay::overhead;
 use crate::pace::{Pace, Turn, is_large, merge_time};
 use crate::relay::Topology;
 use crate::relay::paths::{Path, Paths};
-pub use crate::underlay::overhead;
 
 /// Interval between two checks of the link. Polling is needed, because no notification reports a change of the peers.
 const PERIOD: Duration = Duration::from_secs(1);

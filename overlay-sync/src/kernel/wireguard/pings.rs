@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
-use crate::checksum::plain_checksum;
 use crate::kernel::sys::netns;
+use crate::model::checksum::plain_checksum;
 
 /// Size of a message in bytes: the ICMP header, and the send time in microseconds since the socket was opened.
 const BYTES: usize = 16;

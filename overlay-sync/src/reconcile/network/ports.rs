@@ -24,12 +24,12 @@ use crate::fast_path::Container;
 use crate::kernel::{
     Actual, Interface, Kernel, KernelError, Op, PortOf, RowKey, bridge_name, setting_name,
 };
-use crate::mac::Mac;
-use crate::network::NetworkConfig;
+use crate::model::mac::Mac;
+use crate::model::network::NetworkConfig;
+use crate::model::vni::Vni;
 use crate::pace::PORT_PAUSE;
 use crate::reconcile::report::{FaultKind, FaultReport};
 use crate::reconcile::{Clock, Timing, advance};
-use crate::vni::Vni;
 
 /// Time after which an endpoint without a working interface is reported. Runtimes need some time to start a container.
 const GRACE: Duration = Duration::from_secs(3);

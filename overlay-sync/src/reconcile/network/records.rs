@@ -12,7 +12,7 @@ use tracing::info;
 
 use super::Network;
 use crate::desired::{Claim, Origin};
-use crate::record::PeerRecord;
+use crate::model::record::PeerRecord;
 use crate::service::table::ServiceClaim;
 
 /// A record of one of the two tables.

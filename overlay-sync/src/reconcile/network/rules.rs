@@ -10,9 +10,9 @@ use super::Network;
 use crate::desired::{Origin, Overlay};
 use crate::kernel::firewall::Rules;
 use crate::kernel::{Kernel, KernelError, RowKey};
-use crate::mac::Mac;
+use crate::model::isolation::{Access, BALANCER, Isolation, REFUSED_TIME, RefusedConnection};
+use crate::model::mac::Mac;
 use crate::reconcile::{Clock, advance};
-use crate::rules::{Access, BALANCER, Isolation, REFUSED_TIME, RefusedConnection};
 
 /// Limit on the remembered refused connections of a network. The oldest are forgotten.
 const REFUSED_MAX: usize = 1_024;

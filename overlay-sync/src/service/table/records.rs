@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use networkdb::{Key, NodeId};
 
 use super::{Rank, ServiceClaim, ServiceRejection, remove_key};
-use crate::network::NetworkConfig;
-use crate::record::{EndpointRecord, PortConfig, first_key};
+use crate::model::network::NetworkConfig;
+use crate::model::record::{EndpointRecord, PortConfig, first_key};
 
 /// The records of a network. Rejected records are left out of the `by_` indexes.
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@ use networkdb::internal::{LamportTime, NodeTag, Stamp};
 use proptest::prelude::*;
 
 use super::*;
-use crate::record::{PortConfig, Protocol};
+use crate::model::record::{PortConfig, Protocol};
 use crate::service::near::{Distance, Distances};
 
 const DRAIN: Duration = Duration::from_secs(60);

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use networkdb::Key;
 
 use super::{ENDLESS, FrontendRejection, Rank, ServiceClaim, Services, Standing};
-use crate::record::PortConfig;
+use crate::model::record::PortConfig;
 use crate::service::near::Distance;
 use crate::service::{
     DefinedService, Forwarding, Frontend, PortLimits, Published, SPARES_MAX, Standby, Target,

@@ -15,7 +15,7 @@ use libnetwork::NetworkDefinition;
 use libnetwork::engine::Container;
 use libnetwork::model::services::{Selection, ServiceDefinition};
 use networkdb::{NetworkId, NodeId, Raw, Table, TableName};
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord};
 use overlay_sync::service::Frontend;
 use overlay_sync::service::table::{ServiceClaim, Services};
 

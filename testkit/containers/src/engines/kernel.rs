@@ -20,7 +20,7 @@ use overlay_sync::Mac;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::netns::NamespaceId;
-use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE, PeerRecord, Protocol};
+use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE, PeerRecord, Protocol};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use networkdb::{Raw, TableName};
-use overlay_sync::record::PEER_TABLE;
+use overlay_sync::model::record::PEER_TABLE;
 
 use super::*;
 

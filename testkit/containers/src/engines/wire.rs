@@ -8,7 +8,7 @@ use std::time::Duration;
 use libnetwork::drivers::Knock;
 use networkdb::{NetworkId, NodeId, TableName};
 use overlay_sync::driver::BrokenTunnels;
-use overlay_sync::record::PEER_TABLE;
+use overlay_sync::model::record::PEER_TABLE;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

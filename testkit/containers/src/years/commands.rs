@@ -11,7 +11,7 @@ use libnetwork::model::services::ServiceDefinition;
 use libnetwork::store::{Run, VipRequest};
 use libnetwork::{Name, NetworkDefinition, Subnets};
 use networkdb::{Key, NodeId};
-use overlay_sync::record::{PortConfig, Protocol};
+use overlay_sync::model::record::{PortConfig, Protocol};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;

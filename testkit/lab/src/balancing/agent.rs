@@ -10,8 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use daemon::api;
 use overlay_sync::kernel::balancer::BalancerKind;
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord};
 use overlay_sync::reconcile::services::Balanced;
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 
 use crate::e2e::http;
 use crate::e2e::process::{Process, SOON, until};

@@ -10,7 +10,7 @@ use overlay_sync::Vni;
 use overlay_sync::kernel::balancer::{Balancer as _, BalancerKind, KernelBalancer};
 use overlay_sync::kernel::netlink::NetlinkKernel;
 use overlay_sync::kernel::{Device, Flavour, Kernel as _, Op};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use overlay_sync::service::{BalancerConfig, Frontend, Published, Target, VirtualService};
 use tempfile::TempDir;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_sync::kernel::balancer::{Balancer as _, BalancerKind, INDEX_MIN};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use overlay_sync::service::plan::ServiceOp;
 use overlay_sync::service::{
     Forwarding, Frontend, PortScope, PortScopes, Scheduler, Target, VirtualService,

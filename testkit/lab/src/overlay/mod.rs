@@ -22,8 +22,8 @@ use daemon::api::endpoints::{AttachedEndpoint, NewAttachedEndpoint};
 use daemon::api::{self, Endpoint, Report};
 use diagnostic::Call;
 use diagnostic::api::{Members, StateName};
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord};
 use overlay_sync::reconcile::report::{NetworkReport, State};
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 

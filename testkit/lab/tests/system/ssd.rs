@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use lab::e2e::process::{Process, SOON, ssd_binary, until};
 use lab::hosts;
 use lab::overlay::{Overlay, endpoint_record};
-use overlay_sync::record::{EndpointRecord, PortConfig, Protocol};
+use overlay_sync::model::record::{EndpointRecord, PortConfig, Protocol};
 
 /// A network of containers, and the ingress network.
 const CONFIG: &str = r#"{"overlay-networks": {

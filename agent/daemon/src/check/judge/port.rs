@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use libnetwork::fault::{foreign, shown};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 
 use super::{Judged, Observed, Path, listed, ok, remedy, skipped};
 use crate::api::check::{CheckStep, Step};

@@ -2,7 +2,7 @@
 
 use base::quote::shell_word;
 use libnetwork::fault::{foreign, shown};
-use overlay_sync::rules::{Isolation, no_label_reason, port_text};
+use overlay_sync::model::isolation::{Isolation, no_label_reason, port_text};
 
 use super::{Judged, Observed, Path, ok, skipped};
 use crate::api::check::Step;

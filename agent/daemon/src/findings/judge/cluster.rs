@@ -8,7 +8,7 @@ use libnetwork::hosts::membership::address::Trouble;
 use libnetwork::keys::rotation::Mismatch;
 use libnetwork::store::CLUSTER;
 use networkdb::internal::engine::{MemberState, MemberStatus};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use overlay_sync::relay::is_inner;
 
 use super::firewall;

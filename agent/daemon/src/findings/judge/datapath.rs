@@ -6,9 +6,9 @@ use std::path::Path;
 use base::quote::shell_word;
 use libnetwork::fault::{Coded, shown};
 use overlay_sync::kernel::netns;
+use overlay_sync::model::record::{PEER_TABLE, Protocol};
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::{ConflictReport, FaultKind, NetworkReport};
-use overlay_sync::record::{PEER_TABLE, Protocol};
 
 use super::firewall::BUSY_SECONDS;
 use super::{encryption, firewall};

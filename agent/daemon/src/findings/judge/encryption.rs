@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use overlay_sync::kernel::wireguard::WireGuardError;
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 
 use super::firewall;
 use crate::findings::codes;

@@ -7,7 +7,7 @@ use base::quote::one_line;
 use ipnet::IpNet;
 use libnetwork::fault::Coded;
 use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use overlay_sync::relay::is_inner;
 
 use super::remedy;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use libnetwork::fault::foreign;
 use networkdb::NodeId;
+use overlay_sync::model::record::ENDPOINT_TABLE;
 use overlay_sync::reconcile::services::ServicesReport;
-use overlay_sync::record::ENDPOINT_TABLE;
 
 use super::datapath::RECORDS_MAX;
 use crate::findings::codes;

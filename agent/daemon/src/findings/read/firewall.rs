@@ -7,21 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::tasks::{self, now};
-use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::firewall::{
     Obstacle, OtherRules, Owner, can_rewrite_headers, generation, may_read_rules,
 };
-use overlay_sync::kernel::host_addresses;
+use overlay_sync::kernel::{KernelError, host_addresses};
+use overlay_sync::model::record::Protocol;
 use overlay_sync::pace::Turn;
 use overlay_sync::probe::report::TunnelState;
 use overlay_sync::program;
 use overlay_sync::reconcile::report::State;
-use overlay_sync::record::Protocol;
 use overlay_sync::relay::is_inner;
 use rustix::process::geteuid;
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::Instant;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::SLOW_CHECK;

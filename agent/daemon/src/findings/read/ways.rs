@@ -13,8 +13,8 @@ use networkdb::NetworkId;
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::firewall::OtherRules;
 use overlay_sync::kernel::firewall::ways::{Needs, Tester, Translated, namespace_of};
+use overlay_sync::model::record::Protocol;
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
-use overlay_sync::record::Protocol;
 use overlay_sync::relay::is_inner;
 use tokio::time::Instant;
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use libnetwork::NetworkDefinition;
 use libnetwork::model::networks::Networks;
-use overlay_sync::record::first_key;
-use overlay_sync::rules::{Access, HOST};
+use overlay_sync::model::isolation::{Access, HOST};
+use overlay_sync::model::record::first_key;
 
 use super::records::Records;
 use crate::findings::codes;
@@ -64,7 +64,7 @@ pub(super) fn of_records(network: &NetworkDefinition, records: &Records, causes:
 
 #[cfg(test)]
 mod tests {
-    use overlay_sync::record::{ENDPOINT_TABLE, EndpointMessage, PEER_TABLE, Rootless};
+    use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointMessage, PEER_TABLE, Rootless};
     use prost::Message as _;
     use serde_json::json;
 

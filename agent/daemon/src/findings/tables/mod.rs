@@ -20,7 +20,7 @@ use libnetwork::store::{self, Stranded, leases};
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::{Node, NodeTag};
 use networkdb::{NetworkId, NodeId};
-use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
+use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE};
 
 use self::records::Records;
 use self::underlay::UnderlayFacts;

@@ -4,8 +4,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use libnetwork::fault::shown;
-use overlay_sync::record::first_key;
-use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
+use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE, first_key};
 
 use super::records::{self, Records};
 use crate::findings::codes;
@@ -126,7 +125,7 @@ fn list(keys: &BTreeMap<&str, &str>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use overlay_sync::record::{EndpointMessage, PeerMessage};
+    use overlay_sync::model::record::{EndpointMessage, PeerMessage};
 
     use super::*;
 

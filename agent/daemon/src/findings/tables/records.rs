@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointMessage, PEER_TABLE, PeerMessage, Rootless};
-use overlay_sync::rules::Access;
+use overlay_sync::model::isolation::Access;
+use overlay_sync::model::record::{
+    ENDPOINT_TABLE, EndpointMessage, PEER_TABLE, PeerMessage, Rootless,
+};
 use prost::Message;
 
 /// The records of a network with their keys.

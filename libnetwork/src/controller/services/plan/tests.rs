@@ -1,5 +1,5 @@
 use networkdb::internal::NodeTag;
-use overlay_sync::record::{PortConfig, Protocol};
+use overlay_sync::model::record::{PortConfig, Protocol};
 use serde_json::json;
 
 use super::*;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use base::quote::shell_word;
 use ipnet::IpNet;
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 
 use super::obstacles::fixed_address_problem;
 use super::{Bridge, MoveFacts};

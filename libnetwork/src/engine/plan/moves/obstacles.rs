@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 
 use super::{Bridge, MoveFacts};
 use crate::engine::{Container, Network, Settings};

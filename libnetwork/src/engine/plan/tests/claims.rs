@@ -1,6 +1,6 @@
 //! The names of containers with data.
 
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 
 use super::*;
 use crate::model::claims::{Volume, reserved_names};

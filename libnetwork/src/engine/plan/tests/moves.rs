@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 use proptest::prelude::*;
 
 use super::*;

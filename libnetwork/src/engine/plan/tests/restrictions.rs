@@ -1,6 +1,6 @@
 //! Containers whose label `networkdb.allow` would have no effect.
 
-use overlay_sync::rules::Isolation;
+use overlay_sync::model::isolation::Isolation;
 
 use super::*;
 use crate::model::services::access::Claimed;

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use networkdb::internal::NodeTag;
 use networkdb::internal::identity::ExchangeKey;
 use overlay_sync::kernel::wireguard::Config;
-use overlay_sync::network::overlay_mtu;
+use overlay_sync::model::network::overlay_mtu;
 use overlay_sync::relay::Topology;
 
 use crate::fault::{Coded, codes, foreign};

@@ -35,8 +35,8 @@ use crate::kernel::nft;
 use crate::kernel::sys::genl::{Family, Message};
 use crate::kernel::sys::netns;
 use crate::kernel::sys::socket::{Request, RequestError, Socket};
+use crate::model::record::Protocol;
 use crate::program;
-use crate::record::Protocol;
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, Published, Target, VirtualService};
 

@@ -10,7 +10,7 @@ use crate::kernel::nft::netlink::{INET, chains, count_rules, elements};
 use crate::kernel::nft::table::nat_chains;
 use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::socket::{RequestError, parse_text};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 use crate::service::{Frontend, Published, Scheduler, Target};
 
 /// The verdict maps. Each tuple is: the name, true if the keys are ports, and true if the map is for IPv6.

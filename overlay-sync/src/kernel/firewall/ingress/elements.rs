@@ -15,7 +15,7 @@ use crate::kernel::nft::netlink::{INET, chains, elements_if_any, held_elements};
 use crate::kernel::nft::table::{element_changes, element_scripts, header, set_for};
 use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::socket::RequestError;
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 use crate::service::{PortScope, Published};
 
 const FIXED: &str = "map ports4 { type inet_proto . inet_service : ipv4_addr; }

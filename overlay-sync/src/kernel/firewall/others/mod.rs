@@ -30,7 +30,7 @@ use crate::kernel::nft::sets::Set;
 use crate::kernel::nft::{self, generation};
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::kernel::sys::{addresses, links};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 
 /// Destination port of the sample connection that represents the outgoing connections of containers.
 const WEB: u16 = 443;

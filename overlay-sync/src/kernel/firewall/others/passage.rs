@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::ruleset::{Chains, Dropper, Hook, Packet};
 use super::{OtherRules, Owner};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 
 /// The hooks that a forwarded packet passes.
 const HOOKS: [Hook; 3] = [Hook::Prerouting, Hook::Forward, Hook::Postrouting];

@@ -112,7 +112,7 @@ pub(super) struct Packet {
     pub(super) destination: Option<IpAddr>,
     /// A source or destination inside this subnet stands for any address of the subnet.
     pub(super) subnet: Option<IpNet>,
-    pub(super) protocol: crate::record::Protocol,
+    pub(super) protocol: crate::model::record::Protocol,
     pub(super) port: Option<u16>,
     pub(super) from_link: Option<String>,
     pub(super) to_link: Option<String>,

@@ -27,9 +27,9 @@ use crate::kernel::nft::{self, inside};
 use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::tc::{self, Program};
-use crate::mac::Mac;
-use crate::record::Protocol;
-use crate::rules::{ALL, Access, BALANCER, Isolation, Port, PortRange};
+use crate::model::isolation::{ALL, Access, BALANCER, Isolation, Port, PortRange};
+use crate::model::mac::Mac;
+use crate::model::record::Protocol;
 
 const FAMILIES: [u8; 2] = [BRIDGE, INET];
 

@@ -29,8 +29,8 @@ use crate::kernel::{
     Actual, ActualSegment, Device, DeviceFault, FdbRow, Interface, Kernel, KernelError,
     NamespaceFault, Notification, Op, OpFailure,
 };
+use crate::model::vni::Vni;
 use crate::shim::{Entry, Shim};
-use crate::vni::Vni;
 
 /// Kernel of this host, accessed over netlink. The host's namespace is that of the thread that created this value.
 ///

@@ -16,7 +16,7 @@ use libnetwork::discovery::Listing;
 use libnetwork::drivers::Knock;
 use libnetwork::engine::Health;
 use libnetwork::hosts::membership::HostEntry;
-use overlay_sync::record::PEER_TABLE;
+use overlay_sync::model::record::PEER_TABLE;
 use overlay_sync::service::Frontend;
 
 use super::{Machine, World};

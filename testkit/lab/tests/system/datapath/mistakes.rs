@@ -4,8 +4,8 @@ use std::process::Output;
 
 use daemon::api::{Endpoint, Finding, Services};
 use lab::e2e::process::ssd_binary;
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
 use overlay_sync::reconcile::report::State;
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
 
 use super::*;
 

@@ -6,8 +6,8 @@
 use std::process::Command;
 
 use lab::overlay::{Server, count_tcp, endpoint_record};
+use overlay_sync::model::record::{PortConfig, Protocol};
 use overlay_sync::reconcile::report::{FaultKind, FaultReport};
-use overlay_sync::record::{PortConfig, Protocol};
 
 use super::*;
 

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use diagnostic::api::{Members, StateName};
 use lab::e2e::process::write_key_file;
-use overlay_sync::record::ENDPOINT_TABLE;
+use overlay_sync::model::record::ENDPOINT_TABLE;
 
 use super::*;
 

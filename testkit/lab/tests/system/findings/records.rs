@@ -1,6 +1,6 @@
 //! Faults of records and settings.
 
-use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE, PeerRecord};
 
 use super::*;
 

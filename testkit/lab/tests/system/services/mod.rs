@@ -18,8 +18,8 @@ use lab::hosts;
 use lab::overlay::{
     Container, EchoConnection, Overlay, Server, count_tcp, count_udp, endpoint_record, query_udp,
 };
+use overlay_sync::model::record::{EndpointRecord, PortConfig, Protocol};
 use overlay_sync::reconcile::services::ServicesReport;
-use overlay_sync::record::{EndpointRecord, PortConfig, Protocol};
 
 /// A network with IPv4 and IPv6.
 const CONFIG: &str = r#"{"overlay-networks": {"ov1": {"ingress": true, "segments":

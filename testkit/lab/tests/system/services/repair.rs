@@ -2,7 +2,7 @@
 
 use anyhow::bail;
 use daemon::api::balanced;
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
 
 use super::*;
 

@@ -169,7 +169,7 @@ impl EndpointRecord {
     /// Decodes a value of [`super::ENDPOINT_TABLE`]. An unusable virtual IP, such as Docker's `<nil>`, is dropped, and
     /// IPv4-mapped IPv6 addresses become IPv4 addresses.
     pub fn decode(value: &[u8]) -> Result<Self, EndpointRecordError> {
-        crate::work::count_decoded();
+        crate::model::work::count_decoded();
         let message = EndpointMessage::decode(value).map_err(|_| EndpointRecordError::Message)?;
         if message.name.is_empty() {
             return Err(EndpointRecordError::NoName);

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use prost::Message;
 
-use crate::mac::{Mac, MacError};
+use crate::model::mac::{Mac, MacError};
 
 mod endpoint;
 
@@ -99,7 +99,7 @@ pub struct PeerMessage {
 impl PeerRecord {
     /// Decodes a value of [`PEER_TABLE`]. IPv4-mapped IPv6 addresses become IPv4 addresses.
     pub fn decode(value: &[u8]) -> Result<Self, RecordError> {
-        crate::work::count_decoded();
+        crate::model::work::count_decoded();
         let message = PeerMessage::decode(value).map_err(|_| RecordError::Message)?;
         let text = &message.endpoint_ip;
         let endpoint = cidr(text).ok_or_else(|| RecordError::Cidr(truncated(text)))?;

@@ -10,10 +10,10 @@ use ipnet::IpNet;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::record::{cidr, unusable_reason};
-use crate::scheduler::{Forwarding, Scheduler};
-use crate::underlay::{Underlay, overhead};
-use crate::vni::Vni;
+use crate::model::record::{cidr, unusable_reason};
+use crate::model::scheduler::{Forwarding, Scheduler};
+use crate::model::underlay::{Underlay, overhead};
+use crate::model::vni::Vni;
 
 /// Limit on the subnets of a network, so that no table value can keep a host busy creating devices.
 pub const SUBNETS_MAX: usize = 1_024;

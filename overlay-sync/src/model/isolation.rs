@@ -16,7 +16,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::{ObjectBuilder, OneOfBuilder, Schema, Type};
 
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 
 /// Identity of a host that has exposed the network, and so connects to containers itself.
 pub const HOST: &str = "host";
@@ -125,7 +125,7 @@ impl Isolation {
 }
 
 impl Access {
-    /// Decodes the access fields from a value of [`PEER_TABLE`](crate::record::PEER_TABLE). Returns `None` if the value
+    /// Decodes the access fields from a value of [`PEER_TABLE`](crate::model::record::PEER_TABLE). Returns `None` if the value
     /// has no such fields.
     #[must_use]
     pub fn of_record(value: &[u8]) -> Option<Self> {
@@ -403,7 +403,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::record::PeerRecord;
+    use crate::model::record::PeerRecord;
 
     const CLIENTS: [&str; 7] = [
         "shop/web", "shop/db", "shop/all", "blog/web", "/web", "/job", HOST,

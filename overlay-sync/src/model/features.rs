@@ -1,7 +1,7 @@
 //! A network as the cluster has defined it for the data path: its layout, and the features that can change while it runs.
 
-use crate::network::NetworkConfig;
-use crate::rules::Isolation;
+use crate::model::isolation::Isolation;
+use crate::model::network::NetworkConfig;
 
 /// All that the data path needs to know of a defined network.
 #[doc(hidden)]
