@@ -17,7 +17,8 @@ use anyhow::{Context, Result, anyhow};
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 use daemon::process::{block_on, output_error, print_error};
-use daemon::{engines, keys, shim, supervisor};
+use daemon::state::keys;
+use daemon::{engines, shim, supervisor};
 
 use crate::commands::args::{Args, Command, NodeAction};
 use crate::commands::{

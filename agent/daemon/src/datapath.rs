@@ -1,5 +1,9 @@
 //! Data path of an agent: its settings, and the thread that reconciles the kernel.
 
+pub(crate) mod encryption;
+pub(crate) mod firewall;
+pub(crate) mod membership;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -29,7 +33,7 @@ use tracing::{info, warn};
 use crate::parts::DataPathParts;
 use crate::settings::args::{AgentArgs, Compat, LoadBalancer, Preset, Switch};
 use crate::shim::Supervisor;
-use crate::upgrade;
+use crate::supervisor::upgrade;
 
 /// Default UDP port of VXLAN (RFC 7348, section 5).
 pub(crate) const VXLAN_PORT: u16 = 4_789;

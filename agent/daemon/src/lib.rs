@@ -18,35 +18,20 @@
 //! | `directory`, `names`, `private_file` | names for ids; quoting; files with secrets |
 //! | `api`, `swarm_overlays` | the types of the HTTP API; the inspection of swarm's own overlay networks |
 
-#[doc(hidden)]
-pub mod address;
 pub mod api;
 mod check;
 #[doc(hidden)]
 pub mod datapath;
-#[doc(hidden)]
-pub mod directory;
 mod discovery;
-mod encryption;
 #[doc(hidden)]
 pub mod engines;
 #[doc(hidden)]
 pub mod events;
 #[doc(hidden)]
 pub mod findings;
-mod firewall;
-#[doc(hidden)]
-pub mod keys;
-mod last_copies;
-mod membership;
-#[doc(hidden)]
-pub mod names;
 mod parts;
 #[doc(hidden)]
-pub mod private_file;
-#[doc(hidden)]
 pub mod process;
-mod rotation;
 #[doc(hidden)]
 pub mod routes;
 mod rpc;
@@ -54,14 +39,10 @@ mod rpc;
 pub mod settings;
 #[doc(hidden)]
 pub mod shim;
+pub mod state;
 #[doc(hidden)]
 pub mod supervisor;
-mod survey;
-#[doc(hidden)]
-pub mod swarm_overlays;
-pub mod turn;
-#[doc(hidden)]
-pub mod upgrade;
+pub mod text;
 
 use std::pin::pin;
 use std::time::Duration;

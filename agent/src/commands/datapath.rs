@@ -5,15 +5,14 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use daemon::api::{self, CodedStatus, Finding, Report};
-use daemon::directory;
 use daemon::process::print_line;
+use daemon::text::directory;
 use diagnostic::{Client, ClientError};
 use networkdb::NetworkId;
-use overlay_sync::kernel::Kernel as _;
 use overlay_sync::kernel::balancer::{Balancer as _, BalancerKind, KernelBalancer};
 use overlay_sync::kernel::check::check;
 use overlay_sync::kernel::netlink::NetlinkKernel;
-use overlay_sync::kernel::{Op, fast_path, firewall, lock};
+use overlay_sync::kernel::{Kernel as _, Op, fast_path, firewall, lock};
 use overlay_sync::reconcile::report::{NetworkReport, State};
 use overlay_sync::shim::Shim;
 use serde_json::{Value, json};

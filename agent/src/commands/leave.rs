@@ -6,8 +6,8 @@ use anyhow::Result;
 use base::quote::{abridged, one_line, shell_word};
 use daemon::api;
 use daemon::api::hosts::{Host, Hosts};
-use daemon::directory;
 use daemon::process::{print_error, print_line};
+use daemon::text::directory;
 use diagnostic::{Client, ClientError};
 use networkdb::NodeName;
 

@@ -13,7 +13,7 @@ use std::{env, io};
 use anyhow::{Context as _, Result, bail};
 use base::quote::shell_word;
 use daemon::process::print_error;
-use daemon::turn::Turn;
+use daemon::state::turn::Turn;
 use diagnostic::default_socket;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::geteuid;

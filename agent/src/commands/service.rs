@@ -11,8 +11,8 @@ use daemon::api::networks::{NetworkDetails, NetworkList};
 use daemon::api::services::{
     PreviousSettings, ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
 };
-use daemon::directory;
 use daemon::process::{print_error, print_line};
+use daemon::text::directory;
 use diagnostic::Client;
 use libnetwork::fault::shown;
 use libnetwork::model::services::{Port, Ports, Selection};

@@ -15,8 +15,8 @@ use super::judge::remedy::by_engine;
 use super::judge::{failed, listed};
 use crate::api::check::{CheckRequest, CheckStep, Outcome, Step};
 use crate::api::cluster::{Cluster, ClusterContainer, ClusterService, Health, HostState};
-use crate::directory;
 use crate::rpc::probe::Side;
+use crate::text::directory;
 
 /// Maximum length of the source or the target in a request, in bytes.
 const TEXT_MAX: usize = 1_024;

@@ -25,8 +25,8 @@ use self::judge::{Observed, Path};
 use crate::api::check::{CheckReport, CheckRequest, CheckStep, PortCheckRequest};
 use crate::api::cluster::{Cluster, ClusterContainer};
 use crate::rpc::probe::{Connected, End, Probe, Resolved, Side};
+use crate::rpc::survey::{Depth, Survey};
 use crate::rpc::{Report, Request, Rpc};
-use crate::survey::{Depth, Survey};
 
 /// Largest number of containers behind a virtual IP whose path is followed.
 const PATHS_MAX: usize = 16;

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use super::links;
-use crate::private_file;
+use crate::state::private_file;
 
 /// Newest version of the specification that the plugin follows.
 pub const NEWEST: &str = "1.1.0";

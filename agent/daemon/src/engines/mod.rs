@@ -11,6 +11,8 @@ pub mod plugged;
 pub mod podman;
 mod shared;
 mod stopped;
+#[doc(hidden)]
+pub mod swarm_overlays;
 pub mod users;
 
 use std::time::Duration;

@@ -40,11 +40,11 @@ use self::read::Inputs;
 use self::recorder::{Now, Outcome, Recorder};
 use self::view::View;
 use crate::api::events::{Event, EventKind};
-use crate::directory;
 use crate::findings::{Losses, Monitor};
-use crate::names::span;
 use crate::parts::Parts;
-use crate::private_file::{remove_file, write_private};
+use crate::state::private_file::{remove_file, write_private};
+use crate::text::directory;
+use crate::text::names::span;
 
 /// Name of the file with the events, in the state directory.
 pub const FILE: &str = "events.jsonl";

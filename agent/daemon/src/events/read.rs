@@ -17,8 +17,8 @@ use overlay_sync::model::record::ENDPOINT_TABLE;
 use super::event::fingerprint;
 use super::view::{Definition, End, FindingView, Host, HostView, Outage, Readiness, View};
 use crate::api::Kind;
-use crate::directory::{self, Directory};
 use crate::findings::Located;
+use crate::text::directory::{self, Directory};
 
 /// Prefix of the keys of networks and services in a view.
 const DEFINITION: &str = "definition/";

@@ -17,7 +17,7 @@ use super::view::{
     Definition, End, FindingView, Host, HostView, Outage, Readiness, View, differences,
 };
 use crate::api::events::{Event, EventKind as Kind};
-use crate::names::span;
+use crate::text::names::span;
 
 /// Time for which a host must be down. A restart of its agent takes less.
 const DOWN_HOLD: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use networkdb::internal::Node;
 use networkdb::internal::node::renew_identity;
 use tracing::warn;
 
-use crate::address::{read_stored, write_stored};
+use crate::settings::address::{read_stored, write_stored};
 use crate::settings::args::AgentArgs;
 use crate::settings::read_config;
 

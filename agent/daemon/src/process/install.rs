@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
-use crate::private_file;
+use crate::state::private_file;
 
 /// Unit of the agent.
 pub const AGENT_UNIT: &str = "networkdb.service";

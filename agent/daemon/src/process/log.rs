@@ -16,9 +16,9 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, fmt, reload};
 
-use crate::directory::named;
 use crate::process::recent::Recent;
 use crate::settings::args::{LogFormat, LogLevel};
+use crate::text::directory::named;
 
 /// Size from which the log file of the shim loses its older half, in bytes.
 const FILE_BYTES_MAX: usize = 1 << 20;

@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 use crate::api::check::{CheckReport, CheckRequest, PortCheckRequest};
 use crate::api::cluster::Cluster;
 use crate::api::events::Events;
-use crate::survey::{Depth, Survey};
+use crate::rpc::survey::{Depth, Survey};
 
 /// Query of `/v1/cluster`.
 #[derive(Debug, Deserialize, IntoParams)]

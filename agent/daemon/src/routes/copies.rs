@@ -8,8 +8,8 @@ use diagnostic::api::{Json, JsonBody, NetworkPath, OpenApiRouter, PathParams, Pr
 use utoipa_axum::routes;
 
 use crate::api::copies::{Copies, CopyRequest};
-use crate::directory::list_hosts;
 use crate::rpc::{Request, Rpc};
+use crate::text::directory::list_hosts;
 
 /// Number of other hosts that store an entry. With two, the loss of a host leaves no single copy.
 const COPIES: usize = 2;

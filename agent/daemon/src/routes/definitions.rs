@@ -20,10 +20,10 @@ use utoipa_axum::routes;
 use crate::api::definitions;
 use crate::api::hosts::Hosts;
 use crate::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
-use crate::directory::named;
 use crate::findings::tables::underlay::{hidden_routes, mtu_problem};
 use crate::parts::Parts;
 use crate::rpc::Rpc;
+use crate::text::directory::named;
 
 /// Interval between two attempts to remove a network that hosts are still attached to.
 const REMOVAL_PERIOD: Duration = Duration::from_millis(100);
@@ -64,7 +64,7 @@ async fn list_hosts(State(parts): State<Parts>) -> Result<Json<Hosts>, Problem> 
     let ids = Vec::from_iter(known.iter().map(|it| it.id.clone()));
     let mut hosts = Hosts::from(known);
     for (host, id) in hosts.hosts.iter_mut().zip(ids).filter(|it| !it.0.up) {
-        host.sole_networks = crate::last_copies::held_only_by(&parts, &[id]);
+        host.sole_networks = crate::routes::last_copies::held_only_by(&parts, &[id]);
     }
     Ok(Json(hosts))
 }

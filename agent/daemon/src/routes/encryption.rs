@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use super::definitions::encryption_problem;
 use crate::api::encryption::{Contacts, Encryption, EncryptionSettings, Rotation, RotationRequest};
-use crate::rotation;
+use crate::routes::rotation;
 use crate::rpc::Rpc;
 
 /// Query parameters of a change that supports a dry run.

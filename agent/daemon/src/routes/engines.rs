@@ -18,8 +18,8 @@ use crate::api::engines::Engines;
 use crate::api::plugins::PluginEngine;
 use crate::engines::podman::Podman;
 use crate::parts::Parts;
+use crate::rpc::survey::{Depth, Survey};
 use crate::rpc::{Request, Rpc};
-use crate::survey::{Depth, Survey};
 
 /// Name of an engine.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, ToSchema)]

@@ -15,8 +15,8 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::api::invitations::{Invitation, InvitationRequest, Invitations, IssuedInvitation};
-use crate::directory::{self, list_hosts};
 use crate::rpc::{Request, Rpc};
+use crate::text::directory::{self, list_hosts};
 
 /// Number of reachable members that a host behind a NAT tries as issuers.
 const ISSUERS_MAX: usize = 3;

@@ -26,8 +26,9 @@ use utoipa_axum::routes;
 
 use crate::api::events::EventKind;
 use crate::parts::Parts;
+use crate::routes::last_copies;
 use crate::rpc::Rpc;
-use crate::{directory, last_copies};
+use crate::text::directory;
 
 /// Maximum number of endpoints that a refusal names.
 const NAMED_MAX: usize = 5;

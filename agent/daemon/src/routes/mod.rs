@@ -18,6 +18,7 @@ mod grants;
 pub mod info;
 mod invitations;
 mod isolation;
+pub(crate) mod last_copies;
 mod leave;
 mod metrics;
 mod network_updates;
@@ -25,6 +26,7 @@ mod plugins;
 mod preview;
 mod problems;
 mod prometheus;
+pub(crate) mod rotation;
 pub mod server;
 mod service_definitions;
 mod services;
@@ -39,7 +41,7 @@ use self::info::AgentInfo;
 use self::problems::with_body_problems;
 use crate::findings::Monitor;
 use crate::parts::{DataPathParts, Parts};
-use crate::survey::Survey;
+use crate::rpc::survey::Survey;
 
 /// Limit on the body of a request. A stored definition has at most 64 KiB.
 const BODY_BYTES_MAX: usize = 256 << 10;

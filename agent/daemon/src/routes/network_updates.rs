@@ -16,9 +16,9 @@ use utoipa_axum::routes;
 use super::definitions::{NetworkPath, change_problem, with_warnings};
 use super::encryption::DryRunQuery;
 use crate::api::networks::{NetworkChange, NetworkDetails, NetworkSettings};
-use crate::directory::list_hosts;
-use crate::encryption::Question;
+use crate::datapath::encryption::Question;
 use crate::rpc::{Request, Rpc, UNKNOWN_REQUEST};
+use crate::text::directory::list_hosts;
 
 /// Returns the routes of this module with their OpenAPI descriptions.
 pub(super) fn endpoints() -> OpenApiRouter<Rpc> {

@@ -7,7 +7,7 @@ use serde_json::Value;
 use utoipa::openapi::{Content, Ref, ResponseBuilder};
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::directory::named;
+use crate::text::directory::named;
 
 /// Replaces the ids in the explanation of a problem. Other responses stay as they are.
 pub(super) async fn with_names(response: Response) -> Response {

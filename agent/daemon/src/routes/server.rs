@@ -10,10 +10,10 @@ use futures_util::future::OptionFuture;
 use networkdb::internal::Node;
 use tracing::{info, warn};
 
-use crate::private_file::read_secret;
 use crate::process::print_line;
 use crate::settings::args::{AgentArgs, DiagnosticChanges};
 use crate::settings::system_hostname;
+use crate::state::private_file::read_secret;
 
 /// Address, access rules and TLS settings of a diagnostic server.
 #[derive(Clone, Debug)]

@@ -8,6 +8,7 @@ pub(crate) mod packets;
 pub(crate) mod probe;
 pub(crate) mod published;
 mod report;
+pub(crate) mod survey;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +39,7 @@ use tokio::time::timeout;
 
 use self::probe::{Probe, Prober};
 pub(crate) use self::report::Report;
-use crate::encryption::Question;
+use crate::datapath::encryption::Question;
 use crate::engines::podman;
 use crate::events::Journal;
 use crate::findings::{Losses, Monitor};

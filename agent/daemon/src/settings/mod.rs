@@ -1,5 +1,7 @@
 //! The flags of an agent, their values, and its config file. Every error names the file or key, and how to correct it.
 
+#[doc(hidden)]
+pub mod address;
 pub mod args;
 pub(crate) mod memory;
 pub mod printed;

@@ -14,8 +14,8 @@ use base::input::SmallFile;
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
-use crate::private_file::write_private;
-use crate::turn::Turn;
+use crate::state::private_file::write_private;
+use crate::state::turn::Turn;
 
 /// Name of the JSON member with the checksums.
 const NOT_SET: &str = "checksums-of-unset-values";

@@ -20,8 +20,8 @@ use base::input::SmallFile;
 use serde_json::{Map, Value};
 
 use super::{parse_config, read_config};
-use crate::private_file::{remove_file, write_private};
-use crate::turn::Turn;
+use crate::state::private_file::{remove_file, write_private};
+use crate::state::turn::Turn;
 
 /// Returns the file with the settings that a command has requested, and not written yet.
 pub fn requested(config: &Path) -> PathBuf {

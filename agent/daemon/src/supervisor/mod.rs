@@ -5,6 +5,8 @@
 //! it.
 
 mod settings;
+#[doc(hidden)]
+pub mod upgrade;
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -37,7 +39,7 @@ use tracing::{error, info, warn};
 
 use self::settings::Settings;
 pub use self::settings::check_settings;
-use crate::datapath::RunningDataPath;
+use crate::datapath::{RunningDataPath, encryption, firewall, membership};
 use crate::discovery::Discovery;
 use crate::engines::docker::Docker;
 use crate::engines::plugged::Plugged;
@@ -46,13 +48,15 @@ use crate::parts::{Parts, Started};
 use crate::process::log::Log;
 use crate::process::signals::{SignalAction, Signals};
 use crate::process::{block_on, duplicate, print_line, set_agent_limits, systemd};
+use crate::routes;
 use crate::routes::info::AgentInfo;
 use crate::routes::server::{DiagnosticServer, ServerSettings};
 use crate::rpc::Rpc;
+use crate::rpc::survey::Survey;
 use crate::settings::args::AgentArgs;
-use crate::settings::request;
-use crate::survey::Survey;
-use crate::{address, encryption, firewall, keys, membership, routes, upgrade};
+use crate::settings::{address, request};
+use crate::state::keys;
+use crate::supervisor::upgrade;
 
 /// Pause after a part has failed to start.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

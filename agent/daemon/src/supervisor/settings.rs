@@ -17,13 +17,13 @@ use overlay_sync::kernel::firewall::can_rewrite_headers;
 use serde_json::Value;
 
 use crate::datapath::DataPathSettings;
-use crate::encryption::EncryptionChoice;
-use crate::private_file::read_secret;
+use crate::datapath::encryption::EncryptionChoice;
 use crate::process::print_error;
 use crate::routes::info::PublicSettings;
 use crate::routes::server::{ServerSettings, SocketSettings};
 use crate::settings::args::{AgentArgs, LogFormat, LogLevel, Preset};
 use crate::settings::{printed, read_config, secrets, system_hostname};
+use crate::state::private_file::read_secret;
 
 /// Default gossip port.
 const GOSSIP_PORT: u16 = 7946;

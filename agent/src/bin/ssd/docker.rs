@@ -5,8 +5,8 @@ use std::fs;
 use anyhow::{Context as _, Result, bail};
 use base::quote::one_line;
 use bollard::Docker;
-use daemon::swarm_overlays::nodes::{self, Comparison};
-use daemon::swarm_overlays::{self, Overlay, Report};
+use daemon::engines::swarm_overlays::nodes::{self, Comparison};
+use daemon::engines::swarm_overlays::{self, Overlay, Report};
 use serde_json::json;
 
 use crate::args::{Args, Command};

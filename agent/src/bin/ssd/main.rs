@@ -19,10 +19,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use daemon::SHARED_SOCKET;
 use daemon::api::networks::NetworkDetails;
 use daemon::api::{CodedStatus, Services, balanced, repair_services};
+use daemon::engines::swarm_overlays;
 use daemon::process::print_line;
-use daemon::{SHARED_SOCKET, swarm_overlays};
 use diagnostic::api::{Consistency, Node};
 use diagnostic::{Client, ClientError, ServerAddr};
 use serde_json::json;

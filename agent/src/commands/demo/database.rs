@@ -6,13 +6,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use daemon::keys::fresh_key;
 use daemon::process::log::Log;
 use daemon::process::print_line;
 use daemon::process::signals::Signals;
 use daemon::routes::server;
 use daemon::routes::server::ServerSettings;
 use daemon::settings::args::{LogFormat, LogLevel};
+use daemon::state::keys::fresh_key;
 use diagnostic::{Running, Server};
 use networkdb::internal::{Node, NodeConfig};
 use networkdb::{Keyring, NetworkId, NodeName, Raw, Table, TableName};

@@ -10,9 +10,9 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::{env, thread};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use daemon::address::read_host;
 use daemon::api::invitations::Invitation;
 use daemon::process::{print_error, print_line};
+use daemon::settings::address::read_host;
 use libnetwork::hosts::membership::address::{Named, Stored, Wanted, is_domain};
 
 use super::{Home, address, check_membership, current_token, encryption, invite, root, up};

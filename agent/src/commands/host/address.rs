@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail};
 use base::secret::has_secret;
-use daemon::address::{read_host, read_stored};
+use daemon::settings::address::{read_host, read_stored};
 use diagnostic::api::{Node, StateName};
 use libnetwork::hosts::membership::address::{
     Address, Choice, HostView, Local, Named, Stored, Wanted, no_address,

@@ -8,8 +8,8 @@
 use std::fs;
 
 use anyhow::Result;
-use daemon::keys::fresh_key;
-use daemon::private_file::{read_secret, write_private};
+use daemon::state::keys::fresh_key;
+use daemon::state::private_file::{read_secret, write_private};
 use libnetwork::keys::invitations::show;
 use networkdb::internal::NodeKey;
 use sha2::{Digest as _, Sha256};

@@ -5,11 +5,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use daemon::address::read_stored;
 use daemon::api::Finding;
 use daemon::api::definitions::overlay;
 use daemon::api::endpoints::AttachedEndpoints;
 use daemon::api::networks::NetworkList;
+use daemon::settings::address::read_stored;
 use diagnostic::api::{Members, StateName};
 use libnetwork::hosts::sites::is_public;
 use overlay_sync::relay::is_inner;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use daemon::keys;
-use daemon::private_file::write_private;
+use daemon::state::keys;
+use daemon::state::private_file::write_private;
 use futures_util::future::join_all;
 use libnetwork::keys::rotation::{Ring, TokenFit};
 use sha2::{Digest as _, Sha256};

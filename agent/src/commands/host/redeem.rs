@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use base::quote::one_line;
-use daemon::address::read_stored;
 use daemon::process::{print_error, unix_time};
+use daemon::settings::address::read_stored;
 use daemon::settings::system_hostname;
 use diagnostic::api::Members;
 use libnetwork::keys::invitations::{self, Claim, End, Fingerprint, Grant, RedeemError, Refusal};

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base::file::sync_parent;
-pub(super) use daemon::private_file::remove_file;
 use daemon::process::install::{AGENT_UNIT, DIR, install_program, is_written, link_for_sudo};
 use daemon::process::print_error;
+pub(super) use daemon::state::private_file::remove_file;
 use rustix::fs::statvfs;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, geteuid, kill_process};

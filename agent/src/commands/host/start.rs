@@ -8,9 +8,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use daemon::address::{read_stored, write_stored};
 use daemon::api::endpoints::AttachedEndpoints;
 use daemon::process::print_error;
+use daemon::settings::address::{read_stored, write_stored};
 use daemon::settings::{canonical, request};
 use diagnostic::ClientError;
 use diagnostic::api::Members;

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use daemon::address::read_host;
+use daemon::settings::address::read_host;
 use overlay_sync::relay::is_inner;
 use prost::Message as _;
 

@@ -4,7 +4,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use daemon::address::read_stored;
 use daemon::api::encryption::Encryption;
 use daemon::api::endpoints::AttachedEndpoints;
 use daemon::api::engines::{EngineState, Engines};
@@ -12,6 +11,7 @@ use daemon::api::{CodedStatus, Finding, Kind};
 use daemon::engines::{links, podman};
 use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
+use daemon::settings::address::read_stored;
 use diagnostic::ClientError;
 use diagnostic::api::{Node, StateName};
 use libnetwork::model::endpoint::EXPOSED_NAME;

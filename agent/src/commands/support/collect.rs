@@ -7,8 +7,8 @@ use daemon::api::events::Events;
 use daemon::api::networks::NetworkList;
 use daemon::api::services::ServiceList;
 use daemon::api::{self, CodedStatus, Report, Services};
-use daemon::names;
 use daemon::routes::info::{CONFIG, LOGS};
+use daemon::text::names;
 use diagnostic::api::{
     Consistency, Digest, Members, Network, Networks, Node, Page, Peers, Stats, Syncs, Tables,
 };

@@ -5,8 +5,8 @@
 use std::os::unix::net::UnixStream;
 
 use anyhow::Result;
-use daemon::names;
-use daemon::swarm_overlays::{self, SOCKET};
+use daemon::engines::swarm_overlays::{self, SOCKET};
+use daemon::text::names;
 use diagnostic::{Client, ServerAddr, UNRESERVED};
 use libnetwork::fault::shown;
 use percent_encoding::utf8_percent_encode;

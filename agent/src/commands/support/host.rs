@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use daemon::names;
+use daemon::text::names;
 
 use super::command::{Spec, find};
 

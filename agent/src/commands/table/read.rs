@@ -5,8 +5,8 @@ use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use base::quote::shell_word;
 use bytes::Bytes;
-use daemon::directory;
 use daemon::process::print_error;
+use daemon::text::directory;
 use diagnostic::api::{Entry, Networks, Page, Tables};
 use diagnostic::{Client, Method};
 use networkdb::{Key, TableName};

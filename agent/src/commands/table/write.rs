@@ -6,8 +6,8 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use base::quote::{one_line, shell_word};
 use daemon::api::copies::{Copies, CopyRequest};
-use daemon::directory;
 use daemon::process::print_error;
+use daemon::text::directory;
 use diagnostic::api::{Base64, Node, Peers, Problem, Tables};
 use diagnostic::{Client, ClientError, Method};
 use libnetwork::store::COPY_TABLE;

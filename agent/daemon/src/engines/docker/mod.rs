@@ -74,8 +74,9 @@ use self::ipam::Ipam;
 pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
 pub(crate) use self::probe::probe_driver;
 use super::shared::REFUSED;
+use crate::SHARED_SOCKET;
 use crate::api::engines::{Engine as Status, EngineState};
-use crate::{SHARED_SOCKET, private_file};
+use crate::state::private_file;
 
 /// Length of the ids in the output of Docker.
 pub(crate) const ID_MIN: usize = 12;

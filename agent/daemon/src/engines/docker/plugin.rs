@@ -244,7 +244,11 @@ async fn receive(body: Incoming) -> Option<Bytes> {
 
 /// Returns the answer to a request that failed.
 pub(super) fn refusal(error: &anyhow::Error) -> String {
-    let text = shorten(&crate::directory::named(&format!("{error:#}")), ERROR_MAX).into_owned();
+    let text = shorten(
+        &crate::text::directory::named(&format!("{error:#}")),
+        ERROR_MAX,
+    )
+    .into_owned();
     // Network drivers and IPAM drivers use different member names for an error.
     json!({"Err": text, "Error": text}).to_string()
 }

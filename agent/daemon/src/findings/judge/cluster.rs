@@ -16,7 +16,7 @@ use crate::findings::codes;
 use crate::findings::facts::{AddressFacts, Facts, TcpAnswer, is_silent};
 use crate::findings::requests::{get, request};
 use crate::findings::tracker::Cause;
-use crate::names::down_for;
+use crate::text::names::down_for;
 
 /// Difference between two clocks that causes a finding. The gossip protocol itself tolerates a minute.
 const CLOCK_MILLIS: i64 = 30_000;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::address::read_stored;
+use crate::settings::address::read_stored;
 
 /// The state directory as the agent found it at startup.
 #[derive(Clone, Debug, Default)]

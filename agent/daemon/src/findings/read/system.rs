@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 
 use super::{ConfigFile, Losses, Machine, datapath, firewall, limits, ways};
-use crate::address::stored_path;
-use crate::directory;
 use crate::findings::facts::{DataPathFacts, Facts, KernelFacts, MachineFacts, WayFacts};
 use crate::parts::Parts;
 use crate::process::heap::Heap;
+use crate::settings::address::stored_path;
+use crate::text::directory;
 
 /// The kernel, the files and the parts of this agent.
 #[derive(Debug)]

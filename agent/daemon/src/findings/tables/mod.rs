@@ -24,10 +24,10 @@ use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE};
 
 use self::records::Records;
 use self::underlay::UnderlayFacts;
-use crate::directory;
 use crate::findings::codes;
 use crate::findings::requests::delete_entry;
 use crate::findings::tracker::Cause;
+use crate::text::directory;
 
 /// Largest number of names in the finding about what is set aside.
 const ASIDE_MAX: usize = 10;

@@ -16,7 +16,7 @@ use rand::SeedableRng as _;
 use rand::rngs::{StdRng, SysRng};
 use tokio::task::spawn_blocking;
 
-use crate::private_file::{read_secret, write_private_with};
+use crate::state::private_file::{read_secret, write_private_with};
 
 /// Name of the file with the invitations, in the state directory.
 pub const LEDGER: &str = "invitations.json";

@@ -27,8 +27,8 @@ use tokio::time::timeout;
 use self::merge::Answer;
 use self::peers::Reports;
 use crate::api::cluster::Cluster;
-use crate::directory;
 use crate::rpc::{FULL_MAX, Report, Rpc, no_answer, peer};
+use crate::text::directory;
 
 /// Timeout for the answer of a host.
 const ANSWER_MAX: Duration = Duration::from_secs(3);

@@ -14,10 +14,10 @@ use serde_json::{Map, Value};
 
 use crate::HOME;
 use crate::engines::parse_time;
-use crate::private_file::write_private;
 use crate::process::{print_error, unix_time};
 use crate::settings::args::{AgentArgs, Switch};
 use crate::settings::{read_config, request};
+use crate::state::private_file::write_private;
 
 /// Name of the file with the time of the upgrade.
 pub const FILE: &str = "upgraded";

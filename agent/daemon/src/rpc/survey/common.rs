@@ -188,7 +188,7 @@ pub(super) mod tests {
     use crate::api::cluster::ClusterHost;
     use crate::findings::Place;
 
-    pub(in crate::survey) fn found(
+    pub(in crate::rpc::survey) fn found(
         kind: Kind,
         text: &str,
         about: Option<u8>,

@@ -13,7 +13,7 @@ use base::quote::shell_word;
 use rustix::fs::{Mode, fchmod};
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-use crate::turn::Turn;
+use crate::state::turn::Turn;
 
 /// Atomically writes a file that only the owner of its directory can read.
 pub fn write_private(path: &Path, text: &str) -> Result<()> {

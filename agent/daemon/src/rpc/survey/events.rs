@@ -18,9 +18,9 @@ use super::peers::KEEP;
 use super::{ANSWER_MAX, Survey, UNLIKELY_MAX, with_round_trips};
 use crate::api::cluster::HostState;
 use crate::api::events::{Event, EventSource, Events};
-use crate::directory;
 use crate::events::{Excerpt, SPREAD_MAX_MS, merge, millis};
 use crate::rpc::{FULL_MAX, Request, no_answer, peer, request};
+use crate::text::directory;
 
 const DAY_MS: u64 = 86_400_000;
 

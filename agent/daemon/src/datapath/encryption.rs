@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::keys::FIRST_KEY;
 use crate::parts::Parts;
 use crate::settings::args::AgentArgs;
 use crate::settings::request;
+use crate::state::keys::FIRST_KEY;
 
 /// Pause before another attempt to apply `--encrypted`.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);

@@ -108,7 +108,7 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::private_file::write_private;
+    use crate::state::private_file::write_private;
 
     #[test]
     fn concurrent_edits_all_count_and_leave_no_other_file() {

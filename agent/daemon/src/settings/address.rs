@@ -17,7 +17,7 @@ use overlay_sync::kernel::host_addresses::{self, AddressWatch};
 use tokio::sync::Mutex;
 use tracing::warn;
 
-use crate::private_file::{read_secret, write_private};
+use crate::state::private_file::{read_secret, write_private};
 
 /// Documentation addresses (RFC 5737, RFC 3849). They have no routes of their own, so a lookup finds the default route.
 const OUTSIDE: [IpAddr; 2] = [

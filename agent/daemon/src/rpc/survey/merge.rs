@@ -19,10 +19,10 @@ use crate::api::Kind;
 use crate::api::cluster::{
     BrokenTunnel, Cluster, ClusterContainer, ClusterHost, ClusterNetwork, ClusterService, HostState,
 };
-use crate::directory::Directory;
 use crate::findings::{Located, codes};
-use crate::names::down_for;
 use crate::rpc::Report;
+use crate::text::directory::Directory;
+use crate::text::names::down_for;
 
 /// A function that returns, for a network, the address offsets held by hosts that are down.
 type Held<'a> = &'a dyn Fn(&NetworkId) -> BTreeSet<u32>;

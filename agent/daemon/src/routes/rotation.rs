@@ -8,10 +8,10 @@ use networkdb::{GossipKey, NodeId, WriteError};
 
 use crate::api::encryption::{RotatedHost, Rotation, RotationRequest};
 use crate::api::events::EventKind;
-use crate::directory::{self, list_hosts};
-use crate::last_copies::held_only_by;
 use crate::parts::Parts;
+use crate::routes::last_copies::held_only_by;
 use crate::rpc::{Request, Rpc};
+use crate::text::directory::{self, list_hosts};
 
 #[async_trait]
 impl Caller for Rpc {
