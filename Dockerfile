@@ -48,7 +48,7 @@ ENTRYPOINT ["/diagnosticClient"]
 # `kill -HUP 1` starts the agent, and `networkdb up --join TOKEN` joins it to a cluster.
 FROM ${SUPPORT_IMAGE} AS diagnostic
 COPY --from=programs /programs/networkdb /programs/diagnosticClient /usr/local/bin/
-COPY agent/docker/diagnostic.sh /usr/local/bin/
+COPY packaging/docker/diagnostic.sh /usr/local/bin/
 ENV DIND_CLIENT=true NETWORKDB_OBSERVER=true
 WORKDIR /usr/local/bin
 ENTRYPOINT ["diagnostic.sh"]

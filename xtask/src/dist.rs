@@ -234,12 +234,12 @@ fn fill(root: &Path, tree: &Path, binaries: &Path, manuals: &Path) -> io::Result
     }
     std::os::unix::fs::symlink("../../bin/networkdb", plugins.join("networkdb"))?;
     for script in ["postinst", "prerm", "postrm"] {
-        let from = root.join("agent/debian").join(script);
+        let from = root.join("packaging/debian").join(script);
         copy(&from, &format!("DEBIAN/{script}"), 0o755)?;
     }
-    let hooks = root.join("agent/package/hooks");
+    let hooks = root.join("packaging/hooks");
     copy(&hooks, "usr/lib/networkdb/hooks", 0o755)?;
-    for unit in fs::read_dir(root.join("agent/systemd"))? {
+    for unit in fs::read_dir(root.join("packaging/systemd"))? {
         let unit = unit?;
         let name = unit.file_name().to_string_lossy().into_owned();
         let dir = match name.ends_with(".conf") {

@@ -86,7 +86,7 @@ fn differences(command: &str, selected: &str, all: &str) -> Vec<String> {
         let wanted = all.iter().filter(|(other, _)| *other == package);
         let wanted: Vec<&str> = wanted.map(|(_, features)| *features).collect();
         format!(
-            "testkit/features: `{command}` compiles {package} with [{features}] instead of [{}]",
+            "testkit/test-features: `{command}` compiles {package} with [{features}] instead of [{}]",
             wanted.join("] or [")
         )
     };
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(differences("x", "a v1|std (*)\nb v2|fs", all), [""; 0]);
         assert_eq!(
             differences("x", "a v1|\na v1| (*)\nc v3|", all),
-            ["testkit/features: `x` compiles a v1 with [] instead of [std]"]
+            ["testkit/test-features: `x` compiles a v1 with [] instead of [std]"]
         );
     }
 }

@@ -64,10 +64,10 @@ const NETLINK_PATHS: [&str; 2] = [
 const UNOWNED: [&str; 3] = ["tokio::spawn", "thread::spawn", "thread::Builder"];
 
 /// Directories whose tasks must have an owner, and the paths in them that do not run in the agent, or not for long.
-const OWNED: [&str; 2] = ["agent/daemon/src/", "libnetwork/src/"];
+const OWNED: [&str; 2] = ["daemon/src/", "libnetwork/src/"];
 const NOT_OWNED: [&str; 3] = [
-    "agent/daemon/src/engines/docker/plugin.rs",
-    "agent/daemon/src/process/systemd.rs",
+    "daemon/src/engines/docker/plugin.rs",
+    "daemon/src/process/systemd.rs",
     "libnetwork/src/dns/",
 ];
 
@@ -76,7 +76,7 @@ const ACYCLIC: [&str; 6] = [
     "agent/src",
     "diagnostic/src",
     "overlay-sync/src",
-    "agent/daemon/src",
+    "daemon/src",
     "libnetwork/src",
     "overlay-sync/src/kernel",
 ];
@@ -411,7 +411,7 @@ mod tests {
     #[test]
     fn task_of_the_agent_needs_an_owner() {
         let text = "tokio::spawn(run());\n";
-        assert_eq!(check("agent/daemon/src/shim.rs", text).len(), 1);
+        assert_eq!(check("daemon/src/shim.rs", text).len(), 1);
         assert!(check("agent/src/commands/demo.rs", text).is_empty());
     }
 }

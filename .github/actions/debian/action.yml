@@ -13,7 +13,7 @@ runs:
     - uses: actions/cache@v4
       with:
         path: ${{ runner.temp }}/cache/dependencies-*
-        key: ${{ inputs.cache }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'rust-toolchain.toml', 'testkit/features/Cargo.toml') }}
+        key: ${{ inputs.cache }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'rust-toolchain.toml', 'testkit/test-features/Cargo.toml') }}
     - uses: mamba-org/setup-micromamba@v2
       with:
         micromamba-binary-path: ${{ runner.temp }}/bin/micromamba

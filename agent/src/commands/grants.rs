@@ -23,7 +23,7 @@ use super::host::{has_systemd, systemctl};
 use super::root;
 
 /// The text of the service. It is the same as for root.
-const SERVICE_TEXT: &str = include_str!("../../systemd/networkdb-podman.service");
+const SERVICE_TEXT: &str = include_str!("../../../packaging/systemd/networkdb-podman.service");
 
 pub(super) async fn grant(client: &Client, user: &Name, networks: &[Name]) -> Result<()> {
     let _turn = root::take_turn()?;

@@ -20,7 +20,7 @@ teardown() {
 # Prints the names of all lasting tasks in the source.
 task_names() {
     (cd "$BATS_TEST_DIRNAME/../../.." &&
-        grep -rhPzo '(tasks::spawn|\bnamed|spawn_thread|run_thread)\(\s*"\K[a-z-]+(?=",)' {agent,agent/daemon,diagnostic,libnetwork,networkdb,overlay-sync}/src) |
+        grep -rhPzo '(tasks::spawn|\bnamed|spawn_thread|run_thread)\(\s*"\K[a-z-]+(?=",)' {agent,daemon,diagnostic,libnetwork,networkdb,overlay-sync}/src) |
         tr '\0' '\n' | sort -u
 }
 

@@ -27,7 +27,7 @@ teardown() {
 
 # Runs the script: install_from URL
 install_from() {
-    env -i PATH="$PWD/bin" CURL_CA_BUNDLE=cert.pem WGETRC=wgetrc /bin/sh "$BATS_TEST_DIRNAME/../../../agent/package/install.sh" "$1" deb
+    env -i PATH="$PWD/bin" CURL_CA_BUNDLE=cert.pem WGETRC=wgetrc /bin/sh "$BATS_TEST_DIRNAME/../../../packaging/install.sh" "$1" deb
 }
 
 # Checks the redirects with a program: redirects_of PROGRAM

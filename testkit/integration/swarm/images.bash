@@ -50,7 +50,7 @@ build_images() {
     done
     mkdir "$dir/context"
     cp -al "$dir/programs" "$dir/context/"
-    (cd "$source" && cp --parents Dockerfile agent/docker/* "$dir/context")
+    (cd "$source" && cp --parents Dockerfile packaging/docker/* "$dir/context")
     for target; do
         # The client of Debian's package has BuildKit built in.
         at 1 env DOCKER_BUILDKIT=1 /usr/bin/docker build --quiet --build-arg PROGRAMS=given --build-arg BARE_IMAGE=bare \

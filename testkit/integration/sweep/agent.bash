@@ -50,7 +50,7 @@ break_files() {
 # Prints each program of the host whose name is a text in a file that starts programs.
 list_programs() {
     local name
-    for name in $(cd "$SOURCES" && git grep -lE 'program::(find|command)|process::.*Command' -- {overlay-sync,libnetwork,agent/daemon}/src agent/src/plugin |
+    for name in $(cd "$SOURCES" && git grep -lE 'program::(find|command)|process::.*Command' -- {overlay-sync,libnetwork,daemon}/src agent/src/plugin |
         xargs sed -s '/^#\[cfg(test)\]/,$d' | grep -oE '"[a-z][a-z0-9-]+"' | tr -d '"' | sort -u); do
         # Without these packages, the test cannot reach the host.
         ! host "$N" "dpkg --search /usr/bin/$name /usr/sbin/$name | grep -vE '^(coreutils|dash|mount|networkdb|systemd|util-linux):' ||

@@ -6,7 +6,7 @@ load ../lib/helpers
 
 @test "the kernel encrypts to itself and to wireguard-go, with the capabilities of the unit" {
     strip -o "$BATS_TEST_TMPDIR/networkdb" "$(command -v networkdb)"
-    capabilities=$(sed -n 's/^AmbientCapabilities=//p' "$BATS_TEST_DIRNAME/../../../agent/systemd/networkdb.service" |
+    capabilities=$(sed -n 's/^AmbientCapabilities=//p' "$BATS_TEST_DIRNAME/../../../packaging/systemd/networkdb.service" |
         xargs printf '+%s,' | sed 's/CAP_//g; s/,$//' | tr '[:upper:]' '[:lower:]')
     testkit vm --tools --ram 1024 --time 1200 --env "CAPABILITIES=$capabilities" --file "$BATS_TEST_TMPDIR/networkdb:/usr/bin/networkdb" \
         --file "$(command -v wireguard-go)" --file "$(command -v wg)" --file "$(command -v setpriv):/setpriv" \

@@ -110,7 +110,7 @@ impl Content<'_> {
                     "--define",
                     &format!("number {}", self.version.replace('-', "~")),
                 ]);
-                tool.arg(self.root.join("agent/package/networkdb.spec"));
+                tool.arg(self.root.join("packaging/rpm/networkdb.spec"));
             }
             // It has no units, because `networkdb up` writes them.
             Format::Tar => {
@@ -139,11 +139,7 @@ impl Content<'_> {
 /// Adds the install script to a directory, and the checksums of all its packages.
 pub(super) fn write_checksums(root: &Path, dir: &Path) -> Result<(), String> {
     let failed = |error| format!("{}: {error}", dir.display());
-    fs::copy(
-        root.join("agent/package/install.sh"),
-        dir.join("install.sh"),
-    )
-    .map_err(failed)?;
+    fs::copy(root.join("packaging/install.sh"), dir.join("install.sh")).map_err(failed)?;
     let mut sums = Command::new("sha256sum");
     sums.current_dir(dir)
         .arg("install.sh")

@@ -30,43 +30,43 @@ const RESOLVED_UNIT: &str = "networkdb-resolved.socket";
 const UNITS: [(&str, &str); 10] = [
     (
         AGENT_UNIT,
-        include_str!("../../../systemd/networkdb.service"),
+        include_str!("../../../../packaging/systemd/networkdb.service"),
     ),
     (
         "networkdb-shim.socket",
-        include_str!("../../../systemd/networkdb-shim.socket"),
+        include_str!("../../../../packaging/systemd/networkdb-shim.socket"),
     ),
     (
         "networkdb-docker.socket",
-        include_str!("../../../systemd/networkdb-docker.socket"),
+        include_str!("../../../../packaging/systemd/networkdb-docker.socket"),
     ),
     (
         "networkdb-shim.service",
-        include_str!("../../../systemd/networkdb-shim.service"),
+        include_str!("../../../../packaging/systemd/networkdb-shim.service"),
     ),
     (
         "networkdb-wireguard.socket",
-        include_str!("../../../systemd/networkdb-wireguard.socket"),
+        include_str!("../../../../packaging/systemd/networkdb-wireguard.socket"),
     ),
     (
         "networkdb-wireguard.service",
-        include_str!("../../../systemd/networkdb-wireguard.service"),
+        include_str!("../../../../packaging/systemd/networkdb-wireguard.service"),
     ),
     (
         "networkdb-podman.socket",
-        include_str!("../../../systemd/networkdb-podman.socket"),
+        include_str!("../../../../packaging/systemd/networkdb-podman.socket"),
     ),
     (
         "networkdb-podman.service",
-        include_str!("../../../systemd/networkdb-podman.service"),
+        include_str!("../../../../packaging/systemd/networkdb-podman.service"),
     ),
     (
         RESOLVED_UNIT,
-        include_str!("../../../systemd/networkdb-resolved.socket"),
+        include_str!("../../../../packaging/systemd/networkdb-resolved.socket"),
     ),
     (
         "networkdb-resolved@.service",
-        include_str!("../../../systemd/networkdb-resolved@.service"),
+        include_str!("../../../../packaging/systemd/networkdb-resolved@.service"),
     ),
 ];
 
@@ -74,7 +74,7 @@ const UNITS: [(&str, &str); 10] = [
 const PACKAGED: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 
 /// User of the agent, in the format of systemd-sysusers.
-const USER: &str = include_str!("../../../systemd/networkdb.conf");
+const USER: &str = include_str!("../../../../packaging/systemd/networkdb.conf");
 
 /// Longest wait for the agent to exit after a signal. It exceeds the timeouts of the agent's own shutdown.
 const END_MAX: Duration = Duration::from_secs(20);

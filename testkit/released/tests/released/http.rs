@@ -26,7 +26,7 @@ fn routes_and_their_members_remain() -> Result<()> {
     for page in PAGES {
         agent.get(page)?;
     }
-    // `testkit/service/tests/captures.rs` checks the answers of Docker's routes.
+    // `testkit/networkdb-test/tests/captures.rs` checks the answers of Docker's routes.
     let config = serde_json::from_str(&agent.get("/config")?)?;
     facts.extend(
         facts::leaves("/config ", &config)

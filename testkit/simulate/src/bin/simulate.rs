@@ -52,7 +52,7 @@ struct Args {
 
 impl Simulator for Args {
     const NAME: &str = "simulate";
-    const PINNED_PATH: &str = "testkit/sim/pinned.txt";
+    const PINNED_PATH: &str = "testkit/simulate/pinned.txt";
     const PINNED: &str = include_str!("../../pinned.txt");
 
     fn seeds(&self) -> Seeds {

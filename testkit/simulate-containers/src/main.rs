@@ -47,7 +47,7 @@ enum Part {
 
 impl Simulator for Args {
     const NAME: &str = "simulate-containers";
-    const PINNED_PATH: &str = "testkit/containers/pinned.txt";
+    const PINNED_PATH: &str = "testkit/simulate-containers/pinned.txt";
     const PINNED: &str = include_str!("../pinned.txt");
 
     fn seeds(&self) -> Seeds {
