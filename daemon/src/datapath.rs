@@ -33,7 +33,6 @@ use tracing::{info, warn};
 use crate::parts::DataPathParts;
 use crate::settings::args::{AgentArgs, Compat, LoadBalancer, Preset, Switch};
 use crate::shim::Supervisor;
-use crate::supervisor::upgrade;
 
 /// Default UDP port of VXLAN (RFC 7348, section 5).
 pub(crate) const VXLAN_PORT: u16 = 4_789;
@@ -78,8 +77,8 @@ pub(crate) struct RunningDataPath {
 }
 
 impl DataPathSettings {
-    /// Validates the settings. Returns `None` if the data path is off.
-    pub(crate) fn read(args: &AgentArgs) -> Result<Option<Self>> {
+    /// Validates the settings. Returns `None` if the data path is off. `upgraded` is the Unix time of an upgrade from 0.1.6.
+    pub(crate) fn read(args: &AgentArgs, upgraded: Option<Duration>) -> Result<Option<Self>> {
         let mut configs = BTreeMap::new();
         for (network, config) in &args.overlay_networks {
             let checked = config
@@ -126,10 +125,7 @@ impl DataPathSettings {
             probes: args.data_path_probe != Some(Switch::Off),
             has_fast_path: args.fast_path.unwrap_or(false),
             expects_encryption: args.key_file.is_some() && args.encrypted != Some(false),
-            image_labels: match (
-                args.image_labels,
-                args.state_dir.as_deref().and_then(upgrade::time),
-            ) {
+            image_labels: match (args.image_labels, upgraded) {
                 (Some(true), _) => ImageLabels::Applied,
                 (None, Some(upgrade)) => ImageLabels::AppliedBefore(upgrade),
                 (Some(false), _) | (None, None) => ImageLabels::Ignored,

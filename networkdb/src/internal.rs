@@ -27,11 +27,6 @@ pub mod engine {
     };
 }
 
-/// The buckets of a [`Histogram`].
-pub mod histogram {
-    pub use crate::histogram::BOUNDS;
-}
-
 /// What nodes sign with their [`NodeKey`].
 pub mod identity {
     pub use crate::identity::{Attestation, ExchangeKey, NodeStatement, Signature, SignedNode};

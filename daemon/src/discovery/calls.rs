@@ -517,7 +517,7 @@ mod tests {
     async fn requests_of_releases_are_answered() {
         let (sender, api) = api();
         set(&sender, &[("a1", "web")]);
-        let all = include_str!("../../../../testkit/released/discovery.txt");
+        let all = include_str!("../../../testkit/released/discovery.txt");
         for line in all.lines().filter(|it| it.starts_with('/')) {
             let line = line.replace("NOW", &(now().as_secs() - 5).to_string());
             let path = line.replace('"', "%22").replace('^', "%5E");

@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn file_of_f92478e3_is_read_whole() {
-        let stored = include_str!("../../../../testkit/released/tests/f92478e3/events.jsonl");
+        let stored = include_str!("../../../testkit/released/tests/f92478e3/events.jsonl");
         let lines = stored.lines().map(|it| serde_json::from_str(it).unwrap());
         assert_eq!(text(lines), stored);
         let contents = parse(stored.as_bytes(), "f7fc696d6a50c59b");

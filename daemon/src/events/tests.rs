@@ -16,7 +16,7 @@ use crate::api::events::{Event, EventKind as Kind};
 const START_MS: u64 = 1_799_020_800_000;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
-const TOKEN: &str = include_str!("../../../../testkit/released/tests/9dcd6c27/token.txt");
+const TOKEN: &str = include_str!("../../../testkit/released/tests/9dcd6c27/token.txt");
 
 const KINDS: &str = "host-joined host-down host-returned host-left host-removed host-address host-release finding-began \
     finding-ended service-unready service-ready network-created network-changed network-removed service-created service-changed \

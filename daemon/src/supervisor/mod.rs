@@ -56,7 +56,6 @@ use crate::rpc::survey::Survey;
 use crate::settings::args::AgentArgs;
 use crate::settings::{address, request};
 use crate::state::keys;
-use crate::supervisor::upgrade;
 
 /// Pause after a part has failed to start.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -99,7 +99,7 @@ impl Settings {
                 .is_none()
                 .then_some(protocol.node_reap_interval),
         };
-        let data_path = DataPathSettings::read(&args)?;
+        let data_path = data_path_settings(&args)?;
         let can_relay = data_path.is_none() || can_rewrite_headers();
         Ok(Self {
             expiry,
@@ -152,7 +152,7 @@ pub fn check_settings(flags: &AgentArgs) -> Result<()> {
         .secret_files()
         .any(|it| it.metadata().is_ok_and(|it| it.file_type().is_fifo()))
     {
-        return DataPathSettings::read(&args).map(drop);
+        return data_path_settings(&args).map(drop);
     }
     Settings::of(args)?.node.protocol.check()?;
     Ok(())
@@ -198,6 +198,11 @@ fn bind_ip(wanted: Option<IpAddr>, keys: bool, insecure_gossip: bool) -> Result<
 fn read_keys(path: &Path) -> Result<Keyring> {
     let name = format!("key file {}", path.display());
     Keyring::parse(&read_secret(&name, path)?).context(name)
+}
+
+fn data_path_settings(args: &AgentArgs) -> Result<Option<DataPathSettings>> {
+    let upgraded = args.state_dir.as_deref().and_then(super::upgrade::time);
+    DataPathSettings::read(args, upgraded)
 }
 
 #[cfg(test)]

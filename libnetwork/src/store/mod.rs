@@ -91,7 +91,7 @@ use crate::model::tables::{
 /// The definitions of networks and services. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Definitions {
-    node: Node,
+    pub(crate) node: Node,
     /// Networks that this host was attached to when it started.
     resumed: Arc<[NetworkId]>,
     /// The networks of the cluster.

@@ -13,7 +13,6 @@ use daemon::process::print_line;
 use daemon::settings::address::read_stored;
 use daemon::settings::args::AgentArgs;
 use daemon::settings::{canonical, parse_config, printed, read_config, secrets};
-use daemon::state::private_file::sync_parent;
 use daemon::state::turn::Turn;
 use daemon::supervisor::check_settings;
 use libnetwork::fault::shown;
