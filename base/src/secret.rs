@@ -5,6 +5,11 @@
 //! followed by an address. A truncated copy lacks the checksum but can still contain the secret, so the checksum is not
 //! used. A word counts as a secret if it starts like a token or an invitation, or if it decodes to binary data followed
 //! by an address.
+//!
+//! The callers are at the edges of the programs: `diagnostic/src/flags/secrets.rs`, `diagnostic/src/server/secrets.rs`,
+//! `daemon/src/settings/secrets.rs` and `daemon/src/process/log.rs`.
+//!
+//! Tests: `setup/init.bats`.
 
 use std::borrow::Cow;
 use std::ops::Range;

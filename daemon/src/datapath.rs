@@ -1,4 +1,8 @@
 //! Data path of an agent: its settings, and the thread that reconciles the kernel.
+//!
+//! The submodules run the other parts that change this host's network. `firewall` maintains the rules of the host, and
+//! `encryption` runs the WireGuard device. `membership` connects the map of the hosts with the data path and the
+//! sockets.
 
 pub(crate) mod encryption;
 pub(crate) mod firewall;

@@ -1,22 +1,25 @@
-//! The agent. The crate `agent` has its command line, and exports the items that are not hidden.
+//! The agent, as a library. The crate `agent` has its command line.
 //!
 //! A module imports only those after it in this table; `cargo xtask tidy` rejects a cycle.
 //!
-//! | module | |
+//! | module | job |
 //! |---|---|
 //! | `supervisor` | starts, supervises and stops the parts of an agent |
-//! | `routes` | the HTTP API and the metrics |
-//! | `check`, `survey`, `rotation` | ask many hosts: trace a path, describe the cluster, replace the gossip key |
-//! | `rpc` | requests between hosts, and the answers of this one |
-//! | `events` | what has happened, for `networkdb events` |
-//! | `findings` | what `networkdb status` reports |
-//! | `datapath`, `firewall`, `encryption`, `membership` | run the data path, the rules of the host, WireGuard and the map of the hosts |
-//! | `discovery` | the sockets that list the containers of all hosts |
-//! | `parts` | the handle of a running agent |
-//! | `shim`, `engines`, `keys` | the second process; Docker, Podman and CNI; the gossip keys |
-//! | `process`, `settings`, `address` | output, log, signals and systemd; flags and config file; the address of the host |
-//! | `directory`, `names`, `private_file` | names for ids; quoting; files with secrets |
-//! | `api`, `swarm_overlays` | the types of the HTTP API; the inspection of swarm's own overlay networks |
+//! | `routes` | serves the HTTP API and the metrics |
+//! | `check` | traces the path between two containers, for `networkdb check` |
+//! | `rpc` | sends requests to other hosts, and answers theirs |
+//! | `events` | records what has happened, for `networkdb events` |
+//! | `findings` | finds what `networkdb status` reports |
+//! | `datapath` | runs the data path, the rules of the host, WireGuard and the map of the hosts |
+//! | `discovery` | serves the sockets that list the containers of all hosts |
+//! | `parts` | is the handle of a running agent |
+//! | `shim` | runs the second process |
+//! | `engines` | connects Docker, Podman and CNI |
+//! | `process` | handles output, log, signals and systemd |
+//! | `settings` | reads the flags and the config file, and finds the address of the host |
+//! | `state` | keeps the files with secrets, and the locks |
+//! | `text` | finds names for ids, and makes foreign texts safe to print |
+//! | `api` | has the types of the HTTP API |
 
 pub mod api;
 mod check;

@@ -2,6 +2,8 @@
 //!
 //! The page shows text that any node of the cluster may have written. Its Content Security Policy allows only these files
 //! and requests to this server, and the page inserts all data as text, never as HTML.
+//!
+//! Tests: `testkit/ui`.
 
 use axum::Router;
 use axum::http::header::{

@@ -4,21 +4,29 @@
 //! read no clock: a function takes the host's knowledge as arguments, and returns the host's actions. Simulations can
 //! therefore run the same rules.
 //!
-//! * [`controller`]: the networks of this host and the containers in them.
-//! * [`drivers`]: each driver connects containers to the networks of one kind.
-//! * [`engine`]: keeps the networks and containers of an engine such as Docker in line with the cluster.
-//! * [`sandbox`]: a network namespace for a program, with its own host name and files in `/etc`.
-//! * [`cluster`]: the definitions and addresses of a running cluster, with I/O.
-//! * [`definitions`]: networks that outlive the host that created them; their names, VNIs and subnets.
-//! * [`hosts`]: the records of all hosts, and the check that each of them can protect a network.
-//! * [`underlay`]: the routes and MTUs of the hosts, which default subnets and MTUs have to fit.
-//! * [`dns`]: the names of containers.
-//! * [`services`]: names with a virtual IP (VIP) in a network.
-//! * [`addresses`]: the layout of a subnet. Hosts lease *blocks* of it.
-//! * [`leases`]: how hosts agree on who has a block or a single address.
-//! * [`pool`]: how a host gives out the addresses of its blocks, and when it needs or releases one.
-//! * [`overlaps`]: what a host does when other hosts have got the same addresses, as during a partition.
-//! * [`resolvconf`]: the name servers of a host, and the `resolv.conf` of a container.
+//! A program starts with [`Controller`]. These modules are the layers, from top to bottom:
+//!
+//! | module | job |
+//! |---|---|
+//! | `engine` | keeps the networks and containers of an engine such as Docker in line with the cluster |
+//! | `controller` | runs the networks of this host and the containers in them |
+//! | `drivers` | connect containers to networks; each driver serves the networks of one kind |
+//! | `dns` | answers the names of containers |
+//! | `discovery` | lists the containers of all hosts with their labels |
+//! | `keys` | gives the gossip keys to invited hosts, and replaces them |
+//! | `store` | reads and writes the networks, services and leases of a running cluster |
+//! | `hosts` | knows which hosts exist, which are up, and how they are reached |
+//! | `model` | has the forms of networks, services, addresses and endpoints, and their rules |
+//!
+//! The other modules are helpers:
+//!
+//! | module | job |
+//! |---|---|
+//! | `sandbox` | makes a network namespace for a program, with its own host name and files in `/etc` |
+//! | `resolvconf` | reads the name servers of a host, and writes the `resolv.conf` of a container |
+//! | `fault` | describes what does not work on this host, and the remedy |
+//! | `schedule` | decides when the steps of a plan run |
+//! | `connections` | limits the connections of a server that several clients share |
 //!
 //! Controllers and drivers start background tasks. A program should also wait for [`task_failed`], and exit if a task
 //! has panicked.

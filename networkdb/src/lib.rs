@@ -52,8 +52,8 @@
 //! The folder `examples` has a service registry, feature flags, presence, cache invalidation, work sharding and a counter, each in
 //! less than a hundred lines.
 //!
-//! In the repository, `docs/internals/protocol.md` states the rules of the protocol, and `docs/internals/architecture.md` shows where to change
-//! what.
+//! In the repository, `docs/internals/protocol.md` states the rules of the protocol, and `docs/internals/architecture.md` shows the
+//! layers.
 
 mod config;
 #[cfg(feature = "node")]

@@ -5,6 +5,11 @@
 //! regardless of the number of networks.
 //!
 //! A *beat* is a periodic point in time at which all cheap loops of a process wake together.
+//!
+//! A pace is a period and a share of a core. A turn says whether all is well, and what it has cost. While all is well,
+//! a loop pauses five times as long in a cluster that `is_large`.
+//!
+//! Tests: `simulate-containers work`, `bench --only joins`, `bench --only busy`.
 
 use std::sync::OnceLock;
 use std::time::Duration;

@@ -1,4 +1,6 @@
 //! Reads the files that users supply, and decodes their text.
+//!
+//! Tests: `setup/input.bats`.
 
 mod decode;
 mod file;

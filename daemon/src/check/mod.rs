@@ -3,6 +3,8 @@
 //! `ends` finds the source and the target in the cluster. The agents of their hosts make the observations
 //! (`rpc::probe`), and `judge` turns the observations into steps. `ends` and `judge` make all decisions, and neither
 //! does I/O. `published` checks a published port of a host instead.
+//!
+//! Tests: `findings/check.bats`.
 
 mod ends;
 mod judge;

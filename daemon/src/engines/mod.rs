@@ -3,6 +3,9 @@
 //! Docker calls a socket of the shim. Podman and the CNI runtimes start this program as a plugin, whose requests
 //! `plugged` performs. `links` and `cni` write the files through which these engines find the plugin. `users`
 //! serves the rootless Podman of users with a grant.
+//!
+//! `docker` and `podman` are the adapters, and `shared` has the decisions that are the same for both. `stopped` decides
+//! whether the agent starts a container that does not run. `swarm_overlays` inspects swarm's own overlay networks.
 
 pub mod cni;
 pub mod docker;

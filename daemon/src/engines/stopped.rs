@@ -3,6 +3,8 @@
 //! A container that its user has stopped must not start unexpectedly, and take a port or a volume. The engines forget
 //! such stops, or never record them. So the absence of a stop proves nothing: the agent needs evidence that our driver
 //! has refused the container, or that the engine has tried to restart it.
+//!
+//! Tests: `docker/stopped.bats`, `podman/stopped.bats`.
 
 /// The description of a container that does not run.
 #[derive(Clone, Copy, Debug, Default)]

@@ -7,6 +7,19 @@
 //!
 //! Each host records what it sees, and tells no other host unless that asks. `recorder`, `history` and `merge` decide, and do no
 //! I/O. The [`Journal`] runs them after each reading of the findings, so it has no timer. It writes only when something has changed.
+//!
+//! 1. If the map of the hosts or the digest of a table has changed, `read` makes a new `View`.
+//! 2. `recorder` compares the view with the facts that it knows, and returns events. The facts outlive the agent, so a
+//!    restart repeats nothing, and a change that the host has missed gets an interval as its time. A command that
+//!    leaves no trace in the view calls `Journal::record`.
+//! 3. `history` summarizes repetitions, and keeps each kind within its budget. `file` appends the events and the
+//!    changed facts.
+//! 4. For `networkdb events`, `rpc/survey/events.rs` asks each host. `merge` takes two sightings for one event if kind
+//!    and subject are equal, the times are close, and the hosts differ.
+//!
+//! `diagnostic/ui/timeline.js` shows the events on the page.
+//!
+//! Tests: `hosts/events.bats`, `everything/run`.
 
 mod event;
 mod file;

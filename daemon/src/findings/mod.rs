@@ -3,6 +3,19 @@
 //! `read` gathers the `facts`. `judge` is the only function that turns facts into causes. A cause that persists becomes
 //! a finding (`tracker`). One task repeats these steps. `/v1/status`, the log, the metrics, the page `/ui` and the
 //! commands only show the findings of that task.
+//!
+//! 1. The task wakes once a second, less often while a large cluster is well, and at once for `networkdb status`.
+//! 2. `read` reads the node, the map of the hosts and the answers of their gossip ports. If the tables have changed,
+//!    `tables` walks them and keeps what is wrong in them. All else comes through the trait `Machine`: the data path,
+//!    the firewall, the files and the registry of faults. `read/system.rs` is the real machine, and
+//!    `simulate-containers --only years` has its own.
+//! 3. `judge` returns causes and notes, and nothing changes its result.
+//! 4. `tracker` makes a cause a finding when it has lasted for the time of its code, and `located` writes the
+//!    sentences.
+//!
+//! For `status --all`, `rpc/survey/` asks each host for its findings, and adds one for each host that does not answer.
+//!
+//! Tests: `simulate-containers --only years`, `system findings`, `findings/codes.bats`.
 
 pub mod codes;
 mod facts;

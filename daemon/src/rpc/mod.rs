@@ -2,7 +2,7 @@
 //! request and answer.
 //!
 //! `report` describes this host. `probe` makes the observations of a check, using real `packets`. `published` makes the
-//! observations for a published port of this host.
+//! observations for a published port of this host. `survey` asks all hosts for their reports, and combines them.
 
 pub(crate) mod packets;
 pub(crate) mod probe;

@@ -1,4 +1,16 @@
 //! The flags of an agent, their values, and its config file. Every error names the file or key, and how to correct it.
+//!
+//! | module | content |
+//! |---|---|
+//! | `args` | the flags, which are also the keys of the config file |
+//! | `values`, `memory` | sizes, durations and the limit for the memory, as people type them |
+//! | `request` | the order in which a command changes the config file |
+//! | `secrets`, `printed` | tokens in the config file; the output of `config get` |
+//! | `address` | the I/O with which a host selects its address |
+//!
+//! `supervisor/settings.rs` turns them into the settings of each part.
+//!
+//! Tests: `processes docs`.
 
 #[doc(hidden)]
 pub mod address;

@@ -1,15 +1,17 @@
 //! Changes the config file in steps, so that an interrupted command never leaves weaker settings than it has requested.
 //!
 //! First, before it changes anything else, a command [stores](store) the wanted content in a separate file, called the
-//! request. Later, when no agent runs, the command [writes](write()) the config file itself. So the config file never
-//! differs from the settings of a running agent. If the command is interrupted between the two steps, the next agent or
-//! command [finishes](resume) the change.
+//! request (`agent.json.requested`). Later, when no agent runs, the command [writes](write()) the config file itself. So
+//! the config file never differs from the settings of a running agent. If the command is interrupted between the two
+//! steps, the next agent or command [finishes](resume) the change.
 //!
 //! Encryption is a setting of the cluster, not of one host. A command changes it by adding the entry `encrypted` to
 //! the config file, which the agent applies at each start. The command also creates a marker file next to the config
 //! file. The marker means that the entry is temporary, and must be removed once the cluster has the setting.
 //!
 //! Both commands and the agent change these files, so each change takes a [`Turn`].
+//!
+//! Tests: `setup/interrupted.bats`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

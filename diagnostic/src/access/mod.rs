@@ -10,6 +10,9 @@
 //! * The page can change data without reading the response, because Docker's writes are plain GETs. So a change is
 //!   refused when the browser reports another site as its origin (`Sec-Fetch-Site`, `Origin`; Fetch Metadata, W3C).
 //!   Clients other than browsers send neither header, so this check does not affect them.
+//!
+//! A change is authorized when its request is complete. Until then a client could pass its connection to another
+//! process. The kernel reports user 0 for a closed socket, so only an established one counts.
 
 pub(crate) mod socket_owner;
 

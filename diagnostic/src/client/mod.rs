@@ -2,6 +2,8 @@
 //!
 //! [`Client::call`] sends a typed request to `/v1/`, and [`Client::get`] sends a GET request to any path. Each request
 //! has its own connection unless connections are kept alive.
+//!
+//! The client uses hyper directly. Higher libraries resolve `%2E%2E` like browsers, so the key `..` could not be read.
 
 mod events;
 mod page;

@@ -1,4 +1,6 @@
 //! Docker's diagnostic API: its paths, and the form of requests and responses.
+//!
+//! This API is the router's fallback. Its paths and statuses are not REST, so one handler has all its rules.
 
 mod cluster;
 mod entries;

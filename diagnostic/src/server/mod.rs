@@ -1,4 +1,6 @@
 //! Listeners: binding, limits on connections, and shutdown.
+//!
+//! Tests: `networkdb-test`.
 
 pub(crate) mod connections;
 pub(crate) mod extras;

@@ -1,4 +1,6 @@
 //! Creates and removes endpoints.
+//!
+//! Tests: `system attach`.
 
 use std::net::IpAddr;
 use std::path::Path;

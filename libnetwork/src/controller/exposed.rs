@@ -3,6 +3,10 @@
 //! The host has an endpoint in each exposed network. That endpoint is stored and repaired like the endpoint of a
 //! container. The host's name server for the network listens on the network's gateway address, and does not forward
 //! queries.
+//!
+//! The endpoint has the id of a namespace that does not exist, so it outlives a reboot.
+//!
+//! Tests: `networks/multicast.bats`.
 
 use std::net::IpAddr;
 

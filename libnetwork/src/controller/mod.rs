@@ -6,6 +6,27 @@
 //! The stored state decides which endpoints exist. An endpoint is `Stored::Incomplete` while it is created or removed,
 //! and `Stored::Attached` in between. After a crash, the next start removes all incomplete endpoints. The `reconciler`
 //! also watches the kernel, and removes the endpoints of containers that have exited.
+//!
+//! `networkdb attach` takes these steps:
+//!
+//! 1. The controller finds the network and its driver, and opens the container's namespace.
+//! 2. It stores the endpoint as incomplete.
+//! 3. The host assigns an address of a leased block, without a message.
+//! 4. The driver creates the interface. Its other end is a port of the network's bridge.
+//! 5. The container gets a second interface in the gateway network, for the default route and published ports.
+//! 6. The endpoint is stored as attached, and its two records are written. Other hosts turn one into rows of the
+//!    kernel, and the other into names.
+//!
+//! `Endpoint::owner` returns the owner of an endpoint: a caller such as this command, an engine, the plugin of an
+//! engine, or the host itself.
+//!
+//! | part of the controller | does |
+//! |---|---|
+//! | `ControllerState` | creates and removes endpoints and the networks of this host |
+//! | `Drivers` | finds a network and its driver |
+//! | `Names` | passes the sockets of containers and the names of networks to the shim |
+//! | `reconciler::Executor` | performs the steps that only configure a container: MTUs, routes, filters and checks |
+//! | `reconciler::NetworkRepair` | compares one network and its endpoints with the kernel |
 
 mod adopt;
 mod attach;

@@ -2,6 +2,8 @@
 //!
 //! Such an engine creates only the namespace. So the controller configures the interface, connects the container to the outside,
 //! forwards its ports and removes the endpoint when the namespace ends.
+//!
+//! If the agent does not answer, the plugin leaves a note in `/run/networkdb/unplugged`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -6,6 +6,14 @@
 //!
 //! A reader builds its list from the records without I/O: `routes` finds the containers that a proxy would merge into
 //! one service, and `verdict` decides which containers are unhealthy.
+//!
+//! Restricting the table would not replace the encryption: an agent that does not know the restriction would show the
+//! table to every local account.
+//!
+//! Labels keep two sites apart, and the containers keep their names. A new name would need an event that Docker never
+//! had, and would change what Prometheus reports.
+//!
+//! Tests: `simulate-containers --only programs`, `discovery/sockets.bats`, `.ci/nightly full.proxy`.
 
 mod routes;
 mod verdict;

@@ -14,6 +14,8 @@
 //!
 //! A query passes through the modules `listener`, `resolver`, `reply` and `lookup`. If these find no answer, `relay` or
 //! `upstream` forwards the query.
+//!
+//! Tests: `system names`, `networks/names.bats`.
 
 mod budget;
 mod listener;

@@ -10,7 +10,6 @@
 //! | `snapshot` | what an engine reports |
 //! | `plan` | decides the steps, without I/O |
 //! | `notes` | finds settings and labels that lack their usual effect, without I/O |
-//! | `schedule` | decides when a step runs, without I/O |
 //! | `apply` | performs a step |
 //! | `claims` | stores which data a name leads to |
 //! | `reconciler` | the loop |
@@ -20,6 +19,9 @@
 //! **To connect another engine**, implement [`Engine`], run [`Reconciler::run`] in a task, and pass the calls of the
 //! engine to the other methods of the reconciler. Use [`Reconciler::reserve`] if the engine configures interfaces
 //! itself, and [`Reconciler::plug`] otherwise.
+//!
+//! An engine reports a snapshot after each event and every 10 s. The crate's `schedule` decides when a step runs, and
+//! each step has its own task. An adapter only translates, and decides what is particular to its engine.
 
 mod apply;
 mod asker;

@@ -1,4 +1,9 @@
 //! The cause of a fault is a code with typed arguments. It becomes a sentence only when a person is to read it.
+//!
+//! The role of an argument decides how it is written. `Text` is the role for whatever an image, a container or another
+//! host can supply: it stands in quotes unless it is a single word, and in a command it is one word of the shell. A
+//! `Phrase` is composed by the agent, which quotes its foreign parts. A command adds `sudo` only to a remedy, and there
+//! only outside of quotes. `daemon/src/findings/tests/wording.rs` checks this for all codes.
 
 use base::quote::{one_line, shell_word};
 

@@ -1,5 +1,8 @@
 //! Remedies for faults. A remedy is a list of steps, beginning with the step that most likely helps. Each step has a
 //! situation, a host and at most one command.
+//!
+//! A step can depend on an argument, so that it suits the cluster. `cargo xtask tidy` requires a test that follows each
+//! command, or a reason in `testkit/integration/remedies/unfollowed.txt`.
 
 /// Value of [`Step::host`] for a step that can be performed on any member of the cluster.
 pub const ANY: &str = "any host";

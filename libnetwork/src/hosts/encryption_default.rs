@@ -10,6 +10,10 @@
 //!
 //! A second entry says that the setting has been chosen. Without it, the agents choose encryption: the founder of a
 //! cluster at once, and the hosts of an existing cluster when each of them has passed its [`Trial`].
+//!
+//! Requiring a majority would also stop a host that is cut off, but dead hosts would then block new networks.
+//!
+//! Tests: `libnetwork --test clusters encryption`, `encryption/leaks.bats`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -7,6 +7,8 @@
 //!
 //! `Lives::new` decides the state of each host. `Planner` returns the writes that bring the tables in line with these
 //! states.
+//!
+//! Tests: `simulate-containers --only years`, `hosts/life.bats`.
 
 mod plan;
 #[cfg(test)]

@@ -4,6 +4,9 @@
 //! The site's *number* identifies the host to relays. The number also determines the host's
 //! *inner address*, which exists only inside the tunnels. A host chooses its number without asking others. If two hosts
 //! have the same number, a fixed rule tells both which of them must choose again.
+//!
+//! A host chooses its number alone. Consent is impossible before it is a member, and a partition would need the rule
+//! for equal numbers anyway.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;

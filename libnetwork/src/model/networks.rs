@@ -10,11 +10,14 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `spec`, `options`, `swarm` | the definition of a network |
+//! | `definition`, `options`, `swarm` | the definition of a network |
 //! | `record` | the stored form of a definition |
 //! | `settings` | one row for each setting, for merging and comparing |
 //! | `draft` | a request for a new network |
-//! | `specs` | the set of all networks, and their conflicts |
+//! | `collection` | the set of all networks, and their conflicts |
+//!
+//! The name is not the key of the record, because different networks of one name would then replace each other for
+//! ever.
 
 pub(crate) mod collection;
 pub(crate) mod definition;

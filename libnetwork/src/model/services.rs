@@ -1,6 +1,6 @@
 //! Definitions of services: names with a virtual IP (VIP) in a network.
 //!
-//! The modules mirror those for [networks](crate::model::networks). `spec` has the definition of a service, and `record`
+//! The modules mirror those for [networks](crate::model::networks). `definition` has the form of a service, and `record`
 //! has its stored form. `settings` merges and compares services.
 
 #[doc(hidden)]

@@ -2,6 +2,9 @@
 //!
 //! Every creation and every update passes [`check_network`] or [`check_service`] before its single write. Dry runs and
 //! the plan of `networkdb apply` use the same checks. A refused command has therefore changed nothing.
+//!
+//! A check compares the new form with the earlier one and with the other definitions. It returns a refusal, or the
+//! settings that the command turns on. `apply` uses it to find the errors of a whole file before its first step.
 
 use std::collections::BTreeSet;
 

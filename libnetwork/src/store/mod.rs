@@ -1,7 +1,7 @@
 //! The definitions of a running cluster, and the addresses of its containers ([`leases`]).
 //!
 //! All hosts are attached to the network [`CLUSTER`]. Every host stores its tables, so definitions outlive any host. Hosts
-//! create a definition with the consent of all live hosts. The rules are in [`definitions`](crate::model::networks) and
+//! create a definition with the consent of all live hosts. The rules are in [`networks`](crate::model::networks) and
 //! [`services`](crate::model::services).
 //!
 //! [`Definitions`] is the handle for programs. It consists of these parts:
@@ -15,6 +15,13 @@
 //! | `Feed` | `feed`, `balancer`, `near` | passes networks and services to the data path |
 //!
 //! `upkeep` is the background task, and `aside` handles what this host has set aside.
+//!
+//! The agent, the simulators and the tests all read and write definitions through `NetworkStore` and `ServiceStore`.
+//! `commands` refuses encryption and isolation unless every host is known to support them. `keeping` keeps this host in
+//! the networks with lasting entries of users. `stranded` finds the services whose hosts are all down, and `trial`
+//! turns encryption on in a cluster that has not chosen.
+//!
+//! Tests: `simulate-containers`.
 
 mod aside;
 mod backends;

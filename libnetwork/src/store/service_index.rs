@@ -2,6 +2,9 @@
 //!
 //! Only the records that have changed are decoded, and the check of a service reads only its rivals. So neither
 //! depends on the number of services.
+//!
+//! The balancer, the controller and the names do pass over all services. So `ServiceWatch` gives them a burst of
+//! changes at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -24,6 +24,8 @@
 //! times that it has used before. The table clock needs a reserve only while it is ahead of the floor.
 //!
 //! Invariant: a clock never moves back. Implements `docs/internals/protocol.md`, section "Clocks".
+//!
+//! Tests: `simulate-history`.
 
 use std::time::{Duration, Instant};
 

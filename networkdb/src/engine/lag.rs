@@ -9,6 +9,8 @@
 //! not depend on it.
 //!
 //! Implements `docs/internals/protocol.md`, section "Overload".
+//!
+//! Tests: `simulate overload`.
 
 use std::time::{Duration, Instant};
 

@@ -4,6 +4,8 @@
 //! engine. The handle is cheap to clone. It sends commands to the driver, and reads tables and members directly, so
 //! reads never wait for the protocol. Writes are also direct while the engine is free. The node stops when the last handle
 //! is dropped or [`Node::close`] is called.
+//!
+//! Tests: `networkdb --test nodes`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -5,6 +5,8 @@
 //! the ordinary path, so `desired` leaves out each case in which the two paths could behave differently. `plan`
 //! compares the desired state with the kernel, and a [`FastPath`](crate::kernel::fast_path::FastPath) applies the
 //! difference. Nothing in this folder does I/O.
+//!
+//! Tests: `fast-path/packets.bats`, `.ci/nightly full.fast-path fast-path-mode`.
 
 mod desired;
 mod plan;

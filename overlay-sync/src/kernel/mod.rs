@@ -20,6 +20,8 @@
 //! | `fast_path` | BPF programs on control groups and interfaces |
 //! | `overlay` | namespaces and devices of overlay networks |
 //! | `balancer` | services |
+//!
+//! Tests: `system kernel`.
 
 pub mod balancer;
 mod conntrack;

@@ -3,6 +3,8 @@
 //! A container is in up to three *groups*: its identity, its project and `all`. The container's label `networkdb.allow`
 //! *grants* groups access to its ports. The set elements in the kernel, the output of `networkdb check` and the
 //! suggested labels are all derived from [`Access::groups`] and [`Access::grants`].
+//!
+//! Tests: `security/isolated-networks.bats`, `security/isolated-networks-docker.bats`.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -13,6 +13,8 @@
 //!
 //! These probes are answered by agents. If an agent does not answer, a neighbour solicitation shows whether its host still
 //! forwards packets, because the kernel answers it.
+//!
+//! Tests: `system tunnels`.
 
 mod budget;
 pub(crate) mod packet;

@@ -6,6 +6,8 @@
 //! The caller passes records, never operations. The first change is applied at once; changes that follow within some
 //! milliseconds are applied together. A full sync also runs when the kernel reports an external change, and after a
 //! failed operation. Nothing is removed until all records of a network are known.
+//!
+//! Tests: `system datapath`.
 
 mod backoff;
 mod defined;

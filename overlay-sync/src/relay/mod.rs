@@ -4,6 +4,8 @@
 //! only inside the tunnels. An *alias* is an address that means "host A through relay B". Each relay permanently owns a
 //! range of aliases. So receivers accept every path at all times, and each sender can choose its path without
 //! coordination. [`paths`] makes that choice.
+//!
+//! Tests: `simulate-containers --only years`, `nat/homes.bats`.
 
 pub mod paths;
 

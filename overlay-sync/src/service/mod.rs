@@ -7,6 +7,8 @@
 //!
 //! A *frontend* is what clients connect to. A *backend* is an endpoint of a service. A *target* is the address and port
 //! of a backend behind one frontend.
+//!
+//! Tests: `system services`, `system vm`.
 
 mod defined;
 mod limits;

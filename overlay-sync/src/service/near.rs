@@ -1,4 +1,6 @@
 //! Decides which backends of a service are near. Does no I/O.
+//!
+//! Tests: `services/near.bats`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

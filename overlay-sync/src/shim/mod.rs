@@ -20,6 +20,8 @@
 //!
 //! **Standard input is the only input** ([`run`]). It is a listening socket, from the agent or from systemd, or a
 //! connection from which a new version reads the table of the old one.
+//!
+//! Tests: `system shim`, `processes shim`.
 
 mod client;
 mod message;

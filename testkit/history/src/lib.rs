@@ -2,7 +2,7 @@
 //!
 //! A [`History`] has the writes of the clients with their times, and what readers and watches have shown. It has no versions, so
 //! its rules do not depend on the order that the engine chooses. [`Guarantee`] lists the rules. [`simulated`] records the history
-//! of a cluster in memory, and `tests/processes.rs` that of real agents.
+//! of a cluster in memory, and `lab/tests/processes/history.rs` that of real agents.
 
 mod record;
 mod rules;

@@ -1,4 +1,8 @@
 //! The value of `--since`, in the forms that `docker events` takes.
+//!
+//! The value names the time at which a list of events starts. It is a duration before now (`1h30m`), a Unix time in
+//! seconds (`1799020800.25`), or a date and time of RFC 3339. A *zone* is the offset from UTC at the end of such a
+//! time. A time without one is local, so it becomes a Unix time only when the local offset at that date is known.
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;

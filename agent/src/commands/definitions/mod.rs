@@ -1,4 +1,8 @@
 //! `networkdb export` and `networkdb apply`: the networks and services of a cluster as a file.
+//!
+//! Only `plan`, `networks` and `services` decide.
+//!
+//! Tests: `networks/definitions.bats`.
 
 mod file;
 mod forms;

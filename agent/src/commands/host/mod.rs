@@ -2,6 +2,10 @@
 //!
 //! `up` writes all its files to one directory, in which the settings can be edited. `networkdb leave` removes that
 //! directory.
+//!
+//! A new host expects an encrypted cluster, but only to name the ports that it needs. With those closed it cannot ask.
+//!
+//! Tests: `setup/up.bats`, `manual/journey.bats`, `packages/removal.bats`.
 
 mod add;
 mod address;

@@ -2,6 +2,8 @@
 //!
 //! An empty answer is reliable only if this node has received the entries of the other nodes. The module `network`
 //! checks this condition for every command.
+//!
+//! Tests: `processes table`.
 
 mod fold;
 mod network;

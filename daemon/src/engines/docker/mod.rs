@@ -22,6 +22,25 @@
 //!
 //! Docker requests an address before it names the container, so an endpoint starts in the namespace of the host. When
 //! Docker moves the interface into the container, the endpoint is updated to that namespace.
+//!
+//! A start does not wait for a plan:
+//!
+//! 1. Docker calls the plugin's socket. The shim holds that, and `plugin` passes each call to the agent, or waits for
+//!    one that restarts.
+//! 2. `calls` routes the call. `ipam` has the reconciler *reserve* the endpoint: the controller assigns an address, and
+//!    creates the interface. If only one container can be the asker (`libnetwork/src/engine/asker.rs`), that gets its
+//!    earlier address.
+//! 3. In `driver`, `Join` returns the name of that interface, and Docker moves it into the container.
+//! 4. At the same time, `enter` in `driver` waits until Docker has opened its name server in the container's namespace.
+//!    It then gives the endpoint that namespace, and redirects the container's DNS queries to the shim. That usually
+//!    happens before the first process of the container runs.
+//! 5. `observer` gets Docker's event of the start, and reports a snapshot. The plan gives the endpoint the names of the
+//!    container with that address. It also gives it the namespace, if step 4 has failed.
+//!
+//! `prepare_gateway` creates Docker's `docker_gwbridge` with a subnet and an MTU of its choice, if Docker's own would
+//! not fit.
+//!
+//! Tests: `docker/containers.bats`, `docker/networks.bats`, `oracle/docker.bats`, `swarm/services.bats`.
 
 mod calls;
 mod client;

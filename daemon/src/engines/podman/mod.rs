@@ -14,6 +14,8 @@
 //!
 //! Podman holds locks while a plugin runs, and Podman's API waits for these locks. To avoid a deadlock, no request of
 //! the plugin waits for the API.
+//!
+//! Tests: `podman/containers.bats`, `oracle/podman.bats`.
 
 pub(crate) mod account;
 mod changes;

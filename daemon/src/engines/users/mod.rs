@@ -9,6 +9,9 @@
 //! | `socket` | receives the requests of the user's plugin |
 //! | `units` | names the units that start the API of the user's Podman |
 //! | `namespaces` | checks, mounts and releases the namespaces of the user's containers |
+//!
+//! The user's plugin passes the namespace as a descriptor to a socket of that user. Calls that the user could block run
+//! on threads that serve only that user.
 
 mod namespaces;
 pub mod socket;

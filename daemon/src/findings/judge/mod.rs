@@ -1,4 +1,8 @@
 //! Turns facts into causes and notes. Does no I/O, and keeps no state.
+//!
+//! A cause that explains others hides them. For example, a host that gets too little CPU time reports that in place of
+//! each code with `unless starved`. An unmet outcome ("Meaning of good" in `docs/troubleshooting.md`) is a cause by
+//! itself, so a fault without a code of its own is still a finding.
 
 mod address;
 mod cluster;

@@ -3,6 +3,8 @@
 //!
 //! Each of these paths is called a way. A closed way is a finding regardless of its cause, unless another finding
 //! already explains it.
+//!
+//! Tests: `findings/traffic.bats`, `sweep/run`.
 
 use base::quote::shell_word;
 use libnetwork::fault::{Coded, Subject, foreign};

@@ -2,6 +2,11 @@
 //!
 //! Hosts do not replicate the networks that they are not in. So each host describes itself in a [`Report`], `peers`
 //! fetches the reports, and `merge` combines them. Nothing runs unless a client asks.
+//!
+//! Replicating the containers would cost every host memory and traffic for all networks. The requests use the gossip
+//! port, because the diagnostic server is local.
+//!
+//! Tests: `hosts/listing.bats`.
 
 mod common;
 mod events;

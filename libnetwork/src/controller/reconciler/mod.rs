@@ -3,6 +3,11 @@
 //! One loop gathers the facts, lets the pure `plan` compare them, and starts the steps that are due (`apply`). The
 //! [schedule](crate::schedule) retries a step that fails, and reports it as a fault. Other tasks only notify the loop:
 //! of changes in the kernel, of changed definitions, and of the results of health checks.
+//!
+//! The steps repair networks and endpoints, set MTUs, make services follow labels, and announce the verdicts of health
+//! checks.
+//!
+//! Tests: `simulate-containers --only engines`.
 
 mod apply;
 mod mtu;

@@ -2,6 +2,12 @@
 //!
 //! `plan` decides about the services that labels define. `backend` prepares and checks a container in a service, and
 //! `health` probes its ports.
+//!
+//! The *census* lists the known containers of the services that concern this host, on whichever host they run. A
+//! *holder* is a named reason for this host to stay attached to a network. This module is a holder of the networks with
+//! published ports.
+//!
+//! Tests: `services/balancing.bats`, `services/labels.bats`.
 
 mod backend;
 mod health;

@@ -4,6 +4,10 @@
 //! labels conflict, the oldest container wins. The group is ready while the owner and all members with labels are
 //! ready. Members without labels affect readiness only if no member has labels and the group has a CNI endpoint, as in
 //! a Nomad task group.
+//!
+//! An endpoint that CNI has made in the namespace gets the service of the group.
+//!
+//! Tests: `docker/move.bats`, `manual/deploy-tools.bats`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,6 +2,14 @@
 //!
 //! A snapshot can be outdated. A destructive step therefore has a delay, and runs only if every plan during that delay
 //! contains it.
+//!
+//! * The start of a container has no time limit: the plan keeps an endpoint while the engine has its address in use.
+//! * A host stays attached to the networks of its stopped containers, because a network with attached hosts cannot be
+//!   removed.
+//! * Only Docker's event removes a network from the cluster. A network that is merely absent may have been lost with
+//!   Docker's data.
+//!
+//! Tests: `simulate-containers --only engines`.
 
 mod claims;
 mod containers;

@@ -4,6 +4,10 @@
 //! bridge's containers. The engine stores the placeholder, so a move survives an exit of the command or of the agent.
 //! This module empties and removes the bridge. The module `networks` then creates our network, and the module `returns`
 //! connects the containers to it.
+//!
+//! `obstacles`, `advice` and `warnings` word the refusals, the advised command and the warnings.
+//!
+//! Tests: `docker/move.bats`.
 
 mod advice;
 mod obstacles;

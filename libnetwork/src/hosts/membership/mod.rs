@@ -16,6 +16,42 @@
 //! | `join`, `introductions` | the requests with which hosts find each other, and the attestations from them |
 //! | `names`, `token` | the addresses to which hosts send join requests |
 //! | `address`, `device` | the address of this host, and the Rust traits that hide the real machine from tests |
+//!
+//! `owner` joins the nodes, five tables and the observations of the data path, and publishes a map after each change.
+//! It reads only the records that have changed, but still passes over all hosts. So the changes within
+//! `pace::merge_time` share one pass. A reader gets the map and the hosts that have changed, and waits only for the
+//! fields that it uses.
+//!
+//! | term | definition | code |
+//! |---|---|---|
+//! | up | the host's agent is a live member. One that has missed a probe is still up | `hosts::list::is_up` |
+//! | present | it is up, or its containers answer without an agent | `HostEntry::is_present` |
+//! | reachable | it is present, and the probes of the network's tunnel pass | `HostEntry::is_reachable_in` |
+//!
+//! The prober gives its verdict on a tunnel to the map and to the balancer in one step, because a backend must be
+//! avoided before its record becomes visible.
+//!
+//! `Membership` has four parts with their own state. `FirstSync` knows whether this host has the tables of its cluster.
+//! `Introductions` holds the attestations from join requests. `Resolver` keeps the addresses of the seeds, and
+//! `LifeWriter` stores that a host has left or was removed.
+//!
+//! The plan does no I/O, and its steps run with the `schedule` of the other reconcilers. The machine is behind the
+//! traits `Device`, `Interfaces` and `AddressFile`, so `simulate-containers --only years` runs all of this behind
+//! simulated routers.
+//!
+//! A change of the address of host A takes these steps:
+//!
+//! 1. On A, the kernel reports it. `address/choice.rs` selects the new address, and the agent stores it and starts
+//!    again. So all other code sees one address.
+//! 2. The node signs the new address and calls its members. The plan publishes A's record and its attestation, which
+//!    has the new tunnel address. `move_records` gives that address to the records of A's containers.
+//! 3. On host B, the node signals the change (`networkdb/src/node/member_signal.rs`), and the tables report the
+//!    records. `owner` publishes a map in which A's entry differs.
+//! 4. `plan/wireguard.rs` makes the configuration of B's device from it, and `overlay-sync` sets A's endpoint in the
+//!    kernel.
+//! 5. `daemon/src/datapath/firewall.rs` admits VXLAN from the new address, and `store/feed.rs` reads the MTU of the
+//!    route to it.
+//! 6. B's data path replaces the rows for A's containers. It follows their records, not the map.
 
 pub mod address;
 pub(crate) mod bootstrap;

@@ -6,6 +6,8 @@
 //!
 //! The host can also get its own revocation, from a member that does not enforce it yet. It then bars all others, until
 //! a member accepts its join request. The next sync shows whether the revocation was lifted.
+//!
+//! Tests: `hosts/removal.bats`.
 
 use std::time::Duration;
 

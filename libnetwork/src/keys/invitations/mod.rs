@@ -9,6 +9,8 @@
 //!
 //! The issuer reports that an invitation has ended only after storing that, so a change of the clock or of the keys
 //! cannot revive it.
+//!
+//! Tests: `libnetwork/tests/clusters/invitations.rs`, `setup/invitations.bats`.
 
 mod attempts;
 mod deadlines;

@@ -3,6 +3,8 @@
 //! The requests of a rotation are encrypted with the old key, which may be stolen. The new key is therefore encrypted
 //! for each node separately, and this host is the first to make it the primary key. From then on, only hosts with the
 //! new key can read or answer a request.
+//!
+//! Tests: `encryption/networks.bats`.
 
 mod keys;
 mod mismatch;

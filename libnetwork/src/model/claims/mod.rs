@@ -2,6 +2,11 @@
 //!
 //! A host stores a [`Decision`] for each name of each set of data, and keeps it when the container is removed. While a
 //! container exists, the host also publishes the decision's [`Claim`] to all hosts. `contest` has the rules.
+//!
+//! Hosts need no consent for a claim, so a start waits for no other host. The name server answers a claimed name even
+//! without an address, because Docker's own would name any local container.
+//!
+//! Tests: `docker/data.bats`.
 
 mod contest;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! IP address management: the rules by which hosts share the addresses of a network. Their I/O is in `cluster/leases/`.
+//! IP address management: the rules by which hosts share the addresses of a network. Their I/O is in `store/leases/`.
 //!
 //! | module | decides |
 //! |---|---|
@@ -9,8 +9,10 @@
 //! | [`allocation`] | the address of the next container, service or balancer |
 //! | [`overlaps`] | which host keeps an address that several hosts have |
 //!
-//! Subnets and their blocks are in [`addresses`](crate::model::addresses), because the definitions of networks need them too. The root of the
-//! crate exports the public modules.
+//! Subnets and their blocks are in [`addresses`](crate::model::addresses), because the definitions of networks need them too.
+//!
+//! Hosts lease blocks, so that a container starts without waiting for other hosts. All live members must accept a
+//! lease. A waiting time would not be safe: a paused host would take a block that another has got.
 
 pub(crate) mod allocation;
 pub(crate) mod history;

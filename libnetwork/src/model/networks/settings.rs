@@ -1,5 +1,20 @@
 //! A table of the settings of a network, with one row per setting. The rows drive merging, comparing, and the advice to
 //! the operator.
+//!
+//! A new setting touches these seven files, apart from its effect, its tests and the manual:
+//!
+//! | file | gets |
+//! |---|---|
+//! | `libnetwork/src/model/networks/options.rs` | the field |
+//! | `libnetwork/src/model/networks/record.rs` | its name in the record |
+//! | `libnetwork/src/model/networks/settings.rs` | the row, and the driver option for engines |
+//! | `daemon/src/api/networks.rs` | the members of the API |
+//! | `agent/src/commands/args/networks.rs` | the flag |
+//! | `agent/src/commands/network.rs` | the flag's way into the request, and the line of `inspect` |
+//! | `agent/src/commands/definitions/file.rs` | the key for `apply` and `export` |
+//!
+//! If a host of the last release must not ignore the setting, it also needs a capability in
+//! `libnetwork/src/hosts/list.rs`.
 
 use std::collections::BTreeMap;
 

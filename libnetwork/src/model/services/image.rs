@@ -2,6 +2,8 @@
 //!
 //! Engines merge the labels of the image into those of the container. A label with the same value as in the image is
 //! therefore taken to come from the image.
+//!
+//! Tests: `security/commands.bats`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

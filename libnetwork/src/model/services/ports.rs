@@ -1,4 +1,8 @@
 //! Published ports of services: their syntax, and the rule that each port belongs to one service.
+//!
+//! A port that moves to another network is in both services for a moment. Two records cannot change together, and the
+//! hosts need time to join the new network. The field `moves` keeps the port with the former service until that hands
+//! it over.
 
 use std::collections::{BTreeMap, BTreeSet};
 

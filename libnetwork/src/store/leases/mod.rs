@@ -24,6 +24,9 @@
 //!
 //! Whichever operation writes last sees the write of its competitor. So either the endpoint's check fails and the
 //! endpoint gets another address, or the competing operation finds the endpoint. No address is given out twice.
+//!
+//! The assigned addresses are in a network that only this host joins, because stored tables already handle crashes and
+//! full disks.
 
 mod balancer;
 mod concerns;

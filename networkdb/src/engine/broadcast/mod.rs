@@ -17,6 +17,8 @@
 //!
 //! Invariant: a record of a network is sent only to the nodes that are attached to that network. Implements
 //! `docs/internals/protocol.md`, section "Push".
+//!
+//! Tests: `simulate cluster`, `simulate trees`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

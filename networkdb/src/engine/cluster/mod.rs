@@ -16,6 +16,8 @@
 //! * [`RangeSums`] hold the sums of all records that are exchanged.
 //!
 //! Implements `docs/internals/protocol.md`, sections "Nodes", "Attachments" and "Cluster state".
+//!
+//! Tests: `simulate rounds`, `simulate silent`, `simulate far`, `hosts/far-links.bats`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

@@ -3,6 +3,8 @@
 //! A packet consists of 8 bytes that identify the receiver, then the sender, the sender's incarnation, the message and
 //! any number of updates about members. All parts have fixed sizes. A member is encoded as its tag (key hash) and its
 //! epoch.
+//!
+//! The codec is our own, so that the engine can remove the updates that it does not believe before `foca` sees them.
 
 use bytes::{Buf, BufMut, TryGetError};
 use foca::{Header, Message, State};

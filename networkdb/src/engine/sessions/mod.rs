@@ -10,6 +10,8 @@
 //! closed. The next digest that differs opens a new stream.
 //!
 //! Implements `docs/internals/protocol.md`, section "Anti-entropy".
+//!
+//! Tests: `simulate sync`, `simulate first_read`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

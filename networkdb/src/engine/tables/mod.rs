@@ -13,6 +13,8 @@
 //! * A watcher that applies every [`TableChange`](super::TableChange) in order has exactly what readers see.
 //!
 //! Implements `docs/internals/protocol.md`, sections "Versions" and "Tables".
+//!
+//! Tests: `simulate rules`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

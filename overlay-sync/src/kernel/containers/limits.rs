@@ -1,6 +1,8 @@
 //! Kernel tables that containers can fill. When a table is full, the kernel drops packets without an error.
 //!
 //! The limits are shared by all network namespaces, and only a process in the initial namespace can change them.
+//!
+//! Tests: `vm/kernels.bats`.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

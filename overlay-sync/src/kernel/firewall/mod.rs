@@ -28,6 +28,9 @@
 //! Each chain at a hook, and each rule in it, costs time for every packet of the host. So a filter chain at
 //! `prerouting`, `input` or `output` has a single rule, which selects our packets, and the chain exists only while it
 //! is needed.
+//!
+//! Tests: `firewall/own-rules.bats`, `firewall/other-firewalls.bats`, `security/reachability.bats`,
+//! `security/filters.bats`.
 
 pub(super) mod bridge;
 mod docker;

@@ -10,6 +10,8 @@
 //! `plan` compares the configuration with the device, and `device` maintains the link. `netlink` talks to the kernel's
 //! WireGuard, and `userspace` to `wireguard-go`. `restarts` repeats failed handshakes. `paths`, `pings` and `relay` are
 //! the I/O of [`crate::relay`]. `trial` tests the tunnels before a network depends on them.
+//!
+//! Tests: `encryption/networks.bats`, `vm/wireguard.bats`.
 
 mod device;
 mod netlink;

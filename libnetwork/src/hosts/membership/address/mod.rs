@@ -3,6 +3,8 @@
 //! The address is constant during one run of the agent. When the host needs another address, the agent restarts. The
 //! node then signs the new address, the data path creates its tunnels again, and [`OwnAddress::move_records`] updates
 //! the records of the containers.
+//!
+//! Tests: `hosts/lease.bats`.
 
 mod choice;
 mod handle;

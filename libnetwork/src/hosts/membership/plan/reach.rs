@@ -1,6 +1,10 @@
 //! Finds out whether the members can connect to this host, both at the host's start and later. Decides what the host
 //! does if they cannot. Does no I/O.
 //!
+//! In a *test*, a member that gets a join request of this host tries to connect back, and reports the result in its
+//! answer. An *inner address* exists only inside the WireGuard tunnels. A host that *takes* one uses it in place of its
+//! real address, so the members reach it through the tunnels.
+//!
 //! | observation | consequence |
 //! |---|---|
 //! | a NAT translates the host's private address, or the cluster has another IP version | The host takes an inner address, and keeps it. |

@@ -2,6 +2,11 @@
 //!
 //! A packet must pass every table, so none of our rules can overrule another table. Only the operator can fix such a
 //! table.
+//!
+//! The module sends nothing. It builds *sample packets* like those that this host needs, and follows each through the
+//! rules. A chain that drops one is an *obstacle*. The *owner* or *front end* of a table is the program with which the
+//! operator changes it, such as ufw. An *uplink* is the veth pair between this host and the namespace of a network with
+//! published ports.
 
 mod iptables;
 mod nftables;
