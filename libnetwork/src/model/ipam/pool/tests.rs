@@ -105,8 +105,7 @@ fn fixed_address_is_assigned_or_requested() {
         assert_eq!(fixed(ip), Err(error.to_owned()));
     }
     for (ip, host) in [("10.0.0.9", "n1"), ("10.0.0.17", "n2"), ("10.0.0.18", "n3")] {
-        let advice = "if that host is down for good, `networkdb node rm` frees it";
-        let error = format!("host {host} has the address {ip}; {advice}");
+        let error = format!("host {host} has the address {ip}");
         assert_eq!(fixed(ip), Err(error));
     }
 }
