@@ -56,15 +56,12 @@ use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
 /// Path of a hard link to the agent's socket, in a directory that the container of `ssd` mounts.
-#[doc(hidden)]
 pub const SHARED_SOCKET: &str = "/var/run/docker/netns/networkdb.sock";
 
 /// The directory in which `networkdb init` and `join` keep the settings, the keys and the state of the agent.
-#[doc(hidden)]
 pub const HOME: &str = "/var/lib/networkdb";
 
 /// The advice that is printed on a host without settings.
-#[doc(hidden)]
 pub const NO_CLUSTER: &str = "this host is in no cluster. To join one, run `networkdb invite` on one of its hosts, and paste the printed command \
     here. Only if you have no cluster yet, run `networkdb init`";
 

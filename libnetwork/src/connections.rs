@@ -32,7 +32,7 @@ impl<C: Ord> Connections<C> {
 
     /// Returns true if the next connection replaces another one.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.open.len() >= self.limit
     }
 

@@ -36,11 +36,14 @@ pub mod connections;
 pub mod controller;
 #[doc(hidden)]
 pub mod discovery;
+#[doc(hidden)]
 pub mod dns;
 pub mod drivers;
 pub mod engine;
 pub mod fault;
+#[doc(hidden)]
 pub mod hosts;
+#[doc(hidden)]
 pub mod keys;
 pub mod model;
 #[cfg(test)]
@@ -48,6 +51,7 @@ mod released;
 pub mod resolvconf;
 pub mod sandbox;
 mod schedule;
+#[doc(hidden)]
 pub mod store;
 
 pub use base::tasks::{TaskFailure, failed as task_failed};

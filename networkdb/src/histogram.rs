@@ -34,7 +34,7 @@ pub struct Histogram {
 
 impl Histogram {
     /// Adds a duration.
-    pub fn observe(&mut self, took: Duration) {
+    pub(crate) fn observe(&mut self, took: Duration) {
         let bucket = BOUNDS.partition_point(|bound| *bound < took);
         *self.counts.get_mut(bucket).unwrap_or(&mut self.overflow) += 1;
         self.sum = self.sum.saturating_add(took);

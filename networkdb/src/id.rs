@@ -136,7 +136,7 @@ pub struct LamportTime(pub u64);
 
 impl LamportTime {
     /// Exclusive upper limit of Lamport times. Later times are never accepted, so that a tick cannot overflow.
-    pub const END: Self = Self(1 << 63);
+    pub(crate) const END: Self = Self(1 << 63);
 
     /// Returns the following time.
     #[must_use]
@@ -243,7 +243,7 @@ impl TryFrom<u64> for Epoch {
 
 impl Epoch {
     /// Exclusive upper limit of epochs. 48 bits hold the milliseconds until the year 10889.
-    pub const END: Self = Self(1 << 48);
+    pub(crate) const END: Self = Self(1 << 48);
 
     /// Minimum increase of the epoch at a restart. A running node that refutes a report of its failure raises its epoch
     /// by a smaller step. So other nodes can tell a restart from a refutation, even if the wall clock was set back.
@@ -290,7 +290,7 @@ pub struct Version {
 impl Version {
     /// Returns true for the tombstone of an entry whose time to live was over.
     #[must_use]
-    pub fn has_expired(&self) -> bool {
+    pub(crate) fn has_expired(&self) -> bool {
         self.tombstone && self.value_hash == crate::record::EXPIRED
     }
 

@@ -77,7 +77,7 @@ impl NodeKey {
 
     /// Returns the secret.
     #[must_use]
-    pub fn secret(&self) -> [u8; 32] {
+    pub(crate) fn secret(&self) -> [u8; 32] {
         *self.0.sk.seed()
     }
 
@@ -183,7 +183,7 @@ pub struct NodeStatement {
 impl NodeStatement {
     /// The protocol version of this node. Version 3 has the messages and frames of version 2. It adds the floor of the
     /// table clock, and does not count emptied tables.
-    pub const PROTOCOL: u8 = 3;
+    pub(crate) const PROTOCOL: u8 = 3;
 }
 
 /// A [`NodeStatement`] with its encoding and signature. Cheap to clone.

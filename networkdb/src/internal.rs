@@ -19,11 +19,10 @@ pub mod engine {
         Accepted, Answers, AttachmentRecord, Audience, Barred, Body, Bookmark, ConsentError,
         ConsentRule, Decision, Difference, Digest, Engine, HostProbe, Identity, Input,
         InspectToken, Inspected, JoinProgress, JoinToken, Lookup, LostEntry, Member, MemberState,
-        MemberStatus, MergedStats, MergedTable, NetworkStats, NetworkTables, NodeRecord,
-        OWN_ADDRESS, Output, Owner, Persistent, Proposal, Question, RecordName, RecordRef,
-        RemovalError, RequestToken, Roster, Standing, StateHash, Store, StreamId, SwimTimer, Table,
-        TableChange, TableRecord, TableStats, Tenure, Timer, Unsaved, Write, WriteAction,
-        WriteKind, short_hash, value_hash,
+        MemberStatus, MergedStats, MergedTable, NetworkStats, NetworkTables, NodeRecord, Output,
+        Owner, Persistent, Proposal, Question, RecordName, RecordRef, RemovalError, RequestToken,
+        Roster, Standing, StateHash, Store, StreamId, Table, TableChange, TableRecord, TableStats,
+        Tenure, Timer, Unsaved, Write, WriteAction, WriteKind, short_hash, value_hash,
     };
 }
 
@@ -41,12 +40,10 @@ pub mod keyring {
 #[cfg(feature = "node")]
 pub mod node {
     pub use crate::node::{
-        AdvertiseError, BindError, Channel, ChannelError, ChannelRequest, CheckError, CheckOutcome,
-        GOSSIP_PORT, Guest, GuestError, GuestRequest, HISTORY_BYTES, HISTORY_EVENTS, JoinError,
-        JoinFailure, LastingRecords, Leaving, NodeStatus, PENDING_BYTES_MAX, PENDING_EXACT,
-        PENDING_MAX, Peer, PeerCheck, Position, PositionError, RefusedNode, SetAside,
-        StateDirError, Timings, Tunnel, Watch, WatchEvent, WatchFilter, WatchItem, renew_identity,
-        resolve,
+        BindError, Channel, ChannelError, ChannelRequest, CheckError, CheckOutcome, GOSSIP_PORT,
+        Guest, GuestError, GuestRequest, HISTORY_EVENTS, JoinError, JoinFailure, LastingRecords,
+        Leaving, NodeStatus, Peer, PeerCheck, Position, PositionError, RefusedNode, SetAside,
+        Timings, Tunnel, Watch, WatchEvent, WatchFilter, WatchItem, renew_identity,
     };
 }
 
@@ -60,10 +57,9 @@ pub mod test {
 /// Converts between bytes and checked types, and encrypts datagrams and streams.
 pub mod wire {
     pub use crate::wire::{
-        Answer, COMPOUND_OVERHEAD, Call, ConfirmRequest, ConfirmResponse, Counted, Decoded,
-        Digests, DigestsKind, Message, NARROW_BITS_MAX, NODE_RANGE_BITS_MAX, Narrow, NodeDigests,
-        NodeRanges, Offer, Proof, PushPull, RANGE_BITS_MAX, ROWS_MAX, Ranges, Refusal, Release,
-        STEP_BITS_MAX, StoreRequest, StoreResponse, TableDigest, TableNarrow, TableRanges,
-        WireError, compound, compressed, decode, decode_frame, frame, proto, sign_node,
+        Answer, Call, ConfirmRequest, ConfirmResponse, Counted, Decoded, Digests, DigestsKind,
+        Message, Narrow, NodeDigests, NodeRanges, Offer, Proof, PushPull, Ranges, Refusal, Release,
+        StoreRequest, StoreResponse, TableDigest, TableNarrow, TableRanges, compound, decode,
+        frame, proto, sign_node,
     };
 }

@@ -34,7 +34,8 @@ use crate::service::source;
 
 pub use layout::CutOff;
 use layout::without_endpoints;
-pub use origin::{Origin, earlier_run};
+pub use origin::Origin;
+pub(crate) use origin::earlier_run;
 pub use registration::Refusal;
 
 pub use crate::model::underlay::Underlay;
@@ -259,7 +260,7 @@ impl Overlay {
     }
 
     /// Replaces configuration and underlay, and keeps the records. On an error nothing has changed.
-    pub fn reconfigure(
+    pub(crate) fn reconfigure(
         &mut self,
         config: NetworkConfig,
         underlay: Underlay,
@@ -273,7 +274,7 @@ impl Overlay {
     }
 
     /// Adds or replaces a record. Returns the rows whose desired value has changed.
-    pub fn set(&mut self, key: Key, claim: Claim) -> BTreeSet<RowKey> {
+    pub(crate) fn set(&mut self, key: Key, claim: Claim) -> BTreeSet<RowKey> {
         let mut touched = self.withdraw_record(&key);
         let resolved = self.resolve(&claim);
         self.claims.insert(key.clone(), claim);
@@ -292,7 +293,7 @@ impl Overlay {
     }
 
     /// Removes a record. Returns the rows whose desired value has changed.
-    pub fn remove(&mut self, key: &Key) -> BTreeSet<RowKey> {
+    pub(crate) fn remove(&mut self, key: &Key) -> BTreeSet<RowKey> {
         let mut touched = self.withdraw_record(key);
         touched.retain(|row_key| self.select_winner(*row_key));
         touched
@@ -421,13 +422,13 @@ impl Overlay {
 
     /// Returns the segment that probes use. One segment is enough, because all segments take the same path.
     #[must_use]
-    pub fn probe_segment(&self) -> Option<Vni> {
+    pub(crate) fn probe_segment(&self) -> Option<Vni> {
         self.desired.segments.keys().next().copied()
     }
 
     /// Returns key and owner of the record that wins a row.
     #[must_use]
-    pub fn winner(&self, row_key: RowKey) -> Option<(&Key, &NodeId)> {
+    pub(crate) fn winner(&self, row_key: RowKey) -> Option<(&Key, &NodeId)> {
         let key = match self.row_claims.get(&row_key)? {
             RowClaims::One(key) => key,
             RowClaims::Many(competing) => competing.by_rank.keys().next_back()?.key(),
@@ -437,7 +438,7 @@ impl Overlay {
 
     /// Returns the number of a segment's forwarding rows that lead to another host's bridge and that no record claims.
     #[must_use]
-    pub fn bridge_rows(&self, vni: Vni) -> usize {
+    pub(crate) fn bridge_rows(&self, vni: Vni) -> usize {
         let leads_there = |row_key: &&RowKey| match row_key {
             RowKey::Fdb(of, _) => *of == vni && !self.row_claims.contains_key(row_key),
             RowKey::Neighbour(..) => false,
@@ -447,7 +448,7 @@ impl Overlay {
 
     /// Returns true if this host has endpoints. Only then do other hosts have a forwarding row to this host.
     #[must_use]
-    pub fn has_local_endpoints(&self) -> bool {
+    pub(crate) fn has_local_endpoints(&self) -> bool {
         self.local_records > 0
     }
 
@@ -493,13 +494,13 @@ impl Overlay {
 
     /// Returns the desired state.
     #[must_use]
-    pub fn desired(&self) -> &Desired {
+    pub(crate) fn desired(&self) -> &Desired {
         &self.desired
     }
 
     /// Returns the visible record under a key.
     #[must_use]
-    pub fn claim(&self, key: &Key) -> Option<&Claim> {
+    pub(crate) fn claim(&self, key: &Key) -> Option<&Claim> {
         let claim = self.claims.get(key);
         claim.filter(|claim| claim.origin == Origin::Visible)
     }
@@ -510,12 +511,12 @@ impl Overlay {
     }
 
     /// Returns all records.
-    pub fn claims(&self) -> impl Iterator<Item = (&Key, &Claim)> {
+    pub(crate) fn claims(&self) -> impl Iterator<Item = (&Key, &Claim)> {
         self.claims.iter()
     }
 
     /// Returns the keys of all records, without the claims for rows of an earlier run.
-    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Key> {
         let claims = self.claims.iter();
         let records = claims.filter(|(_, claim)| claim.origin != Origin::Kernel);
         records.map(|(key, _)| key)
@@ -523,7 +524,7 @@ impl Overlay {
 
     /// Returns the rows that are claimed with different values.
     #[must_use]
-    pub fn conflicts(&self) -> Vec<Conflict> {
+    pub(crate) fn conflicts(&self) -> Vec<Conflict> {
         let conflict = |row_key: &RowKey| {
             let Some(RowClaims::Many(competing)) = self.row_claims.get(row_key) else {
                 return None;
@@ -541,7 +542,7 @@ impl Overlay {
     }
 
     /// Returns the records that cannot be used, with their owners and the reasons.
-    pub fn rejected(&self) -> impl Iterator<Item = (&Key, &NodeId, &Rejection)> {
+    pub(crate) fn rejected(&self) -> impl Iterator<Item = (&Key, &NodeId, &Rejection)> {
         self.rejected.iter().filter_map(|(key, reason)| {
             let claim = self.claims.get(key)?;
             Some((key, &claim.owner, reason))
@@ -550,13 +551,13 @@ impl Overlay {
 
     /// Returns the other hosts with their numbers of usable visible records.
     #[must_use]
-    pub fn vteps(&self) -> &BTreeMap<IpAddr, usize> {
+    pub(crate) fn vteps(&self) -> &BTreeMap<IpAddr, usize> {
         &self.vteps
     }
 
     /// Returns the other hosts that rows lead to, each with the number of records per owner.
     #[must_use]
-    pub fn hosts(&self) -> &BTreeMap<IpAddr, BTreeMap<NodeId, usize>> {
+    pub(crate) fn hosts(&self) -> &BTreeMap<IpAddr, BTreeMap<NodeId, usize>> {
         &self.hosts.counts
     }
 }

@@ -37,7 +37,6 @@ pub mod relay;
 pub mod service;
 pub mod shim;
 
-#[doc(hidden)]
 pub use model::features::{DefinedNetwork, Features};
 pub use model::mac::{Mac, MacError};
 pub use model::vni::Vni;

@@ -156,7 +156,7 @@ impl Turn {
 
     /// Sets the number of networks that each run their own copy of the loop.
     #[must_use]
-    pub fn one_of(self, siblings: usize) -> Self {
+    pub(crate) fn one_of(self, siblings: usize) -> Self {
         Self { siblings, ..self }
     }
 

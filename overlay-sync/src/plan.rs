@@ -50,7 +50,11 @@ pub fn plan(desired: Option<&Desired>, actual: &Actual) -> Vec<Op> {
 
 /// Lists the operations that correct some rows, provided that all devices are correct.
 #[must_use]
-pub fn plan_rows(desired: &Desired, actual: &Actual, row_keys: &BTreeSet<RowKey>) -> Vec<Op> {
+pub(crate) fn plan_rows(
+    desired: &Desired,
+    actual: &Actual,
+    row_keys: &BTreeSet<RowKey>,
+) -> Vec<Op> {
     let empty = ActualSegment::default();
     let mut ops = OrderedOps::default();
     for row_key in row_keys {

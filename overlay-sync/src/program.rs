@@ -51,7 +51,6 @@ pub fn command(program: &Path) -> Command {
 
 /// Runs a command with some input, and returns its output. If the program hangs, kills it and returns
 /// [`ErrorKind::TimedOut`].
-#[doc(hidden)]
 pub fn output(command: &mut Command, input: &str) -> io::Result<Output> {
     output_within(command, input, PERIOD)
 }
@@ -116,7 +115,6 @@ fn cpu_time(pid: Pid) -> Option<Vec<String>> {
 
 /// Kills the processes of this host's network namespace that `is_wanted` selects by their directory in `/proc` and their
 /// arguments. Returns false if there is none.
-#[doc(hidden)]
 pub fn kill(is_wanted: impl Fn(&Path, &[&str]) -> bool) -> io::Result<bool> {
     let found = processes(is_wanted)?;
     for pid in &found {

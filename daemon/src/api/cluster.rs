@@ -303,7 +303,7 @@ impl Cluster {
 
     /// Returns the name of a network, or its id if the name is not known.
     #[must_use]
-    pub fn network_name<'a>(&'a self, id: &'a str) -> &'a str {
+    pub(crate) fn network_name<'a>(&'a self, id: &'a str) -> &'a str {
         let found = self.networks.iter().find(|it| it.id == id);
         found.map_or(id, |it| &it.name)
     }

@@ -13,7 +13,6 @@ use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
 /// Limit on the published ports of a container.
-#[doc(hidden)]
 pub const PORTS_MAX: usize = 1_024;
 
 /// The containers of this host that are attached to networks.

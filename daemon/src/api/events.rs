@@ -160,7 +160,7 @@ impl Events {
 impl Event {
     /// Returns the time of the last event that this one stands for.
     #[must_use]
-    pub fn last_ms(&self) -> u64 {
+    pub(crate) fn last_ms(&self) -> u64 {
         self.repeats.map_or(self.time_ms, |it| it.last_ms)
     }
 

@@ -243,7 +243,6 @@ impl NetworkSettings {
 
 impl NetworkChange {
     /// Returns the change that turns the network `before` into the network `after`.
-    #[doc(hidden)]
     #[must_use]
     pub fn between(before: &NetworkDefinition, after: &NetworkDefinition) -> Self {
         let old = &before.options;
@@ -273,8 +272,7 @@ impl NetworkChange {
     }
 
     /// Applies this change to a network. Does not validate the result.
-    #[doc(hidden)]
-    pub fn apply(
+    pub(crate) fn apply(
         &self,
         network: &mut NetworkDefinition,
         hosts: &Hosts,
@@ -333,7 +331,7 @@ impl NetworkDetails {
 
     /// Describes a local network of this host. Returns `None` if the network has no subnets.
     #[must_use]
-    pub fn of_host(network: Network) -> Option<Self> {
+    pub(crate) fn of_host(network: Network) -> Option<Self> {
         Some(Self {
             id: network.id,
             name: network.name,
@@ -374,7 +372,7 @@ impl NetworkDetails {
 
     /// Requests to encrypt a network, given by id or name. With `is_dry_run` nothing changes.
     #[must_use]
-    pub fn encrypt(network: &str, is_dry_run: bool) -> Call<Self> {
+    pub(crate) fn encrypt(network: &str, is_dry_run: bool) -> Call<Self> {
         let call = Call::new(
             Method::POST,
             &["definitions", "networks", network, "encrypt"],
@@ -392,7 +390,6 @@ impl NetworkDetails {
     }
 
     /// Returns the network with all settings that the API shows.
-    #[doc(hidden)]
     #[must_use]
     pub fn definition(&self) -> NetworkDefinition {
         let shown = self.clone();
@@ -431,14 +428,12 @@ impl NetworkRequest {
     }
 
     /// Requests to check that the agent would create this network. Nothing changes.
-    #[doc(hidden)]
     #[must_use]
     pub fn check(&self) -> Call<()> {
         Call::new(Method::POST, &["definitions", "check-network"]).with_body(self)
     }
 
     /// Returns the requested network, without validating it.
-    #[doc(hidden)]
     pub fn draft(&self) -> Result<NetworkDraft, CreateError> {
         let new = self.clone();
         let mut options = NetworkOptions::default();

@@ -30,7 +30,6 @@ pub struct RemedyStep {
 
 impl RemedyStep {
     /// Returns the text of the step without its command.
-    #[doc(hidden)]
     #[must_use]
     pub fn words(&self) -> String {
         let step = Step::<&str> {

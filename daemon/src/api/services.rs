@@ -248,14 +248,12 @@ impl ServiceList {
 
 impl ServiceDetails {
     /// Returns the scheduler as users choose it, with `near` as one of the choices.
-    #[doc(hidden)]
     #[must_use]
     pub fn selection(&self) -> Option<Selection> {
         Selection::join(self.scheduler, self.near).ok()?
     }
 
     /// Returns all published ports: those of `ports` and those of `port_rules`.
-    #[doc(hidden)]
     #[must_use]
     pub fn all_ports(&self) -> Ports {
         let plain = self.ports.clone();
@@ -264,7 +262,6 @@ impl ServiceDetails {
     }
 
     /// Returns the service with all settings that the API shows.
-    #[doc(hidden)]
     #[must_use]
     pub fn definition(&self) -> ServiceDefinition {
         let mut service = ServiceDefinition::new(self.network.clone(), self.name.clone());
@@ -333,7 +330,6 @@ impl ServiceRequest {
     }
 
     /// Returns the requested service for the network with the id `network`, without validating the service.
-    #[doc(hidden)]
     pub fn definition(&self, network: NetworkId) -> Result<ServiceDefinition, String> {
         let given = self.clone();
         let mut service = ServiceDefinition::new(network, given.name);
@@ -354,14 +350,12 @@ impl ServiceRequest {
 }
 
 impl ServiceChange {
-    #[doc(hidden)]
     pub fn set_ports(&mut self, ports: Ports) {
         self.ports = ports.plain;
         self.port_rules = Some(ports.rules);
     }
 
     /// Returns the change that gives a service all settings of `wanted`.
-    #[doc(hidden)]
     #[must_use]
     pub fn to(wanted: ServiceDefinition) -> Self {
         let (scheduler, near) = wanted.scheduler.unwrap_or_default().split();
@@ -401,7 +395,7 @@ impl ServiceChange {
 
     /// Requests the service as this change would leave it, with its warnings. Nothing changes.
     #[must_use]
-    pub fn dry_run(&self, network: &str, service: &str) -> Call<ServiceDetails> {
+    pub(crate) fn dry_run(&self, network: &str, service: &str) -> Call<ServiceDetails> {
         self.put(network, service).with_query("dry_run", true)
     }
 

@@ -52,7 +52,7 @@ impl Params {
 
     /// Returns the first value of a parameter.
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<&[u8]> {
+    pub(crate) fn get(&self, name: &str) -> Option<&[u8]> {
         let mut pairs = self.pairs.iter();
         let (_, value) = pairs.find(|(other, _)| other == name.as_bytes())?;
         Some(value)

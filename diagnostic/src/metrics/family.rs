@@ -79,7 +79,7 @@ impl Families {
     }
 
     /// Adds an info metric: a gauge with the value 1 whose labels hold the information.
-    pub fn info(&mut self, name: &str, help: &str, labels: &Labels<'_>) {
+    pub(crate) fn info(&mut self, name: &str, help: &str, labels: &Labels<'_>) {
         self.labelled_gauges(name, help, [(labels, 1.0)]);
     }
 

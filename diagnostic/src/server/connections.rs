@@ -224,7 +224,7 @@ pub fn release_memory() {
 
 /// Does nothing: other allocators return free memory by themselves.
 #[cfg(not(target_env = "gnu"))]
-pub fn release_memory() {}
+pub(crate) fn release_memory() {}
 
 #[cfg(test)]
 mod tests {

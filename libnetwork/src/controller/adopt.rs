@@ -32,7 +32,7 @@ pub(crate) struct EndpointChange {
 
 impl Controller {
     /// Assigns an endpoint to the container into which a container engine has moved its interface.
-    pub async fn adopt(
+    pub(crate) async fn adopt(
         &self,
         endpoint: &Endpoint,
         container: NewEndpoint,
@@ -96,7 +96,7 @@ impl Controller {
 
     /// Sets up the name server of a container again after its engine has started. Does nothing if the container's
     /// queries already reach our name server.
-    pub async fn renew_name_server(&self, endpoint: &Endpoint) {
+    pub(crate) async fn renew_name_server(&self, endpoint: &Endpoint) {
         if let Ok((network, _)) = self.0.drivers.network_with_id(&endpoint.network).await {
             self.0.names.receive_queries(&network, endpoint, true).await;
         }

@@ -32,7 +32,6 @@ use sha2::{Digest as _, Sha256};
 pub(crate) use self::verdict::{Closed, Found, Member, list};
 
 /// Name of the table with the discovery records in each network. Its keys are the ids of endpoints.
-#[doc(hidden)]
 pub const TABLE: &str = "discovery";
 
 /// Labels that are always listed, because proxies name their routes after them.

@@ -39,12 +39,11 @@ use std::path::PathBuf;
 
 use networkdb::NetworkId;
 
-#[doc(hidden)]
 pub use self::message::{address_query, addresses_of, is_truncated};
 pub use self::server::NameServer;
 pub(crate) use self::server::{file_of, text_of};
 pub(crate) use self::view::{Origin, Source, View};
-pub use self::zone::{Zone, lines_of};
+pub(crate) use self::zone::{Zone, lines_of};
 pub(crate) use self::zone::{
     add_project, line_of, line_of_reserved, lines_at, lines_of_service, near_lines,
 };
@@ -161,13 +160,13 @@ impl fmt::Display for Scope {
 
 /// Returns the key of a network's names in the shim.
 #[must_use]
-pub fn zone_key(network: &NetworkId) -> String {
+pub(crate) fn zone_key(network: &NetworkId) -> String {
     format!("{ZONES}{network}")
 }
 
 /// Returns the key of a container's sockets in the shim. `container` is the number of its network namespace.
 #[must_use]
-pub fn container_key(container: u64) -> String {
+pub(crate) fn container_key(container: u64) -> String {
     format!("{CONTAINERS}{container}")
 }
 

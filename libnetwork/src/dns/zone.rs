@@ -36,7 +36,7 @@ pub(super) const RESERVED: &str = "/reserved";
 /// The text form of a zone has lines as in `/etc/hosts`: an address, then its names. A line such as `_http._tcp.web 80`
 /// gives the port of a service.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub struct Zone {
+pub(crate) struct Zone {
     /// Name of the network.
     pub(super) name: String,
     addresses: BTreeMap<String, Vec<IpAddr>>,
@@ -49,7 +49,7 @@ pub struct Zone {
 impl Zone {
     /// Parses the text. Ignores what is not valid.
     #[must_use]
-    pub fn parse(name: &str, text: &str) -> Self {
+    pub(crate) fn parse(name: &str, text: &str) -> Self {
         let mut zone = Self {
             name: name.to_owned(),
             ..Self::default()
@@ -121,7 +121,7 @@ impl Zone {
 /// Returns the zone lines for an endpoint. Any host may write any text into the table, so names that cannot occur in a
 /// query are left out.
 #[must_use]
-pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
+pub(crate) fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
     let EndpointRecord {
         service_name,
         endpoint_ip,

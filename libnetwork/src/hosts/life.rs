@@ -225,7 +225,6 @@ impl Lives {
     }
 
     /// Returns the hosts that are removed or replaced, including those without any other entry in the cluster's tables.
-    #[doc(hidden)]
     #[must_use]
     pub fn ended(&self) -> BTreeSet<NodeTag> {
         let mut ended = BTreeSet::from_iter(self.former.iter().copied());
@@ -240,7 +239,6 @@ impl Lives {
 
     /// Returns the hosts that have ended, each with its state and with true if it was revoked. Of two items for a host, the later
     /// one is more exact.
-    #[doc(hidden)]
     pub fn ends(&self) -> impl Iterator<Item = (NodeTag, Life, bool)> {
         let swept = self.former.iter().map(|it| (*it, Life::Removed, false));
         let ended = self.hosts.iter().filter(|(_, it)| it.0.has_ended());
@@ -332,7 +330,6 @@ impl Lives {
     }
 
     /// Returns the hosts that count as down here, although the database marks their nodes as left.
-    #[doc(hidden)]
     pub fn outsiders(&self) -> impl Iterator<Item = &NodeId> {
         let down = self.down().map(|(id, _)| id);
         down.filter(|id| self.hosts[*id].1.state() == Some(MemberState::Left))

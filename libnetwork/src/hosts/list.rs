@@ -207,7 +207,7 @@ impl Host {
 
     /// Returns true if the host is known to have all capabilities.
     #[must_use]
-    pub fn is_fit(&self) -> bool {
+    pub(crate) fn is_fit(&self) -> bool {
         CAPABILITIES
             .iter()
             .all(|it| self.capabilities.contains(*it))
@@ -222,7 +222,6 @@ impl Host {
 
 /// Returns true if a node is up. A suspected node counts as up, because it stays a member and usually refutes the
 /// suspicion.
-#[doc(hidden)]
 #[must_use]
 pub fn is_up(member: &MemberStatus) -> bool {
     matches!(member.state, MemberState::Alive | MemberState::Suspect)
@@ -241,7 +240,7 @@ impl Hosts {
     }
 
     /// Fails unless all hosts are known to have all capabilities.
-    pub fn require_fit(&self) -> Result<(), UnfitHosts> {
+    pub(crate) fn require_fit(&self) -> Result<(), UnfitHosts> {
         let unfit = self.iter().filter(|host| !host.is_fit()).cloned();
         let (outdated, unknown): (Vec<_>, Vec<_>) = unfit.partition(Host::is_outdated);
         match outdated.is_empty() && unknown.is_empty() {

@@ -14,14 +14,10 @@
 //! `store`.
 
 pub(crate) mod encryption_default;
-#[doc(hidden)]
 pub mod inventory;
-#[doc(hidden)]
 pub mod life;
 pub mod list;
-#[doc(hidden)]
 pub mod membership;
 pub(crate) mod peers;
-#[doc(hidden)]
 pub mod sites;
 pub mod underlay;

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 const OBSERVERS_MAX: usize = 3;
 
 /// Limit on the addresses of a host that are used.
-pub const ADDRESSES_MAX: usize = 4;
+pub(crate) const ADDRESSES_MAX: usize = 4;
 /// Limit on the endpoints that are tried for a host.
 const ENDPOINTS_MAX: usize = 6;
 
@@ -147,7 +147,7 @@ impl Site {
 
     /// Returns true if the address of the host exists only inside the tunnels.
     #[must_use]
-    pub fn has_inner_address(&self) -> bool {
+    pub(crate) fn has_inner_address(&self) -> bool {
         self.is_inner && !self.is_hidden
     }
 
@@ -190,7 +190,7 @@ impl Site {
 
     /// Returns true if the host has an address of the same IP version.
     #[must_use]
-    pub fn has_version_of(&self, ip: IpAddr) -> bool {
+    pub(crate) fn has_version_of(&self, ip: IpAddr) -> bool {
         self.outer().any(|it| it.is_ipv4() == ip.is_ipv4())
     }
 
@@ -243,7 +243,7 @@ fn number<'a>(
 
 /// Returns a site number that is not in `taken`, if there is such a number. Different hosts begin their search at
 /// different numbers.
-pub fn free_number(me: NodeTag, taken: impl Iterator<Item = Number>) -> Number {
+pub(crate) fn free_number(me: NodeTag, taken: impl Iterator<Item = Number>) -> Number {
     let (taken, start): (BTreeSet<Number>, _) = (taken.collect(), me.0 >> 1);
     let mut all = (start..start + u64::from(Number::MAX)).map(Number::wrapping);
     all.find(|it| !taken.contains(it))
@@ -368,7 +368,7 @@ fn endpoints(
 
 /// Returns the addresses that are probably on the LAN of an address.
 #[must_use]
-pub fn usual_subnet(ip: IpAddr) -> IpNet {
+pub(crate) fn usual_subnet(ip: IpAddr) -> IpNet {
     IpNet::new_assert(ip, if ip.is_ipv4() { 24 } else { 64 })
 }
 

@@ -3,7 +3,5 @@
 //! `invitations` has the secrets that a new host exchanges for the keys. `rotation` replaces the key on all members.
 //! The files that store both belong to the agent (`daemon/src/state/keys.rs`).
 
-#[doc(hidden)]
 pub mod invitations;
-#[doc(hidden)]
 pub mod rotation;

@@ -115,13 +115,13 @@ impl Subnets {
 
     /// Returns the length of the blocks that hosts lease: 1/128 of the subnet, at least 8 and at most 64 addresses.
     #[must_use]
-    pub fn block_length(self) -> u32 {
+    pub(crate) fn block_length(self) -> u32 {
         (self.size() / 128).clamp(BLOCK_MIN, BLOCK_MAX)
     }
 
     /// Returns the blocks that hosts lease. They cover [`Subnets::containers`], except for a remainder in small
     /// subnets.
-    pub fn blocks(self) -> impl Iterator<Item = Block> {
+    pub(crate) fn blocks(self) -> impl Iterator<Item = Block> {
         let length = self.block_length();
         let count = self.vips().start / length;
         (0..count).map(move |index| Block {

@@ -384,7 +384,7 @@ impl Endpoint {
 
 /// Encoding of the records with the names of containers.
 #[derive(Debug)]
-pub enum EndpointRecords {}
+pub(crate) enum EndpointRecords {}
 
 impl Codec for EndpointRecords {
     type Value = EndpointRecord;

@@ -20,13 +20,16 @@ pub mod addresses;
 pub(crate) mod changes;
 pub(crate) mod claims;
 pub mod endpoint;
+#[doc(hidden)]
 pub mod ipam;
 pub(crate) mod local_network;
 pub(crate) mod locks;
 pub mod networks;
+#[doc(hidden)]
 pub mod plugin;
 pub(crate) mod ports;
 pub(crate) mod protection;
+#[doc(hidden)]
 pub mod services;
 pub(crate) mod tables;
 pub(crate) mod text_form;

@@ -11,7 +11,7 @@ use serde_json::Value;
 /// Answer to `/Plugin.Activate`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Activation {
+pub(crate) struct Activation {
     /// Kinds of drivers, such as `NetworkDriver`.
     pub implements: Vec<String>,
 }
@@ -47,7 +47,7 @@ pub struct Pool {
 
 /// Body of `DeleteNetwork`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub struct DeleteNetwork {
+pub(crate) struct DeleteNetwork {
     /// Id of the network.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
@@ -131,7 +131,7 @@ pub struct InterfaceName {
 
 /// Body of `Leave` and `DeleteEndpoint`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub struct EndpointId {
+pub(crate) struct EndpointId {
     /// Id of the network.
     #[serde(rename = "NetworkID")]
     pub network_id: String,

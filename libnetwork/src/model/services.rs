@@ -3,11 +3,9 @@
 //! The modules mirror those for [networks](crate::model::networks). `definition` has the form of a service, and `record`
 //! has its stored form. `settings` merges and compares services.
 
-#[doc(hidden)]
 pub mod access;
 mod check;
 pub(crate) mod definition;
-#[doc(hidden)]
 pub mod image;
 mod member;
 mod ports;
@@ -20,9 +18,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 pub use self::check::{Check, CheckError};
-#[doc(hidden)]
-pub use self::member::{LABEL_PREFIX, is_for_containers, is_own_label};
+pub(crate) use self::member::LABEL_PREFIX;
 pub(crate) use self::member::{Labels, Member, UNPUBLISHED, read_labels};
+pub use self::member::{is_for_containers, is_own_label};
 pub(crate) use self::ports::{HostPort, host_port, host_port_text, port_owners};
 pub use self::ports::{PortsError, checked_ports, parse_ports, ports_text};
 pub use self::rules::{Port, PortRule, Ports};

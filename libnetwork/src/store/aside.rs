@@ -15,7 +15,6 @@ use crate::model::services::ServiceDefinition;
 use crate::model::tables::{NETWORKS, SERVICES, cluster, delete};
 
 /// Something that a person has stored, and that this host has set aside.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Aside {
     /// `network/NAME`, `service/NETWORK/NAME` or `table/NETWORK/TABLE`. The entries of a table share the name.
@@ -29,7 +28,6 @@ pub struct Aside {
 }
 
 /// The kind of an [`Aside`].
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub enum AsideKind {
     /// The definition of a network.
@@ -41,7 +39,6 @@ pub enum AsideKind {
 }
 
 /// Lists what this host has set aside, in the order in which it can be restored: networks, services, entries.
-#[doc(hidden)]
 #[must_use]
 pub fn set_aside(node: &Node) -> Vec<Aside> {
     let mut found = Vec::new();
@@ -117,7 +114,6 @@ async fn discard(node: &Node, place: &NetworkId, entry: &SetAside) -> Result<(),
 impl Definitions {
     /// Creates again what was set aside, with the checks of every creation. After a refusal it is still set aside.
     /// Does not wait for the disk if it is an entry of a table.
-    #[doc(hidden)]
     pub async fn restore(&self, aside: &Aside) -> Result<(), CreateError> {
         let Aside { entry, place, .. } = aside;
         let created = match &aside.kind {
@@ -155,7 +151,6 @@ impl Definitions {
     }
 
     /// Discards what was set aside.
-    #[doc(hidden)]
     pub async fn discard(&self, aside: &Aside) -> Result<(), WriteError> {
         if let AsideKind::Network(network) = &aside.kind {
             // Otherwise an attached host would restore the network from this copy.

@@ -28,7 +28,6 @@ const TROUBLES: &str = "service-troubles";
 const HOLDERS: &str = "service-holders";
 
 /// The containers of all services, and what the hosts report about them. Cheap to clone.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Backends {
     pub(super) node: Node,

@@ -19,7 +19,6 @@ use crate::model::services::{
 };
 
 /// Checks the state in which a command would leave a network. `before` is `None` for a new network.
-#[doc(hidden)]
 pub fn check_network(
     before: Option<&NetworkDefinition>,
     after: &NetworkDefinition,
@@ -92,7 +91,6 @@ fn fixed_difference(before: &NetworkDefinition, after: &NetworkDefinition) -> Op
 
 /// Checks the state in which a command would leave a service. `held` has the ports that the service had before.
 /// `others` has all services of the cluster. `network` is `None` if the network of the service was removed.
-#[doc(hidden)]
 pub fn check_service(
     held: &Ports,
     after: &ServiceDefinition,

@@ -59,11 +59,9 @@ pub enum CreateError {
     Encryption(#[from] EncryptionError),
     /// The network already exists, but lacks some of the requested settings. The text names these settings and the
     /// remedy.
-    #[doc(hidden)]
     #[error("{0}")]
     Unmet(String),
     /// An update would change a setting that cannot change.
-    #[doc(hidden)]
     #[error("it exists with {0}, which cannot change")]
     Fixed(&'static str),
     /// The host has to choose a value, and all are in use.
@@ -103,7 +101,6 @@ pub enum ChangeError {
     )]
     Plain(Name),
     /// The changed definition is refused, for a reason that also applies when a definition is created.
-    #[doc(hidden)]
     #[error(transparent)]
     Refused(Box<CreateError>),
     /// The record cannot be written.

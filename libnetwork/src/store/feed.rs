@@ -51,7 +51,6 @@ const ENCRYPTION_PAUSE: Duration = Duration::from_millis(10);
 const ENCRYPTION_POLLS: u32 = 500;
 
 /// The source from which the data path of this host gets networks and services. Cheap to clone.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Feed {
     pub(super) node: Node,

@@ -25,7 +25,6 @@ const ARRIVAL_MAX: Duration = Duration::from_secs(5);
 const ARRIVAL_PAUSE: Duration = Duration::from_millis(10);
 
 /// A write of a lasting entry.
-#[doc(hidden)]
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct LastingWrite {
     network: NetworkId,
@@ -36,7 +35,6 @@ pub struct LastingWrite {
 }
 
 /// Why this host has no stored copy of a write. It may be idle in the network nevertheless.
-#[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 pub enum KeepError {
     /// This host cannot attach to the network.

@@ -68,7 +68,6 @@ use self::service_index::ServiceIndex;
 pub(crate) use self::service_index::ServiceWatch;
 pub use self::service_records::ServiceRecord;
 pub use self::services::{ServiceStore, VipRequest};
-#[doc(hidden)]
 pub use self::{
     aside::{Aside, AsideKind, set_aside},
     backends::Backends,
@@ -84,7 +83,6 @@ use crate::hosts::membership::Membership;
 pub use crate::hosts::membership::bootstrap::encrypts_new_networks;
 #[doc(inline)]
 pub use crate::hosts::membership::records::hosts;
-#[doc(hidden)]
 pub use crate::model::addresses::defaults::RemovedNetwork;
 use crate::model::changes::Set;
 use crate::model::local_network::Network;
@@ -106,16 +104,12 @@ pub struct Definitions {
     /// The services of the cluster.
     pub service_store: ServiceStore,
     /// The containers of the services.
-    #[doc(hidden)]
     pub backends: Backends,
     /// The source from which the data path gets networks and services.
-    #[doc(hidden)]
     pub feed: Feed,
     /// The hosts of the cluster.
-    #[doc(hidden)]
     pub membership: Membership,
     /// The faults of this host.
-    #[doc(hidden)]
     pub faults: Registry,
 }
 
@@ -291,7 +285,6 @@ impl Definitions {
     }
 
     /// Returns the node id of the host whose command has left a network as it is, or has removed it.
-    #[doc(hidden)]
     #[must_use]
     pub fn network_author(&self, id: &str) -> Option<String> {
         self.network_store
@@ -301,7 +294,6 @@ impl Definitions {
     }
 
     /// Does the same for the service with a key.
-    #[doc(hidden)]
     #[must_use]
     pub fn service_author(&self, key: &str) -> Option<String> {
         self.network_store
@@ -311,14 +303,14 @@ impl Definitions {
     }
 
     /// Refuses unless the cluster can have encrypted networks.
-    pub async fn require_encryption(&self) -> Result<(), EncryptionError> {
+    pub(crate) async fn require_encryption(&self) -> Result<(), EncryptionError> {
         self.network_store.require_encryption().await
     }
 
     /// Returns true if this host knows that every new network of the cluster is encrypted. See also
     /// [`Definitions::await_encryption_default`].
     #[must_use]
-    pub fn encrypts_new_networks(&self) -> bool {
+    pub(crate) fn encrypts_new_networks(&self) -> bool {
         encrypts_new_networks(&self.node)
     }
 

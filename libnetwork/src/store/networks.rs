@@ -288,7 +288,7 @@ impl NetworkStore {
     /// Returns the networks that were created through an engine and removed in the last 30 days, the latest first.
     /// Each name appears once, and no present network has it.
     #[must_use]
-    pub fn removed(&self) -> Vec<RemovedNetwork> {
+    pub(crate) fn removed(&self) -> Vec<RemovedNetwork> {
         let changes = table(&self.node, NetworkDefinition::CHANGES);
         let removals = changes.iter().filter_map(|entry| {
             let change: Change<NetworkDefinition> = serde_json::from_slice(&entry.value).ok()?;

@@ -51,7 +51,6 @@ impl Verdict {
 impl Definitions {
     /// Runs until the cluster has chosen whether new networks are encrypted. `test` tests the tunnels from this host to
     /// some hosts. `has_chosen` is true if the operator has made a choice that the tables do not show.
-    #[doc(hidden)]
     pub async fn encrypt_by_default<F: Future<Output = Result<(), String>>>(
         &self,
         has_chosen: bool,

@@ -30,7 +30,7 @@ pub enum StreamId {
 pub type JoinToken = u64;
 
 /// Error message of a join through an address that belongs to this node itself.
-pub const OWN_ADDRESS: &str = "the address belongs to this node";
+pub(crate) const OWN_ADDRESS: &str = "the address belongs to this node";
 
 /// Identifies a comparison with a peer. The engine returns this token to its caller with the result.
 pub type InspectToken = u64;
@@ -322,7 +322,7 @@ pub struct Persistent {
 impl Persistent {
     /// Returns a state that has the given epoch and is otherwise empty.
     #[must_use]
-    pub fn beginning_at(epoch: Epoch) -> Self {
+    pub(crate) fn beginning_at(epoch: Epoch) -> Self {
         Self {
             epoch,
             ..Self::default()

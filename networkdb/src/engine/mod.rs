@@ -55,13 +55,15 @@ pub(crate) use cluster::MemberSummary;
 pub use cluster::roster::Roster;
 pub use cluster::{Barred, HostProbe, MemberState, MemberStatus, NetworkError, RemovalError};
 pub use consent::{Answers, ConsentError, ConsentRule, Proposal};
+pub(crate) use io::OWN_ADDRESS;
 pub use io::{
     Audience, Difference, Input, InspectToken, Inspected, JoinProgress, JoinToken, LostEntry,
-    OWN_ADDRESS, Output, Persistent, Question, Removal, RequestToken, StreamId, TableChange, Timer,
+    Output, Persistent, Question, Removal, RequestToken, StreamId, TableChange, Timer,
 };
+pub use membership::Member;
+pub(crate) use membership::SwimTimer;
 #[cfg(feature = "simulation")]
 pub use membership::forged_packet;
-pub use membership::{Member, SwimTimer};
 pub use requests::SeenError;
 pub use status::NetworkStats;
 pub use tables::table::{Bookmark, Lookup, Owner, RecordRef, Table, TableStats};
@@ -207,7 +209,7 @@ impl Engine {
     }
 
     /// Corrects the wall clock. The driver reads it whenever timers fire, because it can be set while the node runs.
-    pub fn set_wall_clock(&mut self, unix: Duration, now: Instant) {
+    pub(crate) fn set_wall_clock(&mut self, unix: Duration, now: Instant) {
         self.io.wall_clock = WallClock::new(unix, now);
     }
 
@@ -369,7 +371,7 @@ impl Engine {
 
     /// Removes the failed nodes with a name, which will not return. Returns their number. With `is_forced` it also removes
     /// nodes whose hosts answer probes.
-    pub fn remove_failed(
+    pub(crate) fn remove_failed(
         &mut self,
         name: &NodeName,
         is_forced: bool,
@@ -383,7 +385,7 @@ impl Engine {
     }
 
     /// Replaces the nodes that cannot become members.
-    pub fn set_barred(&mut self, barred: Barred, now: Instant) {
+    pub(crate) fn set_barred(&mut self, barred: Barred, now: Instant) {
         self.cluster.set_barred(barred, &mut self.io);
         self.finish(now);
     }
@@ -413,7 +415,11 @@ impl Engine {
 
     /// Waits until this node has its peers' entries of a network that it is already attached to, for example after a
     /// restart. One [`Output::NetworkReady`] follows, as after [`Engine::join_network`].
-    pub fn await_network(&mut self, network: &NetworkId, now: Instant) -> Result<(), NetworkError> {
+    pub(crate) fn await_network(
+        &mut self,
+        network: &NetworkId,
+        now: Instant,
+    ) -> Result<(), NetworkError> {
         if self.cluster.own_stamp(network, &self.io).is_none() {
             let network = network.clone();
             return Err(NetworkError::Unknown { network });
@@ -473,7 +479,7 @@ impl Engine {
 
     /// Returns the number of outputs that were not taken yet.
     #[must_use]
-    pub fn outputs_waiting(&self) -> usize {
+    pub(crate) fn outputs_waiting(&self) -> usize {
         self.io.outputs_waiting()
     }
 

@@ -227,7 +227,7 @@ impl Requests {
 impl Engine {
     /// Waits until other live nodes hold the record under a key, or a later record of that key. `nodes` is the number
     /// of nodes to wait for, and `None` means all attached nodes. One [`Output::Seen`] with the token follows.
-    pub fn await_seen(
+    pub(crate) fn await_seen(
         &mut self,
         name: RecordName,
         nodes: Option<usize>,

@@ -51,20 +51,20 @@ impl Engine {
 
     /// Returns the time since this run started.
     #[must_use]
-    pub fn uptime(&self, now: Instant) -> Duration {
+    pub(crate) fn uptime(&self, now: Instant) -> Duration {
         self.retention.elapsed(now)
     }
 
     /// Returns the limit on the number of nodes that made a member refuse this node's join. Returns `None` if no join
     /// was refused, or if an exchange has succeeded since.
     #[must_use]
-    pub fn refusal(&self) -> Option<Refusal> {
+    pub(crate) fn refusal(&self) -> Option<Refusal> {
         self.cluster.own_refusal()
     }
 
     /// Returns true if this node has left the cluster and has not joined again.
     #[must_use]
-    pub fn has_left(&self) -> bool {
+    pub(crate) fn has_left(&self) -> bool {
         self.cluster.has_left()
     }
 
@@ -88,7 +88,7 @@ impl Engine {
 
     /// Returns this node's IP address as another node has last seen it.
     #[must_use]
-    pub fn seen_at(&self) -> Option<IpAddr> {
+    pub(crate) fn seen_at(&self) -> Option<IpAddr> {
         self.cluster.seen_at()
     }
 
@@ -100,19 +100,19 @@ impl Engine {
 
     /// Lists the nodes attached to a network, sorted by id. Includes failed ones, which may return.
     #[must_use]
-    pub fn attached_nodes(&self, network: &NetworkId) -> Vec<NodeId> {
+    pub(crate) fn attached_nodes(&self, network: &NetworkId) -> Vec<NodeId> {
         self.cluster.attached_nodes(network)
     }
 
     /// Lists the networks that only the `nodes` are attached to, sorted by id.
     #[must_use]
-    pub fn networks_only_of(&self, nodes: &[NodeId]) -> Vec<NetworkId> {
+    pub(crate) fn networks_only_of(&self, nodes: &[NodeId]) -> Vec<NetworkId> {
         Vec::from_iter(self.cluster.networks_only_of(nodes))
     }
 
     /// Lists live nodes that let a consent request time out, and have neither replied to a request nor restarted since.
     #[must_use]
-    pub fn silent_nodes(&self, now: Instant) -> Vec<NodeId> {
+    pub(crate) fn silent_nodes(&self, now: Instant) -> Vec<NodeId> {
         let silent = self.requests.silent(&self.cluster, now);
         let live = silent.filter(|node| self.io.roster.addr(node).is_some());
         live.cloned().collect()
@@ -120,14 +120,14 @@ impl Engine {
 
     /// Lists the networks in which this node cannot consent to new entries, although it has tried to become ready.
     #[must_use]
-    pub fn unready_networks(&self) -> Vec<NetworkId> {
+    pub(crate) fn unready_networks(&self) -> Vec<NetworkId> {
         self.sessions.stuck_networks()
     }
 
     /// Returns the health score: 0 is healthy. A higher score means that this node runs late and uses longer probe
     /// timeouts.
     #[must_use]
-    pub fn health_score(&self) -> u32 {
+    pub(crate) fn health_score(&self) -> u32 {
         self.cluster.health_score()
     }
 
@@ -197,13 +197,13 @@ impl Engine {
     /// the change. Digests are sent `digest_delay` after a change, so the measured time is an upper bound. Changes that
     /// are confirmed much later by chance are not counted.
     #[must_use]
-    pub fn convergence(&self) -> &Histogram {
+    pub(crate) fn convergence(&self) -> &Histogram {
         self.sessions.convergence()
     }
 
     /// Returns, for each network, how long this node has known that a peer holds different records. The time is zero if
     /// no peer is known to differ.
-    pub fn differing(&self, now: Instant) -> impl Iterator<Item = (&NetworkId, Duration)> {
+    pub(crate) fn differing(&self, now: Instant) -> impl Iterator<Item = (&NetworkId, Duration)> {
         self.sessions.differing(now, &self.io)
     }
 
@@ -216,7 +216,7 @@ impl Engine {
     /// Returns true if writers of a network should wait a moment, because many writes are queued and all streams that
     /// carry them make progress.
     #[must_use]
-    pub fn is_congested_in(&self, network: &NetworkId, now: Instant) -> bool {
+    pub(crate) fn is_congested_in(&self, network: &NetworkId, now: Instant) -> bool {
         let broadcast = &self.broadcast;
         self.sessions.is_congested_in(network, broadcast, now)
     }

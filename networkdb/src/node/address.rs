@@ -8,8 +8,7 @@ pub const GOSSIP_PORT: u16 = 7946;
 
 /// No address to advertise could be selected.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum AdvertiseError {
+pub(crate) enum AdvertiseError {
     /// Several addresses are candidates.
     #[error("more than one address could be advertised, choose one: {}", list(.0))]
     Ambiguous(Vec<IpAddr>),
@@ -56,7 +55,7 @@ pub(crate) fn split_host(member: &str) -> io::Result<(&str, u16)> {
 }
 
 /// Resolves `HOST[:PORT]` to at least one address. An IPv6 address with a port needs brackets.
-pub async fn resolve(member: &str) -> io::Result<Vec<SocketAddr>> {
+pub(crate) async fn resolve(member: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = split_host(member)?;
     let mut addrs: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
     if addrs.is_empty() {

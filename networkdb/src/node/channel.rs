@@ -158,7 +158,7 @@ impl Node {
 
 impl Channel {
     /// Largest request or response, in bytes.
-    pub const BYTES_MAX: usize = FRAME_BYTES_MAX;
+    pub(crate) const BYTES_MAX: usize = FRAME_BYTES_MAX;
 
     /// Sends a request, and returns its response together with the channel. The caller has to apply a timeout.
     pub async fn request(mut self, body: &[u8]) -> Result<(Bytes, Self), ChannelError> {

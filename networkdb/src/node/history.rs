@@ -14,7 +14,7 @@ use super::watch::{WatchEvent, bytes_of};
 /// Maximum number of recorded events. Watchers that missed older ones get a new snapshot.
 pub const HISTORY_EVENTS: usize = 16_384;
 /// Maximum size of the recorded events in bytes, values included. The oldest events are dropped first.
-pub const HISTORY_BYTES: usize = 16 << 20;
+pub(crate) const HISTORY_BYTES: usize = 16 << 20;
 
 /// Position of a watcher in the event stream of a node. Displayed as two hex numbers separated by a dash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -26,8 +26,7 @@ use crate::identity::NodeKey;
 
 /// The state directory cannot be used. Nothing has changed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum StateDirError {
+pub(crate) enum StateDirError {
     /// The directory or a file in it cannot be created, read or written.
     #[error("{path}: {source}")]
     Io {

@@ -35,12 +35,12 @@ mod filter;
 pub use filter::WatchFilter;
 
 /// Maximum number of queued events before changes of the same key are merged.
-pub const PENDING_EXACT: usize = 4_096;
+pub(crate) const PENDING_EXACT: usize = 4_096;
 /// Maximum number of queued events before the watcher is resynced.
-pub const PENDING_MAX: usize = 65_536;
+pub(crate) const PENDING_MAX: usize = 65_536;
 
 /// Maximum size of queued events in bytes, values included, before the watcher is resynced.
-pub const PENDING_BYTES_MAX: usize = 64 << 20;
+pub(crate) const PENDING_BYTES_MAX: usize = 64 << 20;
 /// Number of entries in one chunk of a snapshot.
 const CHUNK_ENTRIES: usize = 1_024;
 /// Size of one chunk of a snapshot in bytes.

@@ -16,7 +16,7 @@ const COMPRESSED_HEAD: [u8; 2] = [8, 110];
 
 /// Compresses a gossip message for a stream if that saves about an eighth.
 #[must_use]
-pub fn compressed(message: Bytes) -> Bytes {
+pub(crate) fn compressed(message: Bytes) -> Bytes {
     if message.len() < COMPRESS_FROM || message.starts_with(&COMPRESSED_HEAD) {
         return message;
     }
@@ -31,7 +31,7 @@ pub fn compressed(message: Bytes) -> Bytes {
 
 /// Decodes a stream frame, which may be compressed once.
 #[must_use]
-pub fn decode_frame(bytes: Bytes) -> Decoded {
+pub(crate) fn decode_frame(bytes: Bytes) -> Decoded {
     match proto::GossipMessage::decode(bytes.clone()) {
         Ok(message) if message.r#type == MessageType::Compressed as i32 => {
             match decompressed(message.data) {

@@ -13,7 +13,7 @@ use prost::encoding::decode_varint;
 
 pub(crate) use batch::{BatchWriter, encode as encode_records};
 pub use cluster::sign_node;
-pub use compress::{compressed, decode_frame};
+pub(crate) use compress::{compressed, decode_frame};
 pub use confirm::{ConfirmRequest, ConfirmResponse, Release};
 pub use consent::{Decision, StoreRequest, StoreResponse};
 pub use refusal::{Counted, Refusal};
@@ -43,8 +43,7 @@ use proto::MessageType;
 
 /// Invalid message. Nothing has changed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum WireError {
+pub(crate) enum WireError {
     /// The bytes are not a protobuf message of the announced type.
     #[error("not a protobuf message: {0}")]
     Protobuf(#[from] prost::DecodeError),
@@ -335,17 +334,17 @@ pub struct Decoded {
 }
 
 /// Maximum number of ranges per table in an offer, as a power of two.
-pub const RANGE_BITS_MAX: u8 = 12;
+pub(crate) const RANGE_BITS_MAX: u8 = 12;
 /// Maximum number of ranges per table, as a power of two.
-pub const NARROW_BITS_MAX: u8 = 24;
+pub(crate) const NARROW_BITS_MAX: u8 = 24;
 /// Maximum number of smaller ranges that a range is split into at once, as a power of two.
-pub const STEP_BITS_MAX: u8 = 6;
+pub(crate) const STEP_BITS_MAX: u8 = 6;
 
 /// Maximum number of ranges of nodes, as a power of two.
-pub const NODE_RANGE_BITS_MAX: u8 = 8;
+pub(crate) const NODE_RANGE_BITS_MAX: u8 = 8;
 
 /// Maximum number of rows in a batch. A received batch with more rows is malformed.
-pub const ROWS_MAX: usize = 8_192;
+pub(crate) const ROWS_MAX: usize = 8_192;
 /// Maximum number of names, values and enclosed messages in one datagram or frame. The limit bounds memory: each part
 /// takes as little as two bytes on the wire, but up to some hundred bytes when decoded.
 const PARTS_MAX: usize = 2 * ROWS_MAX;
@@ -451,7 +450,7 @@ impl Message {
 }
 
 /// Maximum number of bytes that [`compound`] adds to each message: two tags and two lengths.
-pub const COMPOUND_OVERHEAD: usize = 12;
+pub(crate) const COMPOUND_OVERHEAD: usize = 12;
 
 /// Packs encoded messages into one gossip message. A single message is returned unchanged.
 #[must_use]

@@ -58,13 +58,17 @@ impl fmt::Display for CutOff {
 impl Overlay {
     /// Returns the endpoints that would lose connections with another configuration; `None` if there are none.
     #[must_use]
-    pub fn cut_off_by(&self, config: &NetworkConfig) -> Option<CutOff> {
+    pub(crate) fn cut_off_by(&self, config: &NetworkConfig) -> Option<CutOff> {
         self.cut_off_between(&self.config, config)
     }
 
     /// Returns the endpoints that lose connections when one configuration replaces another; `None` if there are none.
     #[must_use]
-    pub fn cut_off_between(&self, before: &NetworkConfig, after: &NetworkConfig) -> Option<CutOff> {
+    pub(crate) fn cut_off_between(
+        &self,
+        before: &NetworkConfig,
+        after: &NetworkConfig,
+    ) -> Option<CutOff> {
         let mut cut_off = CutOff {
             named: Vec::new(),
             count: 0,

@@ -26,14 +26,14 @@ pub enum Origin {
 
 /// Returns the owner of claims for rows that an earlier run has left. No node has this id.
 #[must_use]
-pub fn earlier_run() -> NodeId {
+pub(crate) fn earlier_run() -> NodeId {
     let name = NodeName::new("kernel").expect("a short name");
     NodeId::new(name, NodeTag(0))
 }
 
 impl Overlay {
     /// Returns the keys and versions of the records whose owners have failed.
-    pub fn hidden(&self) -> impl Iterator<Item = (&Key, &Version)> {
+    pub(crate) fn hidden(&self) -> impl Iterator<Item = (&Key, &Version)> {
         let hidden = self.claims.iter();
         let hidden = hidden.filter(|(_, claim)| claim.origin == Origin::Hidden);
         hidden.map(|(key, claim)| (key, &claim.version))
@@ -43,7 +43,7 @@ impl Overlay {
     ///
     /// Does nothing if a record claims the address. Also does nothing if the endpoint's host has visible records,
     /// because the records of that host are then complete.
-    pub fn adopt(&mut self, record: PeerRecord) {
+    pub(crate) fn adopt(&mut self, record: PeerRecord) {
         let ip = record.endpoint.addr();
         let is_explained = |vni| self.row_claims.contains_key(&RowKey::Neighbour(vni, ip));
         let segment = self.config.segment_of(record.endpoint);
@@ -83,7 +83,7 @@ impl Overlay {
     }
 
     /// Withdraws what [`Overlay::adopt`] has claimed for a host. Returns the rows whose desired value has changed.
-    pub fn forget(&mut self, vtep: IpAddr) -> BTreeSet<RowKey> {
+    pub(crate) fn forget(&mut self, vtep: IpAddr) -> BTreeSet<RowKey> {
         let leads_there = |claim: &Claim| {
             let record = claim.record.as_ref();
             claim.origin == Origin::Kernel && record.is_ok_and(|record| record.vtep == vtep)

@@ -78,7 +78,7 @@ impl Overlay {
     ///
     /// An address of another endpoint is refused unless `is_move` is true. After a move, the returned record wins over
     /// that of the other endpoint on all hosts.
-    pub fn check_endpoint(
+    pub(crate) fn check_endpoint(
         &self,
         node: &NodeName,
         key: &Key,

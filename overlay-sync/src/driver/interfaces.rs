@@ -21,7 +21,6 @@ pub(super) struct InterfaceChanges {
 }
 
 /// The receiving side of the changes: yields the networks in which interfaces have changed.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct InterfaceWatch {
     networks: watch::Receiver<LastChanges>,

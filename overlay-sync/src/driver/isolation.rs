@@ -19,7 +19,6 @@ pub(crate) type Refusals = BTreeMap<NetworkId, (Isolation, Vec<RefusedConnection
 
 impl DataPath {
     /// Waits until the kernel has the rules of a network in the given mode, covering all records that this host knows.
-    #[doc(hidden)]
     pub async fn await_rules(&self, network: &NetworkId, mode: Isolation) -> Result<(), String> {
         for _ in 0..LOOKS {
             let synced = self.query(network, Request::SyncRules).await;
@@ -32,7 +31,6 @@ impl DataPath {
     }
 
     /// Returns the isolated networks of this host.
-    #[doc(hidden)]
     pub async fn refusals(&self) -> Result<Refusals, Ended> {
         self.request(Request::Refusals).await
     }

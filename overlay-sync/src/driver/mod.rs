@@ -30,7 +30,6 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tracing::error;
 
 use self::interfaces::InterfaceChanges;
-#[doc(hidden)]
 pub use self::interfaces::InterfaceWatch;
 use self::probes::{SharedTargets, TunnelReports};
 use self::registration::Registration;
@@ -78,7 +77,6 @@ const REQUESTS_MAX: usize = 64;
 const LOSSES_MAX: usize = 256;
 
 /// For each node, the networks in which the node does not answer probes.
-#[doc(hidden)]
 pub type BrokenTunnels = BTreeMap<NodeId, BTreeSet<NetworkId>>;
 
 /// The data path of a node. Cheap to clone; the thread ends when [`DataPath::stop`] is called or the node stops.
@@ -227,21 +225,18 @@ impl DataPath {
     }
 
     /// Returns a receiver that gets the address of the probed host whenever a probe is lost.
-    #[doc(hidden)]
     #[must_use]
     pub fn lost_probes(&self) -> broadcast::Receiver<IpAddr> {
         self.losses.subscribe()
     }
 
     /// Returns the coverage of the tunnels by probes; `None` if probes are off.
-    #[doc(hidden)]
     #[must_use]
     pub fn probe_coverage(&self) -> Option<Coverage> {
         self.tunnels.as_ref().map(TunnelReports::coverage)
     }
 
     /// Returns the results of the probes to a host in a network; `None` if there are none.
-    #[doc(hidden)]
     #[must_use]
     pub fn tunnel(&self, network: &NetworkId, host: &str) -> Option<TunnelReport> {
         let (tunnels, _) = self.tunnels.as_ref()?.of(network.as_str());
@@ -276,7 +271,6 @@ impl DataPath {
     }
 
     /// Returns a row, or `None` if it is neither desired nor in the kernel.
-    #[doc(hidden)]
     pub async fn row(
         &self,
         network: &NetworkId,
@@ -299,7 +293,6 @@ impl DataPath {
 
     /// Returns the addresses of containers whose hosts answer probes, but have sent no records since this agent
     /// started. Returns `None` while the network is settling, that is, while some of its records are not known yet.
-    #[doc(hidden)]
     pub async fn adopted(&self, network: &NetworkId) -> Result<Option<BTreeSet<IpAddr>>, Ended> {
         let network = network.clone();
         self.request(|to| Request::Adopted(network, to)).await
@@ -311,7 +304,6 @@ impl DataPath {
     }
 
     /// Returns a watch that yields the networks in which the interface of a container is added, changed or removed.
-    #[doc(hidden)]
     #[must_use]
     pub fn follow_interfaces(&self) -> InterfaceWatch {
         self.interfaces.clone()
@@ -328,7 +320,7 @@ impl DataPath {
 
     /// Replaces the configurations that are defined for the cluster. A defined configuration replaces a network's local
     /// configuration as soon as no container depends on the local configuration.
-    pub async fn set_definitions(
+    pub(crate) async fn set_definitions(
         &self,
         configs: BTreeMap<NetworkId, NetworkConfig>,
     ) -> Result<(), Ended> {
@@ -339,7 +331,6 @@ impl DataPath {
     }
 
     /// Replaces the networks that are defined for the cluster, with their features.
-    #[doc(hidden)]
     pub async fn define_networks(
         &self,
         all: BTreeMap<NetworkId, DefinedNetwork>,
@@ -349,46 +340,39 @@ impl DataPath {
 
     /// Sets the hosts that are up or whose containers answer. Only these hosts get multicast, even if forwarding rows
     /// lead to other hosts too.
-    #[doc(hidden)]
     pub async fn set_present_hosts(&self, hosts: BTreeSet<NodeId>) -> Result<(), Ended> {
         self.send(Request::SetPresentHosts(hosts)).await
     }
 
     /// Sets the hosts that were removed from the cluster or replaced. Their containers get no rows.
-    #[doc(hidden)]
     pub async fn set_ended_hosts(&self, hosts: BTreeSet<NodeTag>) -> Result<(), Ended> {
         self.send(Request::SetEndedHosts(hosts)).await
     }
 
     /// Returns a watch of the networks in which the tunnel to each node is broken. The balancer avoids exactly these
     /// tunnels. Returns `None` if probes are off.
-    #[doc(hidden)]
     #[must_use]
     pub fn broken_tunnels(&self) -> Option<watch::Receiver<BrokenTunnels>> {
         Some(self.tunnels.as_ref()?.1.subscribe())
     }
 
     /// Replaces the services that are defined for the cluster.
-    #[doc(hidden)]
     pub async fn define_services(&self, defined: DefinedServices) -> Result<(), Ended> {
         self.send(Request::DefineServices(defined)).await
     }
 
     /// Returns the same reports as [`DataPath::services`], but only with the services that lack a frontend or a
     /// backend.
-    #[doc(hidden)]
     pub async fn incomplete_services(&self) -> Result<Vec<ServicesReport>, Ended> {
         self.request(Request::IncompleteServices).await
     }
 
     /// Returns the state of the fast path.
-    #[doc(hidden)]
     pub async fn fast_path(&self) -> Result<FastPathReport, Ended> {
         self.request(Request::FastPath).await
     }
 
     /// Tries the refused configurations again, for example because the interfaces of containers have got a larger MTU.
-    #[doc(hidden)]
     pub async fn retry_layouts(&self) -> Result<(), Ended> {
         self.send(Request::RetryLayouts).await
     }

@@ -59,7 +59,7 @@ pub enum Carrier {
 
 impl Carrier {
     /// Both carriers, in the order of [`State::receivers`].
-    pub const ALL: [Self; 2] = [Self::Host, Self::WireGuard];
+    pub(crate) const ALL: [Self; 2] = [Self::Host, Self::WireGuard];
 }
 
 /// The program on the device of a carrier, with its maps and links. A receiver handles only its carrier's networks.

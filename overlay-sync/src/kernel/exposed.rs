@@ -64,7 +64,6 @@ pub fn configure(name: &str, wanted: &[IpNet]) -> Result<(), KernelError> {
 
 /// Lets only the host's own programs use `port`, the bridge port of a network that leads to the host's interface.
 /// `None` removes this guard.
-#[doc(hidden)]
 pub fn guard(network: &Path, port: Option<&str>, addresses: &[IpNet]) -> Result<(), KernelError> {
     let set = || Ok(port.map_or_else(release_network, |port| guard_network(port, addresses)));
     let done = Namespace::open(network).and_then(|it| netns::inside(it.file(), set));

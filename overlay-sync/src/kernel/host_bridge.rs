@@ -17,7 +17,6 @@ use super::sys::{addresses, netns};
 use crate::model::mac::Mac;
 
 pub use super::firewall::bridge::HostBridge;
-#[doc(hidden)]
 pub use super::firewall::ports::DOCKER_GATEWAY;
 pub use super::host::ports::{ForwardedPort, PortReservation, free_port, is_free_port};
 
@@ -26,7 +25,6 @@ const BRIDGE_FILTER: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /// Deletes the masqueraded flows of the `stale` addresses. Returns the other addresses in `subnets` that have
 /// masqueraded flows.
-#[doc(hidden)]
 pub fn sweep_flows(
     stale: &BTreeSet<IpAddr>,
     subnets: &BTreeSet<IpNet>,
@@ -77,7 +75,6 @@ impl Namespace {
     ///
     /// `assigned` is `None` on Docker's bridge. The [`Firewall`](firewall::Firewall) gets the addresses on that bridge
     /// separately.
-    #[doc(hidden)]
     pub fn confine(
         &mut self,
         port: &str,

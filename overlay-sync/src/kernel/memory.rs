@@ -19,7 +19,7 @@ use crate::model::isolation::Isolation;
 
 /// Linux errors, numbered as in `errno.h`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum InjectedError {
+pub(crate) enum InjectedError {
     /// A signal interrupted the call, or the tables changed during a dump.
     Interrupted,
     /// Out of memory.
@@ -35,7 +35,7 @@ pub enum InjectedError {
 impl InjectedError {
     /// Returns the kernel's error for an operation.
     #[must_use]
-    pub fn on(self, operation: impl fmt::Display) -> KernelError {
+    pub(crate) fn on(self, operation: impl fmt::Display) -> KernelError {
         let (errno, reason) = match self {
             Self::Interrupted => (4, "interrupted system call"),
             Self::NoMemory => (12, "cannot allocate memory"),
@@ -106,15 +106,14 @@ impl Default for MemoryKernel {
 
 impl MemoryKernel {
     /// Adds a fast path.
-    #[doc(hidden)]
     #[must_use]
-    pub fn with_fast_path(self, path: MemoryFastPath) -> Self {
+    pub(crate) fn with_fast_path(self, path: MemoryFastPath) -> Self {
         Self(self.0, Some(path))
     }
 
     /// Returns the actual state of a network.
     #[must_use]
-    pub fn actual(&self, network: &NetworkId) -> Actual {
+    pub(crate) fn actual(&self, network: &NetworkId) -> Actual {
         let state = self.state();
         state.networks.get(network).cloned().unwrap_or_default()
     }
@@ -125,7 +124,7 @@ impl MemoryKernel {
     }
 
     /// Changes the interfaces of other programs in a network's namespace.
-    pub fn change_interfaces(
+    pub(crate) fn change_interfaces(
         &self,
         network: &NetworkId,
         change: impl FnOnce(&mut BTreeMap<u32, Interface>),
@@ -140,7 +139,7 @@ impl MemoryKernel {
     }
 
     /// Makes the next dump fail. Errors of several calls are queued.
-    pub fn fail_dump(&self, error: KernelError) {
+    pub(crate) fn fail_dump(&self, error: KernelError) {
         self.state().dump_errors.push_back(error);
     }
 
@@ -160,29 +159,29 @@ impl MemoryKernel {
     }
 
     /// Makes the next call of `underlay_mtu` fail. Errors of several calls are queued.
-    pub fn fail_underlay_mtu(&self, error: KernelError) {
+    pub(crate) fn fail_underlay_mtu(&self, error: KernelError) {
         self.state().underlay_errors.push_back(error);
     }
 
     /// Makes the next `count` calls of `apply` fail as a whole.
-    pub fn fail_calls(&self, count: usize, error: InjectedError) {
+    pub(crate) fn fail_calls(&self, count: usize, error: InjectedError) {
         let mut state = self.state();
         state.call_errors.extend([error].repeat(count));
     }
 
     /// Makes the next `count` operations fail.
-    pub fn fail_ops(&self, count: usize, error: InjectedError) {
+    pub(crate) fn fail_ops(&self, count: usize, error: InjectedError) {
         let mut state = self.state();
         state.op_errors.extend([error].repeat(count));
     }
 
     /// Makes matching operations fail with [`InjectedError::NoBuffers`] until [`MemoryKernel::clear_failures`].
-    pub fn fail_matching(&self, is_matching: impl Fn(&Op) -> bool + Send + 'static) {
+    pub(crate) fn fail_matching(&self, is_matching: impl Fn(&Op) -> bool + Send + 'static) {
         self.fail_matching_with(InjectedError::NoBuffers, is_matching);
     }
 
     /// Makes matching operations fail until [`MemoryKernel::clear_failures`].
-    pub fn fail_matching_with(
+    pub(crate) fn fail_matching_with(
         &self,
         error: InjectedError,
         is_matching: impl Fn(&Op) -> bool + Send + 'static,
@@ -191,7 +190,7 @@ impl MemoryKernel {
     }
 
     /// Removes all injected errors.
-    pub fn clear_failures(&self) {
+    pub(crate) fn clear_failures(&self) {
         let mut state = self.state();
         state.failing = None;
         state.dump_errors.clear();
@@ -201,18 +200,17 @@ impl MemoryKernel {
     }
 
     /// Sets the MTU of the underlay, in bytes.
-    pub fn set_underlay_mtu(&self, mtu: u32) {
+    pub(crate) fn set_underlay_mtu(&self, mtu: u32) {
         self.state().underlay_mtu = mtu;
     }
 
     /// Returns how often the MTU of the underlay was read since the last call.
-    #[doc(hidden)]
-    pub fn take_underlay_reads(&self) -> usize {
+    pub(crate) fn take_underlay_reads(&self) -> usize {
         std::mem::take(&mut self.state().underlay_reads)
     }
 
     /// Sets the MTU of the containers' interfaces, in bytes.
-    pub fn set_port_mtu(&self, mtu: u32) {
+    pub(crate) fn set_port_mtu(&self, mtu: u32) {
         self.state().port_mtu = Some(mtu);
     }
 

@@ -52,10 +52,8 @@ use networkdb::NetworkId;
 use crate::model::mac::Mac;
 use crate::model::vni::Vni;
 
-#[doc(hidden)]
 pub use containers::diagnosis;
 pub use containers::{inventory, limits, namespace as container, queries};
-#[doc(hidden)]
 pub use host::routes;
 pub use host::{addresses as host_addresses, lock, watch as host_watch};
 pub use op::{Op, RowKey};
@@ -296,7 +294,6 @@ pub trait Kernel: Send {
 
     /// Sends the multicast and broadcast packets of a segment to exactly these hosts. With `is_partial`, only adds
     /// hosts and removes none.
-    #[doc(hidden)]
     fn set_flooding(
         &mut self,
         (network, _): (&NetworkId, Vni),
@@ -309,7 +306,6 @@ pub trait Kernel: Send {
 
     /// Sets or removes the isolation rules, which keep the containers of a network apart. Does nothing if the network
     /// has no namespace.
-    #[doc(hidden)]
     fn set_rules(
         &mut self,
         network: &NetworkId,
@@ -319,23 +315,19 @@ pub trait Kernel: Send {
     }
 
     /// Returns true if a network has isolation rules, in any mode.
-    #[doc(hidden)]
     fn has_rules(&mut self, _: &NetworkId) -> Result<bool, KernelError> {
         Ok(false)
     }
 
     /// Returns the packets that the isolation rules have recorded since the last call.
-    #[doc(hidden)]
     fn take_refused(&mut self, _: &NetworkId) -> Result<Vec<firewall::RefusedPacket>, KernelError> {
         Ok(Vec::new())
     }
 
     /// Sets the interval at which changes that the kernel does not report are polled.
-    #[doc(hidden)]
     fn set_poll_period(&mut self, _period: std::time::Duration) {}
 
     /// Returns the fast path, if this kernel has one.
-    #[doc(hidden)]
     fn fast_path(&mut self) -> Option<&mut dyn fast_path::FastPath> {
         None
     }

@@ -100,7 +100,7 @@ pub enum RowKey {
 impl Op {
     /// Returns true if the operation removes something.
     #[must_use]
-    pub fn is_removal(&self) -> bool {
+    pub(crate) fn is_removal(&self) -> bool {
         match self {
             Self::RemoveNamespace
             | Self::RemoveDevice(_)
@@ -118,7 +118,7 @@ impl Op {
 
     /// Returns the key of the changed row; `None` for devices and namespaces.
     #[must_use]
-    pub fn row_key(&self) -> Option<RowKey> {
+    pub(crate) fn row_key(&self) -> Option<RowKey> {
         match *self {
             Self::SetFdb { vni, mac, .. }
             | Self::RemoveFdb { vni, mac }
@@ -148,7 +148,7 @@ impl fmt::Display for RowKey {
 impl Device {
     /// Returns true if `current` cannot be changed into this device in place. Creating it again loses its rows.
     #[must_use]
-    pub fn requires_recreation(&self, current: Option<&Self>) -> bool {
+    pub(crate) fn requires_recreation(&self, current: Option<&Self>) -> bool {
         current.is_none_or(|current| {
             (current.port, current.local, current.flavour) != (self.port, self.local, self.flavour)
         })

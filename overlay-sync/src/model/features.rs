@@ -4,7 +4,6 @@ use crate::model::isolation::Isolation;
 use crate::model::network::NetworkConfig;
 
 /// All that the data path needs to know of a defined network.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DefinedNetwork {
     /// The devices, subnets and MTU on this host.
@@ -14,7 +13,6 @@ pub struct DefinedNetwork {
 }
 
 /// The features of a network that can change without rebuilding its devices.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Features {
     /// Multicast and broadcast reach all hosts of the network.

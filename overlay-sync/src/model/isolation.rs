@@ -115,7 +115,6 @@ impl Isolation {
     }
 
     /// Returns the OpenAPI schema of the mode's JSON form.
-    #[doc(hidden)]
     #[must_use]
     pub fn schema() -> Schema {
         let of = |kind| ObjectBuilder::new().schema_type(kind);
@@ -304,7 +303,6 @@ impl PortRange {
 
 impl RefusedConnection {
     /// Returns true if `server` is the server of this connection, and its label admits the connection.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_admitted_by(&self, server: &Access) -> bool {
         let port = Some((self.protocol, self.port));

@@ -43,7 +43,7 @@ impl Mac {
     /// Returns the address of a segment's bridge on a host. Each host has a different address, which all hosts can
     /// compute.
     #[must_use]
-    pub fn of_bridge(vni: Vni, host: IpAddr) -> Self {
+    pub(crate) fn of_bridge(vni: Vni, host: IpAddr) -> Self {
         let hash = Sha256::digest(format!("{} {host}", vni.number()));
         // Locally administered (IEEE Std 802, 8.4).
         Self([0x02, hash[0], hash[1], hash[2], hash[3], hash[4]])

@@ -27,7 +27,6 @@ impl NamespaceId {
     }
 
     /// Returns an id that no namespace has.
-    #[doc(hidden)]
     #[must_use]
     pub fn stand_in(number: u64) -> Self {
         // Real inode numbers of namespaces have 32 bits, so none has the top bit set.

@@ -16,7 +16,7 @@ use crate::model::underlay::{Underlay, overhead};
 use crate::model::vni::Vni;
 
 /// Limit on the subnets of a network, so that no table value can keep a host busy creating devices.
-pub const SUBNETS_MAX: usize = 1_024;
+pub(crate) const SUBNETS_MAX: usize = 1_024;
 
 /// Limit on the text of a JSON error, in characters; the JSON is untrusted.
 const JSON_ERROR_MAX: usize = 200;
@@ -248,7 +248,7 @@ impl NetworkConfig {
     }
 
     /// Returns all subnets.
-    pub fn subnets(&self) -> impl Iterator<Item = &IpNet> {
+    pub(crate) fn subnets(&self) -> impl Iterator<Item = &IpNet> {
         self.segments.iter().flat_map(|segment| &segment.subnets)
     }
 
@@ -276,7 +276,7 @@ impl NetworkConfig {
     /// Returns the segment of an endpoint's address. As in Docker, a subnet of the segment must contain the address and
     /// have the same prefix length.
     #[must_use]
-    pub fn segment_of(&self, endpoint: IpNet) -> Option<&SegmentConfig> {
+    pub(crate) fn segment_of(&self, endpoint: IpNet) -> Option<&SegmentConfig> {
         self.segments
             .iter()
             .find(|segment| segment.contains(&endpoint))
@@ -284,7 +284,7 @@ impl NetworkConfig {
 
     /// Returns an address with the prefix length of its subnet, `None` if no subnet of the segment contains it.
     #[must_use]
-    pub fn with_prefix(&self, vni: Vni, ip: IpAddr) -> Option<IpNet> {
+    pub(crate) fn with_prefix(&self, vni: Vni, ip: IpAddr) -> Option<IpNet> {
         let segment = self.segments.iter().find(|segment| segment.vni == vni)?;
         let subnet = segment.subnets.iter().find(|subnet| subnet.contains(&ip))?;
         IpNet::new(ip, subnet.prefix_len()).ok()

@@ -12,7 +12,6 @@ use crate::model::mac::{Mac, MacError};
 
 mod endpoint;
 
-#[doc(hidden)]
 pub use endpoint::Rootless;
 pub use endpoint::{
     EndpointMessage, EndpointRecord, EndpointRecordError, PortConfig, PortMessage, Protocol,
@@ -26,11 +25,9 @@ pub const ENDPOINT_TABLE: &str = "endpoint_table";
 
 /// Separator in the keys of [`ENDPOINT_TABLE`]. An endpoint has one record per service. The key of each further record
 /// is the key of the first record, this separator, and a number.
-#[doc(hidden)]
 pub const FURTHER: char = '+';
 
 /// Returns the key of an endpoint's first record, given the key of any of its records.
-#[doc(hidden)]
 #[must_use]
 pub fn first_key(key: &str) -> &str {
     key.split_once(FURTHER).map_or(key, |(first, _)| first)
@@ -140,7 +137,6 @@ impl PeerRecord {
     }
 
     /// Encodes a value of [`PEER_TABLE`], followed by the extra fields of an isolated network.
-    #[doc(hidden)]
     #[must_use]
     pub fn encode_with(&self, access: Option<&impl Message>) -> Vec<u8> {
         let further = access.map(Message::encode_to_vec);

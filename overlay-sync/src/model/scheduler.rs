@@ -51,7 +51,7 @@ impl Scheduler {
 
     /// Returns the scheduler with a name.
     #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         let all = [
             Self::RoundRobin,
             Self::WeightedRoundRobin,

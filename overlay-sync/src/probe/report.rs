@@ -22,7 +22,6 @@ pub enum TunnelState {
 }
 
 /// Age and completeness of the results.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct Coverage {

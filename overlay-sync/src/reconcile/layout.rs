@@ -42,13 +42,13 @@ impl<K: Kernel> Reconciler<K> {
     /// Returns the networks that have started since the last call, after a change of the underlay. The caller must pass
     /// all their records.
     #[must_use]
-    pub fn take_started(&mut self) -> Vec<NetworkId> {
+    pub(crate) fn take_started(&mut self) -> Vec<NetworkId> {
         std::mem::take(&mut self.started).into_iter().collect()
     }
 
     /// Returns the networks whose latest configuration is not used, with the reasons.
     #[must_use]
-    pub fn refused_configs(&self) -> Vec<(NetworkId, String)> {
+    pub(crate) fn refused_configs(&self) -> Vec<(NetworkId, String)> {
         let reason = |entry: &AttachedNetwork| match entry {
             AttachedNetwork::Running(network) => Some(network.refused.as_ref()?.reason.clone()),
             AttachedNetwork::Refused { reason, .. } => Some(reason.clone()),
@@ -62,7 +62,7 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Switches a network back to its published configuration if this host's configuration would cut off containers.
     /// That happens when an agent restarts with a changed configuration. Call this as soon as all records are known.
-    pub fn keep_published(&mut self, id: &NetworkId, published: &NetworkConfig) {
+    pub(crate) fn keep_published(&mut self, id: &NetworkId, published: &NetworkConfig) {
         let now = self.clock.now();
         let Some(network) = self.running_network(id) else {
             return;

@@ -114,7 +114,7 @@ impl Clock {
 
     /// Returns the current time.
     #[must_use]
-    pub fn now(&self) -> Instant {
+    pub(crate) fn now(&self) -> Instant {
         (self.0)()
     }
 }
@@ -209,7 +209,11 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Sets the balancer; call it before any network is attached. Unless load balancing is on, the balancer only removes
     /// what an earlier run has left.
-    pub fn set_balancer(&mut self, balancer: Option<Box<dyn Balancer>>, balancing: Balancing) {
+    pub(crate) fn set_balancer(
+        &mut self,
+        balancer: Option<Box<dyn Balancer>>,
+        balancing: Balancing,
+    ) {
         self.balancer = balancer;
         self.balancing = balancing;
     }
@@ -225,7 +229,7 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     /// Stops the data path of a detached network and removes its namespace.
-    pub fn detach(&mut self, network: &NetworkId) {
+    pub(crate) fn detach(&mut self, network: &NetworkId) {
         self.started.remove(network);
         self.is_changed = true;
         self.fast.schedule(self.clock.now());
@@ -272,19 +276,19 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     /// Handles a record that became hidden because its owner failed. Its rows stay.
-    pub fn hide(&mut self, network: &NetworkId, key: &RecordKey) {
+    pub(crate) fn hide(&mut self, network: &NetworkId, key: &RecordKey) {
         self.change_network(network, |it, now| it.hide(key, now));
     }
 
     /// Removes the rows of an earlier run that lead to a host and that no record explains.
-    pub fn forget_host(&mut self, network: &NetworkId, host: IpAddr) {
+    pub(crate) fn forget_host(&mut self, network: &NetworkId, host: IpAddr) {
         self.change_network(network, |it, now| it.forget_host(host, now));
     }
 
     /// Returns the balancer's own records to write to the table; `None` stands for a record to delete. A record is
     /// returned again until the table has it.
     #[must_use]
-    pub fn pending_records(&mut self) -> Vec<(NetworkId, Key, Option<PeerRecord>)> {
+    pub(crate) fn pending_records(&mut self) -> Vec<(NetworkId, Key, Option<PeerRecord>)> {
         let mut all = Vec::new();
         for (id, network) in running_mut(&mut self.networks) {
             let pending_records = std::mem::take(&mut network.sources.pending_records).into_iter();
@@ -294,7 +298,7 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     /// Handles a change that the kernel reports.
-    pub fn handle_notification(&mut self, notice: &Notification) {
+    pub(crate) fn handle_notification(&mut self, notice: &Notification) {
         let now = self.clock.now();
         let network = match notice {
             Notification::Fdb { network, .. }
@@ -369,7 +373,7 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Returns the state of all networks.
     #[must_use]
-    pub fn reports(&self) -> Vec<NetworkReport> {
+    pub(crate) fn reports(&self) -> Vec<NetworkReport> {
         let now = self.clock.now();
         let report = |(id, entry): (&NetworkId, &AttachedNetwork)| match entry {
             AttachedNetwork::Running(network) => network.report(now),
@@ -382,13 +386,13 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     /// Compares desired and actual state without changing anything.
-    pub fn plan(&mut self, network: &NetworkId) -> Result<PlanReport, QueryError> {
+    pub(crate) fn plan(&mut self, network: &NetworkId) -> Result<PlanReport, QueryError> {
         let running = require_running(&mut self.networks, network)?;
         Ok(running.plan(&mut self.kernel)?)
     }
 
     /// Lists up to `limit` rows, desired and actual, that sort after the cursor `after`.
-    pub fn rows(
+    pub(crate) fn rows(
         &mut self,
         network: &NetworkId,
         after: &str,
@@ -400,13 +404,13 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Compares desired and actual state, repairs all differences and returns the operations. If one fails, the others
     /// are still done.
-    pub fn repair(&mut self, network: &NetworkId) -> Result<Vec<Op>, QueryError> {
+    pub(crate) fn repair(&mut self, network: &NetworkId) -> Result<Vec<Op>, QueryError> {
         let running = require_running(&mut self.networks, network)?;
         Ok(running.full_sync(&mut self.kernel, &self.clock)?)
     }
 
     /// Returns the file of a network's namespace, after creating its devices if they are missing.
-    pub fn namespace(&mut self, network: &NetworkId) -> Result<PathBuf, QueryError> {
+    pub(crate) fn namespace(&mut self, network: &NetworkId) -> Result<PathBuf, QueryError> {
         let running = require_running(&mut self.networks, network)?;
         if !running.has_devices() {
             running.full_sync(&mut self.kernel, &self.clock)?;
@@ -416,7 +420,7 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Returns the services of all networks without calling the kernel.
     #[must_use]
-    pub fn services(&self) -> Vec<ServicesReport> {
+    pub(crate) fn services(&self) -> Vec<ServicesReport> {
         let now = self.clock.now();
         let networks = self.running_networks();
         let reports = networks.filter_map(|(id, network)| {
@@ -427,7 +431,7 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     /// Compares desired and actual services of a network without changing anything.
-    pub fn plan_services(&mut self, network: &NetworkId) -> Result<Balanced, QueryError> {
+    pub(crate) fn plan_services(&mut self, network: &NetworkId) -> Result<Balanced, QueryError> {
         let now = self.clock.now();
         let running = require_running(&mut self.networks, network)?;
         let Some((service_sync, balancer)) = running
@@ -448,7 +452,10 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     /// Compares desired and actual services of a network, repairs all differences and returns the operations.
-    pub fn repair_services(&mut self, network: &NetworkId) -> Result<Vec<ServiceOp>, QueryError> {
+    pub(crate) fn repair_services(
+        &mut self,
+        network: &NetworkId,
+    ) -> Result<Vec<ServiceOp>, QueryError> {
         let running = require_running(&mut self.networks, network)?;
         let is_settling = running.is_settling();
         let Some((service_sync, balancer)) = running
@@ -463,7 +470,7 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     /// Returns the networks that have a namespace on this host, made by an agent, but no running data path.
-    pub fn leftovers(&mut self) -> Result<BTreeSet<NetworkId>, KernelError> {
+    pub(crate) fn leftovers(&mut self) -> Result<BTreeSet<NetworkId>, KernelError> {
         let mut found = self.kernel.networks()?;
         found.retain(|id| !matches!(self.networks.get(id), Some(AttachedNetwork::Running(_))));
         Ok(found)
@@ -504,7 +511,7 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Checks the record of an endpoint of this host, and returns the one to write. `is_move` allows the endpoint to take
     /// over addresses of others.
-    pub fn check_endpoint(
+    pub(crate) fn check_endpoint(
         &mut self,
         network: &NetworkId,
         key: &Key,
@@ -517,7 +524,7 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Returns the settings.
     #[must_use]
-    pub fn settings(&self) -> &Settings {
+    pub(crate) fn settings(&self) -> &Settings {
         &self.settings
     }
 

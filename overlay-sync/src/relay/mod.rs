@@ -98,7 +98,7 @@ impl Number {
 
     /// Returns the range of all aliases that use this host as their relay.
     #[must_use]
-    pub fn aliases(self, is_v6: bool) -> IpNet {
+    pub(crate) fn aliases(self, is_v6: bool) -> IpNet {
         let [first, second] = PREFIX_V6;
         let (ip, prefix): (IpAddr, u8) = match is_v6 {
             true => (
@@ -115,7 +115,7 @@ impl Number {
 
     /// Returns the result of applying [`Number::mask`] to any alias of this host.
     #[must_use]
-    pub fn masked(self, is_v6: bool) -> IpAddr {
+    pub(crate) fn masked(self, is_v6: bool) -> IpAddr {
         match is_v6 {
             true => Ipv6Addr::new(0, 0, 0, self.0, 0, 0, 0, 0).into(),
             false => Ipv4Addr::from_bits(self.0.into()).into(),
@@ -124,7 +124,7 @@ impl Number {
 
     /// Returns the bits of an alias that name the host.
     #[must_use]
-    pub fn mask(is_v6: bool) -> IpAddr {
+    pub(crate) fn mask(is_v6: bool) -> IpAddr {
         Self(Self::MAX + 1).masked(is_v6)
     }
 

@@ -123,7 +123,6 @@ struct Link {
 impl Path {
     /// Returns true if gossip between two hosts without inner addresses takes this path through the tunnel, instead of
     /// the host's network. `is_hidden` means that one of the hosts is not reachable at its own address.
-    #[doc(hidden)]
     #[must_use]
     pub fn carries_gossip(self, is_hidden: bool) -> bool {
         (is_hidden || self.route != Route::Direct) && self.works != Some(false)
@@ -131,7 +130,7 @@ impl Path {
 
     /// Returns true if the direct path is known to work.
     #[must_use]
-    pub fn is_direct(self) -> bool {
+    pub(crate) fn is_direct(self) -> bool {
         (self.route, self.works) == (Route::Direct, Some(true))
     }
 }
@@ -375,7 +374,6 @@ impl Paths {
     }
 
     /// Returns true if the gossip for an address takes the tunnels.
-    #[doc(hidden)]
     #[must_use]
     pub fn carries_gossip(&self, to: IpAddr) -> bool {
         let has_inner_address =
@@ -385,7 +383,6 @@ impl Paths {
     }
 
     /// Returns true if a peer behind a NAT is reached directly, so that other hosts can try its router's endpoint.
-    #[doc(hidden)]
     #[must_use]
     pub fn observes(&self, peer: IpAddr) -> bool {
         self.is_inner(peer) && self.path(peer).is_some_and(Path::is_direct)

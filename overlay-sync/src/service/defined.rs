@@ -16,12 +16,10 @@ use crate::model::record::{PortConfig, Protocol};
 use crate::model::vni::Vni;
 
 /// Defined services by network and id.
-#[doc(hidden)]
 pub type DefinedServices = BTreeMap<NetworkId, BTreeMap<String, DefinedService>>;
 
 /// Settings of a defined service. They take precedence over the settings in the service's records. The ports of a
 /// defined service are published even if the network is not an ingress network.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct DefinedService {
@@ -45,7 +43,6 @@ pub struct DefinedService {
 }
 
 /// The addresses of this host at which a published port is open. By default it is open at all addresses.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct PortScope {
@@ -67,7 +64,6 @@ pub struct PortScope {
 }
 
 /// The scopes of all published ports of a network.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct PortScopes {
     pub(crate) defined: BTreeMap<(Protocol, u16), PortScope>,
@@ -110,7 +106,6 @@ impl PortScope {
 }
 
 /// The hosts through which replies to the clients of published ports return.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ReturnPaths {
     pub(crate) vni: Vni,

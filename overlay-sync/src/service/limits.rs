@@ -14,12 +14,10 @@ use crate::model::record::{PortConfig, Protocol};
 const NAME: &str = "=only";
 
 /// The ports of a container's label. An empty list admits no published port.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct PortLimits(pub Vec<PortLimit>);
 
 /// A port or a range of ports in a label.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct PortLimit {
     /// Transport protocol.

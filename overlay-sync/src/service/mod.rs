@@ -48,7 +48,6 @@ pub const UPLINK: UplinkAddresses = UplinkAddresses {
 pub(crate) const SPARES_MAX: usize = 3;
 
 /// The ready targets of each frontend that get no connections because they are far, the nearest first.
-#[doc(hidden)]
 pub type Standby = BTreeMap<Frontend, Vec<Target>>;
 
 /// Addresses of both ends of a link. The host's address is first.
@@ -115,7 +114,7 @@ pub struct BalancerConfig {
 impl Frontend {
     /// Returns the destination address that the frontend's packets have in the namespace.
     #[must_use]
-    pub fn ip(&self) -> IpAddr {
+    pub(crate) fn ip(&self) -> IpAddr {
         match *self {
             Self::Address(ip) => ip,
             Self::Published(Published { is_v6: false, .. }) => UPLINK.v4[1].into(),
@@ -154,7 +153,7 @@ impl Protocol {
 
     /// Returns the protocol with a number in the IP header.
     #[must_use]
-    pub fn from_number(number: u8) -> Option<Self> {
+    pub(crate) fn from_number(number: u8) -> Option<Self> {
         let mut all = [Self::Tcp, Self::Udp, Self::Sctp].into_iter();
         all.find(|protocol| protocol.number() == number)
     }

@@ -36,7 +36,7 @@ pub enum ServiceOp {
 impl ServiceOp {
     /// Returns true if the operation removes something.
     #[must_use]
-    pub fn is_removal(&self) -> bool {
+    pub(crate) fn is_removal(&self) -> bool {
         match self {
             Self::RemoveAddress(..)
             | Self::RemoveSource(_)
@@ -129,7 +129,7 @@ pub(crate) fn is_up_to_date(
 
 impl BalancerConfig {
     /// Updates this state as a balancer does when the operation succeeds.
-    pub fn apply(&mut self, op: &ServiceOp) {
+    pub(crate) fn apply(&mut self, op: &ServiceOp) {
         match op {
             ServiceOp::AddAddress(vni, ip) => {
                 self.addresses.entry(*vni).or_default().insert(*ip);

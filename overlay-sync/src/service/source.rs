@@ -61,7 +61,7 @@ fn key_prefix(node: &NodeName) -> String {
 
 /// Returns a free address of a subnet; `None` if none of the tried ones is free. The first address that is tried
 /// depends on the node.
-pub fn choose_address(
+pub(crate) fn choose_address(
     node: &NodeName,
     subnet: &IpNet,
     is_taken: impl Fn(IpAddr) -> bool,

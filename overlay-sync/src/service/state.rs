@@ -22,7 +22,7 @@ pub struct BalancerState {
 
 impl BalancerState {
     /// Updates this state as a balancer does when the operation succeeds.
-    pub fn apply(&mut self, op: &ServiceOp) {
+    pub(crate) fn apply(&mut self, op: &ServiceOp) {
         if let ServiceOp::Set(frontend, _) | ServiceOp::Remove(frontend) = op {
             self.unreachable.remove(frontend);
         }

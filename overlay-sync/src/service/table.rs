@@ -24,7 +24,8 @@ use networkdb::internal::Version;
 use networkdb::{Key, NodeId};
 
 use self::records::Records;
-pub use self::view::{Backend, BackendState, ServiceView};
+pub(crate) use self::view::ServiceView;
+pub use self::view::{Backend, BackendState};
 use super::{BalancerConfig, DefinedService, Frontend, Standby, Target};
 use crate::model::network::NetworkConfig;
 use crate::model::record::{EndpointRecord, EndpointRecordError};
@@ -43,8 +44,7 @@ pub struct ServiceClaim {
 
 /// Reason why a record is not used for load balancing.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ServiceRejection {
+pub(crate) enum ServiceRejection {
     /// The record is invalid.
     #[error(transparent)]
     Record(#[from] EndpointRecordError),
@@ -58,8 +58,7 @@ pub enum ServiceRejection {
 
 /// Reason why a service does not get a frontend.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum FrontendRejection {
+pub(crate) enum FrontendRejection {
     /// No segment of the network contains the VIP.
     #[error("{0} is in no subnet of the network")]
     NoSegment(IpAddr),
@@ -137,7 +136,7 @@ impl Services {
     }
 
     /// Changes the configuration of the network and keeps the records.
-    pub fn reconfigure(&mut self, config: NetworkConfig, now: Instant) {
+    pub(crate) fn reconfigure(&mut self, config: NetworkConfig, now: Instant) {
         let mut new = Self::new(config, self.drain);
         let subnets: BTreeSet<IpNet> = new.config.subnets().map(IpNet::trunc).collect();
         new.draining = std::mem::take(&mut self.draining);
@@ -174,7 +173,7 @@ impl Services {
     }
 
     /// Removes a record. Returns true if the desired state changed.
-    pub fn remove(&mut self, key: &Key, now: Instant) -> bool {
+    pub(crate) fn remove(&mut self, key: &Key, now: Instant) -> bool {
         let touched = self.remove_claim(key);
         self.update_services(&touched, now)
     }
@@ -205,13 +204,13 @@ impl Services {
     }
 
     /// Ends drains whose time is over. Returns true if the desired state changed.
-    pub fn expire(&mut self, now: Instant) -> bool {
+    pub(crate) fn expire(&mut self, now: Instant) -> bool {
         let over = |until: &Option<Instant>| until.is_some_and(|until| now >= until);
         self.end_drains(|_, until| over(until), now)
     }
 
     /// Ends the drains of backends without open connections. Returns true if the desired state changed.
-    pub fn end_idle_drains(
+    pub(crate) fn end_idle_drains(
         &mut self,
         connections: &BTreeMap<(Frontend, Target), u64>,
         now: Instant,
@@ -248,7 +247,7 @@ impl Services {
     }
 
     /// Returns the service id and address of each draining backend.
-    pub fn draining(&self) -> impl Iterator<Item = (&str, IpAddr)> {
+    pub(crate) fn draining(&self) -> impl Iterator<Item = (&str, IpAddr)> {
         let all = self.draining.iter();
         let draining = all.filter(|(_, until)| until.is_some());
         draining.map(|((service, ip), _)| (service.as_str(), *ip))
@@ -256,7 +255,7 @@ impl Services {
 
     /// Returns the time at which [`Services::expire`] must be called next.
     #[must_use]
-    pub fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.draining.values().flatten().min().copied()
     }
 
@@ -438,19 +437,19 @@ impl Services {
     }
 
     /// Returns the targets that were removed from frontends since the last call.
-    pub fn take_removed_targets(&mut self) -> BTreeSet<(Frontend, Target)> {
+    pub(crate) fn take_removed_targets(&mut self) -> BTreeSet<(Frontend, Target)> {
         std::mem::take(&mut self.removed_targets)
     }
 
     /// Returns the services by id.
     #[must_use]
-    pub fn views(&self) -> &BTreeMap<String, ServiceView> {
+    pub(crate) fn views(&self) -> &BTreeMap<String, ServiceView> {
         &self.views
     }
 
     /// Returns the frontends that a service claims but does not get, with the reasons.
     #[must_use]
-    pub fn rejected_frontends(&self, id: &str) -> Vec<(Frontend, FrontendRejection)> {
+    pub(crate) fn rejected_frontends(&self, id: &str) -> Vec<(Frontend, FrontendRejection)> {
         let Some(view) = self.views.get(id) else {
             return Vec::new();
         };
@@ -468,7 +467,7 @@ impl Services {
     }
 
     /// Returns the records that cannot be used, with their owners and the reasons.
-    pub fn rejected(&self) -> impl Iterator<Item = (&Key, &NodeId, &ServiceRejection)> {
+    pub(crate) fn rejected(&self) -> impl Iterator<Item = (&Key, &NodeId, &ServiceRejection)> {
         self.records.rejected.iter().filter_map(|(key, reason)| {
             let claim = self.records.claims.get(key)?;
             Some((key, &claim.owner, reason))
@@ -477,18 +476,18 @@ impl Services {
 
     /// Returns the record with a key.
     #[must_use]
-    pub fn claim(&self, key: &Key) -> Option<&ServiceClaim> {
+    pub(crate) fn claim(&self, key: &Key) -> Option<&ServiceClaim> {
         self.records.claims.get(key)
     }
 
     /// Returns all records.
-    pub fn claims(&self) -> impl Iterator<Item = (&Key, &ServiceClaim)> {
+    pub(crate) fn claims(&self) -> impl Iterator<Item = (&Key, &ServiceClaim)> {
         self.records.claims.iter()
     }
 
     /// Returns the name of the service with a VIP, or its id if it has no name.
     #[must_use]
-    pub fn service_with_vip(&self, ip: IpAddr) -> Option<&str> {
+    pub(crate) fn service_with_vip(&self, ip: IpAddr) -> Option<&str> {
         let (id, view) = self.views.get_key_value(self.by_vip.get(&ip)?.first()?)?;
         Some(match view.name.as_str() {
             "" => id,
@@ -498,7 +497,7 @@ impl Services {
 
     /// Returns true if the address belongs to an endpoint or a VIP.
     #[must_use]
-    pub fn has_address(&self, ip: IpAddr) -> bool {
+    pub(crate) fn has_address(&self, ip: IpAddr) -> bool {
         self.records.by_ip.contains_key(&ip) || self.by_vip.contains_key(&ip)
     }
 }

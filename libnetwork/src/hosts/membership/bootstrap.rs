@@ -148,7 +148,6 @@ impl FirstSync {
 
     /// Makes a cluster that this host founds encrypt its networks. With `is_presumed`, a new host expects to be a
     /// founder, and creates encrypted networks while it waits for its peers.
-    #[doc(hidden)]
     pub fn found_encrypted(&self, is_presumed: bool) {
         let mut known = self.known.lock();
         known.founds_encrypted = true;
@@ -164,14 +163,12 @@ impl FirstSync {
     }
 
     /// Makes this host have its WireGuard device for a while, although no network may need it.
-    #[doc(hidden)]
     pub fn begin_test(&self) {
         self.tested.send_replace(Some(now()));
         self.wake.notify_one();
     }
 
     /// Returns the time of the last [`Self::begin_test`], now and after each change.
-    #[doc(hidden)]
     #[must_use]
     pub fn tests(&self) -> watch::Receiver<Option<Instant>> {
         self.tested.subscribe()

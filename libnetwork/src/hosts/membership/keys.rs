@@ -291,7 +291,7 @@ impl Revocations {
 impl Membership {
     /// Returns what a node has signed about its keys.
     #[must_use]
-    pub fn attestation(&self, node: NodeTag) -> Option<Attestation> {
+    pub(crate) fn attestation(&self, node: NodeTag) -> Option<Attestation> {
         let entry = table(&self.0.node, KEYS).get(&node.to_string()).ok()??;
         decode(&self.0.node, node, &entry.value)
     }
@@ -318,7 +318,11 @@ impl Membership {
 
     /// Revokes a node, so that no member accepts its identity again. The node's host still has the gossip key, so that
     /// host can join again as a new node.
-    pub async fn revoke(&self, node: &NodeId, address: Option<IpAddr>) -> Result<(), WriteError> {
+    pub(crate) async fn revoke(
+        &self,
+        node: &NodeId,
+        address: Option<IpAddr>,
+    ) -> Result<(), WriteError> {
         // If the node was revoked before, keep the addresses of its NAT routers from that revocation. They cannot be
         // looked up again, because members stop publishing where the packets of a revoked host come from.
         let earlier = Revocations::read(&self.0.node)

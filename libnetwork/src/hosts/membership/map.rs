@@ -100,7 +100,7 @@ impl HostEntry {
     /// Returns the round-trip time to the host. The time is known only after that host's agent has reached our address,
     /// and has answered a probe.
     #[must_use]
-    pub fn round_trip(&self) -> Option<Duration> {
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
         self.member.as_ref()?.round_trip
     }
 
@@ -131,7 +131,7 @@ impl HostEntry {
 
     /// Returns true if the packets of a network reach its containers.
     #[must_use]
-    pub fn is_reachable_in(&self, network: &NetworkId) -> bool {
+    pub(crate) fn is_reachable_in(&self, network: &NetworkId) -> bool {
         self.is_present() && !self.broken_tunnels.contains(network)
     }
 
@@ -195,7 +195,7 @@ impl HostMap {
     }
 
     #[must_use]
-    pub fn is_up(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_up(&self, node: &NodeId) -> bool {
         self.get(node).is_some_and(HostEntry::is_up)
     }
 
@@ -211,7 +211,7 @@ impl HostMap {
 
     /// Returns true if a host is down, and may return.
     #[must_use]
-    pub fn has_down_hosts(&self) -> bool {
+    pub(crate) fn has_down_hosts(&self) -> bool {
         self.lives.down().next().is_some()
     }
 

@@ -98,7 +98,7 @@ impl Lease {
 /// block, the answer lists the single leases inside that block. For a requested single address, it lists the blocks
 /// that contain the address. The requesting host needs the list, because it may have missed these leases while it was
 /// paused.
-pub fn answer(
+pub(crate) fn answer(
     request: &Lease,
     leases: &[Lease],
     me: &NodeId,
@@ -188,7 +188,7 @@ fn holders(offset: u32, leases: &[Lease]) -> impl Iterator<Item = &NodeId> {
 /// For a block, returns the addresses in it that other hosts have leased according to the answers, but that are missing
 /// in `leases`. This host must not give these addresses out. A single address is granted only if the owner of the block
 /// around it has accepted, because that owner's containers may use the address.
-pub fn check_grant(
+pub(crate) fn check_grant(
     request: &Lease,
     leases: &[Lease],
     answers: &BTreeMap<NodeId, Vec<u8>>,

@@ -12,7 +12,7 @@ use crate::model::ipam::leases::Lease;
 use crate::model::ipam::pool::Pool;
 
 /// Upper bound on the duration of a request for a lease. See [`Pool::resolve_overlaps`].
-pub const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Changes of a host's leases and endpoints in a network.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -37,7 +37,7 @@ impl Pool<'_> {
     /// A pending request looks like a lease until it has been rejected. So the host makes these changes only if they
     /// are still the same after [`REQUEST_TIME_MAX`].
     #[must_use]
-    pub fn resolve_overlaps(&self) -> Changes {
+    pub(crate) fn resolve_overlaps(&self) -> Changes {
         let mut changes = Changes::default();
         for (offset, is_running) in self.endpoints {
             if let Some(keeper) = self.keeper(*offset, *is_running) {
@@ -68,7 +68,7 @@ impl Pool<'_> {
     /// The host deletes its unfinished requests. `is_current` is false if other hosts may have dropped this host's
     /// leases in the meantime. In that case the host keeps only single leases for its endpoints.
     #[must_use]
-    pub fn resume(&self, is_current: bool) -> Changes {
+    pub(crate) fn resume(&self, is_current: bool) -> Changes {
         let endpoints = self.endpoints.keys().map(|offset| Block::single(*offset));
         let write: BTreeSet<Block> = endpoints.filter(|_| !is_current).collect();
         let own = self.leases.iter().filter(|lease| lease.host == *self.me);
@@ -87,7 +87,7 @@ impl Pool<'_> {
     /// Returns the single leases that the host writes without asking, because an endpoint has an address outside its granted
     /// leases. This happens when an operator has removed a host that was not dead.
     #[must_use]
-    pub fn missing_leases(&self) -> BTreeSet<Block> {
+    pub(crate) fn missing_leases(&self) -> BTreeSet<Block> {
         let singles = self.endpoints.keys().map(|offset| Block::single(*offset));
         let is_missing = |single: &Block| !self.granted.keys().any(|block| block.overlaps(*single));
         singles.filter(is_missing).collect()

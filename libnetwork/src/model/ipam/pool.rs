@@ -53,7 +53,7 @@ pub struct Pool<'a> {
 
 /// Way in which a host gets a fixed address for a container.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum FixedAddress {
+pub(crate) enum FixedAddress {
     /// The address is in one of the host's own blocks, so the host just assigns it.
     Own(u32),
     /// The host requests a single lease.

@@ -62,7 +62,7 @@ impl Networks {
     /// Returns the conflict that prevents the creation of `new`. Returns `None` if there is no conflict, or if the
     /// network exists already. Before a host creates a network, it asks all live hosts to make this check.
     #[must_use]
-    pub fn conflict(&self, new: &NetworkDefinition) -> Option<Conflict> {
+    pub(crate) fn conflict(&self, new: &NetworkDefinition) -> Option<Conflict> {
         let id = new.id();
         let mut others = self.0.iter().filter(|(other, _)| **other != id);
         others.find_map(|(_, other)| {
@@ -73,7 +73,7 @@ impl Networks {
 
     /// Returns the VNI of a new network for which the creator gave none.
     #[must_use]
-    pub fn default_vni(&self, name: &Name) -> Option<Vni> {
+    pub(crate) fn default_vni(&self, name: &Name) -> Option<Vni> {
         let mut candidates = name.candidates(Vni::MAX + 1 - VNI_MIN);
         candidates.find_map(|number| {
             let vni = Vni::new(VNI_MIN + number)?;

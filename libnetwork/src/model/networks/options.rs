@@ -117,7 +117,7 @@ pub enum OptionsError {
 
 impl NetworkOptions {
     /// Checks that a network with these subnets can have the options.
-    pub fn check(&self, subnets: Subnets) -> Result<(), OptionsError> {
+    pub(crate) fn check(&self, subnets: Subnets) -> Result<(), OptionsError> {
         self.check_features()?;
         if self.reserved.len() > ENTRIES_MAX {
             return Err(OptionsError::TooMany("auxiliary addresses"));
@@ -241,7 +241,7 @@ impl NetworkOptions {
 
     /// Returns true if other options give out the same addresses, and have the same gateways and auxiliary addresses.
     #[must_use]
-    pub fn has_addresses_of(&self, other: &Self, subnets: Subnets) -> bool {
+    pub(crate) fn has_addresses_of(&self, other: &Self, subnets: Subnets) -> bool {
         self.range(subnets) == other.range(subnets)
             && self.reserved == other.reserved
             && self.gateways_of(subnets).eq(other.gateways_of(subnets))

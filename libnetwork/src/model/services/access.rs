@@ -55,7 +55,7 @@ pub struct Claimed {
     Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, derive_more::Display,
 )]
 #[serde(rename_all = "snake_case")]
-pub enum Restriction {
+pub(crate) enum Restriction {
     /// The label `networkdb.allow`, which needs an isolated or watched network.
     #[display(
         "the label {ALLOW} would have no effect, because no network of the container is isolated"
@@ -69,7 +69,7 @@ pub enum Restriction {
 impl Restriction {
     /// Returns the error for a container that is refused in a network.
     #[must_use]
-    pub fn refusal(&self, network: &str) -> String {
+    pub(crate) fn refusal(&self, network: &str) -> String {
         match self {
             Self::Allow => format!(
                 "{self}; leave it out, or set it empty if the image has it, or first run: networkdb network update {network} --isolated=watch"
@@ -168,7 +168,7 @@ impl Claimed {
     /// Returns the label that the container's networks would ignore. `is_isolated` is true if one of them is isolated
     /// or watched.
     #[must_use]
-    pub fn ignored(&self, is_isolated: bool) -> Option<&Restriction> {
+    pub(crate) fn ignored(&self, is_isolated: bool) -> Option<&Restriction> {
         let restriction = self.restriction.as_ref();
         restriction.filter(|it| !(is_isolated && **it == Restriction::Allow))
     }

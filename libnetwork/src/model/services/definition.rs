@@ -133,7 +133,7 @@ impl ServiceDefinition {
 
     /// Returns the conflict that prevents the creation of this service. Returns `None` if there is no conflict, or if
     /// the service exists already. Before a host creates a service, it asks all live hosts to make this check.
-    pub fn conflict<'a>(
+    pub(crate) fn conflict<'a>(
         &self,
         services: impl IntoIterator<Item = &'a Self>,
     ) -> Option<ServiceConflict> {

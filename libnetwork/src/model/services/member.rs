@@ -11,7 +11,7 @@ use super::{Check, PortRule, Ports, Selection, excerpt, rules};
 use crate::model::networks::Name;
 
 /// Prefix of the container labels that networkdb reads.
-pub const LABEL_PREFIX: &str = "networkdb.";
+pub(crate) const LABEL_PREFIX: &str = "networkdb.";
 
 /// Limit on the services of a container.
 const SERVICES_MAX: usize = 16;

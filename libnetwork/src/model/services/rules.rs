@@ -35,7 +35,6 @@ pub struct PortRule {
 }
 
 /// One published port on some addresses.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Port {
     /// The host addresses on which the port is open, `None` for all.
@@ -45,7 +44,6 @@ pub struct Port {
 }
 
 /// All published ports of a service.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Ports {
     /// The ports that every release opens.
@@ -57,7 +55,7 @@ pub struct Ports {
 impl Port {
     /// Returns the port of the containers.
     #[must_use]
-    pub fn target(&self) -> u16 {
+    pub(crate) fn target(&self) -> u16 {
         match self.config.target_port {
             0 => self.config.published_port,
             target => target,

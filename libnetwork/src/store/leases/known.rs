@@ -172,7 +172,6 @@ pub(crate) fn container_addresses(db: &Node, network: &NetworkId) -> BTreeSet<Ip
 }
 
 /// The addresses in a network that are leased by hosts that are down.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct Held {
     /// Their offsets in the subnet.
@@ -182,7 +181,6 @@ pub struct Held {
 }
 
 /// Returns the leases of hosts that are not up.
-#[doc(hidden)]
 #[must_use]
 pub fn held_by_down_hosts(db: &Node, network: &NetworkId) -> Held {
     let failed = failed_owners(db.store());

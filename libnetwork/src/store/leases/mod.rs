@@ -155,7 +155,6 @@ impl Addresses {
     }
 
     /// Sets the name to which the address of an endpoint returns after its release.
-    #[doc(hidden)]
     pub async fn set_holder(
         &self,
         network: &NetworkId,

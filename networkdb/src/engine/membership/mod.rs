@@ -71,7 +71,7 @@ pub(crate) enum SwimOutput {
 
 /// A timer of the failure detector.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct SwimTimer(foca::Timer<Member>);
+pub(crate) struct SwimTimer(foca::Timer<Member>);
 
 /// Kind of a timer of the failure detector. A new timer replaces the pending timer in the same slot.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

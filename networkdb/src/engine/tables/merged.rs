@@ -65,7 +65,7 @@ impl MergedTable<'_> {
 
     /// Returns the twins that hold records.
     #[must_use]
-    pub fn twins(&self) -> Vec<Arc<Table>> {
+    pub(crate) fn twins(&self) -> Vec<Arc<Table>> {
         self.network.tables_named(&self.names)
     }
 
@@ -114,7 +114,7 @@ impl MergedTable<'_> {
     }
 
     /// Works like [`Table::walk_from`] on the newest records whose keys `is_wanted` accepts.
-    pub fn walk_from(
+    pub(crate) fn walk_from(
         &self,
         position: u64,
         is_wanted: impl Fn(&str) -> bool,

@@ -48,7 +48,7 @@ impl Unsaved {
     }
 
     /// Adds later changes.
-    pub fn extend(&mut self, later: Self) {
+    pub(crate) fn extend(&mut self, later: Self) {
         self.names.extend(later.names);
         self.is_all |= later.is_all;
         self.taken = later.taken;

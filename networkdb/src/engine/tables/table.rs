@@ -289,7 +289,7 @@ impl Table {
     /// Returns true if the table was removed because the network was left or the table was empty. A caller that has
     /// cached a retired table has to look the table up again.
     #[must_use]
-    pub fn is_retired(&self) -> bool {
+    pub(crate) fn is_retired(&self) -> bool {
         self.is_retired.load(Ordering::Acquire)
     }
 
@@ -325,7 +325,7 @@ impl Table {
 
     /// Returns the digest of all records that are exchanged.
     #[must_use]
-    pub fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self) -> Digest {
         self.slots.read().digest
     }
 
@@ -364,7 +364,11 @@ impl Table {
     /// Calls `each` for every record of the bucket at `position`. Returns the next position, `None` at the end.
     ///
     /// Start at 0. The lock is held for one bucket. A record that stays in the table during the whole walk is seen once.
-    pub fn walk_from(&self, position: u64, mut each: impl FnMut(&RecordRef<'_>)) -> Option<u64> {
+    pub(crate) fn walk_from(
+        &self,
+        position: u64,
+        mut each: impl FnMut(&RecordRef<'_>),
+    ) -> Option<u64> {
         let next = self.walk_while((position, 0), |record| {
             each(record);
             true

@@ -28,7 +28,7 @@ fn checksum(payload: &[u8]) -> [u8; 8] {
 
 /// Size of a challenge's nonce in bytes. With this size, a challenge or a response is never longer than the datagram
 /// that triggers it, so neither can amplify traffic.
-pub const CHALLENGE_NONCE_BYTES: usize = 8;
+pub(crate) const CHALLENGE_NONCE_BYTES: usize = 8;
 /// Size of the header of an encrypted datagram in bytes.
 const HEADER_BYTES: usize = 2 + 4 + 16 + 8;
 /// Size of the header and the receiver in bytes.
@@ -284,20 +284,20 @@ impl DatagramSeal {
 
     /// Returns the current keyring.
     #[must_use]
-    pub fn keyring(&self) -> Option<&Keyring> {
+    pub(crate) fn keyring(&self) -> Option<&Keyring> {
         self.keyring.as_ref()
     }
 
     /// Returns the number of datagrams dropped because their sender did not answer a challenge in time, or because they
     /// were too old.
     #[must_use]
-    pub fn unverified(&self) -> u64 {
+    pub(crate) fn unverified(&self) -> u64 {
         self.challenges.dropped()
     }
 
     /// Returns the number of unanswered challenges and the size of the held datagrams in bytes.
     #[must_use]
-    pub fn held(&self) -> (usize, usize) {
+    pub(crate) fn held(&self) -> (usize, usize) {
         self.challenges.held()
     }
 

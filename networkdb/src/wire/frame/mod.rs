@@ -33,7 +33,8 @@ mod stream;
 mod tests;
 mod window;
 
-pub use datagram::{CHALLENGE_NONCE_BYTES, DatagramSeal, Opened};
+pub(crate) use datagram::CHALLENGE_NONCE_BYTES;
+pub use datagram::{DatagramSeal, Opened};
 pub use stream::{Hello, StreamSeal};
 
 /// Protocol version, the first byte of every datagram and stream.

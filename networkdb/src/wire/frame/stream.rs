@@ -54,7 +54,7 @@ impl Hello {
 
     /// Creates the hello that refuses a stream and states the reason.
     #[must_use]
-    pub fn refusing(why: SealError) -> Self {
+    pub(crate) fn refusing(why: SealError) -> Self {
         let mut bytes = [0; HELLO_BYTES];
         bytes[0] = PROTOCOL_VERSION;
         bytes[1] = MODE_REFUSED;
@@ -77,7 +77,7 @@ impl Hello {
 
     /// Checks the version in the first byte of a received hello. Call this before reading the rest, because the hello
     /// of another version may have another length.
-    pub fn check_version(first: u8) -> Result<(), SealError> {
+    pub(crate) fn check_version(first: u8) -> Result<(), SealError> {
         check_version(first)
     }
 

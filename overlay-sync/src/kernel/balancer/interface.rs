@@ -57,25 +57,21 @@ pub trait Balancer: fmt::Debug + Send {
 
     /// Sets the host addresses on which [`Balancer::apply`] opens ports from now on. Without this call, ports are
     /// opened on all addresses.
-    #[doc(hidden)]
     fn set_port_scopes(&mut self, _network: &NetworkId, _scopes: &PortScopes) {}
 
     /// Sets the standby targets of a network. Returns the frontends that need a [`ServiceOp::Set`] for that.
-    #[doc(hidden)]
     fn set_standby(&mut self, _network: &NetworkId, _standby: &Standby) -> Vec<Frontend> {
         Vec::new()
     }
 
     /// Returns true if, with this scheduler, one published port can represent a whole range of ports. The scope of the
     /// port then gives the end of the range.
-    #[doc(hidden)]
     fn has_ranges(&self, _scheduler: Scheduler) -> bool {
         false
     }
 
     /// Lets backends see the addresses of the clients of published ports. `None` turns this feature off.
     /// If `_partial` is true, some paths may be missing, so no existing path is removed.
-    #[doc(hidden)]
     fn set_return_paths(
         &mut self,
         _network: &NetworkId,

@@ -13,7 +13,7 @@ use crate::service::{BalancerConfig, Frontend, Target, VirtualService};
 
 /// In-memory balancer. Clones share their state, so a test can keep one while the reconciler uses another.
 #[derive(Clone, Debug, Default)]
-pub struct MemoryBalancer(Arc<Mutex<State>>);
+pub(crate) struct MemoryBalancer(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -28,38 +28,42 @@ struct State {
 impl MemoryBalancer {
     /// Returns the state of a network.
     #[must_use]
-    pub fn held(&self, network: &NetworkId) -> BalancerConfig {
+    pub(crate) fn held(&self, network: &NetworkId) -> BalancerConfig {
         let state = self.state();
         state.networks.get(network).cloned().unwrap_or_default()
     }
 
     /// Changes the state of a network without notifying the reconciler, as another program would.
-    pub fn change_externally(&self, network: &NetworkId, change: impl FnOnce(&mut BalancerConfig)) {
+    pub(crate) fn change_externally(
+        &self,
+        network: &NetworkId,
+        change: impl FnOnce(&mut BalancerConfig),
+    ) {
         change(self.state().networks.entry(network.clone()).or_default());
     }
 
     /// Returns the operations applied since the last call.
-    pub fn take_applied(&self) -> Vec<ServiceOp> {
+    pub(crate) fn take_applied(&self) -> Vec<ServiceOp> {
         std::mem::take(&mut self.state().applied)
     }
 
     /// Sets the open connections that are reported for every network.
-    pub fn set_connections(&self, connections: BTreeMap<(Frontend, Target), u64>) {
+    pub(crate) fn set_connections(&self, connections: BTreeMap<(Frontend, Target), u64>) {
         self.state().connections = connections;
     }
 
     /// Reports frontends as unreachable in every network, until they are set again.
-    pub fn set_unreachable(&self, frontends: BTreeSet<Frontend>) {
+    pub(crate) fn set_unreachable(&self, frontends: BTreeSet<Frontend>) {
         self.state().unreachable = frontends;
     }
 
     /// Makes `is_own_change` return true for this generation of the rules.
-    pub fn add_own_generation(&self, generation: u32) {
+    pub(crate) fn add_own_generation(&self, generation: u32) {
         self.state().own_generations.insert(generation);
     }
 
     /// Makes all operations fail if `is_failing` is true, and succeed otherwise.
-    pub fn set_failing(&self, is_failing: bool) {
+    pub(crate) fn set_failing(&self, is_failing: bool) {
         self.state().is_failing = is_failing;
     }
 

@@ -30,7 +30,6 @@ pub use self::interface::{Balancer, BalancerState, INDEX_MIN};
 use self::ipvs::Ipvs;
 use self::nftables::Nftables;
 use self::ranges::{Change, Ranges};
-#[doc(hidden)]
 pub use self::retries::forgo_second_attempt;
 use self::selector::{Place, TargetSelector};
 use self::source_nat::SourceNat;

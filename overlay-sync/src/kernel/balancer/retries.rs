@@ -148,7 +148,6 @@ impl Spares {
 }
 
 /// Lets a TCP socket that is not connected yet see each refusal of a target.
-#[doc(hidden)]
 pub fn forgo_second_attempt(socket: &impl AsFd) -> io::Result<()> {
     SockRef::from(socket).set_tcp_mss(EXEMPT_MSS)
 }

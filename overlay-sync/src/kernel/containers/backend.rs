@@ -55,7 +55,6 @@ impl Namespace {
     ///
     /// `addresses` are the addresses of the interface, each with its gateway. `has_udp` adds rules for UDP servers that
     /// do not bind to an address. Without these rules, the route would select the source address of their replies.
-    #[doc(hidden)]
     pub fn reply_through(
         &mut self,
         interface: &str,
@@ -106,7 +105,6 @@ impl Namespace {
     }
 
     /// Returns the TCP and UDP ports on which programs wait for other containers.
-    #[doc(hidden)]
     pub fn open_ports(&self) -> Result<BTreeSet<(Protocol, u16)>, KernelError> {
         let listeners = self.listeners()?.into_iter();
         let outer = listeners.filter(|(_, addr)| !addr.ip().is_loopback());
@@ -115,7 +113,6 @@ impl Namespace {
 
     /// Returns the addresses at which programs wait for TCP connections or UDP packets. Same as `ss -ltun`, without the
     /// sockets that reserve the ports of services.
-    #[doc(hidden)]
     pub fn listeners(&self) -> Result<BTreeSet<(Protocol, SocketAddr)>, KernelError> {
         let list = || {
             let mut socket = netns::inside(self.file(), || Socket::open_for(NETLINK_SOCK_DIAG))?;
@@ -156,7 +153,6 @@ impl Namespace {
     }
 
     /// Returns a non-blocking TCP socket of the namespace that is not connected yet.
-    #[doc(hidden)]
     pub fn tcp_socket(&self, is_v6: bool) -> io::Result<TcpStream> {
         let domain = if is_v6 { Domain::IPV6 } else { Domain::IPV4 };
         let socket = netns::inside(self.file(), || {
@@ -168,7 +164,6 @@ impl Namespace {
 
     /// Returns a socket like [`Self::tcp_socket`], bound to `from`, for a probe that the server should not notice. The
     /// socket delays the last packet of the handshake, and sends a reset when it is dropped.
-    #[doc(hidden)]
     pub fn probing_socket(&self, from: IpAddr) -> io::Result<TcpStream> {
         let socket = socket2::Socket::from(self.tcp_socket(from.is_ipv6())?);
         socket.set_tcp_quickack(false)?;

@@ -43,7 +43,6 @@ pub struct Tunnel {
 
 impl Namespace {
     /// Returns the VXLAN devices.
-    #[doc(hidden)]
     pub fn tunnels(&mut self) -> Result<Vec<Tunnel>, KernelError> {
         let mut read = || {
             let nets = addresses::list(&mut self.socket, None)?;
@@ -63,7 +62,6 @@ impl Namespace {
     }
 
     /// Returns the addresses, each with the name of its interface.
-    #[doc(hidden)]
     pub fn all_addresses(&mut self) -> Result<BTreeMap<IpAddr, String>, KernelError> {
         let mut read = || {
             let links = links::list_all(&mut self.socket)?;
@@ -78,13 +76,11 @@ impl Namespace {
     }
 
     /// Runs `work` on a thread in the namespace. Programs that `work` starts also run in the namespace.
-    #[doc(hidden)]
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         netns::inside(self.file(), work)
     }
 
     /// Returns the state of an interface and the route to a peer, or `None` if the interface does not exist.
-    #[doc(hidden)]
     pub fn interface_state(
         &mut self,
         name: &str,
@@ -111,7 +107,6 @@ impl Namespace {
     }
 
     /// Returns a non-blocking UDP socket of the namespace, at a free port of an address.
-    #[doc(hidden)]
     pub fn udp_socket(&self, ip: IpAddr) -> io::Result<UdpSocket> {
         let socket = netns::inside(self.file(), || UdpSocket::bind(SocketAddr::new(ip, 0)))?;
         socket.set_nonblocking(true)?;
@@ -120,7 +115,6 @@ impl Namespace {
 
     /// Returns a non-blocking socket that receives the IP packets with a UDP payload that starts with `mark`. The
     /// socket sees the packets before the firewall of the namespace does.
-    #[doc(hidden)]
     pub fn packet_tap(&self, is_v6: bool, mark: u32) -> io::Result<Socket> {
         let (ether_type, payload): (u16, u32) = if is_v6 { (0x86dd, 48) } else { (0x0800, 28) };
         let protocol = i32::from(ether_type.to_be()).into();

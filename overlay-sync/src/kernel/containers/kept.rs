@@ -17,7 +17,6 @@ const SOCKETS_MAX: usize = 2;
 static ALL: Mutex<BTreeMap<NamespaceId, Weak<Kept>>> = Mutex::new(BTreeMap::new());
 
 /// An open namespace with its sockets. It is closed when its last user drops it.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Kept {
     pub(in crate::kernel) id: NamespaceId,

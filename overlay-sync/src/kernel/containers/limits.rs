@@ -134,13 +134,12 @@ impl Connections {
     }
 
     /// Reads the count and the limit of a network, whose namespace is in `dir`.
-    pub fn of_network(dir: &Path, network: &NetworkId) -> io::Result<Self> {
+    pub(crate) fn of_network(dir: &Path, network: &NetworkId) -> io::Result<Self> {
         Self::of_namespace(&Namespaces::new(dir).path(network))
     }
 
     /// Reads the counts and limits of `networks`, followed by those of the namespaces at `paths`. This is much faster
     /// than one call for each namespace.
-    #[doc(hidden)]
     pub fn of_all(
         dir: &Path,
         networks: &[NetworkId],

@@ -9,7 +9,6 @@ use crate::kernel::sys::socket::{RequestError, kernel_error};
 
 impl Namespace {
     /// Returns the MTU of a link, `None` if it does not exist.
-    #[doc(hidden)]
     pub fn mtu_of(&mut self, name: &str) -> Result<Option<u32>, KernelError> {
         let found = links::get_named(&mut self.socket, name);
         let found = found.map_err(|error| kernel_error(format!("find link {name}"), error))?;
@@ -17,7 +16,6 @@ impl Namespace {
     }
 
     /// Returns the port of a bridge in this namespace that leads to a container, `None` if there is none.
-    #[doc(hidden)]
     pub fn port_to(
         &mut self,
         bridge: &str,
@@ -46,7 +44,6 @@ impl Namespace {
 
     /// Sets the MTU of a port in this namespace and of the port's other end in a container. The port is changed last,
     /// so a port with the new MTU proves that both ends have it. Does nothing if the port does not exist.
-    #[doc(hidden)]
     pub fn set_pair_mtu(
         &mut self,
         port: &str,

@@ -31,7 +31,6 @@ const LOCAL_TABLE: u8 = 255;
 impl Namespace {
     /// Returns the MAC address of the interface with the default route. Returns `None` without a default route, and
     /// `Some(None)` if that interface has no MAC address.
-    #[doc(hidden)]
     pub fn way_out(&mut self) -> Option<Option<Mac>> {
         // Look up an external address. Without a default route, the lookup fails and the result is `None`.
         let outside = Ipv4Addr::new(192, 0, 2, 1).into();
@@ -40,7 +39,6 @@ impl Namespace {
     }
 
     /// Returns a multicast group that programs have joined only on the interface with the default route.
-    #[doc(hidden)]
     pub fn group_on_way_out(&mut self) -> io::Result<Option<IpAddr>> {
         let outside = Ipv4Addr::new(192, 0, 2, 1).into();
         let Ok(Some(link)) = addresses::outgoing_link(&mut self.socket, outside) else {
@@ -57,7 +55,6 @@ impl Namespace {
 
     /// Routes multicast and broadcast through the interface with the MAC address `through`. `None` removes the routes.
     /// Returns false if the interface is not up yet.
-    #[doc(hidden)]
     pub fn route_multicast(
         &mut self,
         through: Option<Mac>,

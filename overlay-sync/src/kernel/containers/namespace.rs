@@ -61,7 +61,6 @@ impl Namespace {
     }
 
     /// Opens a namespace that may have ended. Returns `None` only if the path leads to no namespace.
-    #[doc(hidden)]
     pub fn open_if_present(path: &Path) -> Result<Option<Self>, KernelError> {
         let error = match Self::open(path) {
             Ok(namespace) => return Ok(Some(namespace)),
@@ -80,7 +79,6 @@ impl Namespace {
     }
 
     /// Returns a value that keeps the namespace open, so that [`Namespace::open`] reuses its sockets.
-    #[doc(hidden)]
     #[must_use]
     pub fn keep(self) -> Arc<Kept> {
         self.kept
@@ -234,7 +232,6 @@ impl Namespace {
     }
 
     /// Returns the addresses of the interface with a MAC address; `None` if that interface is missing or down.
-    #[doc(hidden)]
     pub fn addresses_with(&mut self, mac: Mac) -> Result<Option<Vec<IpNet>>, KernelError> {
         let mut read = || {
             let mut links = links::list(&mut self.socket, InfoKind::Veth)?.into_iter();

@@ -77,7 +77,6 @@ pub struct RelaySockets {
 impl Namespace {
     /// Checks the namespace at a path after each `period`, and returns true when a name server listens at `server`.
     /// Returns false if the path no longer refers to that namespace.
-    #[doc(hidden)]
     pub async fn await_name_server(
         path: &Path,
         server: Ipv4Addr,
@@ -101,7 +100,7 @@ impl Namespace {
     ///
     /// The namespace exists at least as long as the sockets. `earlier` is the UDP port of the sockets that the new ones
     /// replace.
-    pub fn receive_queries(
+    pub(crate) fn receive_queries(
         &self,
         server: Ipv4Addr,
         earlier: Option<u16>,
@@ -163,7 +162,6 @@ impl Namespace {
     }
 
     /// Lets the processes of this namespace reach the host's address `host` at the address `alias`.
-    #[doc(hidden)]
     pub fn alias_host(&self, alias: Ipv4Addr, host: Ipv4Addr) -> Result<(), KernelError> {
         let set = nft::inside(Some(self.file()), || {
             redirect::translate(HOST_TABLE, alias, host)

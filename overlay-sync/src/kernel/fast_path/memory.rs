@@ -36,7 +36,7 @@ pub struct Content {
 
 impl MemoryFastPath {
     /// Gives access to the content.
-    pub fn content(&self) -> MutexGuard<'_, Content> {
+    pub(crate) fn content(&self) -> MutexGuard<'_, Content> {
         self.0.lock()
     }
 

@@ -54,7 +54,6 @@ pub(super) fn closing_setting(link: &str, is_v6: bool, is_new: bool) -> Option<S
 }
 
 /// Returns true if the host would lose its default route of IPv6 when another program turns forwarding on.
-#[doc(hidden)]
 #[must_use]
 pub fn needs_advertisements() -> bool {
     /// Flag of a route from a router advertisement (`RTF_ADDRCONF` in linux/ipv6_route.h).

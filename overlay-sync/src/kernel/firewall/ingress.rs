@@ -210,7 +210,6 @@ impl Ingress {
 
 /// Reads the ports of services that the kernel forwards, each with a subnet of the host addresses at which it is open.
 /// This function blocks.
-#[doc(hidden)]
 pub fn open_ports() -> Result<BTreeSet<(Protocol, u16, IpNet)>, KernelError> {
     let held = elements::held()
         .map_err(|error| kernel_error("read the published ports".to_owned(), error))?;

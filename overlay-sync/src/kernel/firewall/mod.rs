@@ -51,18 +51,14 @@ mod tunnels;
 #[doc(hidden)]
 pub mod ways;
 
-#[doc(hidden)]
 pub use self::forwarding::needs_advertisements;
 pub use self::ingress::open_ports;
 pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation, may_read_rules};
-#[doc(hidden)]
 pub use self::ports::Assigned;
 pub use self::reconciler::{Firewall, Members, clear};
-#[doc(hidden)]
 pub use self::rules::{RefusedPacket, Rules, isolation_obstacle};
 pub use self::tunnels::Refused;
 pub(super) use self::tunnels::Tunnels;
-#[doc(hidden)]
 pub use super::nft::headers::can_rewrite_headers;
 
 /// Start of the names of our tables.

@@ -127,7 +127,6 @@ impl Firewall {
     }
 
     /// Sets the addresses that Docker has assigned on its gateway bridge, by the namespaces of the containers.
-    #[doc(hidden)]
     pub fn set_docker_addresses(&self, assigned: BTreeMap<PathBuf, Assigned>) {
         *self.state.docker_addresses.lock() = Some(assigned);
         self.state.has_changed.notify_one();

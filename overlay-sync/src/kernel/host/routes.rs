@@ -125,7 +125,6 @@ impl Routes {
     }
 
     /// Returns true if this host has a default route of IPv6.
-    #[doc(hidden)]
     pub fn has_ipv6(&mut self) -> bool {
         self.mtu_to(OUTSIDE[1], None).is_some()
     }
@@ -167,7 +166,6 @@ impl RouteWatch {
     }
 
     /// Reports only the changes of links, in the namespace at a path. The watch keeps that namespace alive.
-    #[doc(hidden)]
     pub fn of_links_in(path: &Path) -> io::Result<Self> {
         let subscribe = || watch::subscribe(&[watch::LINKS]);
         Self::new(&netns::inside(&File::open(path)?, subscribe)?)
@@ -181,7 +179,7 @@ impl RouteWatch {
     }
 
     /// Waits for a change since the last call. Safe to cancel.
-    pub async fn changed(&self) {
+    pub(crate) async fn changed(&self) {
         // The content does not matter, and an error means that messages were lost.
         drop(self.socket.recv(&mut [0]).await);
         self.discard();
@@ -189,7 +187,6 @@ impl RouteWatch {
 
     /// Waits like [`Self::changed`], but ignores the links of containers. Returns false if only routes have changed,
     /// and none of them leads to a subnet with a `used` address.
-    #[doc(hidden)]
     pub async fn changed_for(&self, used: &BTreeSet<IpAddr>) -> bool {
         let is_used = |net: IpNet| {
             used.range(net.network()..=net.broadcast()).next().is_some()
@@ -214,7 +211,6 @@ impl RouteWatch {
     }
 
     /// Waits until a link is up that is not among the `known` ones, and adds it. Safe to cancel.
-    #[doc(hidden)]
     pub async fn link_is_up(&self, known: &mut BTreeSet<u32>) {
         let before = known.len();
         let mut is_complete = true;

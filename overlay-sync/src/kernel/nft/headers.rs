@@ -16,7 +16,6 @@ const FIRST_USER_NAMESPACE: u64 = 0xefff_fffd;
 const PROBE: &str = "table inet networkdb-probe {\nchain probe {\nip ttl set 1\n}\n}\n";
 
 /// Returns false if the kernel refuses rules that rewrite headers. In a user namespace, the first call runs `nft`.
-#[doc(hidden)]
 #[must_use]
 pub fn can_rewrite_headers() -> bool {
     static KNOWN: OnceLock<bool> = OnceLock::new();

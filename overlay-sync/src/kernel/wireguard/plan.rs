@@ -68,7 +68,6 @@ impl Config {
     /// that endpoint. Otherwise the endpoint is `tunnel`, with one exception while paths are chosen: if `last` differs
     /// from `tunnel` only in its port, the peer keeps `last`. The peer's router may have given the usual port to
     /// another flow, and so sends the peer's packets from another port.
-    #[doc(hidden)]
     #[must_use]
     pub fn endpoint(&self, tunnel: SocketAddr, last: Option<SocketAddr>) -> Option<SocketAddr> {
         let site = self.topology.as_ref().and_then(|topology| {

@@ -11,7 +11,7 @@ use crate::service::{DefinedService, Frontend, PortScopes};
 
 impl Services {
     /// Adds or replaces many records, and computes each service once. Returns true if the desired state changed.
-    pub fn set_all(
+    pub(crate) fn set_all(
         &mut self,
         claims: impl IntoIterator<Item = (Key, ServiceClaim)>,
         now: Instant,
@@ -27,7 +27,6 @@ impl Services {
     }
 
     /// Replaces the defined services, by id. Returns true if the desired state changed.
-    #[doc(hidden)]
     pub fn define(&mut self, all: BTreeMap<String, DefinedService>, now: Instant) -> bool {
         let before = std::mem::replace(&mut self.defined, all);
         let ids = before.keys().chain(self.defined.keys());
@@ -58,7 +57,6 @@ impl Services {
 
     /// Sets the unreachable nodes. A backend on such a node gets new connections only if its service has no other
     /// backends. Returns true if the desired state changed.
-    #[doc(hidden)]
     pub fn set_unreachable(&mut self, nodes: BTreeSet<NodeId>, now: Instant) -> bool {
         let before = std::mem::replace(&mut self.unreachable, nodes);
         let changed = before.symmetric_difference(&self.unreachable);

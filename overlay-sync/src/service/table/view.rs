@@ -36,7 +36,7 @@ pub struct Backend {
 
 /// State of a service, combined from its records.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct ServiceView {
+pub(crate) struct ServiceView {
     pub(super) rank: Standing,
     /// Name of the service.
     pub name: String,

@@ -163,7 +163,7 @@ impl HostView {
     }
 
     /// Returns true if an address is in a subnet of this host.
-    pub fn is_on_link(&self, ip: IpAddr) -> bool {
+    pub(crate) fn is_on_link(&self, ip: IpAddr) -> bool {
         self.addresses
             .iter()
             .any(|it| !it.is_for_guests() && it.net.contains(&ip))

@@ -41,7 +41,7 @@ impl Table {
 
     /// Counts the records by walking the table.
     #[must_use]
-    pub fn stats(&self) -> TableStats {
+    pub(crate) fn stats(&self) -> TableStats {
         let mut stats = TableStats::default();
         self.walk(|record| stats.add(record));
         stats

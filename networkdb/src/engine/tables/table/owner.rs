@@ -40,7 +40,7 @@ impl Owner {
     /// Returns the visibility of the owner's records: live, hidden because the owner failed, or over because the owner
     /// left.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub(crate) fn standing(&self) -> Standing {
         match self.standing.load(Ordering::Acquire) {
             0 => Standing::Live,
             1 => Standing::Hidden,

@@ -164,7 +164,6 @@ impl OtherRules {
 
     /// Returns true if no rule has changed since the last call, or since the rules were read. The addresses in sets may
     /// have changed.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_current(&self) -> bool {
         let changes = self
@@ -175,7 +174,6 @@ impl OtherRules {
     }
 
     /// Returns the rule of an obstacle as iptables prints it.
-    #[doc(hidden)]
     #[must_use]
     pub fn iptables_rule(&self, obstacle: &Obstacle) -> Option<&str> {
         let Owner::Iptables(program) = obstacle.owner else {

@@ -14,7 +14,6 @@ use crate::kernel::wireguard::WireGuard;
 impl NetlinkKernel {
     /// Returns the WireGuard device of this host, which carries the encrypted networks from now on. Call it after
     /// [`Self::with_shim`] and [`Self::behind_nat`].
-    #[doc(hidden)]
     pub fn wireguard(&mut self) -> WireGuard {
         let new = || WireGuard::new(self.namespaces.clone(), self.translated.is_some());
         self.wireguard.get_or_insert_with(new).clone()

@@ -99,7 +99,6 @@ impl NetlinkKernel {
 
     /// Turns the fast path on for the address and the port of VXLAN. With `None`, the reconciler removes the fast path
     /// of an earlier run.
-    #[doc(hidden)]
     pub fn set_fast_path(&mut self, tunnel: Option<SocketAddr>) -> io::Result<()> {
         self.fast_path = Some(KernelFastPath::new(self.namespaces.clone(), tunnel)?);
         Ok(())
