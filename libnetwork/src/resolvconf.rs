@@ -25,8 +25,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
+use base::input::decode_unchecked;
 use ipnet::IpNet;
-use networkdb::internal::input::decode_lossy;
 use tracing::warn;
 
 pub(crate) use file::read;
@@ -80,7 +80,7 @@ impl ResolvConf {
     #[must_use]
     pub fn parse(content: &[u8]) -> Self {
         let mut conf = Self::default();
-        for line in decode_lossy(content).lines() {
+        for line in decode_unchecked(content).lines() {
             let line = line.split(['#', ';']).next().unwrap_or_default();
             let words: Vec<&str> = line.split_whitespace().collect();
             match words.as_slice() {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Upper bounds of the buckets, from 50 microseconds to 10 seconds. Each bound is 2 to 2.5 times the previous one.
-pub const BOUNDS: [Duration; 17] = [
+const BOUNDS: [Duration; 17] = [
     Duration::from_micros(50),
     Duration::from_micros(100),
     Duration::from_micros(250),
@@ -34,7 +34,7 @@ pub struct Histogram {
 
 impl Histogram {
     /// Adds a duration.
-    pub fn observe(&mut self, took: Duration) {
+    pub(crate) fn observe(&mut self, took: Duration) {
         let bucket = BOUNDS.partition_point(|bound| *bound < took);
         *self.counts.get_mut(bucket).unwrap_or(&mut self.overflow) += 1;
         self.sum = self.sum.saturating_add(took);

@@ -137,7 +137,8 @@ impl Keyring {
     /// and `#` comments are skipped.
     pub fn parse(text: &str) -> Result<Self, KeyFileError> {
         let mut keys: Vec<GossipKey> = Vec::new();
-        let text = crate::input::decode_lossy(text.as_bytes());
+        // `read_to_string` keeps the byte order mark of a file.
+        let text = text.trim_start_matches('\u{feff}');
         for (index, line) in text.lines().enumerate() {
             let line = line.split('#').next().unwrap_or("").trim();
             let number = index + 1;
@@ -173,29 +174,29 @@ impl Keyring {
         parts.sort_unstable();
         GossipKey::new(Sha256::digest(parts.as_flattened())[..16].into())
     }
+}
 
+/// Methods that the other crates of this repository need.
+#[doc(hidden)]
+impl Keyring {
     /// Returns the key that encrypts.
-    #[doc(hidden)]
     #[must_use]
     pub fn primary(&self) -> &GossipKey {
         &self.keys[0]
     }
 
     /// Returns the key with this id, if the keyring has it.
-    #[doc(hidden)]
     #[must_use]
     pub fn key(&self, id: KeyId) -> Option<&GossipKey> {
         self.keys.iter().find(|key| key.id == id)
     }
 
     /// Lists all keys, the primary first.
-    #[doc(hidden)]
     pub fn keys(&self) -> impl Iterator<Item = &GossipKey> {
         self.keys.iter()
     }
 
     /// Lists the ids of all keys, the primary first.
-    #[doc(hidden)]
     pub fn ids(&self) -> impl Iterator<Item = KeyId> + '_ {
         self.keys.iter().map(GossipKey::id)
     }
@@ -212,6 +213,16 @@ mod tests {
         let ring = Keyring::parse(text).unwrap();
         assert_eq!(ring.ids().count(), 2);
         assert_eq!(ring.primary().secret.len(), 16);
+    }
+
+    #[test]
+    fn file_from_windows_has_the_same_keys() {
+        let text = "# primary\nAAAAAAAAAAAAAAAAAAAAAA==\n";
+        let saved = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        assert_eq!(
+            Keyring::parse(&saved).unwrap(),
+            Keyring::parse(text).unwrap()
+        );
     }
 
     #[test]

@@ -52,8 +52,8 @@
 //! The folder `examples` has a service registry, feature flags, presence, cache invalidation, work sharding and a counter, each in
 //! less than a hundred lines.
 //!
-//! In the repository, `docs/internals/protocol.md` states the rules of the protocol, and `docs/internals/architecture.md` shows where to change
-//! what.
+//! In the repository, `docs/internals/protocol.md` states the rules of the protocol, and `docs/internals/architecture.md` shows the
+//! layers.
 
 mod config;
 #[cfg(feature = "node")]
@@ -62,7 +62,6 @@ mod engine;
 mod histogram;
 mod id;
 mod identity;
-mod input;
 #[doc(hidden)]
 pub mod internal;
 mod keyring;
@@ -71,8 +70,6 @@ mod node;
 mod record;
 mod stats;
 mod sync;
-#[cfg(feature = "node")]
-mod tasks;
 mod wire;
 
 #[cfg(feature = "node")]

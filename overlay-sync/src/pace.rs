@@ -5,12 +5,17 @@
 //! regardless of the number of networks.
 //!
 //! A *beat* is a periodic point in time at which all cheap loops of a process wake together.
+//!
+//! A pace is a period and a share of a core. A turn says whether all is well, and what it has cost. While all is well,
+//! a loop pauses five times as long in a cluster that `is_large`.
+//!
+//! Tests: `simulate-containers work`, `bench --only joins`, `bench --only busy`.
 
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
-use networkdb::internal::tasks::now;
+use base::tasks::now;
+use networkdb::internal::Node;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
@@ -115,7 +120,7 @@ impl Pace {
 
     /// Returns the time until the next turn of a cheap loop. All cheap loops of a node wake together.
     #[must_use]
-    pub fn until_beat(self, db: &NetworkDb, is_well: bool) -> Duration {
+    pub fn until_beat(self, db: &Node, is_well: bool) -> Duration {
         until_beat(
             db.unix_time(),
             self.pause(Turn::among(db.member_count(), is_well)),
@@ -151,7 +156,7 @@ impl Turn {
 
     /// Sets the number of networks that each run their own copy of the loop.
     #[must_use]
-    pub fn one_of(self, siblings: usize) -> Self {
+    pub(crate) fn one_of(self, siblings: usize) -> Self {
         Self { siblings, ..self }
     }
 
@@ -188,7 +193,7 @@ pub fn is_large(hosts: usize) -> bool {
 
 /// Derives the offset of this process's beats from its node id. Without an offset, all hosts would wake at the same
 /// moment, including hosts that share a machine.
-pub fn set_phase(db: &NetworkDb) {
+pub fn set_phase(db: &Node) {
     PHASE.get_or_init(|| Duration::from_nanos(db.id().tag().0));
 }
 

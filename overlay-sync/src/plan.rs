@@ -10,8 +10,8 @@ use std::net::IpAddr;
 
 use crate::desired::{Desired, DesiredSegment};
 use crate::kernel::{Actual, ActualSegment, FdbRow, NeighbourRow, Op, RowKey};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 /// Lists the operations that turn `actual` into `desired`; without a desired state, everything we made is removed.
 #[must_use]
@@ -50,7 +50,11 @@ pub fn plan(desired: Option<&Desired>, actual: &Actual) -> Vec<Op> {
 
 /// Lists the operations that correct some rows, provided that all devices are correct.
 #[must_use]
-pub fn plan_rows(desired: &Desired, actual: &Actual, row_keys: &BTreeSet<RowKey>) -> Vec<Op> {
+pub(crate) fn plan_rows(
+    desired: &Desired,
+    actual: &Actual,
+    row_keys: &BTreeSet<RowKey>,
+) -> Vec<Op> {
     let empty = ActualSegment::default();
     let mut ops = OrderedOps::default();
     for row_key in row_keys {

@@ -55,24 +55,28 @@ const NETLINK: [&str; 3] = [
 ];
 
 /// Paths that may name the netlink libraries.
-const NETLINK_PATHS: [&str; 2] = ["overlay-sync/src/kernel/", "diagnostic/src/socket_owner.rs"];
+const NETLINK_PATHS: [&str; 2] = [
+    "overlay-sync/src/kernel/",
+    "diagnostic/src/access/socket_owner.rs",
+];
 
 /// Calls that start a task whose panic no one learns of.
 const UNOWNED: [&str; 3] = ["tokio::spawn", "thread::spawn", "thread::Builder"];
 
 /// Directories whose tasks must have an owner, and the paths in them that do not run in the agent, or not for long.
-const OWNED: [&str; 2] = ["agent/daemon/src/", "libnetwork/src/"];
+const OWNED: [&str; 2] = ["daemon/src/", "libnetwork/src/"];
 const NOT_OWNED: [&str; 3] = [
-    "agent/daemon/src/engines/docker/plugin.rs",
-    "agent/daemon/src/process/systemd.rs",
+    "daemon/src/engines/docker/plugin.rs",
+    "daemon/src/process/systemd.rs",
     "libnetwork/src/dns/",
 ];
 
 /// Directories whose top-level modules must import each other without a cycle.
-const ACYCLIC: [&str; 5] = [
+const ACYCLIC: [&str; 6] = [
     "agent/src",
+    "diagnostic/src",
     "overlay-sync/src",
-    "agent/daemon/src",
+    "daemon/src",
     "libnetwork/src",
     "overlay-sync/src/kernel",
 ];
@@ -242,7 +246,7 @@ fn check(name: &str, text: &str) -> Vec<String> {
             && !in_tests
             && UNOWNED.iter().any(|it| names(code, it))
         {
-            find(number, "start tasks with networkdb::internal::tasks".into());
+            find(number, "start tasks with base::tasks".into());
         }
         if !is_below(&NETLINK_PATHS) && NETLINK.iter().any(|word| names(code, word)) {
             let paths = NETLINK_PATHS.join(" and ");
@@ -407,7 +411,7 @@ mod tests {
     #[test]
     fn task_of_the_agent_needs_an_owner() {
         let text = "tokio::spawn(run());\n";
-        assert_eq!(check("agent/daemon/src/shim.rs", text).len(), 1);
+        assert_eq!(check("daemon/src/shim.rs", text).len(), 1);
         assert!(check("agent/src/commands/demo.rs", text).is_empty());
     }
 }

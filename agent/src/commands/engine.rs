@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
+use base::quote::one_line;
 use daemon::api::engines::{Engine, EngineState, Engines};
 use daemon::api::grants::Grants;
 use daemon::api::networks::NetworkDetails;
@@ -11,7 +12,6 @@ use daemon::engines::docker::leftovers;
 use daemon::engines::plugged::SOCKET;
 use daemon::engines::podman::service::{NOT_RUNNING, is_own_host, program};
 use daemon::engines::{cni, links};
-use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError, ServerAddr};
 use libnetwork::Name;
@@ -124,7 +124,7 @@ async fn move_to(client: &Client, network: &Name, is_dry_run: bool) -> Result<()
     }
     let verb = if is_dry_run { "would move" } else { "moved" };
     let names = moved.into_iter().reduce(|all, it| format!("{all}, {it}"));
-    let names = line(names.as_deref().unwrap_or("no containers"));
+    let names = one_line(names.as_deref().unwrap_or("no containers"));
     print_line(&format!("{verb} {names}"));
     Ok(())
 }
@@ -204,7 +204,7 @@ async fn configure_cni(client: &Client, args: &CniArgs) -> Result<()> {
         return Ok(());
     }
     let found = daemon::call(client, &NetworkDetails::get(network)).await?;
-    let (file, is_first) = cni::write(found.definition.name.as_str(), args.default)?;
+    let (file, is_first) = cni::write(found.name.as_str(), args.default)?;
     let effect = match is_first {
         true => "It is the default network of containerd and of a kubelet.",
         false => "The default network is unchanged.",

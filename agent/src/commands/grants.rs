@@ -9,12 +9,12 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use base::quote::one_line;
 use daemon::api::grants::{Grant, Grants};
 use daemon::engines::links::create_dir;
 use daemon::engines::users::units::{DIR, SERVICE, SOCKET, condition};
-use daemon::names::line;
-use daemon::private_file::remove_file;
 use daemon::process::print_line;
+use daemon::state::private_file::remove_file;
 use diagnostic::Client;
 use libnetwork::Name;
 use nix::unistd::User;
@@ -23,7 +23,7 @@ use super::host::{has_systemd, systemctl};
 use super::root;
 
 /// The text of the service. It is the same as for root.
-const SERVICE_TEXT: &str = include_str!("../../systemd/networkdb-podman.service");
+const SERVICE_TEXT: &str = include_str!("../../../packaging/systemd/networkdb-podman.service");
 
 pub(super) async fn grant(client: &Client, user: &Name, networks: &[Name]) -> Result<()> {
     let _turn = root::take_turn()?;
@@ -69,7 +69,7 @@ pub(super) async fn revoke(client: &Client, user: &Name, networks: &[Name]) -> R
         [] => describe(&rest),
         names => format!(
             "Disconnected {}. {}",
-            line(&names.join(", ")),
+            one_line(&names.join(", ")),
             describe(&rest)
         ),
     });
@@ -131,7 +131,7 @@ fn for_user(grant: &Grant, args: &[&str]) -> Result<()> {
         output.status.success(),
         "systemctl --user {} failed for user {user}: {}",
         args.join(" "),
-        line(String::from_utf8_lossy(&output.stderr).trim())
+        one_line(String::from_utf8_lossy(&output.stderr).trim())
     );
     Ok(())
 }

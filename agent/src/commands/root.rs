@@ -11,9 +11,9 @@ use std::process::{Command, Stdio};
 use std::{env, io};
 
 use anyhow::{Context as _, Result, bail};
-use daemon::names::argument;
+use base::quote::shell_word;
 use daemon::process::print_error;
-use daemon::turn::Turn;
+use daemon::state::turn::Turn;
 use diagnostic::default_socket;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::geteuid;
@@ -61,8 +61,8 @@ pub(super) fn require_for(args: &[String]) -> Result<()> {
     run_again(args, Stdio::inherit())?;
     // Print the full path, because sudo's `PATH` may lack the directory of this program.
     let program = env::current_exe().unwrap_or_else(|_| "networkdb".into());
-    let program = argument(&program.to_string_lossy());
-    let words = Vec::from_iter(args.iter().map(|it| argument(it))).join(" ");
+    let program = shell_word(&program.to_string_lossy());
+    let words = Vec::from_iter(args.iter().map(|it| shell_word(it))).join(" ");
     bail!("this needs root: run `sudo {program} {words}`")
 }
 

@@ -4,15 +4,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use base::quote::{abridged, one_line};
+use base::tasks::now;
 use daemon::api::cluster::{Cluster, HostState};
 use daemon::api::{CodedStatus, Finding, Note, RemedyStep};
-use daemon::directory;
-use daemon::names::{foreign, line, phrase};
 use daemon::process::print_line;
 use daemon::process::sudo::for_reader;
+use daemon::text::directory;
 use diagnostic::Client;
-use networkdb::internal::input::abridged;
-use networkdb::internal::tasks::now;
+use libnetwork::fault::{foreign, phrase};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
     if args.json || args.output == OutputFormat::Json {
         print_json(&json)?;
     } else {
-        lines.iter().for_each(|text| print_line(&line(text)));
+        lines.iter().for_each(|text| print_line(&one_line(text)));
     }
     Ok(ExitCode::from(u8::from(!is_well)))
 }

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::body::Incoming;
 
 use super::{Call, Client, ClientError, Connection};
-use crate::v1::Problem;
+use crate::http::Problem;
 
 /// Maximum size of an event. An event has up to two values of at most 1 MiB each, in base64.
 const EVENT_BYTES_MAX: usize = 4 << 20;
@@ -32,7 +32,6 @@ pub struct Event {
 
 impl Client {
     /// Opens a watch.
-    #[doc(hidden)]
     pub async fn watch(&self, call: &Call<Events>) -> Result<Events, ClientError> {
         let request = self.request(call.method.clone(), &call.target, "", Bytes::new())?;
         let mut connection = self.connection().await?;

@@ -79,12 +79,12 @@ impl Families {
     }
 
     /// Adds an info metric: a gauge with the value 1 whose labels hold the information.
-    pub fn info(&mut self, name: &str, help: &str, labels: &Labels<'_>) {
+    pub(crate) fn info(&mut self, name: &str, help: &str, labels: &Labels<'_>) {
         self.labelled_gauges(name, help, [(labels, 1.0)]);
     }
 
     /// Adds a histogram of durations in seconds.
-    pub fn histogram(&mut self, name: &str, help: &str, durations: &Histogram) {
+    pub(super) fn histogram(&mut self, name: &str, help: &str, durations: &Histogram) {
         let buckets = durations.cumulative().map(|(bound, count)| {
             let mut bucket = Bucket::default();
             bucket.set_upper_bound(bound.as_secs_f64());

@@ -5,6 +5,7 @@
 //! milliseconds for a million entries. The walk runs on a blocking thread, so it delays no other request.
 
 mod family;
+mod layers;
 mod process;
 
 use std::collections::BTreeSet;
@@ -15,16 +16,17 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use networkdb::NetworkId;
-use networkdb::internal::input::hide_secrets;
-use networkdb::internal::node::{Closed, MemberState, NetworkDb, TableStats, Timings};
-use networkdb::internal::{NodeTag, Stats};
+use base::secret::hide_secrets;
+use networkdb::internal::engine::{MemberState, TableStats};
+use networkdb::internal::node::Timings;
+use networkdb::internal::{Node, NodeTag, Stats};
+use networkdb::{Closed, NetworkId};
 use prometheus::{TEXT_FORMAT, TextEncoder};
 
-use crate::v1::{Problem, run_blocking};
+use crate::http::Problem;
+use crate::v1::run_blocking;
 pub use family::{Families, Labels};
-
-use crate::extras::Extras;
+pub(crate) use layers::Layers;
 
 /// Values of one network.
 #[derive(Debug)]
@@ -42,24 +44,24 @@ struct Network {
 /// Sources of the metrics.
 #[derive(Clone, Debug)]
 struct Sources {
-    db: NetworkDb,
-    extras: Extras,
+    db: Node,
+    layers: Layers,
 }
 
 /// Creates the router of `/metrics`.
-pub(crate) fn router(db: &NetworkDb, extras: &Extras) -> Router {
+pub(crate) fn router(db: &Node, layers: Layers) -> Router {
     let only_get = async || Problem::method("/metrics supports only GET");
     Router::new()
         .route("/metrics", get(metrics).fallback(only_get))
         .with_state(Sources {
             db: db.clone(),
-            extras: extras.clone(),
+            layers,
         })
 }
 
-async fn metrics(State(Sources { db, extras }): State<Sources>) -> Result<Response, Problem> {
+async fn metrics(State(Sources { db, layers }): State<Sources>) -> Result<Response, Problem> {
     let mut families = Families::default();
-    let ended = extras.ended_nodes();
+    let ended = layers.ended_nodes();
     node(&mut families, &db, &ended).await?;
     let timings = db.timings().await?;
     networks(&mut families, &networks_of(&db, &timings, ended).await);
@@ -78,7 +80,7 @@ async fn metrics(State(Sources { db, extras }): State<Sources>) -> Result<Respon
         "Time from a change of a network until a peer was known to hold the same data, including the delay before digests.",
         &timings.convergence,
     );
-    for layer in extras.families().await {
+    for layer in layers.families().await {
         families.extend(layer.into_inner());
     }
     process::add(&mut families);
@@ -92,11 +94,7 @@ async fn metrics(State(Sources { db, extras }): State<Sources>) -> Result<Respon
 }
 
 /// Adds the metrics of this node and the members it knows.
-async fn node(
-    families: &mut Families,
-    db: &NetworkDb,
-    ended: &BTreeSet<NodeTag>,
-) -> Result<(), Closed> {
+async fn node(families: &mut Families, db: &Node, ended: &BTreeSet<NodeTag>) -> Result<(), Closed> {
     let status = db.status().await?;
     families.info(
         "node_info",
@@ -155,7 +153,7 @@ async fn node(
 }
 
 /// Reads the networks that this node is attached to. A network is skipped if the node leaves it during the call.
-async fn networks_of(db: &NetworkDb, timings: &Timings, ended: BTreeSet<NodeTag>) -> Vec<Network> {
+async fn networks_of(db: &Node, timings: &Timings, ended: BTreeSet<NodeTag>) -> Vec<Network> {
     let mut networks = Vec::new();
     for (id, differs_for) in &timings.differing {
         let stats = db.network_stats(id).await;
@@ -195,7 +193,7 @@ async fn networks_of(db: &NetworkDb, timings: &Timings, ended: BTreeSet<NodeTag>
 }
 
 /// Counts the hidden entries of a network, except those of the `ended` nodes.
-fn count_hidden(db: &NetworkDb, network: &NetworkId, ended: &BTreeSet<NodeTag>) -> usize {
+fn count_hidden(db: &Node, network: &NetworkId, ended: &BTreeSet<NodeTag>) -> usize {
     let mut count = 0;
     let tables = db.store().network(network);
     for table in tables.iter().flat_map(|it| it.tables()) {

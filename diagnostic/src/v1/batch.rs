@@ -2,15 +2,14 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use networkdb::internal::engine::WriteKind;
-use networkdb::internal::node::{Accepted, Write, WriteAction};
+use networkdb::internal::engine::{Accepted, Write, WriteAction, WriteKind};
 use networkdb::{Key, VersionTag};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{PartialSchema, ToSchema};
 
 use super::extract::{Base64, JsonBody, PathParams, TablePath};
-use super::problem::Problem;
 use super::{Api, Json, networks, writes};
+use crate::http::Problem;
 
 /// Largest number of writes in a request.
 const WRITES_MAX: usize = 10_000;

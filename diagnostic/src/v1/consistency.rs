@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use axum::extract::State;
 use networkdb::internal::Version;
-use networkdb::internal::node::{CheckError, CheckOutcome, Difference, PeerCheck};
+use networkdb::internal::engine::Difference;
+use networkdb::internal::node::{CheckError, CheckOutcome, PeerCheck};
 use networkdb::{Key, NetworkId, NodeName, TableName};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{NetworkPath, PathParams, QueryParams};
-use super::problem::Problem;
 use super::{Api, Json, networks, run_blocking};
 use crate::client::Call;
+use crate::http::Problem;
 
 /// Default time limit for each peer, in seconds.
 const WITHIN: u8 = 5;

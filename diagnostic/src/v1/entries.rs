@@ -6,8 +6,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use networkdb::internal::Version;
-use networkdb::internal::engine::WriteKind;
-use networkdb::internal::node::{Write, WriteAction};
+use networkdb::internal::engine::{Write, WriteAction, WriteKind};
 use networkdb::{Key, NodeName, VersionTag};
 use serde::{Deserialize, Serialize};
 use utoipa::openapi::RefOr;
@@ -17,9 +16,9 @@ use utoipa::{IntoParams, PartialSchema, ToSchema};
 use super::extract::{
     Base64, Condition, EntryPath, IfNoneMatch, PathParams, QueryParams, body, parse, tags,
 };
-use super::problem::Problem;
 use super::{Api, Json, networks, writes};
-use crate::upload::media_type;
+use crate::http::Problem;
+use crate::http::upload::media_type;
 
 /// Media type of a raw value.
 const RAW: &str = "application/octet-stream";

@@ -1,19 +1,16 @@
 //! Extractors that convert paths, queries, bodies and conditions to typed values, or reject them with a problem.
 
-use std::borrow::Cow;
-use std::ops::Range;
-
 use axum::extract::path::ErrorKind;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::HeaderMap;
 use axum::http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
+use base::quote::shorten;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Collected};
-use networkdb::internal::input::shorten;
 use networkdb::{Key, NetworkId, TableName, VersionTag};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -23,9 +20,8 @@ use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Schema, Type};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use super::objects;
-use super::problem::Problem;
-use crate::upload::{BODY_BYTES_MAX, media_type};
-use crate::value;
+use crate::http::upload::{BODY_BYTES_MAX, media_type};
+use crate::http::{Problem, value};
 
 /// Maximum length of the parser's error text, which can quote the body.
 const REASON_BYTES_MAX: usize = 512;
@@ -129,10 +125,6 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     }
 }
 
-/// Maximum number of integers in a body that may be written with a zero fraction, such as `60.0`. The number is limited
-/// because each such integer makes us parse the body again.
-const ZERO_FRACTIONS_MAX: usize = 8;
-
 /// A reduced size limit for [`JsonBody`], in bytes. It bounds memory, because parsed JSON can take 30 times its size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BodyLimit(pub(crate) usize);
@@ -163,37 +155,17 @@ pub(crate) async fn body(request: Request) -> Bytes {
 /// Parses JSON. Invalid JSON gets status 400, valid JSON that does not match the type 422.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     // Skip a byte order mark, because editors add one to files that clients then send (RFC 8259, section 8.1).
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    let mut parsed = objects::from_slice(body);
-    let mut body = Cow::Borrowed(body);
-    for _ in 0..ZERO_FRACTIONS_MAX {
-        let Some(fraction) = parsed
-            .as_ref()
-            .err()
-            .and_then(|it| zero_fraction(&body, it))
-        else {
-            break;
-        };
-        body.to_mut()[fraction].fill(b' ');
-        parsed = objects::from_slice(&body);
+    let (text, has_errors) = encoding_rs::UTF_8.decode_with_bom_removal(body);
+    if has_errors {
+        return Err(Problem::bad_request("the body is not UTF-8"));
     }
-    parsed.map_err(|error| {
+    objects::from_slice(text.as_bytes()).map_err(|error| {
         let reason = shorten(&error.to_string(), REASON_BYTES_MAX).into_owned();
         match error.classify() {
             Category::Data => Problem::shape(reason),
             Category::Io | Category::Syntax | Category::Eof => Problem::bad_request(reason),
         }
     })
-}
-
-/// Returns the byte range of the `.0` in a number that the parser has refused. JSON Schema counts `60.0` as an integer
-/// but serde does not, so the caller removes the `.0` and parses again.
-fn zero_fraction(body: &[u8], error: &serde_json::Error) -> Option<Range<usize>> {
-    let lines = body.split_inclusive(|it| *it == b'\n');
-    let earlier = lines.take(error.line().checked_sub(1)?).map(<[u8]>::len);
-    let end = earlier.sum::<usize>() + error.column();
-    let point = body.get(..end)?.iter().rposition(|it| *it != b'0')?;
-    (error.is_data() && body[point] == b'.').then_some(point..end)
 }
 
 /// Bytes that JSON represents as base64.
@@ -372,14 +344,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integer_may_have_a_zero_fraction() {
+    fn integer_has_no_fraction() {
         let read =
             |text: &str| parse::<(u64, serde_json::Value, Option<u16>)>(text.as_bytes()).ok();
-        let (first, value, last) = read("[60.0, [1.0, \"2.0\"],\r\n 100.00\n]").unwrap();
+        let (first, value, last) = read("[60, [1.0, \"2.0\"],\r\n 100\n]").unwrap();
         assert_eq!((first, last), (60, Some(100)));
         assert_eq!(value.to_string(), r#"[1.0,"2.0"]"#);
-        for number in ["60.5", "60.50", "60.", "-1.0", "\"60.0\"", "1.0e-10"] {
+        for number in [
+            "60.0", "60.5", "60.50", "60.", "-1.0", "\"60.0\"", "1.0e-10",
+        ] {
             assert_eq!(read(&format!("[{number}, 1, 1]")), None, "{number}");
+        }
+    }
+
+    #[test]
+    fn body_is_utf8_with_or_without_a_mark() {
+        assert_eq!(parse::<Vec<u8>>(b"\xef\xbb\xbf[1]\r\n").unwrap(), [1]);
+        for body in [&b"\"caf\xe9\""[..], b"\xff\xfe\"\0\"\0"] {
+            assert_eq!(parse::<String>(body).unwrap_err().status(), 400);
         }
     }
 

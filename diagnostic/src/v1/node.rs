@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use networkdb::internal::input::hide_secrets;
-use networkdb::internal::node::{MemberState, MemberStatus};
+use base::secret::hide_secrets;
+use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::extract::{QueryParams, json};
 use super::networks::{DetachQuery, check_all_copied};
-use super::problem::Problem;
 use super::{Api, Json};
 use crate::client::Call;
+use crate::http::Problem;
 
 /// Limit on the body of a join.
 const JOIN_BYTES_MAX: usize = 1 << 20;

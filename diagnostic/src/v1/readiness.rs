@@ -4,16 +4,18 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use networkdb::internal::node::{CheckOutcome, MemberState, NetworkDb};
+use networkdb::internal::Node;
+use networkdb::internal::engine::MemberState;
+use networkdb::internal::node::CheckOutcome;
 use networkdb::{NetworkId, TableName, TableOptions};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::extract::{NetworkPath, PathParams};
-use super::problem::Problem;
 use super::{Api, Json};
 use crate::client::Call;
+use crate::http::Problem;
 
 /// Length of the search phase after a node starts. During this phase, a node without live members counts as still
 /// searching for members.
@@ -61,7 +63,7 @@ impl Readiness {
 }
 
 /// Returns true if this node reaches no other member, although it knows of members or seeds that it should reach.
-async fn is_cut_off(db: &NetworkDb) -> Result<bool, Problem> {
+async fn is_cut_off(db: &Node) -> Result<bool, Problem> {
     if db.cluster_peers().len() > 1 {
         return Ok(false);
     }

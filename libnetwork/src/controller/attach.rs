@@ -1,4 +1,6 @@
 //! Creates and removes endpoints.
+//!
+//! Tests: `system attach`.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -17,10 +19,10 @@ use super::{
     AttachError, ControllerState, DetachError, Endpoint, HOST, NewEndpoint, NoEndpoint,
     PublishedPort, Stored,
 };
-use crate::claims::Withheld;
-use crate::cluster::leases::Asker;
 use crate::drivers::{Driver, Gateway, Network};
-use crate::endpoint::Owner;
+use crate::model::claims::Withheld;
+use crate::model::endpoint::Owner;
+use crate::store::leases::Asker;
 
 /// The [`Owner`] of an endpoint to create, with the values that the endpoint gets from it.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -267,10 +269,7 @@ impl ControllerState {
             // Refused ports are ignored here, because they belong to other containers.
             self.set_up(driver, network).await?;
         }
-        endpoint.addresses = match driver
-            .assign_for(network, (&endpoint.id, asker), ip)
-            .await?
-        {
+        endpoint.addresses = match driver.assign(network, &endpoint.id, asker, ip).await? {
             Some(addresses) => addresses,
             None => self.networks.assign(network, &endpoint.id, ip).await?,
         };

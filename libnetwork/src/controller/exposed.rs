@@ -3,6 +3,10 @@
 //! The host has an endpoint in each exposed network. That endpoint is stored and repaired like the endpoint of a
 //! container. The host's name server for the network listens on the network's gateway address, and does not forward
 //! queries.
+//!
+//! The endpoint has the id of a namespace that does not exist, so it outlives a reboot.
+//!
+//! Tests: `networks/multicast.bats`.
 
 use std::net::IpAddr;
 
@@ -17,11 +21,11 @@ use super::{
     AttachError, Controller, ControllerState, DetachError, Endpoint, HOST, NAMES, NewEndpoint,
     NewOwner,
 };
-use crate::definitions::Name;
 use crate::dns::Scope;
 use crate::drivers::{Network, blocking, port_name};
-use crate::endpoint::EXPOSED_NAME;
 use crate::fault::{Subject, codes};
+use crate::model::endpoint::EXPOSED_NAME;
+use crate::model::networks::Name;
 
 /// A network that the programs of this host use.
 #[derive(Clone, Debug)]

@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Key, NetworkError, NetworkId, Table, WriteError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use super::{ControllerState, CreateError, DetachError, GATEWAY};
-use crate::addresses::Subnets;
-use crate::addresses::defaults::{HOST_RANGES, free_subnet, subnet_of, subnets_in};
-use crate::cluster::leases::{AssignError, disk};
-use crate::definitions::{Name, NetworkSpecs};
 use crate::drivers::{Driver, Network};
-use crate::ipam::layout::Layout;
-use crate::pool::FixedAddressError;
-use crate::tables::delete;
+use crate::model::addresses::Subnets;
+use crate::model::addresses::defaults::{HOST_RANGES, free_subnet, subnet_of, subnets_in};
+use crate::model::ipam::layout::Layout;
+use crate::model::ipam::pool::FixedAddressError;
+use crate::model::networks::{Name, Networks};
+use crate::model::tables::delete;
+use crate::store::leases::{AssignError, disk};
 
 /// A network to create on this host.
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ pub(super) struct LocalNetworks {
 
 impl LocalNetworks {
     /// Opens the tables.
-    pub(super) async fn open(db: &NetworkDb) -> Result<Self, NetworkError> {
+    pub(super) async fn open(db: &Node) -> Result<Self, NetworkError> {
         let own = disk::network_of(db.id());
         if !db.is_attached(&own) {
             db.join_network(&own).await?;
@@ -209,13 +209,13 @@ impl LocalNetworks {
 
     /// Returns a subnet that neither a local network nor a network of the cluster uses. The subnet avoids the routes of
     /// this host.
-    fn free_subnet(&self, cluster: &NetworkSpecs) -> Option<Subnets> {
+    fn free_subnet(&self, cluster: &Networks) -> Option<Subnets> {
         let own = self.all().into_iter().filter_map(|it| it.network.subnets);
         let used = own.chain(cluster.iter().map(|network| network.subnets));
         let used: Vec<IpNet> = used.flat_map(Subnets::iter).collect();
         let all = |range| (0..subnets_in(range)).map(move |number| subnet_of(range, number));
         let candidates = HOST_RANGES.into_iter().flat_map(all);
-        let free = free_subnet(candidates, &used, &crate::cluster::routes())?;
+        let free = free_subnet(candidates, &used, &crate::store::routes())?;
         Subnets::new([free.into()]).ok()
     }
 }
@@ -242,7 +242,7 @@ impl ControllerState {
         }
         let free = || {
             self.networks
-                .free_subnet(&crate::cluster::network_specs(&self.db))
+                .free_subnet(&crate::store::known_networks(&self.db))
         };
         let subnets = new.subnets.or_else(free);
         let id = self.new_id(new.name.as_str());

@@ -6,6 +6,27 @@
 //! The stored state decides which endpoints exist. An endpoint is `Stored::Incomplete` while it is created or removed,
 //! and `Stored::Attached` in between. After a crash, the next start removes all incomplete endpoints. The `reconciler`
 //! also watches the kernel, and removes the endpoints of containers that have exited.
+//!
+//! `networkdb attach` takes these steps:
+//!
+//! 1. The controller finds the network and its driver, and opens the container's namespace.
+//! 2. It stores the endpoint as incomplete.
+//! 3. The host assigns an address of a leased block, without a message.
+//! 4. The driver creates the interface. Its other end is a port of the network's bridge.
+//! 5. The container gets a second interface in the gateway network, for the default route and published ports.
+//! 6. The endpoint is stored as attached, and its two records are written. Other hosts turn one into rows of the
+//!    kernel, and the other into names.
+//!
+//! `Endpoint::owner` returns the owner of an endpoint: a caller such as this command, an engine, the plugin of an
+//! engine, or the host itself.
+//!
+//! | part of the controller | does |
+//! |---|---|
+//! | `ControllerState` | creates and removes endpoints and the networks of this host |
+//! | `Drivers` | finds a network and its driver |
+//! | `Names` | passes the sockets of containers and the names of networks to the shim |
+//! | `reconciler::Executor` | performs the steps that only configure a container: MTUs, routes, filters and checks |
+//! | `reconciler::NetworkRepair` | compares one network and its endpoints with the kernel |
 
 mod adopt;
 mod attach;
@@ -28,7 +49,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use networkdb::internal::{NetworkDb, tasks};
+use base::tasks;
+use networkdb::internal::Node;
 use networkdb::{Codec, Db, Key, Table};
 use sha2::{Digest as _, Sha256};
 
@@ -50,17 +72,16 @@ use self::reconciler::Executor;
 #[doc(hidden)]
 pub use self::reconciler::Sender;
 pub use self::steps::DriverInfo;
-pub use crate::attach_error::{AttachError, CreateError, DetachError, NoEndpoint};
-use crate::cluster::leases::Asker;
-use crate::cluster::leases::disk;
 pub(crate) use crate::drivers::GATEWAY;
+pub use crate::drivers::attach_error::{AttachError, CreateError, DetachError, NoEndpoint};
 use crate::drivers::{Driver, Network};
-pub use crate::endpoint::EXPOSED_NAME;
-use crate::endpoint::HOST;
-pub use crate::endpoint::{Endpoint, EndpointRecords, NewEndpoint, Plug};
 use crate::fault::{Fault, Registry};
-use crate::locks::Locks;
-pub use crate::ports::{PortError, PortRange, PublishedPort};
+pub(crate) use crate::model::endpoint::EndpointRecords;
+use crate::model::endpoint::HOST;
+pub use crate::model::endpoint::{Endpoint, NewEndpoint, Plug};
+use crate::model::locks::Locks;
+pub use crate::model::ports::{PortError, PortRange, PublishedPort};
+use crate::store::leases::{Asker, disk};
 
 /// Length of the random part of an id.
 const RANDOM_BYTES: usize = 12;
@@ -79,7 +100,7 @@ pub struct Controller(Arc<ControllerState>);
 /// The state that all clones of a [`Controller`] share.
 #[derive(Debug)]
 struct ControllerState {
-    db: NetworkDb,
+    db: Node,
     drivers: Arc<Drivers>,
     namespaces: Arc<dyn Namespaces>,
     networks: Arc<LocalNetworks>,
@@ -99,27 +120,28 @@ struct ControllerState {
 }
 
 impl Controller {
-    /// Creates the controller of a host, as [`Controller::start`] without a shim.
-    pub async fn new(db: &Db, drivers: Vec<Arc<dyn Driver>>) -> Result<Self, AttachError> {
-        Self::start(&db.clone().into_node(), drivers, None).await
-    }
-
     /// Takes over the networks and endpoints of an earlier run, and keeps them repaired while the node runs.
     ///
-    /// The state is stored in the state directory of the node. Containers find each other by name only if `shim` is
-    /// given. The shim is the helper process that runs the name server.
-    pub async fn start(
-        db: &NetworkDb,
-        drivers: Vec<Arc<dyn Driver>>,
-        shim: Option<HeldByShim>,
-    ) -> Result<Self, AttachError> {
-        Self::start_in(db, drivers, shim, Arc::new(OfKernel), Registry::default()).await
+    /// The state is stored in the state directory of the node. Containers get no name server.
+    pub async fn new(db: &Db, drivers: Vec<Arc<dyn Driver>>) -> Result<Self, AttachError> {
+        let node = db.clone().into_node();
+        Self::start(
+            &node,
+            drivers,
+            None,
+            Arc::new(OfKernel),
+            Registry::default(),
+        )
+        .await
     }
 
-    /// Works like [`Controller::start`], with a shared fault registry. Simulations pass their own `namespaces`.
+    /// Creates the controller of an agent, which shares its registry of `faults`. See [`Controller::new`].
+    ///
+    /// Containers find each other by name only if `shim` is given. The shim is the helper process that runs the name
+    /// server. Simulations pass their own `namespaces`.
     #[doc(hidden)]
-    pub async fn start_in(
-        db: &NetworkDb,
+    pub async fn start(
+        db: &Node,
         drivers: Vec<Arc<dyn Driver>>,
         shim: Option<HeldByShim>,
         namespaces: Arc<dyn Namespaces>,
@@ -243,7 +265,7 @@ impl Controller {
             .list(|part| [NAMES, ENDPOINTS].contains(&part))
     }
 
-    pub(crate) fn node(&self) -> &NetworkDb {
+    pub(crate) fn node(&self) -> &Node {
         &self.0.db
     }
 

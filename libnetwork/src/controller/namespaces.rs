@@ -22,14 +22,14 @@ use overlay_sync::kernel::firewall::Assigned;
 use overlay_sync::kernel::host_bridge::DOCKER_GATEWAY;
 use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::kernel::routes::{Route, Routes};
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 
 use super::reconciler::Sender;
 use super::{AttachError, Endpoint};
 use crate::drivers::{Driver, Network, blocking, open, open_container, port_name};
-use crate::endpoint::Phase;
+use crate::model::endpoint::Phase;
 
 /// The network namespaces of a host.
 #[async_trait]

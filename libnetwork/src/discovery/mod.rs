@@ -6,6 +6,14 @@
 //!
 //! A reader builds its list from the records without I/O: `routes` finds the containers that a proxy would merge into
 //! one service, and `verdict` decides which containers are unhealthy.
+//!
+//! Restricting the table would not replace the encryption: an agent that does not know the restriction would show the
+//! table to every local account.
+//!
+//! Labels keep two sites apart, and the containers keep their names. A new name would need an event that Docker never
+//! had, and would change what Prometheus reports.
+//!
+//! Tests: `simulate-containers --only programs`, `discovery/sockets.bats`, `.ci/nightly full.proxy`.
 
 mod routes;
 mod verdict;
@@ -16,7 +24,7 @@ use std::net::IpAddr;
 use aes_gcm_siv::aead::{Aead as _, Payload};
 use aes_gcm_siv::{Aes256GcmSiv, KeyInit as _, Nonce};
 use ipnet::IpNet;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{GossipKey, Key, NetworkId, Raw, Table, TableName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -24,7 +32,6 @@ use sha2::{Digest as _, Sha256};
 pub(crate) use self::verdict::{Closed, Found, Member, list};
 
 /// Name of the table with the discovery records in each network. Its keys are the ids of endpoints.
-#[doc(hidden)]
 pub const TABLE: &str = "discovery";
 
 /// Labels that are always listed, because proxies name their routes after them.
@@ -109,7 +116,7 @@ pub fn is_listed(label: &str, prefixes: &BTreeSet<String>) -> bool {
     NAMING.contains(&label) || prefixes.iter().any(has)
 }
 
-pub(crate) fn table(db: &NetworkDb, network: &NetworkId) -> Table<Raw> {
+pub(crate) fn table(db: &Node, network: &NetworkId) -> Table<Raw> {
     db.typed_table(network, &TableName::new(TABLE).expect("a short name"))
 }
 
@@ -118,7 +125,7 @@ pub(crate) struct Ciphers(Vec<Aes256GcmSiv>);
 
 impl Ciphers {
     /// Returns the ciphers for a node's current gossip keys. Without a gossip key, the records are not secret.
-    pub(crate) fn of(db: &NetworkDb) -> Self {
+    pub(crate) fn of(db: &Node) -> Self {
         let keyring = db.keyring().borrow().clone();
         Self::new(keyring.map_or(vec![String::new()], |it| {
             it.keys().map(GossipKey::to_base64).collect()

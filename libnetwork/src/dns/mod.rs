@@ -14,6 +14,8 @@
 //!
 //! A query passes through the modules `listener`, `resolver`, `reply` and `lookup`. If these find no answer, `relay` or
 //! `upstream` forwards the query.
+//!
+//! Tests: `system names`, `networks/names.bats`.
 
 mod budget;
 mod listener;
@@ -37,12 +39,11 @@ use std::path::PathBuf;
 
 use networkdb::NetworkId;
 
-#[doc(hidden)]
 pub use self::message::{address_query, addresses_of, is_truncated};
 pub use self::server::NameServer;
 pub(crate) use self::server::{file_of, text_of};
 pub(crate) use self::view::{Origin, Source, View};
-pub use self::zone::{Zone, lines_of};
+pub(crate) use self::zone::{Zone, lines_of};
 pub(crate) use self::zone::{
     add_project, line_of, line_of_reserved, lines_at, lines_of_service, near_lines,
 };
@@ -159,13 +160,13 @@ impl fmt::Display for Scope {
 
 /// Returns the key of a network's names in the shim.
 #[must_use]
-pub fn zone_key(network: &NetworkId) -> String {
+pub(crate) fn zone_key(network: &NetworkId) -> String {
     format!("{ZONES}{network}")
 }
 
 /// Returns the key of a container's sockets in the shim. `container` is the number of its network namespace.
 #[must_use]
-pub fn container_key(container: u64) -> String {
+pub(crate) fn container_key(container: u64) -> String {
     format!("{CONTAINERS}{container}")
 }
 

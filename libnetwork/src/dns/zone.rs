@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use networkdb::NodeId;
-use overlay_sync::record::EndpointRecord;
-use overlay_sync::rules::Access;
+use overlay_sync::model::isolation::Access;
+use overlay_sync::model::record::EndpointRecord;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::NearServices;
-use crate::definitions::Name;
-use crate::services::ServiceSpec;
+use crate::model::networks::Name;
+use crate::model::services::ServiceDefinition;
+use crate::store::NearServices;
 
 /// Limit on the length of a name that a query can have, with its escapes.
 const NAME_MAX: usize = 512;
@@ -36,7 +36,7 @@ pub(super) const RESERVED: &str = "/reserved";
 /// The text form of a zone has lines as in `/etc/hosts`: an address, then its names. A line such as `_http._tcp.web 80`
 /// gives the port of a service.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub struct Zone {
+pub(crate) struct Zone {
     /// Name of the network.
     pub(super) name: String,
     addresses: BTreeMap<String, Vec<IpAddr>>,
@@ -49,7 +49,7 @@ pub struct Zone {
 impl Zone {
     /// Parses the text. Ignores what is not valid.
     #[must_use]
-    pub fn parse(name: &str, text: &str) -> Self {
+    pub(crate) fn parse(name: &str, text: &str) -> Self {
         let mut zone = Self {
             name: name.to_owned(),
             ..Self::default()
@@ -121,7 +121,7 @@ impl Zone {
 /// Returns the zone lines for an endpoint. Any host may write any text into the table, so names that cannot occur in a
 /// query are left out.
 #[must_use]
-pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
+pub(crate) fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
     let EndpointRecord {
         service_name,
         endpoint_ip,
@@ -234,7 +234,7 @@ pub(crate) fn near_lines<'a>(
 
 /// Returns the zone lines for a service. The service's names exist even while it has no containers, so queries for
 /// these names are never forwarded.
-pub(crate) fn lines_of_service(service: ServiceSpec) -> impl Iterator<Item = String> {
+pub(crate) fn lines_of_service(service: ServiceDefinition) -> impl Iterator<Item = String> {
     let names = [service.name].into_iter().chain(service.aliases);
     let mut names: Vec<String> = names.map(String::from).collect();
     names.extend(with_rank(&names, SERVICE));
@@ -268,7 +268,7 @@ fn is_possible(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use overlay_sync::record::{PortConfig, Protocol};
+    use overlay_sync::model::record::{PortConfig, Protocol};
     use proptest::prelude::*;
 
     use super::*;

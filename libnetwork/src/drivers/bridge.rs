@@ -15,9 +15,9 @@ use tracing::warn;
 
 use super::stale_flows::StaleFlows;
 use super::{Change, Driver, Gateway, Network, RefusedPorts, blocking, is_port_name, port_name};
-use crate::addresses::Subnets;
-use crate::attach_error::{AttachError, DetachError};
-use crate::endpoint::{Endpoint, HOST};
+use crate::drivers::attach_error::{AttachError, DetachError};
+use crate::model::addresses::Subnets;
+use crate::model::endpoint::{Endpoint, HOST};
 
 /// Number of characters of the network's id that appear in the name of its bridge. A link name has at most 15
 /// characters.
@@ -167,7 +167,7 @@ impl Driver for Bridge {
             .await?;
         blocking(move || {
             let mut host = Namespace::host()?;
-            let name = host.connect_as(&bridge, &mut container, &interface, fixed.as_deref())?;
+            let name = host.connect(&bridge, &mut container, &interface, fixed.as_deref())?;
             host.configure_ports([&interface.port], !icc)?;
             Ok(name)
         })
@@ -196,11 +196,7 @@ impl Driver for Bridge {
         Ok(true)
     }
 
-    async fn next_change(&self) -> Option<Change> {
-        self.changed().await.then_some(Change::Links)
-    }
-
-    async fn changed(&self) -> bool {
+    async fn changed(&self) -> Option<Change> {
         let mut watch = self.watch.lock().await;
         if watch.is_none() {
             self.is_used.notified().await;
@@ -225,7 +221,7 @@ impl Driver for Bridge {
                 return std::future::pending().await;
             }
         }
-        true
+        Some(Change::Links)
     }
 }
 

@@ -6,18 +6,18 @@
 
 use std::collections::BTreeSet;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{NetworkId, Raw, Table, WriteError};
+use overlay_sync::Mac;
 use overlay_sync::desired::Refusal;
 use overlay_sync::driver::{DataPathError, RegisterError};
+use overlay_sync::model::record::{EndpointRecord, PeerRecord};
 use overlay_sync::reconcile::QueryError;
-use overlay_sync::record::EndpointRecord;
-use overlay_sync::{Mac, PeerRecord};
 
-use crate::attach_error::AttachError;
-use crate::cluster::leases::disk;
-use crate::endpoint::Endpoint;
-use crate::tables::delete;
+use crate::drivers::attach_error::AttachError;
+use crate::model::endpoint::Endpoint;
+use crate::model::tables::delete;
+use crate::store::leases::disk;
 
 /// The MAC addresses that containers have requested, and that this host could also choose automatically for another
 /// container. The table keys are `NETWORK/MAC`.
@@ -28,7 +28,7 @@ use crate::tables::delete;
 pub(super) struct Macs(Table<()>);
 
 impl Macs {
-    pub(super) fn new(db: &NetworkDb) -> Self {
+    pub(super) fn new(db: &Node) -> Self {
         Self(disk::own_table(db, "kept-macs"))
     }
 

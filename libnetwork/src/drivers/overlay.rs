@@ -7,18 +7,20 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base::tasks;
 use ipnet::IpNet;
-use networkdb::internal::{NetworkDb, tasks};
+use networkdb::internal::Node;
 use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch, WriteError};
-use overlay_sync::driver::{Balancing, DataPathError, InterfaceWatch, RegisterError};
+use overlay_sync::Mac;
+use overlay_sync::driver::{DataPath, DataPathError, InterfaceWatch, RegisterError};
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::{bridge_name, exposed};
+use overlay_sync::model::isolation::Access;
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
 use overlay_sync::reconcile::QueryError;
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
-use overlay_sync::rules::Access;
+use overlay_sync::reconcile::services::Balancing;
 use overlay_sync::service::source::{is_balancer, record_key};
-use overlay_sync::{DataPath, Mac, PeerRecord};
 use tokio::net::TcpSocket;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -26,13 +28,13 @@ use tokio::time::{sleep, timeout};
 use super::macs::{self, Macs};
 use super::records::{further_keys, publish_names, record_keys};
 use super::{Change, Driver, Gateway, Knock, Network, RefusedPorts, blocking, open, port_name};
-use crate::attach_error::{AttachError, DetachError};
-use crate::cluster::leases::{Addresses, Asker, Disconnected, disk};
-use crate::cluster::{ChangeError, Definitions};
-use crate::definitions::NetworkSpec;
 use crate::discovery;
-use crate::endpoint::{Endpoint, EndpointRecords};
-use crate::tables::delete;
+use crate::drivers::attach_error::{AttachError, DetachError};
+use crate::model::endpoint::{Endpoint, EndpointRecords};
+use crate::model::networks::NetworkDefinition;
+use crate::model::tables::delete;
+use crate::store::leases::{Addresses, Asker, Disconnected, disk};
+use crate::store::{ChangeError, Definitions};
 
 /// Longest wait for the bridge of a network that this host has just joined or left.
 const BRIDGE_WAIT: Duration = Duration::from_secs(5);
@@ -54,7 +56,7 @@ const ENGINE_PREFIX: &str = "dk";
 /// Connects containers to the networks of the cluster.
 #[derive(Debug)]
 pub struct Overlay {
-    db: NetworkDb,
+    db: Node,
     definitions: Definitions,
     addresses: Addresses,
     path: DataPath,
@@ -68,7 +70,7 @@ pub struct Overlay {
 impl Overlay {
     /// Creates the driver of a host whose data path runs.
     pub async fn new(
-        db: &NetworkDb,
+        db: &Node,
         definitions: &Definitions,
         addresses: &Addresses,
         path: &DataPath,
@@ -89,7 +91,7 @@ impl Overlay {
         })
     }
 
-    fn definition(&self, network: &NetworkId) -> Result<NetworkSpec, AttachError> {
+    fn definition(&self, network: &NetworkId) -> Result<NetworkDefinition, AttachError> {
         let known = self.definitions.network_store.known();
         let found = known.find(network.as_str()).cloned();
         found.ok_or_else(|| AttachError::NoNetwork(network.to_string()))
@@ -173,10 +175,10 @@ impl Overlay {
                 vtep: self.path.local(),
                 moves: 0,
             };
-            let record = (&record, self.access(endpoint));
+            let access = self.access(endpoint);
             let registered = self
                 .path
-                .register_with(&endpoint.network, key, record, false);
+                .register(&endpoint.network, key, &record, access, false);
             let names = self.names(&endpoint.network);
             registered.await.map_err(|it| macs::explain(it, &names))?;
         }
@@ -246,7 +248,9 @@ impl Driver for Overlay {
 
     fn is_isolated(&self, network: &NetworkId) -> bool {
         let known = self.definitions.network_store.known();
-        known.get(network).is_some_and(NetworkSpec::is_isolated)
+        known
+            .get(network)
+            .is_some_and(NetworkDefinition::is_isolated)
     }
 
     async fn find_network(&self, id_or_name: &str) -> Result<Option<Network>, AttachError> {
@@ -302,21 +306,15 @@ impl Driver for Overlay {
         &self,
         network: &Network,
         endpoint: &Key,
-        ip: Option<IpAddr>,
-    ) -> Result<Option<Vec<IpNet>>, AttachError> {
-        let asker = Asker::Container(endpoint.to_string());
-        self.assign_for(network, (endpoint, &asker), ip).await
-    }
-
-    async fn assign_for(
-        &self,
-        network: &Network,
-        user: (&Key, &Asker),
+        asker: &Asker,
         ip: Option<IpAddr>,
     ) -> Result<Option<Vec<IpNet>>, AttachError> {
         let id = &network.id;
         let subnets = self.definition(id)?.subnets;
-        let assigned = self.addresses.assign_for(id, subnets, user, ip).await?;
+        let assigned = self
+            .addresses
+            .assign(id, subnets, endpoint, Some(asker), ip)
+            .await?;
         Ok(Some(assigned))
     }
 
@@ -367,12 +365,9 @@ impl Driver for Overlay {
                     of_host.map_or(Ok(()), |_| exposed::configure(&name, &interface.addresses))?;
                     Ok(name)
                 }
-                None => Ok(namespace.connect_as(
-                    &bridge,
-                    &mut container,
-                    &interface,
-                    fixed.as_deref(),
-                )?),
+                None => {
+                    Ok(namespace.connect(&bridge, &mut container, &interface, fixed.as_deref())?)
+                }
             }
         })
         .await
@@ -474,10 +469,6 @@ impl Driver for Overlay {
         records.mirror("").await.ok()
     }
 
-    async fn knows_all(&self, network: &NetworkId) -> bool {
-        self.unrecorded(network).await.is_some()
-    }
-
     async fn unrecorded(&self, network: &NetworkId) -> Option<BTreeSet<IpAddr>> {
         // If the data path has stopped, the answer is unknown.
         self.path.adopted(network).await.ok().flatten()
@@ -518,11 +509,7 @@ impl Driver for Overlay {
         )
     }
 
-    async fn changed(&self) -> bool {
-        self.next_change().await.is_some()
-    }
-
-    async fn next_change(&self) -> Option<Change> {
+    async fn changed(&self) -> Option<Change> {
         let (interfaces, lost) = &mut *self.changes.lock().await;
         tokio::select! {
             changed = interfaces.changed() => changed.map(Change::LinksOf),

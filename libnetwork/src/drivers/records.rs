@@ -3,15 +3,15 @@
 use std::net::IpAddr;
 
 use networkdb::{Key, Raw, Table, WriteError};
-use overlay_sync::record::{EndpointRecord, FURTHER, Rootless};
+use overlay_sync::model::record::{EndpointRecord, FURTHER, Rootless};
 use overlay_sync::service::PortLimits;
 
-use crate::cluster::Definitions;
-use crate::definitions::Name;
 use crate::dns;
-use crate::endpoint::Endpoint;
-use crate::services::{Labels, ServiceSpec};
-use crate::tables::delete;
+use crate::model::endpoint::Endpoint;
+use crate::model::networks::Name;
+use crate::model::services::{Labels, ServiceDefinition};
+use crate::model::tables::delete;
+use crate::store::Definitions;
 
 /// Writes the records with the names of an endpoint, unless they are current.
 #[doc(hidden)]
@@ -83,7 +83,7 @@ pub(super) fn further_keys(names: &Table<Raw>, first: &Key) -> Vec<Key> {
 fn record_of(
     endpoint: &Endpoint,
     ip: IpAddr,
-    service: Option<&ServiceSpec>,
+    service: Option<&ServiceDefinition>,
     labels: Option<&Labels>,
 ) -> EndpointRecord {
     let is_given = |name: &&str| !endpoint.withheld.contains(name);

@@ -3,14 +3,13 @@
 //! An [`Engine`] reports its networks and containers in a [`Snapshot`]. A pure function compares the snapshot with the
 //! networks of the cluster and the endpoints of this host, and plans steps to change either side. The [`Reconciler`]
 //! performs the steps. The step for each network and each container succeeds or fails independently, and is retried
-//! after a failure. A difference that persists is reported as a [`Fault`](crate::Fault).
+//! after a failure. A difference that persists is reported as a [`Fault`](crate::fault::Fault).
 //!
 //! | file | content |
 //! |---|---|
 //! | `snapshot` | what an engine reports |
 //! | `plan` | decides the steps, without I/O |
 //! | `notes` | finds settings and labels that lack their usual effect, without I/O |
-//! | `schedule` | decides when a step runs, without I/O |
 //! | `apply` | performs a step |
 //! | `claims` | stores which data a name leads to |
 //! | `reconciler` | the loop |
@@ -20,6 +19,9 @@
 //! **To connect another engine**, implement [`Engine`], run [`Reconciler::run`] in a task, and pass the calls of the
 //! engine to the other methods of the reconciler. Use [`Reconciler::reserve`] if the engine configures interfaces
 //! itself, and [`Reconciler::plug`] otherwise.
+//!
+//! An engine reports a snapshot after each event and every 10 s. The crate's `schedule` decides when a step runs, and
+//! each step has its own task. An adapter only translates, and decides what is particular to its engine.
 
 mod apply;
 mod asker;
@@ -47,7 +49,7 @@ pub use self::snapshot::{
 pub use self::snapshot::{Details, Placeholder, SwarmService};
 use crate::NetworkDefinition;
 #[doc(hidden)]
-pub use crate::claims::Volume;
+pub use crate::model::claims::Volume;
 
 /// A container engine of this host. Networks and containers are given by their ids in the engine.
 #[async_trait]

@@ -5,8 +5,8 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::tasks::now;
 use ipnet::IpNet;
-use networkdb::internal::tasks::now;
 use networkdb::{BoxError, Closed, Key, NetworkId, Table};
 use overlay_sync::kernel::netns::NamespaceId;
 use parking_lot::{Mutex, MutexGuard};
@@ -19,13 +19,13 @@ use super::apply::fault;
 use super::claims::ClaimTables;
 use super::plan::{Facts, Memory, Plan, Pool, Requested, Step, plan};
 use super::{Container, Engine, Network, Rights, Snapshot, SwarmChange};
-use crate::cluster::Definitions;
 use crate::controller::{Controller, Endpoint};
-use crate::definitions::NetworkSpecs;
-use crate::endpoint::{CNI, Phase};
 use crate::fault::{Fault, Subject, codes};
-use crate::locks::Locks;
+use crate::model::endpoint::{CNI, Phase};
+use crate::model::locks::Locks;
+use crate::model::networks::Networks;
 use crate::schedule::Schedule;
+use crate::store::Definitions;
 
 /// Interval between two full readings of the engine. A full reading finds the changes that the engine's events have
 /// missed.
@@ -444,7 +444,7 @@ impl Reconciler {
                 .hold_service(engine.name(), &key, false)
                 .await?;
         }
-        self.withdraw_claims(&NetworkSpecs::default()).await?;
+        self.withdraw_claims(&Networks::default()).await?;
         for network in controller.held(engine.name()) {
             controller.unhold(engine.name(), &network).await?;
         }

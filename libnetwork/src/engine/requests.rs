@@ -12,19 +12,19 @@ use std::time::Duration;
 use ipnet::IpNet;
 use networkdb::{BoxError, NetworkId, WriteError};
 use overlay_sync::Mac;
-use overlay_sync::network::NetworkConfigError;
+use overlay_sync::model::network::NetworkConfigError;
 use tokio::time::timeout;
 
 use super::plan::{Creation, Pool, Requested};
 use super::reconciler::State;
 use super::{Reconciler, Settings};
-use crate::addresses::{Subnets, SubnetsError};
-use crate::cluster::leases::Asker;
-use crate::cluster::{CreateError, EncryptionError, RemovedNetwork};
 use crate::controller::{AttachError, DetachError, Endpoint, EndpointChange, PlugRequest};
-use crate::definitions::{Conflict, Name, NetworkSpec, OptionsError};
 use crate::dns::View;
-use crate::endpoint::Phase;
+use crate::model::addresses::{Subnets, SubnetsError};
+use crate::model::endpoint::Phase;
+use crate::model::networks::{Conflict, Name, NetworkDefinition, OptionsError};
+use crate::store::leases::Asker;
+use crate::store::{CreateError, EncryptionError, RemovedNetwork};
 
 /// Longest wait after the agent's start until the running containers have their addresses back. The wait must be
 /// limited, because Docker does not describe its containers while it starts.
@@ -90,7 +90,7 @@ impl Reconciler {
         let store = &self.0.definitions.network_store;
         let is_defined = store.known().iter().any(|it| it.subnets == subnets);
         match store
-            .check_alone(settings.draft(name, Some(subnets)).spec)
+            .check_alone(settings.draft(name, Some(subnets)).definition)
             .await
         {
             Ok(()) => {}
@@ -297,7 +297,7 @@ impl Reconciler {
         };
         let mut used = self.0.controller.held(self.0.engine.name());
         used.extend(self.endpoints().into_iter().map(|it| it.network));
-        let is_meant = |it: &&NetworkSpec| match name {
+        let is_meant = |it: &&NetworkDefinition| match name {
             Some(name) => it.local_name() == name,
             None => used.contains(&it.id()),
         };
@@ -455,7 +455,7 @@ impl Reconciler {
         let Some(network) = known
             .find(name)
             .filter(|it| it.swarm.is_none())
-            .map(NetworkSpec::id)
+            .map(NetworkDefinition::id)
         else {
             return Ok(());
         };

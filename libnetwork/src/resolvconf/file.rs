@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use networkdb::internal::input::SmallFile;
+use base::input::SmallFile;
 use sha2::{Digest as _, Sha256};
 
 use super::{NameServer, ResolvConf};
@@ -32,10 +32,8 @@ pub struct File {
 
 impl File {
     fn new(content: Vec<u8>) -> Self {
-        let hash = Sha256::digest(&content);
-        let digits = hash.iter().map(|byte| format!("{byte:02x}"));
         Self {
-            hash: format!("sha256:{}", digits.collect::<String>()),
+            hash: format!("sha256:{}", hex::encode(Sha256::digest(&content))),
             content,
         }
     }

@@ -5,22 +5,23 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use base::tasks;
 use libnetwork::NetworkDefinition;
-use libnetwork::cluster::leases::{Addresses, end_leases};
-use libnetwork::cluster::{
-    CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, Run, ServiceSettings, VipRequest,
-};
-use libnetwork::definitions::{NetworkOptions, NetworkSpec};
-use libnetwork::hosts::Hosts;
-use libnetwork::pool::UNUSED_TIME;
-use networkdb::internal::{NetworkDb, NodeConfig, tasks};
+use libnetwork::hosts::list::Hosts;
+use libnetwork::model::ipam::pool::UNUSED_TIME;
+use libnetwork::model::networks::{NetworkDraft, NetworkOptions};
+use libnetwork::model::services::ServiceDefinition;
+use libnetwork::store::leases::{Addresses, end_leases};
+use libnetwork::store::{CLUSTER, Definitions, Run, VipRequest};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
-use overlay_sync::driver::{Balancing, KernelAccess};
+use overlay_sync::driver::{DataPath, KernelAccess};
 use overlay_sync::kernel::Flavour;
 use overlay_sync::kernel::memory::MemoryKernel;
+use overlay_sync::reconcile::services::Balancing;
+use overlay_sync::reconcile::{Settings, Timing};
 use overlay_sync::service::source::SourceLease;
-use overlay_sync::{DataPath, Settings, Timing};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -32,7 +33,7 @@ const WRITTEN: Duration = Duration::from_secs(1);
 
 /// A running agent. Its calls are about the network `app`.
 struct Host {
-    db: NetworkDb,
+    db: Node,
     definitions: Definitions,
     addresses: Addresses,
 }
@@ -42,7 +43,7 @@ impl Host {
     async fn unknown(db: impl Into<networkdb::Db>) -> Result<Self> {
         let db = db.into().into_node();
         let definitions = Definitions::open(&db).await?.with_version("test");
-        let addresses = Addresses::start_in(&db, definitions.faults.clone()).await?;
+        let addresses = Addresses::start(&db, definitions.faults.clone()).await?;
         Ok(Self {
             db,
             definitions,
@@ -58,25 +59,28 @@ impl Host {
     }
 
     async fn create(&self, subnet: &str, options: &NetworkOptions) -> Result<()> {
-        let new = NewNetwork {
-            name: "app".to_owned().try_into()?,
-            vni: None,
-            subnets: Some(vec![subnet.to_owned()].try_into()?),
-            settings: NetworkSettings::default(),
-        };
-        self.definitions.create_network_with(&new, options).await?;
+        let subnets = vec![subnet.to_owned()].try_into()?;
+        let mut new = NetworkDraft::new("app".to_owned().try_into()?, None, Some(subnets));
+        new.definition.options = options.clone();
+        self.definitions
+            .network_store
+            .create(&new, Run::Real)
+            .await?;
         Ok(())
     }
 
     async fn app(&self) -> Result<NetworkDefinition> {
-        Ok(self.definitions.network("app").await?)
+        Ok(self.definitions.network_store.get("app").await?)
     }
 
     /// Starts a container, and returns its address.
     async fn run(&self, endpoint: &str, ip: Option<&str>) -> Result<String> {
         let (app, ip) = (self.app().await?, ip.map(str::parse).transpose()?);
         let (id, key) = (app.id(), Key::new(endpoint)?);
-        let assigned = self.addresses.assign(&id, app.subnets, &key, ip).await?;
+        let assigned = self
+            .addresses
+            .assign(&id, app.subnets, &key, None, ip)
+            .await?;
         Ok(assigned[0].addr().to_string())
     }
 
@@ -88,13 +92,9 @@ impl Host {
     /// Creates a service, and returns its VIP.
     async fn service(&self, name: &str, vip: Option<&str>) -> Result<String> {
         let vip = vip.map(str::parse).transpose()?;
-        let new = NewService {
-            network: "app".to_owned(),
-            name: name.to_owned().try_into()?,
-            vip: vip.map_or(VipRequest::Any, VipRequest::Fixed),
-            settings: ServiceSettings::default(),
-        };
-        let created = self.definitions.create_service(&new).await?;
+        let vip = vip.map_or(VipRequest::Any, VipRequest::Fixed);
+        let new = ServiceDefinition::new(self.app().await?.id(), name.to_owned().try_into()?);
+        let created = self.definitions.service_store.create(&new, vip).await?;
         Ok(created.definition.vip.context("a VIP")?.to_string())
     }
 
@@ -264,12 +264,12 @@ async fn new_service_decodes_no_untouched_ones() -> Result<()> {
     let (_cluster, a, _b) = plain(5, "10.7.0.0/20").await?;
     let mut counts = Vec::new();
     for numbers in [0..5, 5..55, 55..60] {
-        let before = overlay_sync::work::decoded();
+        let before = overlay_sync::model::work::decoded();
         for number in numbers {
             a.service(&format!("s{number}"), None).await?;
         }
         sleep(WRITTEN * 2).await;
-        counts.push(overlay_sync::work::decoded() - before);
+        counts.push(overlay_sync::model::work::decoded() - before);
     }
     ensure!(counts[2] <= 2 * counts[0], "{counts:?}");
     Ok(())
@@ -335,7 +335,7 @@ async fn service_does_not_get_the_address_of_a_stopped_container_in_a_block() ->
         refused(b.service("web", Some(&ip)).await, "host a has the address");
         sleep(DETECTION).await;
     }
-    ensure!(b.definitions.services().await?.is_empty());
+    ensure!(b.definitions.service_store.all().await?.is_empty());
     Ok(())
 }
 
@@ -368,7 +368,7 @@ async fn only_isolation_waits_for_a_host_without_a_record() -> Result<()> {
     let (cluster, a, _b) = plain(11, "172.28.0.0/24").await?;
     let new = Host::unknown(cluster.start("new").await).await?;
     let update = async |option| {
-        let edit = |network: &mut NetworkSpec, _: &Hosts| {
+        let edit = |network: &mut NetworkDefinition, _: &Hosts| {
             assert_eq!(network.options.read_feature(option, "true"), Ok(true));
             Ok(())
         };
@@ -482,7 +482,7 @@ async fn restored_backup_defines_a_removed_network_again_only_if_the_host_stays(
     for stays in [false, true] {
         let (cluster, a, b) = plain(15, "172.28.0.0/24").await?;
         let app = b.app().await?;
-        b.definitions.join(&app).await?;
+        b.definitions.network_store.join(&app).await?;
         sleep(WRITTEN).await;
         let backup = cluster.disk("b");
         b.db.leave_network(&app.id()).await?;
@@ -500,7 +500,7 @@ async fn restored_backup_defines_a_removed_network_again_only_if_the_host_stays(
 }
 
 /// Starts a host alone, with room for 200 entries in a network.
-async fn small_node() -> Result<(Cluster, NetworkDb)> {
+async fn small_node() -> Result<(Cluster, Node)> {
     let (cluster, mut config) = (Cluster::new(40), NodeConfig::default());
     config.protocol.entries_max = 200;
     let db = cluster.start_with("a", config).await?;
@@ -566,7 +566,9 @@ async fn host_that_cannot_write_a_lease_reports_that_and_releases_the_others() -
     // A block of another network, which has just lost its only container.
     let (other, key) = (NetworkId::new("other")?, Key::new("y")?);
     let subnets = vec!["10.1.0.0/16".to_owned()].try_into()?;
-    a.addresses.assign(&other, subnets, &key, None).await?;
+    a.addresses
+        .assign(&other, subnets, &key, None, None)
+        .await?;
     a.addresses.release(&other, &key).await?;
     sleep(DETECTION).await;
     assert!(a.is_healthy());

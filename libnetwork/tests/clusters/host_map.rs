@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use libnetwork::cluster::Definitions;
-use libnetwork::life::Life;
-use libnetwork::membership::HostEntry;
-use networkdb::internal::node::MemberState;
+use libnetwork::hosts::life::Life;
+use libnetwork::hosts::membership::HostEntry;
+use libnetwork::store::Definitions;
+use networkdb::internal::engine::MemberState;
 use networkdb::test::Cluster;
 use tokio::time::{sleep, timeout};
 

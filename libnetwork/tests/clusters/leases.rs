@@ -7,14 +7,18 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use libnetwork::cluster::leases::{Addresses, AssignError, disconnected, end_leases};
-use libnetwork::cluster::{CLUSTER, Definitions, NetworkSettings, NewNetwork};
-use libnetwork::{Block, Lease, Subnets};
+use libnetwork::Subnets;
+use libnetwork::fault::Registry;
+use libnetwork::model::addresses::Block;
+use libnetwork::model::ipam::leases::Lease;
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::store::leases::{Addresses, AssignError, disconnected, end_leases};
+use libnetwork::store::{CLUSTER, Definitions, Run};
 use networkdb::internal::engine::RemovalError;
-use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
 use tokio::time::{sleep, timeout};
 
 /// Time after which a host that does not answer has failed.
@@ -31,7 +35,7 @@ fn subnets(texts: &[&str]) -> Subnets {
 
 /// A running agent.
 struct Host {
-    db: NetworkDb,
+    db: Node,
     addresses: Addresses,
     subnets: Subnets,
 }
@@ -39,7 +43,9 @@ struct Host {
 impl Host {
     async fn new(db: networkdb::Db, subnets: Subnets) -> Self {
         let db = db.into_node();
-        let addresses = Addresses::start(&db).await.expect("the node is running");
+        let addresses = Addresses::start(&db, Registry::default())
+            .await
+            .expect("the node is running");
         // A node that resumes is attached.
         drop(db.join_network(&network()).await);
         Self {
@@ -60,7 +66,7 @@ impl Host {
         let key = Key::new(endpoint).expect("a short name");
         let assigned = self
             .addresses
-            .assign(&network(), self.subnets, &key, ip)
+            .assign(&network(), self.subnets, &key, None, ip)
             .await?;
         let record = PeerRecord {
             endpoint: assigned[0],
@@ -123,7 +129,9 @@ async fn addresses_of_own_blocks_need_no_other_host() {
         assert!(used.insert(host.run("first", None).await.unwrap()));
     }
     let (network, endpoint) = (network(), Key::new("first").unwrap());
-    let addresses = hosts[0].addresses.assign(&network, both, &endpoint, None);
+    let addresses = hosts[0]
+        .addresses
+        .assign(&network, both, &endpoint, None, None);
     let addresses: Vec<IpNet> = addresses.await.unwrap();
     assert_eq!(addresses.len(), 2, "{addresses:?}");
     let offset = |ip| both.offset_of(ip);
@@ -140,7 +148,7 @@ async fn addresses_of_own_blocks_need_no_other_host() {
 }
 
 /// Returns the messages that a node has sent, and its writes. Each write to its disk waits for one sync.
-async fn effort(db: &NetworkDb) -> [u64; 2] {
+async fn effort(db: &Node) -> [u64; 2] {
     let stats = db.stats().await.expect("the node is running");
     let messages = stats.datagrams_sent + stats.frames_sent;
     let writes = stats.local_creates + stats.local_updates + stats.local_deletes;
@@ -156,7 +164,9 @@ async fn address_of_an_own_block_takes_one_write_and_no_message() {
     sleep(DETECTION).await;
     let before = effort(&host.db).await;
     let (network, endpoint) = (network(), Key::new("second").unwrap());
-    let assigned = host.addresses.assign(&network, subnets, &endpoint, None);
+    let assigned = host
+        .addresses
+        .assign(&network, subnets, &endpoint, None, None);
     assigned.await.unwrap();
     // A message would be sent by now.
     sleep(Duration::from_millis(1)).await;
@@ -178,24 +188,23 @@ async fn network_and_block_take_three_round_trips_at_most() {
         let db = cluster.start_with(&format!("n{number}"), config).await;
         let db = db.unwrap();
         let definitions = Definitions::open(&db).await.unwrap();
-        hosts.push((Addresses::start(&db).await.unwrap(), definitions, db));
+        hosts.push((
+            Addresses::start(&db, Registry::default()).await.unwrap(),
+            definitions,
+            db,
+        ));
     }
     let all = NetworkId::new(CLUSTER).unwrap();
-    let knows_all = |db: &NetworkDb| db.peers(&all).len() == HOSTS;
+    let knows_all = |db: &Node| db.peers(&all).len() == HOSTS;
     eventually(|| hosts.iter().all(|(.., db)| knows_all(db))).await;
     // Data takes a millisecond from host to host.
     let limit = Duration::from_millis(6);
     for (number, (addresses, definitions, _)) in hosts[..5].iter().enumerate() {
-        let new = NewNetwork {
-            name: format!("net-{number}").try_into().unwrap(),
-            vni: None,
-            subnets: None,
-            settings: NetworkSettings::default(),
-        };
-        let created = timeout(limit, definitions.create_network(&new)).await;
+        let new = NetworkDraft::new(format!("net-{number}").try_into().unwrap(), None, None);
+        let created = timeout(limit, definitions.network_store.create(&new, Run::Real)).await;
         let network = created.expect("the others answer").unwrap().definition;
         let (id, endpoint) = (network.id(), Key::new("first").unwrap());
-        let assigned = addresses.assign(&id, network.subnets, &endpoint, None);
+        let assigned = addresses.assign(&id, network.subnets, &endpoint, None, None);
         let assigned = timeout(limit, assigned).await;
         assigned.expect("the others answer").unwrap();
     }
@@ -360,21 +369,20 @@ async fn restarted_host_keeps_a_network_in_which_a_failed_host_has_addresses() {
     let _answers = Definitions::open(&a.db).await.unwrap();
     let definitions = Definitions::open(&b.db).await.unwrap();
     for name in ["unused", "used"] {
-        let new = NewNetwork {
-            name: name.to_owned().try_into().unwrap(),
-            vni: None,
-            subnets: None,
-            settings: NetworkSettings::default(),
-        };
-        definitions.create_network(&new).await.unwrap();
+        let new = NetworkDraft::new(name.to_owned().try_into().unwrap(), None, None);
+        definitions
+            .network_store
+            .create(&new, Run::Real)
+            .await
+            .unwrap();
     }
     let (used, endpoint) = (
-        definitions.network("used").await.unwrap(),
+        definitions.network_store.get("used").await.unwrap(),
         Key::new("x").unwrap(),
     );
     let id = used.id();
-    definitions.join(&used).await.unwrap();
-    let assigned = b.addresses.assign(&id, used.subnets, &endpoint, None);
+    definitions.network_store.join(&used).await.unwrap();
+    let assigned = b.addresses.assign(&id, used.subnets, &endpoint, None, None);
     assigned.await.unwrap();
     sleep(DETECTION).await;
     cluster.crash("b").await;

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::{NetworkDb, Write, WriteAction};
-use crate::engine::WriteError;
+use super::Node;
+use crate::engine::{Write, WriteAction, WriteError};
 use crate::id::{Key, NetworkId, TableName, TableOptions};
 
 /// An entry of a lasting table that this node had kept while it was away. Only this node has it.
@@ -17,7 +17,7 @@ pub struct SetAside {
     pub value: Bytes,
 }
 
-impl NetworkDb {
+impl Node {
     /// Lists the entries of a network that this node has set aside, sorted by table and key.
     #[must_use]
     pub fn set_aside(&self, network: &NetworkId) -> Vec<SetAside> {

@@ -2,10 +2,10 @@
 //! forwards container traffic) sends the probes.
 
 use super::driver::Command;
-use super::{Closed, NetworkDb};
+use super::{Closed, Node};
 use crate::id::{NetworkId, NodeId};
 
-impl NetworkDb {
+impl Node {
     /// Returns the nodes whose hosts must be probed now; see [`crate::engine::Engine::hosts_to_probe`].
     pub async fn hosts_to_probe(&self) -> Result<Vec<(NetworkId, NodeId)>, Closed> {
         self.request(Command::HostsToProbe).await
@@ -13,7 +13,6 @@ impl NetworkDb {
 
     /// Returns true while this node receives nothing from any member of a large cluster, and shortly after that. This
     /// node's own link is then probably down, so callers should postpone tests of single hosts.
-    #[doc(hidden)]
     #[must_use]
     pub fn awaits_link(&self) -> bool {
         self.engine.awaits_link()

@@ -1,9 +1,11 @@
 //! A node with sockets, and the handle that programs embed.
 //!
-//! [`NetworkDb::start`] binds a UDP and a TCP socket on the same port and spawns the driver, the task that drives the
+//! [`Node::start`] binds a UDP and a TCP socket on the same port and spawns the driver, the task that drives the
 //! engine. The handle is cheap to clone. It sends commands to the driver, and reads tables and members directly, so
 //! reads never wait for the protocol. Writes are also direct while the engine is free. The node stops when the last handle
-//! is dropped or [`NetworkDb::close`] is called.
+//! is dropped or [`Node::close`] is called.
+//!
+//! Tests: `networkdb --test nodes`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,7 +17,10 @@ use tokio::sync::{mpsc, oneshot, watch as watch_channel};
 use tokio::task::coop::consume_budget;
 
 use crate::config::{CheckedConfig, Config};
-use crate::engine::{Lookup, NetworkError, OWN_ADDRESS, RemovalError, Roster, Store, WriteError};
+use crate::engine::{
+    Accepted, JoinProgress, Lookup, NetworkError, NetworkStats, OWN_ADDRESS, RemovalError, Roster,
+    Store, Write, WriteAction, WriteError,
+};
 use crate::id::{Key, NetworkId, NodeId, NodeName, TableName};
 use crate::identity::NodeKey;
 use crate::keyring::Keyring;
@@ -33,7 +38,7 @@ mod copy;
 mod disk;
 mod driver;
 #[cfg(feature = "test-util")]
-mod fabric;
+pub(crate) mod fabric;
 mod guest;
 mod history;
 mod host;
@@ -64,28 +69,24 @@ mod tunnel;
 mod udp;
 mod watch;
 
-pub use crate::engine::{
-    Accepted, Difference, JoinProgress, MemberState, MemberStatus, NetworkStats, TableStats, Write,
-    WriteAction,
-};
-pub use address::{AdvertiseError, GOSSIP_PORT, resolve};
+pub use address::GOSSIP_PORT;
+pub(crate) use address::{AdvertiseError, resolve};
 pub use aside::SetAside;
 pub use channel::{Channel, ChannelError, ChannelRequest};
 pub use check::{CheckError, CheckOutcome, PeerCheck};
 pub(crate) use consent::SeenRequests;
 pub use copy::renew_identity;
-#[doc(hidden)]
 pub use guest::{Guest, GuestError, GuestRequest};
-pub use history::{HISTORY_BYTES, HISTORY_EVENTS, Position, PositionError};
+pub(crate) use history::HISTORY_BYTES;
+pub use history::{HISTORY_EVENTS, Position, PositionError};
 pub use inspect::{NodeStatus, Timings};
 pub use lasting::{LastingRecords, Leaving};
 pub use refusals::RefusedNode;
 pub use start::StartError;
-pub use state_dir::StateDirError;
+pub(crate) use state_dir::StateDirError;
 pub use tunnel::Tunnel;
-pub use watch::{
-    PENDING_BYTES_MAX, PENDING_EXACT, PENDING_MAX, Watch, WatchEvent, WatchFilter, WatchItem,
-};
+pub(crate) use watch::{PENDING_BYTES_MAX, PENDING_EXACT, PENDING_MAX};
+pub use watch::{Watch, WatchEvent, WatchFilter, WatchItem};
 
 use disk::DiskSync;
 use driver::Command;
@@ -220,7 +221,7 @@ fn waits_for_disk(write: &Write) -> bool {
 
 /// Handle to a running node. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct NetworkDb {
+pub struct Node {
     id: NodeId,
     key: Arc<NodeKey>,
     keyring: watch_channel::Receiver<Option<Keyring>>,
@@ -240,7 +241,7 @@ pub struct NetworkDb {
     protocol: CheckedConfig,
 }
 
-impl NetworkDb {
+impl Node {
     /// Returns the id of this node.
     #[must_use]
     pub fn id(&self) -> &NodeId {
@@ -341,7 +342,7 @@ impl NetworkDb {
     ///
     /// On success, this node has every entry that each live attached peer had at the call. If a peer does not answer
     /// within `join_network_timeout`, the result is [`NetworkError::Incomplete`], but the node is still attached. A
-    /// node that has resumed from its state directory can already be attached; [`NetworkDb::synced`] then waits for the
+    /// node that has resumed from its state directory can already be attached; [`Node::synced`] then waits for the
     /// entries.
     pub async fn join_network(&self, network: &NetworkId) -> Result<(), NetworkError> {
         let network = network.clone();
@@ -352,7 +353,7 @@ impl NetworkDb {
 
     /// Waits until this node has every entry that each live attached peer had at the call. Returns at once if this node
     /// has already had a complete copy of the network in this run. Fails if this node is not attached, or for the same
-    /// reasons as [`NetworkDb::join_network`].
+    /// reasons as [`Node::join_network`].
     pub async fn synced(&self, network: &NetworkId) -> Result<(), NetworkError> {
         let network = network.clone();
         self.request(|to| Command::AwaitNetwork(network, to))
@@ -373,7 +374,7 @@ impl NetworkDb {
     /// Executes a write. When the call returns, the write is visible on this node. In a stored or a merged table, the
     /// write is then also on this node's disk.
     ///
-    /// Do not call this within [`NetworkDb::walk`] and similar methods, which lock the table.
+    /// Do not call this within [`Node::walk`] and similar methods, which lock the table.
     pub async fn perform(&self, write: Write) -> Result<Accepted, WriteError> {
         // A loop of writes must yield to other tasks, even if no write waits.
         consume_budget().await;
@@ -494,7 +495,6 @@ impl NetworkDb {
 
     /// Returns the factor, up to 9, by which periodic work should slow down, because this node gets too little CPU
     /// time. The factor is always 1 in clusters of up to ten members.
-    #[doc(hidden)]
     #[must_use]
     pub fn slowdown(&self) -> u32 {
         self.engine.slowdown()
@@ -527,7 +527,7 @@ impl NetworkDb {
     }
 
     /// Returns the progress of the first sync of a network, or `None` if this node is not attached to it. Works while
-    /// [`NetworkDb::join_network`] waits.
+    /// [`Node::join_network`] waits.
     pub async fn join_progress(&self, network: &NetworkId) -> Option<JoinProgress> {
         let network = network.clone();
         self.request(|to| Command::JoinProgress(network, to))

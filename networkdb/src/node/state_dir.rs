@@ -13,6 +13,9 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use base::file::{replace, sync_parent};
+use base::input::{FILE_BYTES_MAX, SmallFile, decode_lossy};
+use base::quote::shorten;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -20,12 +23,10 @@ use super::belonging::{FileStamp, aside};
 use crate::engine::Persistent;
 use crate::id::{NetworkId, NodeName, NodeTag, Stamp};
 use crate::identity::NodeKey;
-use crate::input::{FILE_BYTES_MAX, SmallFile, decode_lossy, shorten};
 
 /// The state directory cannot be used. Nothing has changed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum StateDirError {
+pub(crate) enum StateDirError {
     /// The directory or a file in it cannot be created, read or written.
     #[error("{path}: {source}")]
     Io {
@@ -252,14 +253,6 @@ pub(super) fn create_private(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Syncs the directory of a file that was created or renamed.
-pub(super) fn sync_dir(file: &Path) -> io::Result<()> {
-    match file.parent() {
-        Some(dir) => File::open(dir)?.sync_all(),
-        None => Ok(()),
-    }
-}
-
 /// Opens and locks the lock file. If the file already exists, other users lose their access to it.
 fn lock(path: PathBuf) -> Result<File, StateDirError> {
     let lock = create_private(&path).map_err(at(&path))?;
@@ -290,7 +283,10 @@ impl StateDir {
         };
         let too_large = |error| damaged(serde_json::Error::custom(error));
         let bytes = read(&path, STATE_BYTES_MAX, too_large)?;
-        let parse = |bytes| serde_json::from_str::<State>(&decode_lossy(bytes));
+        let parse = |bytes| {
+            let text = decode_lossy(bytes).map_err(serde_json::Error::custom)?;
+            serde_json::from_str::<State>(&text)
+        };
         let state = bytes.as_deref().map(parse).transpose().map_err(damaged)?;
         Ok((state_dir, state))
     }
@@ -311,7 +307,7 @@ impl StateDir {
         if !self.dir.exists() {
             // Create no parents, which may be those of a file system that is no longer mounted.
             let created = DirBuilder::new().mode(0o700).create(&self.dir);
-            let synced = created.and_then(|()| sync_dir(&std::path::absolute(&self.dir)?));
+            let synced = created.and_then(|()| sync_parent(&std::path::absolute(&self.dir)?));
             synced.map_err(at(&self.dir))?;
         }
         self.lock = lock(path)?;
@@ -359,7 +355,7 @@ impl StateDir {
     /// Removes the node's key.
     pub(super) fn remove_key(&self) -> Result<(), StateDirError> {
         let path = self.path(KEY_FILE);
-        match fs::remove_file(&path).and_then(|()| sync_dir(&path)) {
+        match fs::remove_file(&path).and_then(|()| sync_parent(&path)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(at(&path)(error)),
             Ok(()) | Err(_) => Ok(()),
         }
@@ -383,9 +379,7 @@ impl StateDir {
         let write = || {
             let mut file = create_private(&temporary)?;
             file.write_all(bytes)?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            sync_dir(&path)
+            replace(&file, &temporary, &path)
         };
         write().map_err(at(&path))
     }

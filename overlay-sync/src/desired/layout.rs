@@ -12,10 +12,10 @@ use super::{
     Claim, Claimant, Desired, DesiredSegment, Origin, Overlay, OverlayError, Rejection, Underlay,
 };
 use crate::kernel::Device;
-use crate::network::{NetworkConfig, SegmentConfig};
-use crate::record::PeerRecord;
+use crate::model::network::{NetworkConfig, SegmentConfig};
+use crate::model::record::PeerRecord;
+use crate::model::vni::Vni;
 use crate::service::source;
-use crate::vni::Vni;
 
 /// Largest number of endpoints that a [`CutOff`] names.
 const NAMED_MAX: usize = 5;
@@ -58,13 +58,17 @@ impl fmt::Display for CutOff {
 impl Overlay {
     /// Returns the endpoints that would lose connections with another configuration; `None` if there are none.
     #[must_use]
-    pub fn cut_off_by(&self, config: &NetworkConfig) -> Option<CutOff> {
+    pub(crate) fn cut_off_by(&self, config: &NetworkConfig) -> Option<CutOff> {
         self.cut_off_between(&self.config, config)
     }
 
     /// Returns the endpoints that lose connections when one configuration replaces another; `None` if there are none.
     #[must_use]
-    pub fn cut_off_between(&self, before: &NetworkConfig, after: &NetworkConfig) -> Option<CutOff> {
+    pub(crate) fn cut_off_between(
+        &self,
+        before: &NetworkConfig,
+        after: &NetworkConfig,
+    ) -> Option<CutOff> {
         let mut cut_off = CutOff {
             named: Vec::new(),
             count: 0,

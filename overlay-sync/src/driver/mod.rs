@@ -22,39 +22,37 @@ use std::path::PathBuf;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use networkdb::internal::tasks::spawn_thread;
-use networkdb::internal::{NetworkDb, NodeTag};
+use base::tasks::spawn_thread;
+use networkdb::internal::{Node, NodeTag};
 use networkdb::{NetworkId, NodeId, NodeName, Raw, Table, TableName};
 use tokio::runtime::Builder;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tracing::error;
 
 use self::interfaces::InterfaceChanges;
-#[doc(hidden)]
 pub use self::interfaces::InterfaceWatch;
 use self::probes::{SharedTargets, TunnelReports};
 use self::registration::Registration;
 use self::thread::Driver;
 use self::watcher::TableWatcher;
 use crate::fast_path::FastPathReport;
-use crate::features::{DefinedNetwork, Features};
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Kernel, KernelError, Notification, Op, RowKey};
-use crate::network::NetworkConfig;
+use crate::model::features::{DefinedNetwork, Features};
+use crate::model::isolation::Isolation;
+use crate::model::network::NetworkConfig;
+use crate::model::record::PEER_TABLE;
 use crate::probe::report::{Coverage, TunnelReport};
 use crate::reconcile::report::{NetworkReport, PlanReport};
 use crate::reconcile::rows::{RowReport, RowsReport, cursor_before};
-use crate::reconcile::services::{Balanced, ServicesReport};
+use crate::reconcile::services::{Balanced, Balancing, ServicesReport};
 use crate::reconcile::{Clock, QueryError, Reconciler, Settings};
-use crate::record::PEER_TABLE;
-use crate::rules::Isolation;
 use crate::service::DefinedServices;
 use crate::service::plan::ServiceOp;
 use crate::service::source::{SourceLeases, SourceNeeds};
 
 pub use self::idle::{IDLE_TABLE, is_idle, set_idle};
 pub use self::registration::RegisterError;
-pub use crate::reconcile::services::Balancing;
 
 /// Table of the network configurations; the key is the network's id.
 pub const CONFIG_TABLE: &str = "networks";
@@ -79,13 +77,12 @@ const REQUESTS_MAX: usize = 64;
 const LOSSES_MAX: usize = 256;
 
 /// For each node, the networks in which the node does not answer probes.
-#[doc(hidden)]
 pub type BrokenTunnels = BTreeMap<NodeId, BTreeSet<NetworkId>>;
 
 /// The data path of a node. Cheap to clone; the thread ends when [`DataPath::stop`] is called or the node stops.
 #[derive(Clone, Debug)]
 pub struct DataPath {
-    db: NetworkDb,
+    db: Node,
     local: IpAddr,
     requests: mpsc::Sender<Request>,
     /// Hosts to probe.
@@ -178,7 +175,7 @@ impl DataPath {
     /// Starts the thread. `configs` are the network configurations of this host. The configurations of other networks
     /// are read from [`CONFIG_TABLE`].
     pub fn start<K: Kernel + 'static>(
-        db: &NetworkDb,
+        db: &Node,
         access: KernelAccess<K>,
         configs: BTreeMap<NetworkId, NetworkConfig>,
         settings: Settings,
@@ -228,21 +225,18 @@ impl DataPath {
     }
 
     /// Returns a receiver that gets the address of the probed host whenever a probe is lost.
-    #[doc(hidden)]
     #[must_use]
     pub fn lost_probes(&self) -> broadcast::Receiver<IpAddr> {
         self.losses.subscribe()
     }
 
     /// Returns the coverage of the tunnels by probes; `None` if probes are off.
-    #[doc(hidden)]
     #[must_use]
     pub fn probe_coverage(&self) -> Option<Coverage> {
         self.tunnels.as_ref().map(TunnelReports::coverage)
     }
 
     /// Returns the results of the probes to a host in a network; `None` if there are none.
-    #[doc(hidden)]
     #[must_use]
     pub fn tunnel(&self, network: &NetworkId, host: &str) -> Option<TunnelReport> {
         let (tunnels, _) = self.tunnels.as_ref()?.of(network.as_str());
@@ -277,7 +271,6 @@ impl DataPath {
     }
 
     /// Returns a row, or `None` if it is neither desired nor in the kernel.
-    #[doc(hidden)]
     pub async fn row(
         &self,
         network: &NetworkId,
@@ -300,7 +293,6 @@ impl DataPath {
 
     /// Returns the addresses of containers whose hosts answer probes, but have sent no records since this agent
     /// started. Returns `None` while the network is settling, that is, while some of its records are not known yet.
-    #[doc(hidden)]
     pub async fn adopted(&self, network: &NetworkId) -> Result<Option<BTreeSet<IpAddr>>, Ended> {
         let network = network.clone();
         self.request(|to| Request::Adopted(network, to)).await
@@ -312,7 +304,6 @@ impl DataPath {
     }
 
     /// Returns a watch that yields the networks in which the interface of a container is added, changed or removed.
-    #[doc(hidden)]
     #[must_use]
     pub fn follow_interfaces(&self) -> InterfaceWatch {
         self.interfaces.clone()
@@ -329,7 +320,7 @@ impl DataPath {
 
     /// Replaces the configurations that are defined for the cluster. A defined configuration replaces a network's local
     /// configuration as soon as no container depends on the local configuration.
-    pub async fn set_definitions(
+    pub(crate) async fn set_definitions(
         &self,
         configs: BTreeMap<NetworkId, NetworkConfig>,
     ) -> Result<(), Ended> {
@@ -340,7 +331,6 @@ impl DataPath {
     }
 
     /// Replaces the networks that are defined for the cluster, with their features.
-    #[doc(hidden)]
     pub async fn define_networks(
         &self,
         all: BTreeMap<NetworkId, DefinedNetwork>,
@@ -350,46 +340,39 @@ impl DataPath {
 
     /// Sets the hosts that are up or whose containers answer. Only these hosts get multicast, even if forwarding rows
     /// lead to other hosts too.
-    #[doc(hidden)]
     pub async fn set_present_hosts(&self, hosts: BTreeSet<NodeId>) -> Result<(), Ended> {
         self.send(Request::SetPresentHosts(hosts)).await
     }
 
     /// Sets the hosts that were removed from the cluster or replaced. Their containers get no rows.
-    #[doc(hidden)]
     pub async fn set_ended_hosts(&self, hosts: BTreeSet<NodeTag>) -> Result<(), Ended> {
         self.send(Request::SetEndedHosts(hosts)).await
     }
 
     /// Returns a watch of the networks in which the tunnel to each node is broken. The balancer avoids exactly these
     /// tunnels. Returns `None` if probes are off.
-    #[doc(hidden)]
     #[must_use]
     pub fn broken_tunnels(&self) -> Option<watch::Receiver<BrokenTunnels>> {
         Some(self.tunnels.as_ref()?.1.subscribe())
     }
 
     /// Replaces the services that are defined for the cluster.
-    #[doc(hidden)]
     pub async fn define_services(&self, defined: DefinedServices) -> Result<(), Ended> {
         self.send(Request::DefineServices(defined)).await
     }
 
     /// Returns the same reports as [`DataPath::services`], but only with the services that lack a frontend or a
     /// backend.
-    #[doc(hidden)]
     pub async fn incomplete_services(&self) -> Result<Vec<ServicesReport>, Ended> {
         self.request(Request::IncompleteServices).await
     }
 
     /// Returns the state of the fast path.
-    #[doc(hidden)]
     pub async fn fast_path(&self) -> Result<FastPathReport, Ended> {
         self.request(Request::FastPath).await
     }
 
     /// Tries the refused configurations again, for example because the interfaces of containers have got a larger MTU.
-    #[doc(hidden)]
     pub async fn retry_layouts(&self) -> Result<(), Ended> {
         self.send(Request::RetryLayouts).await
     }
@@ -477,7 +460,7 @@ impl DataPath {
 }
 
 /// Returns the endpoint table of a network.
-fn peers(db: &NetworkDb, network: &NetworkId) -> Table<Raw> {
+fn peers(db: &Node, network: &NetworkId) -> Table<Raw> {
     db.typed_table(network, &peer_table())
 }
 

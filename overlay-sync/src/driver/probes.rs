@@ -12,10 +12,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use networkdb::internal::NetworkDb;
-use networkdb::internal::node::Closed;
-use networkdb::internal::tasks::spawn_thread;
-use networkdb::{NetworkId, NodeId};
+use base::tasks::spawn_thread;
+use networkdb::internal::Node;
+use networkdb::{Closed, NetworkId, NodeId};
 use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt as _, SeedableRng as _};
@@ -32,13 +31,13 @@ use super::{Request, clock};
 use crate::desired::SharedOwners;
 use crate::kernel::packet_socket::PacketSocket;
 use crate::kernel::traffic::TrafficReader;
+use crate::model::vni::Vni;
 use crate::pace::{Pace, Turn};
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
 use crate::probe::report::{Coverage, TunnelReport, TunnelState};
 use crate::probe::targets::ProbeTargets;
 use crate::probe::turns::Probes;
 use crate::reconcile::Clock;
-use crate::vni::Vni;
 
 /// Interval at which the sockets and the MTUs of the paths are checked.
 const TARGETS_PERIOD: Duration = Duration::from_secs(1);
@@ -150,7 +149,7 @@ pub(super) struct Tunnel {
 pub(super) struct Prober {
     pub(super) local: IpAddr,
     pub(super) dir: PathBuf,
-    pub(super) db: NetworkDb,
+    pub(super) db: Node,
     pub(super) requests: mpsc::Sender<Request>,
     /// Runs requests to the database.
     pub(super) runtime: Runtime,
@@ -177,7 +176,7 @@ pub(super) struct Prober {
 pub(super) fn start(
     local: IpAddr,
     dir: PathBuf,
-    (db, requests): (NetworkDb, mpsc::Sender<Request>),
+    (db, requests): (Node, mpsc::Sender<Request>),
     (targets, losses): (SharedTargets, broadcast::Sender<IpAddr>),
 ) -> io::Result<TunnelReports> {
     let reports = TunnelReports::default();

@@ -3,15 +3,15 @@
 //! The thread of the data path registers one endpoint at a time, so that two requests for the same address cannot both
 //! pass the check for conflicts.
 
-use networkdb::internal::node::{Write, WriteAction};
+use networkdb::internal::engine::{Write, WriteAction};
 use networkdb::{Key, NetworkId, WriteError};
 
 use super::{DataPath, DataPathError, Driver, Ended, Request, peer_table, peers, set_idle};
 use crate::desired::{Claimant, Refusal};
 use crate::kernel::Kernel;
+use crate::model::isolation::Access;
+use crate::model::record::PeerRecord;
 use crate::reconcile::{QueryError, RecordKey};
-use crate::record::PeerRecord;
-use crate::rules::Access;
 
 /// The reason why an endpoint was not registered or deleted. Nothing has changed.
 #[derive(Debug, thiserror::Error)]
@@ -52,25 +52,14 @@ impl DataPath {
     ///
     /// Refuses an address that is invalid for an endpoint or that belongs to another endpoint. With `is_move`, the
     /// endpoint takes the address over from the other endpoint, as a container does when it moves to this host.
+    ///
+    /// `access` has the identity and the admitted clients of an endpoint in an isolated network.
     pub async fn register(
         &self,
         network: &NetworkId,
         endpoint: &Key,
         record: &PeerRecord,
-        is_move: bool,
-    ) -> Result<(), RegisterError> {
-        self.register_with(network, endpoint, (record, None), is_move)
-            .await
-    }
-
-    /// Works like [`DataPath::register`], and also publishes the identity and the admitted clients (`access`) that an
-    /// endpoint has in an isolated network.
-    #[doc(hidden)]
-    pub async fn register_with(
-        &self,
-        network: &NetworkId,
-        endpoint: &Key,
-        (record, access): (&PeerRecord, Option<Access>),
+        access: Option<Access>,
         is_move: bool,
     ) -> Result<(), RegisterError> {
         let registration = Registration {

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use networkdb::internal::engine::Lookup;
-use networkdb::internal::node::{Closed, NetworkDb, Watch, WatchEvent, WatchFilter};
-use networkdb::internal::{NodeTag, Version};
-use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
+use networkdb::internal::node::{Watch, WatchEvent, WatchFilter};
+use networkdb::internal::{Node, NodeTag, Version};
+use networkdb::{Closed, Key, NetworkId, Raw, TableName, WriteError};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep_until};
 use tracing::{debug, info, warn};
@@ -18,10 +18,10 @@ use tracing::{debug, info, warn};
 use super::{CONFIG_TABLE, clock, is_internal, peer_table};
 use crate::desired::{Claim, Origin};
 use crate::kernel::Kernel;
-use crate::network::NetworkConfig;
+use crate::model::network::NetworkConfig;
+use crate::model::record::{ENDPOINT_TABLE, EndpointRecord, PeerRecord};
 use crate::pace::{Pace, Turn, until_beat};
 use crate::reconcile::{Clock, Reconciler, Record, RecordKey};
-use crate::record::{ENDPOINT_TABLE, EndpointRecord, PeerRecord};
 use crate::service::source::is_balancer;
 use crate::service::table::ServiceClaim;
 
@@ -46,7 +46,7 @@ pub(super) enum Event {
 /// Watches the tables of the node for the reconciler.
 #[derive(Debug)]
 pub(super) struct TableWatcher {
-    db: NetworkDb,
+    db: Node,
     clock: Clock,
     watches: Option<Watches>,
     /// Configurations of this host.
@@ -81,7 +81,7 @@ struct Watches {
 
 impl TableWatcher {
     pub(super) fn new(
-        db: NetworkDb,
+        db: Node,
         configs: BTreeMap<NetworkId, NetworkConfig>,
         detection: Duration,
     ) -> Self {

@@ -5,6 +5,8 @@
 //! the ordinary path, so `desired` leaves out each case in which the two paths could behave differently. `plan`
 //! compares the desired state with the kernel, and a [`FastPath`](crate::kernel::fast_path::FastPath) applies the
 //! difference. Nothing in this folder does I/O.
+//!
+//! Tests: `fast-path/packets.bats`, `.ci/nightly full.fast-path fast-path-mode`.
 
 mod desired;
 mod plan;
@@ -22,8 +24,8 @@ use utoipa::ToSchema;
 pub(crate) use self::desired::{Container, NetworkView, desired};
 pub(crate) use self::plan::plan;
 pub use self::plan::{FastOp, ReceiveOp};
-use crate::mac::Mac;
-use crate::vni::Vni;
+use crate::model::mac::Mac;
+use crate::model::vni::Vni;
 
 // Sizes of the maps in `bpf/`. Traffic of entries that do not fit takes the ordinary path.
 pub(crate) const ADDRESSES_MAX: usize = 8;
@@ -57,7 +59,7 @@ pub enum Carrier {
 
 impl Carrier {
     /// Both carriers, in the order of [`State::receivers`].
-    pub const ALL: [Self; 2] = [Self::Host, Self::WireGuard];
+    pub(crate) const ALL: [Self; 2] = [Self::Host, Self::WireGuard];
 }
 
 /// The program on the device of a carrier, with its maps and links. A receiver handles only its carrier's networks.

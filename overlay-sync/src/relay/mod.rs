@@ -4,6 +4,8 @@
 //! only inside the tunnels. An *alias* is an address that means "host A through relay B". Each relay permanently owns a
 //! range of aliases. So receivers accept every path at all times, and each sender can choose its path without
 //! coordination. [`paths`] makes that choice.
+//!
+//! Tests: `simulate-containers --only years`, `nat/homes.bats`.
 
 pub mod paths;
 
@@ -96,7 +98,7 @@ impl Number {
 
     /// Returns the range of all aliases that use this host as their relay.
     #[must_use]
-    pub fn aliases(self, is_v6: bool) -> IpNet {
+    pub(crate) fn aliases(self, is_v6: bool) -> IpNet {
         let [first, second] = PREFIX_V6;
         let (ip, prefix): (IpAddr, u8) = match is_v6 {
             true => (
@@ -113,7 +115,7 @@ impl Number {
 
     /// Returns the result of applying [`Number::mask`] to any alias of this host.
     #[must_use]
-    pub fn masked(self, is_v6: bool) -> IpAddr {
+    pub(crate) fn masked(self, is_v6: bool) -> IpAddr {
         match is_v6 {
             true => Ipv6Addr::new(0, 0, 0, self.0, 0, 0, 0, 0).into(),
             false => Ipv4Addr::from_bits(self.0.into()).into(),
@@ -122,7 +124,7 @@ impl Number {
 
     /// Returns the bits of an alias that name the host.
     #[must_use]
-    pub fn mask(is_v6: bool) -> IpAddr {
+    pub(crate) fn mask(is_v6: bool) -> IpAddr {
         Self(Self::MAX + 1).masked(is_v6)
     }
 
@@ -205,7 +207,7 @@ pub(crate) fn assumed_mtu(local: IpAddr) -> Option<u32> {
 pub fn inner_mtu(outside: u32) -> u32 {
     outside
         .min(ROUTER_MTU)
-        .saturating_sub(crate::underlay::overhead(true))
+        .saturating_sub(crate::model::underlay::overhead(true))
 }
 
 /// Returns the relay number and the host number in an address; `None` outside the range of inner addresses and aliases.

@@ -8,18 +8,16 @@ use std::ops::RangeInclusive;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::record::{PortConfig, Protocol};
+use crate::model::record::{PortConfig, Protocol};
 
 /// Start of the name of an unpublished port that encodes a limit. Docker's format has no other place for it.
 const NAME: &str = "=only";
 
 /// The ports of a container's label. An empty list admits no published port.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct PortLimits(pub Vec<PortLimit>);
 
 /// A port or a range of ports in a label.
-#[doc(hidden)]
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct PortLimit {
     /// Transport protocol.

@@ -7,6 +7,8 @@
 //!
 //! A *frontend* is what clients connect to. A *backend* is an endpoint of a service. A *target* is the address and port
 //! of a backend behind one frontend.
+//!
+//! Tests: `system services`, `system vm`.
 
 mod defined;
 mod limits;
@@ -26,9 +28,9 @@ use ipnet::IpNet;
 
 pub use self::defined::{DefinedService, DefinedServices, PortScope, PortScopes, ReturnPaths};
 pub use self::limits::{PortLimit, PortLimits};
-use crate::record::Protocol;
-pub use crate::scheduler::{Forwarding, Scheduler};
-use crate::vni::Vni;
+use crate::model::record::Protocol;
+pub use crate::model::scheduler::{Forwarding, Scheduler};
+use crate::model::vni::Vni;
 
 /// Addresses of the link between the host and the namespace of the first network with published ports.
 pub const UPLINK: UplinkAddresses = UplinkAddresses {
@@ -46,7 +48,6 @@ pub const UPLINK: UplinkAddresses = UplinkAddresses {
 pub(crate) const SPARES_MAX: usize = 3;
 
 /// The ready targets of each frontend that get no connections because they are far, the nearest first.
-#[doc(hidden)]
 pub type Standby = BTreeMap<Frontend, Vec<Target>>;
 
 /// Addresses of both ends of a link. The host's address is first.
@@ -113,7 +114,7 @@ pub struct BalancerConfig {
 impl Frontend {
     /// Returns the destination address that the frontend's packets have in the namespace.
     #[must_use]
-    pub fn ip(&self) -> IpAddr {
+    pub(crate) fn ip(&self) -> IpAddr {
         match *self {
             Self::Address(ip) => ip,
             Self::Published(Published { is_v6: false, .. }) => UPLINK.v4[1].into(),
@@ -152,7 +153,7 @@ impl Protocol {
 
     /// Returns the protocol with a number in the IP header.
     #[must_use]
-    pub fn from_number(number: u8) -> Option<Self> {
+    pub(crate) fn from_number(number: u8) -> Option<Self> {
         let mut all = [Self::Tcp, Self::Udp, Self::Sctp].into_iter();
         all.find(|protocol| protocol.number() == number)
     }

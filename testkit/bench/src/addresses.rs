@@ -8,10 +8,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use libnetwork::cluster::leases::Addresses;
-use libnetwork::cluster::{CLUSTER, Definitions, NetworkSettings, NewNetwork};
-use libnetwork::{Block, Lease, Name, NetworkDefinition, ServiceDefinition, Subnets};
-use networkdb::internal::node::{NetworkDb, NodeConfig};
+use libnetwork::fault::Registry;
+use libnetwork::model::addresses::Block;
+use libnetwork::model::ipam::leases::Lease;
+use libnetwork::model::networks::NetworkDraft;
+use libnetwork::model::services::ServiceDefinition;
+use libnetwork::store::leases::Addresses;
+use libnetwork::store::{CLUSTER, Definitions, Run};
+use libnetwork::{Name, NetworkDefinition, Subnets};
+use networkdb::internal::{Node, NodeConfig};
 use networkdb::{Key, NetworkId, Raw, TableName, TableOptions};
 use overlay_sync::Vni;
 use tokio::time::sleep;
@@ -37,7 +42,7 @@ const SECTOR_BYTES: u64 = 512;
 /// A node that manages networks and addresses.
 #[derive(Debug)]
 struct Host {
-    node: NetworkDb,
+    node: Node,
     definitions: Definitions,
     addresses: Addresses,
 }
@@ -51,10 +56,10 @@ struct Times {
 }
 
 impl Host {
-    async fn start(node: &NetworkDb) -> Result<Self> {
+    async fn start(node: &Node) -> Result<Self> {
         let host = Self {
             definitions: Definitions::open(node).await?,
-            addresses: Addresses::start(node).await?,
+            addresses: Addresses::start(node, Registry::default()).await?,
             node: node.clone(),
         };
         tokio::spawn(host.definitions.clone().maintain());
@@ -63,22 +68,18 @@ impl Host {
 
     /// Creates a network, and gives two addresses to containers.
     async fn use_network(&self, name: &str) -> Result<Times> {
-        let new = NewNetwork {
-            name: Name::try_from(name.to_owned())?,
-            vni: None,
-            subnets: None,
-            settings: NetworkSettings::default(),
-        };
+        let new = NetworkDraft::new(Name::try_from(name.to_owned())?, None, None);
         sleep(PAUSE).await;
         let start = now();
-        let network = self.definitions.create_network(&new).await?.definition;
+        let store = &self.definitions.network_store;
+        let network = store.create(&new, Run::Real).await?.definition;
         let created = start.elapsed();
         let (id, subnets) = (network.id(), network.subnets);
         let mut times = Vec::new();
         for endpoint in ["first", "second"] {
             sleep(PAUSE).await;
             let (start, endpoint) = (now(), Key::new(endpoint)?);
-            let assigned = self.addresses.assign(&id, subnets, &endpoint, None);
+            let assigned = self.addresses.assign(&id, subnets, &endpoint, None, None);
             assigned.await?;
             times.push(start.elapsed());
         }
@@ -147,12 +148,12 @@ async fn start_all(count: usize, dir: &Path) -> Result<(Cluster, Vec<Host>)> {
 }
 
 /// Starts a node with a state directory, and joins it to another one.
-async fn start_with(dir: &Path, seed: &NetworkDb) -> Result<NetworkDb> {
+async fn start_with(dir: &Path, seed: &Node) -> Result<Node> {
     let config = NodeConfig {
         state_dir: Some(dir.into()),
         ..cluster::sealed()
     };
-    let node = NetworkDb::start(config).await?;
+    let node = Node::start(config).await?;
     node.join(&[seed.gossip_addr().to_string()]).await?;
     Ok(node)
 }
@@ -176,7 +177,7 @@ pub(super) fn ready(mode: Mode, report: Report) -> Result<()> {
     let networks = mode.pick(10, 1_000, 1_000);
     let runtime = cluster::runtime()?;
     let (memory, joined) = runtime.block_on(async {
-        let node = NetworkDb::start(cluster::sealed()).await?;
+        let node = Node::start(cluster::sealed()).await?;
         let host = Host::start(&node).await?;
         host.use_network("first").await?;
         let before = resident_bytes()?;
@@ -212,7 +213,7 @@ pub(super) fn ready(mode: Mode, report: Report) -> Result<()> {
 }
 
 /// Writes networks with one service and some leases each.
-async fn fill(node: &NetworkDb, networks: u32) -> Result<()> {
+async fn fill(node: &Node, networks: u32) -> Result<()> {
     let (cluster, options) = (NetworkId::new(CLUSTER)?, TableOptions::default().stored());
     let table = |name, options| {
         let name = TableName::with_options(name, options)?;
@@ -224,25 +225,16 @@ async fn fill(node: &NetworkDb, networks: u32) -> Result<()> {
     for number in 0..networks {
         // Every fourth one, because hosts choose them at random.
         let subnet = format!("10.{}.{}.0/20", number / 4, number % 4 * 64);
-        let network = NetworkDefinition {
-            name: format!("network-{number}").try_into()?,
-            vni: Vni::new(5_000 + number).context("a valid VNI")?,
-            subnets: Subnets::try_from(vec![subnet])?,
-            mtu: None,
-            internal: false,
-            labels: [].into(),
-            unknown: [].into(),
-        };
+        let network = NetworkDefinition::new(
+            format!("network-{number}").try_into()?,
+            Vni::new(5_000 + number).context("a valid VNI")?,
+            Subnets::try_from(vec![subnet])?,
+        );
         let (id, vip) = (network.id(), network.subnets.vips().start);
         let vip = network.subnets.addresses(vip).next();
-        let service = ServiceDefinition {
-            network: id.clone(),
-            name: format!("service-{number}").try_into()?,
-            aliases: Vec::new(),
-            vip: vip.map(|vip| vip.addr()),
-            ports: Vec::new(),
-            unknown: [].into(),
-        };
+        let name = format!("service-{number}").try_into()?;
+        let mut service = ServiceDefinition::new(id.clone(), name);
+        service.vip = vip.map(|vip| vip.addr());
         definitions.put(id.as_str(), &network.encode()).await?;
         services.put(&service.key(), &service.encode()).await?;
         for lease in 1..=LEASES {
@@ -256,12 +248,12 @@ async fn fill(node: &NetworkDb, networks: u32) -> Result<()> {
 
 async fn join(seed: &Host, name: &str) -> Result<Joined> {
     let (dir, network) = (tempfile::tempdir()?, NetworkId::new(CLUSTER)?);
-    let expected = seed.definitions.known_networks().iter().count();
+    let expected = seed.definitions.network_store.known().iter().count();
     let start = now();
     let node = start_with(dir.path(), &seed.node).await?;
     let host = Host::start(&node).await?;
     let complete = start.elapsed();
-    let known = host.definitions.known_networks().iter().count();
+    let known = host.definitions.network_store.known().iter().count();
     ensure!(known == expected, "{known} networks, not {expected}");
     // The new host has just written a record of its own.
     let is_equal = || node.digest(&network) == seed.node.digest(&network);

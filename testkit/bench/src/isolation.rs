@@ -10,9 +10,8 @@ use daemon::api::networks::NetworkRequest;
 use lab::e2e::process::{SOON, until};
 use lab::hosts::run_in;
 use lab::overlay::{Container, Overlay};
-use overlay_sync::PeerRecord;
-use overlay_sync::record::PEER_TABLE;
-use overlay_sync::rules::Access;
+use overlay_sync::model::isolation::Access;
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
 use serde_json::json;
 
 use super::cost::{LOADS, Way};
@@ -113,7 +112,7 @@ fn create(bed: &Overlay, name: &str, isolated: bool) -> Result<String> {
     let new: NetworkRequest = serde_json::from_value(
         json!({"name": name, "subnets": [subnet], "internal": true, "isolated": isolated}),
     )?;
-    Ok(bed.call(1, &new.create())?.definition.id.to_string())
+    Ok(bed.call(1, &new.create())?.id.to_string())
 }
 
 /// Returns the containers of a new open network, which are on the hosts 1, 2 and 1.

@@ -7,14 +7,16 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use lab::e2e::process::now;
 use lab::hosts::{enter_file, run_in};
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::{Key, Raw, TableName};
-use overlay_sync::driver::{Balancing, DataPathThread, KernelAccess};
+use overlay_sync::driver::{DataPath, DataPathThread, KernelAccess};
 use overlay_sync::kernel::Flavour;
 use overlay_sync::kernel::balancer::{BalancerKind, KernelBalancer};
 use overlay_sync::kernel::netlink::NetlinkKernel;
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
-use overlay_sync::{DataPath, NetworkConfig, Settings, Timing};
+use overlay_sync::model::network::NetworkConfig;
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord};
+use overlay_sync::reconcile::services::Balancing;
+use overlay_sync::reconcile::{Settings, Timing};
 use tokio::time::sleep;
 
 use super::cluster::{self, Cluster};
@@ -110,7 +112,7 @@ async fn measure(
 
 fn start_data_path(
     host: &Host,
-    db: &NetworkDb,
+    db: &Node,
     kind: BalancerKind,
 ) -> Result<(DataPath, DataPathThread)> {
     let device = device()?;

@@ -50,7 +50,7 @@ break_files() {
 # Prints each program of the host whose name is a text in a file that starts programs.
 list_programs() {
     local name
-    for name in $(cd "$SOURCES" && git grep -lE 'program::(find|command)|process::.*Command' -- {overlay-sync,libnetwork,agent/daemon}/src agent/src/plugin |
+    for name in $(cd "$SOURCES" && git grep -lE 'program::(find|command)|process::.*Command' -- {overlay-sync,libnetwork,daemon}/src agent/src/plugin |
         xargs sed -s '/^#\[cfg(test)\]/,$d' | grep -oE '"[a-z][a-z0-9-]+"' | tr -d '"' | sort -u); do
         # Without these packages, the test cannot reach the host.
         ! host "$N" "dpkg --search /usr/bin/$name /usr/sbin/$name | grep -vE '^(coreutils|dash|mount|networkdb|systemd|util-linux):' ||
@@ -91,7 +91,7 @@ SHARED='Network Conflict Gateway Tables DataPath Register Detach Other'
 # A new variant needs a function `cause_VARIANT`, or a place in one of these lists. A refusal meets a first start, or one by the policy.
 list_refusals() {
     local variant
-    for variant in NoAgent NoAddress Exhausted $(sed -n '/^pub enum AttachError/,/^}/s/^    \([A-Z][A-Za-z]*\).*/\1/p' "$SOURCES/libnetwork/src/attach_error.rs"); do
+    for variant in NoAgent NoAddress Exhausted $(sed -n '/^pub enum AttachError/,/^}/s/^    \([A-Z][A-Za-z]*\).*/\1/p' "$SOURCES/libnetwork/src/drivers/attach_error.rs"); do
         [[ " $UNREACHABLE $SHARED " != *" $variant "* ]] || continue
         declare -F "cause_$variant" >/dev/null || { say "no function causes the refusal $variant" && return 1; }
         printf "$variant %s\n" {docker,podman}' '{first,restart}

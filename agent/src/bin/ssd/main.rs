@@ -19,10 +19,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use daemon::SHARED_SOCKET;
 use daemon::api::networks::NetworkDetails;
 use daemon::api::{CodedStatus, Services, balanced, repair_services};
+use daemon::engines::swarm_overlays;
 use daemon::process::print_line;
-use daemon::{SHARED_SOCKET, swarm_overlays};
 use diagnostic::api::{Consistency, Node};
 use diagnostic::{Client, ClientError, ServerAddr};
 use serde_json::json;
@@ -126,7 +127,7 @@ async fn run(agent: &Client, args: &mut Args) -> Result<Verdict> {
     if let Some(network) = &mut args.network {
         // A network without a definition has no name, so it can only be found by its id.
         match agent.call(&NetworkDetails::get(network)).await {
-            Ok(defined) => *network = defined.definition.id.to_string(),
+            Ok(defined) => *network = defined.id.to_string(),
             Err(ClientError::Refused(_)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -8,8 +8,9 @@ use clap::{Subcommand, ValueEnum};
 use diagnostic::flags::ServerArgs;
 use ipnet::IpNet;
 use libnetwork::Name;
-use libnetwork::definitions::NameError;
-use overlay_sync::{Isolation, Vni};
+use libnetwork::model::networks::NameError;
+use overlay_sync::Vni;
+use overlay_sync::model::isolation::Isolation;
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct NetworkArgs {

@@ -6,15 +6,20 @@ use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::path::Path;
 
+use base::input::{SmallFile, decode};
+use base::quote::shorten;
+use base::secret::{SECRET_REFUSED, has_secret};
 use daemon::api::definitions::EndpointMode;
 use daemon::api::networks::{NetworkDetails, NetworkRequest};
 use daemon::api::services::ServiceDetails;
 use ipnet::IpNet;
-use libnetwork::services::{self, Check, Port, PortRule, Selection, parse_ports, ports_text};
+use libnetwork::model::services::{
+    self, Check, Port, PortRule, Selection, parse_ports, ports_text,
+};
 use libnetwork::{Name, Subnets};
-use networkdb::internal::input::{SECRET_REFUSED, SmallFile, decode, has_secret, shorten};
-use overlay_sync::record::PortConfig;
-use overlay_sync::{Isolation, Vni};
+use overlay_sync::Vni;
+use overlay_sync::model::isolation::Isolation;
+use overlay_sync::model::record::PortConfig;
 use serde::de::IgnoredAny;
 use serde::{Deserialize as _, Serialize};
 
@@ -274,15 +279,14 @@ impl Network {
 
 impl From<&NetworkDetails> for Network {
     fn from(details: &NetworkDetails) -> Self {
-        let definition = &details.definition;
         Self {
-            name: definition.name.clone(),
-            subnets: Some(definition.subnets),
+            name: details.name.clone(),
+            subnets: Some(details.subnets),
             ipv4: None,
             ipv6: None,
-            vni: definition.vni,
-            mtu: definition.mtu,
-            internal: definition.internal,
+            vni: details.vni,
+            mtu: details.mtu,
+            internal: details.internal,
             encrypted: details.encrypted.then_some(true),
             swarm: details.swarm_name.is_some(),
             multicast: details.multicast,
@@ -292,15 +296,14 @@ impl From<&NetworkDetails> for Network {
             ip_ranges: details.ip_ranges.clone(),
             gateways: details.gateways.clone(),
             aux_addresses: details.aux_addresses.clone(),
-            labels: definition.labels.clone(),
+            labels: details.labels.clone(),
         }
     }
 }
 
 impl Service {
     pub(super) fn new(details: &ServiceDetails, network: Name) -> Self {
-        let definition = &details.definition;
-        let ports = definition.ports.chunks(1).map(|port| {
+        let ports = details.ports.chunks(1).map(|port| {
             let text = ports_text(port);
             match parse_ports(&text).is_ok_and(|parsed| parsed == port) {
                 true => Ports::Text(text),
@@ -308,12 +311,12 @@ impl Service {
             }
         });
         Self {
-            name: definition.name.clone(),
-            endpoint_mode: definition
+            name: details.name.clone(),
+            endpoint_mode: details
                 .vip
                 .map_or(EndpointMode::Dnsrr, |_| EndpointMode::Vip),
-            vip: definition.vip,
-            aliases: definition.aliases.clone(),
+            vip: details.vip,
+            aliases: details.aliases.clone(),
             ports: ports
                 .chain(
                     details

@@ -1,4 +1,8 @@
 //! `networkdb export` and `networkdb apply`: the networks and services of a cluster as a file.
+//!
+//! Only `plan`, `networks` and `services` decide.
+//!
+//! Tests: `networks/definitions.bats`.
 
 mod file;
 mod forms;
@@ -11,16 +15,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
+use base::quote::one_line;
 use daemon::api::definitions::{Preview, overlay};
 use daemon::api::encryption::Encryption;
 use daemon::api::hosts::Hosts;
 use daemon::api::networks::{NetworkDetails, NetworkList};
 use daemon::api::services::{ServiceDetails, ServiceList, ServiceRequest};
-use daemon::names::line;
 use daemon::process::{print_error, print_line};
 use diagnostic::{Client, ClientError};
-use libnetwork::definitions::Difference;
-use libnetwork::services::Ports;
+use libnetwork::model::networks::Difference;
+use libnetwork::model::services::Ports;
 use tokio::time::sleep;
 
 use self::file::{File, Network, Service};
@@ -90,14 +94,11 @@ async fn read(client: &Client) -> Result<Present> {
 /// Returns the file with all definitions. Services that container labels define are left out, because the labels
 /// recreate them.
 fn file_of(present: &Present) -> File {
-    let networks = present
-        .networks
-        .iter()
-        .filter(|it| it.definition.driver == overlay());
+    let networks = present.networks.iter().filter(|it| it.driver == overlay());
     for network in networks.clone().filter(|it| !it.driver_options.is_empty()) {
         print_error(&format!(
             "warning: the file lacks the driver options of network {}",
-            network.definition.name
+            network.name
         ));
     }
     let services = present
@@ -105,16 +106,14 @@ fn file_of(present: &Present) -> File {
         .iter()
         .filter(|it| !it.from_labels)
         .filter_map(|service| {
-            let network = networks
-                .clone()
-                .find(|it| it.definition.id == service.definition.network);
+            let network = networks.clone().find(|it| it.id == service.network);
             if network.is_none() {
                 print_error(&format!(
                     "warning: the file lacks service {}, whose network was removed",
-                    service.definition.name
+                    service.name
                 ));
             }
-            Some(Service::new(service, network?.definition.name.clone()))
+            Some(Service::new(service, network?.name.clone()))
         });
     let mut file = File {
         services: services.collect(),
@@ -127,9 +126,9 @@ fn file_of(present: &Present) -> File {
 }
 
 async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
-    let path = line(&args.file.to_string_lossy());
+    let path = one_line(&args.file.to_string_lossy());
     let file =
-        File::read(&args.file).map_err(|error| Refused(format!("{path}: {}", line(&error))))?;
+        File::read(&args.file).map_err(|error| Refused(format!("{path}: {}", one_line(&error))))?;
     let mut present = read(client).await?;
     if file.services.iter().any(|it| it.vip.is_some()) {
         for container in cluster::read(client, false).await?.containers {
@@ -151,7 +150,7 @@ async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
         && daemon::call(client, &Encryption::get()).await?.new_networks;
     let refuse = |errors: Vec<String>| {
         for error in errors.iter().take(ERRORS_MAX) {
-            print_error(&format!("{path}: {}", line(error)));
+            print_error(&format!("{path}: {}", one_line(error)));
         }
         Refused("nothing has changed".to_owned())
     };
@@ -191,7 +190,7 @@ async fn run_steps(client: &Client, steps: &[Step], is_dry_run: bool) -> Result<
         };
         print_step(step, is_dry_run);
         for warning in warnings {
-            print_error(&format!("warning: {subject}: {}", line(&warning)));
+            print_error(&format!("warning: {subject}: {}", one_line(&warning)));
         }
     }
     Ok(())
@@ -212,7 +211,7 @@ fn print_step(step: &Step, is_dry_run: bool) {
             print_line(&format!("{part}{subject} {would}{done}"));
         }
         if is_dry_run {
-            print_line(&line(&format!("  {key}: {old} -> {new}")));
+            print_line(&one_line(&format!("  {key}: {old} -> {new}")));
         }
     }
 }

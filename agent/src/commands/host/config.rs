@@ -6,15 +6,16 @@ use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use daemon::address::read_stored;
-use daemon::names::{line, shown};
-use daemon::private_file::sync_parent;
+use base::input::SmallFile;
+use base::quote::one_line;
+use base::secret::hide_secrets;
 use daemon::process::print_line;
+use daemon::settings::address::read_stored;
 use daemon::settings::args::AgentArgs;
 use daemon::settings::{canonical, parse_config, printed, read_config, secrets};
+use daemon::state::turn::Turn;
 use daemon::supervisor::check_settings;
-use daemon::turn::Turn;
-use networkdb::internal::input::{SmallFile, hide_secrets};
+use libnetwork::fault::shown;
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 use tempfile::NamedTempFile;
@@ -213,8 +214,8 @@ fn is_path(key: &str) -> bool {
 fn describe(value: Option<&Value>) -> String {
     match value {
         None => "(not set)".to_owned(),
-        Some(Value::String(text)) => line(&hide_secrets(text)),
-        Some(other) => line(&hide_secrets(&other.to_string())),
+        Some(Value::String(text)) => one_line(&hide_secrets(text)),
+        Some(other) => one_line(&hide_secrets(&other.to_string())),
     }
 }
 
@@ -243,7 +244,7 @@ async fn change(file: Option<&Path>, before: &Config, after: &Config) -> Result<
     for key in changed {
         print_line(&format!(
             "{}: {} -> {}",
-            line(key),
+            one_line(key),
             describe(before.get(key)),
             describe(after.get(key))
         ));
@@ -260,9 +261,9 @@ fn replace(path: &Path, text: &str) -> Result<()> {
     fchown(&new, Some(old.uid()), Some(old.gid()))?;
     new.as_file().set_permissions(old.permissions())?;
     new.write_all(text.as_bytes())?;
-    new.as_file().sync_all()?;
-    new.persist(&path)?;
-    Ok(sync_parent(&path)?)
+    base::file::replace(new.as_file(), new.path(), &path)?;
+    new.disable_cleanup(true);
+    Ok(())
 }
 
 /// Returns the reason why a setting of this host must not change; `None` if the change is allowed. Most refused changes

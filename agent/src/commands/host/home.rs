@@ -6,19 +6,21 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use base::file::sync_parent;
+use base::input::SmallFile;
+use base::quote::shell_word;
 use daemon::HOME;
-use daemon::address::stored_path;
 use daemon::datapath::WIREGUARD_PORT;
-use daemon::keys::{self, fresh_key};
-use daemon::private_file::{sync_parent, write_private};
 use daemon::process::print_error;
 use daemon::process::sudo::for_reader;
+use daemon::settings::address::stored_path;
 use daemon::settings::args::AgentArgs;
 use daemon::settings::{self, request};
-use daemon::upgrade;
+use daemon::state::keys::{self, fresh_key};
+use daemon::state::private_file::write_private;
+use daemon::supervisor::upgrade;
 use diagnostic::{Client, ServerAddr, default_socket};
-use libnetwork::cluster::rotation::{Ring, TokenFit};
-use networkdb::internal::input::{SmallFile, shell_word};
+use libnetwork::keys::rotation::{Ring, TokenFit};
 use serde_json::{Map, Value, json};
 
 use super::prepared::PreparedKey;

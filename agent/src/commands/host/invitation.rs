@@ -5,7 +5,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use libnetwork::cluster::invitations::Fingerprint;
+use libnetwork::keys::invitations::Fingerprint;
 use networkdb::Keyring;
 use networkdb::internal::node::Guest;
 use prost::Message as _;
@@ -111,8 +111,8 @@ impl fmt::Display for Invitation {
 
 #[cfg(test)]
 mod tests {
+    use base::secret::has_secret;
     use networkdb::GossipKey;
-    use networkdb::internal::input::has_secret;
     use proptest::collection::vec;
     use proptest::prelude::*;
 

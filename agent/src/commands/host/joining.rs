@@ -5,13 +5,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use daemon::address::read_stored;
 use daemon::api::Finding;
 use daemon::api::definitions::overlay;
 use daemon::api::endpoints::AttachedEndpoints;
 use daemon::api::networks::NetworkList;
+use daemon::settings::address::read_stored;
 use diagnostic::api::{Members, StateName};
-use libnetwork::sites::is_public;
+use libnetwork::hosts::sites::is_public;
 use overlay_sync::relay::is_inner;
 use tokio::time::{sleep, timeout};
 
@@ -91,9 +91,7 @@ pub(super) async fn check_peers(home: &Home, peers: &[IpAddr]) -> Result<()> {
         .await?
         .networks
         .into_iter();
-    let mut plain = networks
-        .filter(|it| !it.encrypted && it.definition.driver == overlay())
-        .map(|it| it.definition);
+    let mut plain = networks.filter(|it| !it.encrypted && it.driver == overlay());
     match plain.find(|network| endpoints.iter().any(|it| it.network == network.id)) {
         Some(network) => bail!(
             "{server} can reach this host only through WireGuard, and network {0} is not encrypted; first run: networkdb network update {0} --encrypted",

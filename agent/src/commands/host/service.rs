@@ -10,10 +10,10 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use daemon::private_file;
-pub(super) use daemon::private_file::remove_file;
+use base::file::sync_parent;
 use daemon::process::install::{AGENT_UNIT, DIR, install_program, is_written, link_for_sudo};
 use daemon::process::print_error;
+pub(super) use daemon::state::private_file::remove_file;
 use rustix::fs::statvfs;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
@@ -30,43 +30,43 @@ const RESOLVED_UNIT: &str = "networkdb-resolved.socket";
 const UNITS: [(&str, &str); 10] = [
     (
         AGENT_UNIT,
-        include_str!("../../../systemd/networkdb.service"),
+        include_str!("../../../../packaging/systemd/networkdb.service"),
     ),
     (
         "networkdb-shim.socket",
-        include_str!("../../../systemd/networkdb-shim.socket"),
+        include_str!("../../../../packaging/systemd/networkdb-shim.socket"),
     ),
     (
         "networkdb-docker.socket",
-        include_str!("../../../systemd/networkdb-docker.socket"),
+        include_str!("../../../../packaging/systemd/networkdb-docker.socket"),
     ),
     (
         "networkdb-shim.service",
-        include_str!("../../../systemd/networkdb-shim.service"),
+        include_str!("../../../../packaging/systemd/networkdb-shim.service"),
     ),
     (
         "networkdb-wireguard.socket",
-        include_str!("../../../systemd/networkdb-wireguard.socket"),
+        include_str!("../../../../packaging/systemd/networkdb-wireguard.socket"),
     ),
     (
         "networkdb-wireguard.service",
-        include_str!("../../../systemd/networkdb-wireguard.service"),
+        include_str!("../../../../packaging/systemd/networkdb-wireguard.service"),
     ),
     (
         "networkdb-podman.socket",
-        include_str!("../../../systemd/networkdb-podman.socket"),
+        include_str!("../../../../packaging/systemd/networkdb-podman.socket"),
     ),
     (
         "networkdb-podman.service",
-        include_str!("../../../systemd/networkdb-podman.service"),
+        include_str!("../../../../packaging/systemd/networkdb-podman.service"),
     ),
     (
         RESOLVED_UNIT,
-        include_str!("../../../systemd/networkdb-resolved.socket"),
+        include_str!("../../../../packaging/systemd/networkdb-resolved.socket"),
     ),
     (
         "networkdb-resolved@.service",
-        include_str!("../../../systemd/networkdb-resolved@.service"),
+        include_str!("../../../../packaging/systemd/networkdb-resolved@.service"),
     ),
 ];
 
@@ -74,7 +74,7 @@ const UNITS: [(&str, &str); 10] = [
 const PACKAGED: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 
 /// User of the agent, in the format of systemd-sysusers.
-const USER: &str = include_str!("../../../systemd/networkdb.conf");
+const USER: &str = include_str!("../../../../packaging/systemd/networkdb.conf");
 
 /// Longest wait for the agent to exit after a signal. It exceeds the timeouts of the agent's own shutdown.
 const END_MAX: Duration = Duration::from_secs(20);
@@ -167,7 +167,7 @@ pub(super) fn start(home: &Home) -> Result<Started> {
                 }
                 let written = fs::write(&path, text)
                     .and_then(|()| File::open(&path)?.sync_all())
-                    .and_then(|()| private_file::sync_parent(&path));
+                    .and_then(|()| sync_parent(&path));
                 written.with_context(|| format!("cannot write {}", path.display()))?;
             }
             run("systemctl", &["daemon-reload"])?;

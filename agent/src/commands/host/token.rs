@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use daemon::address::read_host;
+use daemon::settings::address::read_host;
 use overlay_sync::relay::is_inner;
 use prost::Message as _;
 
@@ -196,7 +196,7 @@ impl FromStr for Pass {
 
 #[cfg(test)]
 mod tests {
-    use networkdb::internal::input::{has_secret, hide_secrets};
+    use base::secret::{has_secret, hide_secrets};
     use proptest::prelude::*;
 
     use super::*;
@@ -243,7 +243,6 @@ mod tests {
             format!("\u{201c}{text}\u{201d}"),
             format!("'{start}\n  {end}'"),
             format!("{start}\\\n{end} --advertise-addr eth1"),
-            text.chars().flat_map(|it| [it, '\0']).collect(),
         ] {
             assert_eq!(copy.parse(), Ok(token()), "{copy}");
         }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 
+use base::quote::shell_word;
 use bytes::Bytes;
-use daemon::directory;
-use daemon::names::argument;
 use daemon::process::print_error;
+use daemon::text::directory;
 use diagnostic::api::{Entry, Networks, Page, Tables};
 use diagnostic::{Client, Method};
 use networkdb::{Key, TableName};
@@ -196,7 +196,7 @@ impl<'a> Table<'a> {
                 _ => return Err(error.into()),
             },
         };
-        let [key, table] = [key.as_str(), self.name.as_str()].map(argument);
+        let [key, table] = [key.as_str(), self.name.as_str()].map(shell_word);
         let text = format!("key {key} of table {table} {reason}");
         Err(self.replica.missing(text))
     }

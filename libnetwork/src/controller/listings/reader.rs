@@ -14,19 +14,19 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::iter;
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Lookup;
 use networkdb::{BoxError, Key, Mirror, NetworkId, NodeId, Raw, Table, TableName};
-use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
+use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
 use tokio::time::sleep;
 
-use crate::cluster::Definitions;
 use crate::controller::services::{PARALLEL, observe_listed};
 use crate::controller::{Controller, EndpointRecords};
 use crate::discovery::{self, Ciphers, Closed, Found, Listing, Member, table};
 use crate::drivers::Driver;
-use crate::membership::{HostEntry, HostMap};
-use crate::tables::delete;
+use crate::hosts::membership::{HostEntry, HostMap};
+use crate::model::tables::delete;
+use crate::store::Definitions;
 
 /// Interval between two tests of whether the first list is complete.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -365,6 +365,6 @@ fn table_name(name: &str) -> TableName {
     TableName::new(name).expect("a short name")
 }
 
-fn lookup(db: &NetworkDb, network: &NetworkId, table: &str, key: &Key) -> Lookup {
+fn lookup(db: &Node, network: &NetworkId, table: &str, key: &Key) -> Lookup {
     db.lookup(network, &table_name(table), key)
 }

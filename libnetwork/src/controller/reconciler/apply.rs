@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use networkdb::internal::tasks::named;
+use base::tasks::named;
 use networkdb::{BoxError, Key, NetworkId};
 use tokio::task::JoinSet;
 use tracing::info;
 
 use super::Executor;
 use super::plan::{Action, Prepared};
-use crate::cluster::{self, Definitions, VipRequest};
 use crate::controller::services::{
     Backend, HOLDER, Step, Verdict, network_name, observe_unattended,
 };
@@ -18,9 +17,10 @@ use crate::controller::{
     AttachError, Controller, ControllerState, Endpoint, EndpointChange, GATEWAY,
 };
 use crate::drivers::bridge_name;
-use crate::endpoint::{Owner, Phase};
 use crate::fault::{Fault, Subject, codes};
-use crate::services::{Handover, ServiceSpec};
+use crate::model::endpoint::{Owner, Phase};
+use crate::model::services::{Handover, ServiceDefinition};
+use crate::store::{self, Definitions, VipRequest};
 
 impl Controller {
     /// Performs an action, and records its effect in [`Executor::memory`].
@@ -318,7 +318,7 @@ impl Executor {
     fn network_name(&self, id: &NetworkId) -> String {
         match self.networks.stored(id) {
             Some(stored) => stored.network.name.to_string(),
-            None => network_name(&cluster::network_specs(&self.db), id),
+            None => network_name(&store::known_networks(&self.db), id),
         }
     }
 }
@@ -328,15 +328,11 @@ async fn change_service(
     definitions: &Definitions,
     key: &str,
     step: Step,
-    service: Option<ServiceSpec>,
+    service: Option<ServiceDefinition>,
 ) -> Result<(), BoxError> {
     let store = &definitions.service_store;
     match (step, service) {
-        (Step::Define(network, name, settings), _) => {
-            let mut wanted = ServiceSpec::new(network, name);
-            wanted.aliases = settings.aliases;
-            wanted.ports.plain = settings.ports;
-            wanted.is_from_labels = true;
+        (Step::Define(wanted), _) => {
             if store.create(&wanted, VipRequest::Any).await?.is_new {
                 info!(
                     service = key,

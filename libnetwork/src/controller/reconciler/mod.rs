@@ -3,6 +3,11 @@
 //! One loop gathers the facts, lets the pure `plan` compare them, and starts the steps that are due (`apply`). The
 //! [schedule](crate::schedule) retries a step that fails, and reports it as a fault. Other tasks only notify the loop:
 //! of changes in the kernel, of changed definitions, and of the results of health checks.
+//!
+//! The steps repair networks and endpoints, set MTUs, make services follow labels, and announce the verdicts of health
+//! checks.
+//!
+//! Tests: `simulate-containers --only engines`.
 
 mod apply;
 mod mtu;
@@ -14,10 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::internal::tasks::now;
-use networkdb::internal::{NetworkDb, tasks};
+use base::tasks::{self, now};
+use networkdb::internal::Node;
 use networkdb::{Closed, Key, NetworkId};
-use overlay_sync::DataPath;
 use overlay_sync::kernel::container::Kept;
 use overlay_sync::pace::{PORT_PAUSE, Pace};
 use parking_lot::Mutex;
@@ -33,11 +37,11 @@ use super::services::{Backend, Counter, HOLDER, Known};
 use super::{
     Controller, ControllerState, Drivers, ENDPOINTS, Endpoints, LocalNetworks, Namespaces,
 };
-use crate::cluster::Definitions;
-use crate::cluster::leases::disk;
 use crate::drivers::{Change, Driver};
-use crate::inventory::Inventory;
+use crate::hosts::inventory::Inventory;
 use crate::schedule::Schedule;
+use crate::store::Definitions;
+use crate::store::leases::disk;
 
 /// Polling interval for changes that cause no event: exited containers, and the records of other hosts.
 const TICK: Duration = Duration::from_secs(1);
@@ -69,7 +73,7 @@ const PARALLEL: usize = 4;
 /// configure containers, and remembers the effects of all steps.
 #[derive(Debug)]
 pub(super) struct Executor {
-    db: NetworkDb,
+    db: Node,
     endpoints: Arc<Endpoints>,
     networks: Arc<LocalNetworks>,
     drivers: Arc<Drivers>,
@@ -113,7 +117,7 @@ type Ended = (String, bool, Result<(), String>);
 
 impl Executor {
     pub(super) fn new(
-        db: &NetworkDb,
+        db: &Node,
         endpoints: &Arc<Endpoints>,
         networks: &Arc<LocalNetworks>,
         drivers: &Arc<Drivers>,
@@ -264,7 +268,7 @@ pub(super) async fn follow_driver(state: Arc<ControllerState>, driver: Arc<dyn D
             state.executor.report(|it| it.uninspected.extend(own));
             let count = u32::try_from(state.endpoints.len()).unwrap_or(u32::MAX);
             sleep(CHANGE_PAUSE.max(PORT_PAUSE * count)).await;
-            next = driver.next_change().await;
+            next = driver.changed().await;
         }
     };
     tokio::select! {
@@ -436,12 +440,9 @@ impl Reconciler {
 impl Controller {
     /// Makes the interfaces of running containers follow the MTU of their networks and of this host, while the node runs.
     /// [`Definitions::serve_data_path`] has to run as well.
-    pub async fn follow_mtus(self, definitions: Definitions, _path: DataPath) {
-        self.follow_networks(&definitions).await.unwrap_or_default();
-    }
-
-    /// Works like [`Controller::follow_mtus`], and also serves the services of the cluster. If `balances` is true, this
-    /// host stays in the networks with published ports.
+    ///
+    /// Also serves the services of the cluster. If `balances` is true, this host stays in the networks with published
+    /// ports.
     #[doc(hidden)]
     pub async fn follow_cluster(&self, definitions: &Definitions, balances: bool) {
         tokio::select! {

@@ -12,8 +12,8 @@ use overlay_sync::kernel::netns::NamespaceId;
 
 use super::Executor;
 use crate::controller::{AttachError, Endpoint, GATEWAY};
-use crate::definitions::NetworkSpecs;
-use crate::endpoint::Phase;
+use crate::model::endpoint::Phase;
+use crate::model::networks::Networks;
 
 /// The route of a container's outgoing multicast.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -40,7 +40,7 @@ impl Executor {
     /// Returns the [`Sender`] of each container that has one of `endpoints`.
     pub(super) fn senders(
         &self,
-        networks: &NetworkSpecs,
+        networks: &Networks,
         endpoints: &[Endpoint],
     ) -> BTreeMap<NamespaceId, Sender> {
         let gateway = self.networks.find(GATEWAY).map(|it| it.id);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use networkdb::{Key, NetworkId, Raw, TableName};
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
 use tokio::sync::MutexGuard;
 use tracing::info;
 
@@ -13,7 +13,7 @@ use crate::controller::{
     AttachError, ControllerState, DetachError, Endpoint, GATEWAY, Stored, is_own_id,
 };
 use crate::drivers::{Driver, Network, is_port_name, port_name};
-use crate::endpoint::Phase;
+use crate::model::endpoint::Phase;
 
 /// Next action on an endpoint.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

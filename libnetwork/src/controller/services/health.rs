@@ -11,13 +11,13 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::iter;
 use networkdb::NetworkId;
-use overlay_sync::record::Protocol;
+use overlay_sync::model::record::Protocol;
 
 use super::Known;
-use crate::cluster::{Definitions, Trouble};
 use crate::discovery::Closed;
 use crate::drivers::{Driver, Knock};
-use crate::services::{HostPort, ServiceSpec, host_port_text};
+use crate::model::services::{HostPort, ServiceDefinition, host_port_text};
+use crate::store::{Definitions, Trouble};
 
 /// Limit on the ports of a container at which a host knocks.
 const KNOCKS_MAX: usize = 8;
@@ -49,7 +49,7 @@ pub(super) struct Seen {
 }
 
 /// Returns the ports on which the containers of a service should listen.
-pub(super) fn targets(service: &ServiceSpec) -> impl Iterator<Item = HostPort> + use<> {
+pub(super) fn targets(service: &ServiceDefinition) -> impl Iterator<Item = HostPort> + use<> {
     service
         .ports
         .permanent()
@@ -173,7 +173,7 @@ pub(in crate::controller) async fn observe_listed(
 
 async fn observe(
     place: (&dyn Driver, &NetworkId),
-    service: &ServiceSpec,
+    service: &ServiceDefinition,
     ip: IpAddr,
 ) -> Option<Trouble> {
     let checked = service.check.as_ref().map(|it| (Protocol::Tcp, it.port));

@@ -2,6 +2,12 @@
 //!
 //! `plan` decides about the services that labels define. `backend` prepares and checks a container in a service, and
 //! `health` probes its ports.
+//!
+//! The *census* lists the known containers of the services that concern this host, on whichever host they run. A
+//! *holder* is a named reason for this host to stay attached to a network. This module is a holder of the networks with
+//! published ports.
+//!
+//! Tests: `services/balancing.bats`, `services/labels.bats`.
 
 mod backend;
 mod health;
@@ -10,7 +16,7 @@ mod plan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
+use networkdb::internal::Node;
 use networkdb::internal::engine::Digest;
 use networkdb::{Closed, NetworkId};
 use tokio::time::Instant;
@@ -19,9 +25,9 @@ pub(super) use self::backend::{Backend, Verdict};
 pub(super) use self::health::{PARALLEL, observe_listed, observe_unattended};
 pub(super) use self::plan::{Census, Known, Step, network_name, plan};
 use super::{AttachError, Controller, Endpoint, EndpointChange};
-use crate::cluster::{Definitions, Replica};
-use crate::definitions::Name;
-use crate::services::Member;
+use crate::model::networks::Name;
+use crate::model::services::Member;
+use crate::store::{Definitions, Replica};
 
 /// Name of the holder that keeps this host attached to the networks with published ports.
 pub(super) const HOLDER: &str = "services";
@@ -58,7 +64,7 @@ impl Counter {
     #[expect(clippy::disallowed_methods, reason = "measures the age of a reading")]
     pub(super) async fn count(
         &mut self,
-        (db, definitions): (&NetworkDb, &Definitions),
+        (db, definitions): (&Node, &Definitions),
         known: &Known,
         members: &[Endpoint],
     ) -> Result<&Census, Closed> {

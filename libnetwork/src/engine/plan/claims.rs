@@ -1,4 +1,4 @@
-//! Withholds the names of a container that lead to other data. The rules for one name are in [`crate::claims`].
+//! Withholds the names of a container that lead to other data. The rules for one name are in [`crate::model::claims`].
 //!
 //! A container claims each name twice: as `NAME`, and as `NAME@PROJECT`, where the project can be empty. So two projects in one network
 //! each keep their own `db`.
@@ -11,10 +11,10 @@ use std::time::Duration;
 use networkdb::{NetworkId, NodeId};
 
 use super::{Action, Facts, Plan, groups};
-use crate::claims::{Claim, Contest, Decision, Standing, Volume, Want, Withheld};
-use crate::definitions::{Name, NetworkSpec};
 use crate::engine::{Attachment, Container};
 use crate::fault::Subject;
+use crate::model::claims::{Claim, Contest, Decision, Standing, Volume, Want, Withheld};
+use crate::model::networks::{Name, NetworkDefinition};
 
 /// Limit on the decisions for data without a container. Beyond it the oldest are forgotten, and refusals last.
 const REMEMBERED_MAX: usize = 1_024;
@@ -214,7 +214,7 @@ fn volumes_by_owner(facts: Facts<'_>) -> BTreeMap<&str, Vec<Volume>> {
 fn wants(
     facts: Facts<'_>,
     container: &Container,
-    (attachment, network): (&Attachment, &NetworkSpec),
+    (attachment, network): (&Attachment, &NetworkDefinition),
     volumes: &[Volume],
 ) -> Vec<Want> {
     let services = container.services();
@@ -305,7 +305,7 @@ fn definition<'a>(
     facts: Facts<'a>,
     plan: &Plan,
     attachment: &Attachment,
-) -> Option<&'a NetworkSpec> {
+) -> Option<&'a NetworkDefinition> {
     let network = facts.snapshot.network_of(attachment)?;
     facts.definitions.get(plan.bound.get(&network.id)?)
 }

@@ -4,6 +4,10 @@
 //! labels conflict, the oldest container wins. The group is ready while the owner and all members with labels are
 //! ready. Members without labels affect readiness only if no member has labels and the group has a CNI endpoint, as in
 //! a Nomad task group.
+//!
+//! An endpoint that CNI has made in the namespace gets the service of the group.
+//!
+//! Tests: `docker/move.bats`, `manual/deploy-tools.bats`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +16,7 @@ use super::{Action, Facts, LATE, Plan, argument, containers};
 use crate::controller::{Endpoint, EndpointChange};
 use crate::engine::{Attachment, Container, Snapshot};
 use crate::fault::{Subject, codes};
-use crate::services::{LABEL_PREFIX, Member, read_labels};
+use crate::model::services::{LABEL_PREFIX, Member, read_labels};
 
 /// Prefix of the name of the container that Nomad creates only to hold the namespace of a task group.
 const NOMAD_HOLDER: &str = "nomad_init_";

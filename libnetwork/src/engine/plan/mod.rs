@@ -2,6 +2,14 @@
 //!
 //! A snapshot can be outdated. A destructive step therefore has a delay, and runs only if every plan during that delay
 //! contains it.
+//!
+//! * The start of a container has no time limit: the plan keeps an endpoint while the engine has its address in use.
+//! * A host stays attached to the networks of its stopped containers, because a network with attached hosts cannot be
+//!   removed.
+//! * Only Docker's event removes a network from the cluster. A network that is merely absent may have been lost with
+//!   Docker's data.
+//!
+//! Tests: `simulate-containers --only engines`.
 
 mod claims;
 mod containers;
@@ -35,13 +43,13 @@ pub use self::moves::{Move, MoveFacts};
 pub use self::networks::copy_conflict;
 pub use self::rights::Rights;
 use super::{Container, Health, Settings, Snapshot, SwarmChange};
-use crate::claims::{Decision, Withheld};
 use crate::controller::{Endpoint, EndpointChange, PlugRequest};
-use crate::definitions::{Name, NetworkSpec, NetworkSpecs};
 use crate::discovery::Listing;
 use crate::dns::View;
-use crate::endpoint::Phase;
 use crate::fault::{Fault, Subject};
+use crate::model::claims::{Decision, Withheld};
+use crate::model::endpoint::Phase;
+use crate::model::networks::{Name, NetworkDefinition, Networks};
 
 /// Time in which an engine normally reports a change.
 const SHORTLY: Duration = Duration::from_secs(1);
@@ -61,7 +69,7 @@ pub(super) struct Facts<'a> {
     /// Name of the engine.
     pub(super) engine: &'a str,
     pub(super) snapshot: &'a Snapshot,
-    pub(super) definitions: &'a NetworkSpecs,
+    pub(super) definitions: &'a Networks,
     /// All endpoints of this host.
     pub(super) endpoints: &'a [(Endpoint, Phase)],
     /// The endpoints that CNI has made in the namespaces of the engine's containers.
@@ -193,7 +201,7 @@ pub(super) struct Step {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Action {
     /// Create a network in the engine.
-    CreateNetwork(NetworkSpec),
+    CreateNetwork(NetworkDefinition),
     /// Remove a network from the engine.
     RemoveNetwork(String),
     /// Apply a change that swarm networks need.
@@ -241,7 +249,7 @@ pub(super) enum Action {
     Start(String),
     /// Disconnect a container from a bridge. Fails if the network that replaces the bridge is encrypted and this host
     /// cannot encrypt.
-    Disconnect(String, String, NetworkSpec),
+    Disconnect(String, String, NetworkDefinition),
     /// Connect a container to the network with a name.
     Reconnect(String, String),
     /// Create a placeholder that keeps the id of a network. The fields are the network's id and its name.

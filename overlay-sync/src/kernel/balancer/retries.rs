@@ -26,7 +26,7 @@ use crate::kernel::host::uplink::UPLINK_RANGES;
 use crate::kernel::nft;
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table::{Table, element_changes, set_for};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 use crate::service::plan::ServiceOp;
 use crate::service::{Forwarding, Frontend, SPARES_MAX, Scheduler, Standby, VirtualService};
 
@@ -148,7 +148,6 @@ impl Spares {
 }
 
 /// Lets a TCP socket that is not connected yet see each refusal of a target.
-#[doc(hidden)]
 pub fn forgo_second_attempt(socket: &impl AsFd) -> io::Result<()> {
     SockRef::from(socket).set_tcp_mss(EXEMPT_MSS)
 }

@@ -1,6 +1,8 @@
 //! Kernel tables that containers can fill. When a table is full, the kernel drops packets without an error.
 //!
 //! The limits are shared by all network namespaces, and only a process in the initial namespace can change them.
+//!
+//! Tests: `vm/kernels.bats`.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -132,13 +134,12 @@ impl Connections {
     }
 
     /// Reads the count and the limit of a network, whose namespace is in `dir`.
-    pub fn of_network(dir: &Path, network: &NetworkId) -> io::Result<Self> {
+    pub(crate) fn of_network(dir: &Path, network: &NetworkId) -> io::Result<Self> {
         Self::of_namespace(&Namespaces::new(dir).path(network))
     }
 
     /// Reads the counts and limits of `networks`, followed by those of the namespaces at `paths`. This is much faster
     /// than one call for each namespace.
-    #[doc(hidden)]
     pub fn of_all(
         dir: &Path,
         networks: &[NetworkId],

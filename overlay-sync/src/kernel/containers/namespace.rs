@@ -22,7 +22,7 @@ use crate::kernel::sys::links::{self, ContainerEnd, LOOPBACK, Link};
 use crate::kernel::sys::netns::{self, HostView, NamespaceId};
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::kernel::sys::{addresses, tc};
-use crate::mac::Mac;
+use crate::model::mac::Mac;
 
 /// Prefix of the names of interfaces in containers. A number follows it.
 const INTERFACE: &str = "eth";
@@ -61,7 +61,6 @@ impl Namespace {
     }
 
     /// Opens a namespace that may have ended. Returns `None` only if the path leads to no namespace.
-    #[doc(hidden)]
     pub fn open_if_present(path: &Path) -> Result<Option<Self>, KernelError> {
         let error = match Self::open(path) {
             Ok(namespace) => return Ok(Some(namespace)),
@@ -80,7 +79,6 @@ impl Namespace {
     }
 
     /// Returns a value that keeps the namespace open, so that [`Namespace::open`] reuses its sockets.
-    #[doc(hidden)]
     #[must_use]
     pub fn keep(self) -> Arc<Kept> {
         self.kept
@@ -153,19 +151,9 @@ impl Namespace {
         list().map_err(|error| kernel_error(format!("list the ports of {bridge}"), error))
     }
 
-    /// Connects a container to a bridge in this namespace, and returns the name of the new interface: the first free one of
-    /// `eth0`, `eth1` and so on. The interface has the MTU of the bridge.
+    /// Connects a container to a bridge in this namespace, and returns the name of the new interface: `name`, or else
+    /// the first free one of `eth0`, `eth1` and so on. The interface has the MTU of the bridge.
     pub fn connect(
-        &mut self,
-        bridge: &str,
-        container: &mut Self,
-        interface: &Interface,
-    ) -> Result<String, KernelError> {
-        self.connect_as(bridge, container, interface, None)
-    }
-
-    /// Same as [`Self::connect`], but gives the interface the `name`, if one is given.
-    pub fn connect_as(
         &mut self,
         bridge: &str,
         container: &mut Self,
@@ -244,7 +232,6 @@ impl Namespace {
     }
 
     /// Returns the addresses of the interface with a MAC address; `None` if that interface is missing or down.
-    #[doc(hidden)]
     pub fn addresses_with(&mut self, mac: Mac) -> Result<Option<Vec<IpNet>>, KernelError> {
         let mut read = || {
             let mut links = links::list(&mut self.socket, InfoKind::Veth)?.into_iter();

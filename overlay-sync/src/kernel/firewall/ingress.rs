@@ -22,7 +22,7 @@ use crate::kernel::nft::table::{Table, element_changes, header, set_for};
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::kernel::sys::{addresses, links, settings};
 use crate::kernel::{KernelError, nft};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 use crate::service::Published;
 
 const TABLE: &str = "networkdb-ingress";
@@ -210,7 +210,6 @@ impl Ingress {
 
 /// Reads the ports of services that the kernel forwards, each with a subnet of the host addresses at which it is open.
 /// This function blocks.
-#[doc(hidden)]
 pub fn open_ports() -> Result<BTreeSet<(Protocol, u16, IpNet)>, KernelError> {
     let held = elements::held()
         .map_err(|error| kernel_error("read the published ports".to_owned(), error))?;

@@ -28,6 +28,9 @@
 //! Each chain at a hook, and each rule in it, costs time for every packet of the host. So a filter chain at
 //! `prerouting`, `input` or `output` has a single rule, which selects our packets, and the chain exists only while it
 //! is needed.
+//!
+//! Tests: `firewall/own-rules.bats`, `firewall/other-firewalls.bats`, `security/reachability.bats`,
+//! `security/filters.bats`.
 
 pub(super) mod bridge;
 mod docker;
@@ -48,18 +51,14 @@ mod tunnels;
 #[doc(hidden)]
 pub mod ways;
 
-#[doc(hidden)]
 pub use self::forwarding::needs_advertisements;
 pub use self::ingress::open_ports;
 pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation, may_read_rules};
-#[doc(hidden)]
 pub use self::ports::Assigned;
 pub use self::reconciler::{Firewall, Members, clear};
-#[doc(hidden)]
 pub use self::rules::{RefusedPacket, Rules, isolation_obstacle};
 pub use self::tunnels::Refused;
 pub(super) use self::tunnels::Tunnels;
-#[doc(hidden)]
 pub use super::nft::headers::can_rewrite_headers;
 
 /// Start of the names of our tables.

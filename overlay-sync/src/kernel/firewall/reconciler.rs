@@ -28,7 +28,7 @@ use crate::kernel::host::watch::{AnyChange, HostWatch, Ports};
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table;
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
-use crate::vni::Vni;
+use crate::model::vni::Vni;
 
 /// Pause after a notification, to batch the many changes of a program that reloads its rules.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -127,7 +127,6 @@ impl Firewall {
     }
 
     /// Sets the addresses that Docker has assigned on its gateway bridge, by the namespaces of the containers.
-    #[doc(hidden)]
     pub fn set_docker_addresses(&self, assigned: BTreeMap<PathBuf, Assigned>) {
         *self.state.docker_addresses.lock() = Some(assigned);
         self.state.has_changed.notify_one();

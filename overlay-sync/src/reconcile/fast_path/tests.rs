@@ -10,20 +10,20 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::desired::{Claim, Origin};
-use crate::driver::Balancing;
 use crate::fast_path::{FastOp, Found, Group, ReceiveOp, Receiver};
 use crate::kernel::balancer::memory::MemoryBalancer;
 use crate::kernel::fast_path::memory::MemoryFastPath;
 use crate::kernel::memory::MemoryKernel;
 use crate::kernel::{Flavour, Interface, Notification, PortOf};
-use crate::mac::Mac;
-use crate::network::NetworkConfig;
+use crate::model::isolation::{Access, Isolation};
+use crate::model::mac::Mac;
+use crate::model::network::NetworkConfig;
+use crate::model::record::{EndpointRecord, PeerRecord};
+use crate::model::vni::Vni;
+use crate::reconcile::services::Balancing;
 use crate::reconcile::{Record, RecordKey, Settings};
-use crate::record::{EndpointRecord, PeerRecord};
-use crate::rules::{Access, Isolation};
 use crate::service::table::ServiceClaim;
 use crate::service::{Frontend, Target};
-use crate::vni::Vni;
 
 const CLIENT: u8 = 11;
 const VIP: u8 = 200;

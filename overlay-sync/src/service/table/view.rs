@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use networkdb::Key;
 
 use super::{ENDLESS, FrontendRejection, Rank, ServiceClaim, Services, Standing};
-use crate::record::PortConfig;
+use crate::model::record::PortConfig;
 use crate::service::near::Distance;
 use crate::service::{
     DefinedService, Forwarding, Frontend, PortLimits, Published, SPARES_MAX, Standby, Target,
@@ -36,7 +36,7 @@ pub struct Backend {
 
 /// State of a service, combined from its records.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct ServiceView {
+pub(crate) struct ServiceView {
     pub(super) rank: Standing,
     /// Name of the service.
     pub name: String,

@@ -2,16 +2,16 @@
 
 use std::net::IpAddr;
 
-use overlay_sync::Isolation;
+use overlay_sync::model::isolation::Isolation;
 
 use super::{Bridge, MoveFacts};
-use crate::addresses::Subnets;
-use crate::claims::are_replicas;
-use crate::definitions::NetworkSpec;
 use crate::engine::{Container, Network, Settings};
 use crate::fault::foreign;
-use crate::ipam::layout::Layout;
-use crate::pool::FixedAddressError;
+use crate::model::addresses::Subnets;
+use crate::model::claims::are_replicas;
+use crate::model::ipam::layout::Layout;
+use crate::model::ipam::pool::FixedAddressError;
+use crate::model::networks::NetworkDefinition;
 
 /// Advice for a container that cannot move, even if it is stopped.
 const RECREATE: &str = "Remove the container, and create it again after the move.";
@@ -21,7 +21,7 @@ const STOP: &str = "Stop the container, and start it again after the move.";
 impl<'a> Bridge<'a> {
     /// Returns the sentences that explain why the containers cannot move to `target`, followed by the advice. The list
     /// is empty if they can.
-    pub(super) fn obstacles(&self, target: &NetworkSpec, facts: &MoveFacts) -> Vec<String> {
+    pub(super) fn obstacles(&self, target: &NetworkDefinition, facts: &MoveFacts) -> Vec<String> {
         if let Some(reason) = self.unmovable() {
             return vec![reason];
         }
@@ -144,7 +144,7 @@ impl<'a> Bridge<'a> {
     }
 
     /// Returns the fixed addresses that another host has, or may have.
-    fn taken_addresses(&self, target: &NetworkSpec, facts: &MoveFacts) -> Vec<String> {
+    fn taken_addresses(&self, target: &NetworkDefinition, facts: &MoveFacts) -> Vec<String> {
         let mut fixed = self.fixed_addresses();
         fixed.retain(|(_, ip)| target.subnets.offset_of(*ip).is_some());
         let describe = |(container, ip): (&Container, IpAddr)| {
@@ -161,7 +161,7 @@ impl<'a> Bridge<'a> {
     }
 
     /// Returns the containers with data whose clients would be led to other data.
-    fn taken_names(&self, target: &NetworkSpec, facts: &MoveFacts) -> Vec<String> {
+    fn taken_names(&self, target: &NetworkDefinition, facts: &MoveFacts) -> Vec<String> {
         let describe = |container: &&Container| {
             let own = self
                 .attachment(container)
@@ -189,7 +189,7 @@ impl<'a> Bridge<'a> {
     }
 
     /// Returns why the subnets or the address range of `target` do not suit the containers.
-    fn address_mismatches(&self, target: &NetworkSpec, facts: &MoveFacts) -> Vec<String> {
+    fn address_mismatches(&self, target: &NetworkDefinition, facts: &MoveFacts) -> Vec<String> {
         let wanted = Settings::from(target);
         let has_ipv6 = |it: &Settings| it.subnets.iter().any(|it| it.addr().is_ipv6());
         let overlaps = |it: &&Network| wanted.overlap(&it.settings.subnets).is_some();

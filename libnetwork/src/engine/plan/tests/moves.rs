@@ -3,13 +3,13 @@
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use overlay_sync::Isolation;
+use overlay_sync::model::isolation::Isolation;
 use proptest::prelude::*;
 
 use super::*;
-use crate::claims::{Claim, Volume};
-use crate::definitions::options::tests::options;
 use crate::engine::Placeholder;
+use crate::model::claims::{Claim, Volume};
+use crate::model::networks::options::tests::options;
 
 fn host() -> Host {
     let mut host = Host::new();

@@ -1,9 +1,9 @@
 //! Containers whose label `networkdb.allow` would have no effect.
 
-use overlay_sync::Isolation;
+use overlay_sync::model::isolation::Isolation;
 
 use super::*;
-use crate::services::access::Claimed;
+use crate::model::services::access::Claimed;
 
 fn claimed(key: &str, value: &str) -> Option<Claimed> {
     let mut labels = [(key.to_owned(), value.to_owned())].into();

@@ -2,6 +2,11 @@
 //!
 //! A packet must pass every table, so none of our rules can overrule another table. Only the operator can fix such a
 //! table.
+//!
+//! The module sends nothing. It builds *sample packets* like those that this host needs, and follows each through the
+//! rules. A chain that drops one is an *obstacle*. The *owner* or *front end* of a table is the program with which the
+//! operator changes it, such as ufw. An *uplink* is the veth pair between this host and the namespace of a network with
+//! published ports.
 
 mod iptables;
 mod nftables;
@@ -30,7 +35,7 @@ use crate::kernel::nft::sets::Set;
 use crate::kernel::nft::{self, generation};
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::kernel::sys::{addresses, links};
-use crate::record::Protocol;
+use crate::model::record::Protocol;
 
 /// Destination port of the sample connection that represents the outgoing connections of containers.
 const WEB: u16 = 443;
@@ -159,7 +164,6 @@ impl OtherRules {
 
     /// Returns true if no rule has changed since the last call, or since the rules were read. The addresses in sets may
     /// have changed.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_current(&self) -> bool {
         let changes = self
@@ -170,7 +174,6 @@ impl OtherRules {
     }
 
     /// Returns the rule of an obstacle as iptables prints it.
-    #[doc(hidden)]
     #[must_use]
     pub fn iptables_rule(&self, obstacle: &Obstacle) -> Option<&str> {
         let Owner::Iptables(program) = obstacle.owner else {

@@ -1,0 +1,329 @@
+//! Resources of `/v1/cluster`, and the requests for them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use diagnostic::Call;
+use ipnet::IpNet;
+use overlay_sync::model::isolation::{Access, Isolation, RefusedConnection};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{Finding, Note, RemedyStep};
+
+/// The whole cluster, as its hosts have just described it.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Cluster {
+    /// The id of the node that collected this report from the other nodes.
+    pub node: String,
+    /// The hosts, sorted by name.
+    pub hosts: Vec<ClusterHost>,
+    /// The networks of the cluster, and those of single hosts that have containers, sorted by name.
+    pub networks: Vec<ClusterNetwork>,
+    /// The services, sorted by name.
+    pub services: Vec<ClusterService>,
+    /// One element for each container and network, sorted by name and host. The containers of hosts that did not answer
+    /// are missing.
+    pub containers: Vec<ClusterContainer>,
+    /// The problems of all hosts, the most important first. A cause that several hosts share appears once. Empty if the
+    /// cluster is healthy.
+    pub findings: Vec<ClusterFinding>,
+    /// The notes of all hosts, and the notes that come from comparing the hosts; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<Note>,
+}
+
+/// A host.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterHost {
+    /// The id of the host's node.
+    pub node: String,
+    /// The name of the host. It includes the id if several hosts have the same name.
+    pub name: String,
+    /// The address of the host; absent if the host failed before this agent started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, required = false, nullable = false)]
+    pub address: Option<IpAddr>,
+    /// The state of the host.
+    pub state: HostState,
+    /// The reason why the host did not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub reason: Option<String>,
+    /// The Unix time at which the host went down; absent if the host is not down, or if no member has seen it fail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub down_since: Option<u64>,
+    /// Seconds since the host went down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub down_seconds: Option<u64>,
+    /// Seconds since the host's agent started; absent if the host did not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub uptime_seconds: Option<u64>,
+    /// For a host that did not answer, the containers that it last had in networks of the cluster; absent if the host
+    /// has published none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub last_containers: Option<Vec<ClusterContainer>>,
+    /// Number of containers that `last_containers` omits because the list is full; absent if no container is omitted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub last_containers_omitted: Option<usize>,
+    /// Version of the host's agent.
+    pub version: String,
+    /// Round-trip time to the host from the host that collected this report, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub round_trip_ms: Option<f64>,
+    /// The path to the host from the host that collected this report: `direct`, `relayed` or `none`. Absent for the
+    /// collecting host itself, and if the path is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub path: Option<String>,
+    /// The name of the host that relays the traffic, if `path` is `relayed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub relay: Option<String>,
+    /// Number of containers on the host; absent if the host did not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub containers: Option<usize>,
+    /// The WireGuard implementation of the host: `kernel` or `wireguard-go`. Absent if the host has no WireGuard
+    /// device, or did not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub wireguard: Option<String>,
+    /// True if the fast path of the host is on; absent if the host did not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub fast_path: Option<bool>,
+    /// The parts of the host's fast path that do not work, each with the reason.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fast_path_problems: Vec<String>,
+    /// The tunnels that the host reports as broken.
+    pub broken_tunnels: Vec<BrokenTunnel>,
+}
+
+/// State of a host.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum HostState {
+    /// The host has answered.
+    #[default]
+    Up,
+    /// The host is a live member, but has not answered.
+    Silent,
+    /// The host has failed, or its agent is stopped.
+    Down,
+}
+
+/// A tunnel that does not work.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct BrokenTunnel {
+    /// The id of the node at the other end of the tunnel.
+    pub to: String,
+    /// Id of the network.
+    pub network: String,
+    /// The state of the tunnel: `unreachable`, or `mtu-mismatch` if only large packets are lost.
+    pub state: String,
+}
+
+/// A network.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterNetwork {
+    /// The id of the network.
+    pub id: String,
+    /// The name of the network. It includes the id if several networks of the cluster have the same name.
+    pub name: String,
+    /// The subnets of the network.
+    #[schema(value_type = Vec<String>)]
+    pub subnets: Vec<IpNet>,
+    /// For a network of the cluster, the gateway address of each subnet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub gateways: Vec<IpAddr>,
+    /// True if the network's traffic between hosts is encrypted.
+    #[serde(default)]
+    pub encrypted: bool,
+    /// For a network that exists on only one host, the id of that host's node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub node: Option<String>,
+    /// For a network of the cluster, the number of addresses that new containers and services can get. The addresses of
+    /// hosts that did not answer count as free.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub free_addresses: Option<usize>,
+    /// Number of addresses that are held by hosts which are down; absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub held_addresses: Option<usize>,
+    /// The isolation mode of the network; absent if the network is not isolated.
+    #[serde(default, skip_serializing_if = "Isolation::is_off")]
+    #[schema(schema_with = Isolation::schema, required = false)]
+    pub isolated: Isolation,
+    /// The connections that the network has recently refused, or would refuse, and that no label admits yet; absent if
+    /// there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refused: Vec<RefusedConnection>,
+    /// For the identity of each server in `refused`, the complete value of the label `networkdb.allow` that would admit
+    /// the refused connections. A server is absent if no label can admit them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub suggested_labels: BTreeMap<String, String>,
+}
+
+/// A service.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterService {
+    /// The name of the service.
+    pub name: String,
+    /// Id of the service's network.
+    pub network: String,
+    /// The virtual IP of the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, required = false, nullable = false)]
+    pub vip: Option<IpAddr>,
+    /// Additional names of the service.
+    pub aliases: Vec<String>,
+    /// The published ports of the service, such as `8080:80/tcp`.
+    pub ports: Vec<String>,
+}
+
+/// A container in one network.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterContainer {
+    /// The name of the container.
+    pub name: String,
+    /// The id of the node on whose host the container runs.
+    pub node: String,
+    /// Id of the network.
+    pub network: String,
+    /// The addresses of the container in the network.
+    #[schema(value_type = Vec<String>)]
+    pub addresses: Vec<IpAddr>,
+    /// Additional names of the container.
+    pub aliases: Vec<String>,
+    /// Ports of the host that are forwarded to the container, such as `8080:80/tcp`.
+    pub ports: Vec<String>,
+    /// Name of the service that the container belongs to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub service: Option<String>,
+    /// The health of the container; absent if the container runs and has no health check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub health: Option<Health>,
+    /// The engine of the container: `docker`, `podman`, `podman:USER` or `cni`; absent if the container was attached by a command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub engine: Option<String>,
+    /// The identity of the container in an isolated network, such as `shop/db`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub identity: Option<String>,
+    /// The value of the container's label `networkdb.allow` in an isolated network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub allow: Option<String>,
+    /// The clients that the container admits in an isolated network, such as `shop/*` or `edge/proxy:80`; absent if
+    /// there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub admits: Vec<String>,
+    /// The names, in lower case, that the container does not get because they lead to other data; absent if there are
+    /// none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub withheld: Vec<String>,
+}
+
+/// Health of a container.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Health {
+    /// The container gets the requests of its service.
+    Ready,
+    /// The container is in no service, and passes the health check of its engine.
+    Healthy,
+    /// The container has not passed the health check of its engine yet, or has not opened the port of its service.
+    Starting,
+    /// The container fails the health check of its engine.
+    Unhealthy,
+    /// The container fails the check of its service.
+    Failing,
+    /// The processes of the container are frozen.
+    Paused,
+    /// The container has received the signal to stop.
+    Stopping,
+}
+
+/// A finding of one or more hosts.
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterFinding {
+    /// The finding, as worded by the first host that reports it.
+    #[serde(flatten)]
+    pub finding: Finding,
+    /// The code of the cause, such as `agent-stopped`.
+    pub code: String,
+    /// The steps of the remedy, the most likely fix first. A step that must run on a particular host names that host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<RemedyStep>,
+    /// The ids of the nodes that report the finding.
+    pub nodes: Vec<String>,
+}
+
+impl Cluster {
+    /// Requests the state of the cluster. With `is_full`, each host first runs its slow checks.
+    #[must_use]
+    pub fn get(is_full: bool) -> Call<Self> {
+        Call::get(&["cluster"]).with_query("full", is_full)
+    }
+
+    /// Returns the name of a host, or its id if the name is not known.
+    #[must_use]
+    pub fn host_name<'a>(&'a self, node: &'a str) -> &'a str {
+        let found = self.hosts.iter().find(|it| it.node == node);
+        found.map_or(node, |it| &it.name)
+    }
+
+    pub(crate) fn isolation(&self, network: &str) -> Isolation {
+        let found = self.networks.iter().find(|it| it.id == network);
+        found.map_or(Isolation::Off, |it| it.isolated)
+    }
+
+    /// Returns the name of a network, or its id if the name is not known.
+    #[must_use]
+    pub(crate) fn network_name<'a>(&'a self, id: &'a str) -> &'a str {
+        let found = self.networks.iter().find(|it| it.id == id);
+        found.map_or(id, |it| &it.name)
+    }
+}
+
+impl ClusterContainer {
+    /// Returns the container's identity and allow label in an isolated network; `None` if the identity is unknown.
+    pub(crate) fn access(&self) -> Option<Access> {
+        Some(Access::new(self.identity.as_ref()?, self.allow.as_deref()))
+    }
+}
+
+impl fmt::Display for HostState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}

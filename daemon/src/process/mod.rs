@@ -1,0 +1,109 @@
+//! Output, log, runtime, signals and service manager of this process.
+
+pub(crate) mod duplicate;
+pub(crate) mod heap;
+pub mod install;
+pub mod log;
+pub(crate) mod recent;
+pub mod signals;
+pub mod sudo;
+pub(crate) mod systemd;
+
+use std::io::{ErrorKind, Write as _};
+use std::sync::OnceLock;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result};
+use base::secret::hide_secrets;
+use rustix::process::{Resource, geteuid, getrlimit, setrlimit};
+
+/// The limit on open files that the agent's unit sets.
+const OPEN_FILES: u64 = 65_536;
+
+/// Returns the time since the Unix epoch.
+#[expect(clippy::disallowed_methods, reason = "the wall clock of this program")]
+pub fn unix_time() -> Duration {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+}
+
+/// Sets the limits of this process for an agent. Call it before the first thread starts.
+pub(crate) fn set_agent_limits() {
+    heap::limit_arenas();
+    raise_open_files();
+}
+
+/// Raises the limit on open files as far as the hard limit allows, because each network takes about 30 descriptors.
+///
+/// The limit rises only to [`OPEN_FILES`], so that child processes inherit the same one as under systemd. The hard limit
+/// can be a billion, and some programs close every possible descriptor when they start.
+fn raise_open_files() {
+    let mut limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.map_or(OPEN_FILES, |it| it.min(OPEN_FILES));
+    limit.current = limit.current.map(|it| it.max(wanted));
+    // Only a sandbox refuses this, and the agent also works with a lower limit.
+    setrlimit(Resource::Nofile, limit).unwrap_or_default();
+}
+
+/// Runs a future to completion, without waiting for tasks that are still running afterwards.
+pub fn block_on<T>(main: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
+    let result = runtime.block_on(main);
+    // Do not wait for background tasks, because a pending name lookup would delay a normal shutdown by seconds.
+    runtime.shutdown_background();
+    result
+}
+
+/// Prints a line on stderr.
+pub fn print_error(line: &str) {
+    // The agent's refusals contain advice for users of curl. Replace that advice by advice for users of this command.
+    // One case keeps the original text: the user is root already, and the advice is to use the Unix socket, so sudo
+    // would not help.
+    let line = match line.split_once("\n  sudo curl") {
+        Some((reason, rest)) if !rest.starts_with(" --unix-socket") => {
+            let reason = reason.replace("this server controls the data path of its host, so ", "");
+            format!("{reason}; run the command with sudo")
+        }
+        Some(_) if !geteuid().is_root() => {
+            let has_flag =
+                std::env::args_os().any(|it| it.as_encoded_bytes().starts_with(b"--agent"));
+            let more = if has_flag {
+                ", and without --agent"
+            } else {
+                ""
+            };
+            format!("only root may do that; run the command with sudo{more}")
+        }
+        None if line.ends_with("Bearer TOKEN\"") => {
+            format!("{line}; give --token-file, or on its host run the command with sudo")
+        }
+        Some(_) | None => sudo::for_reader(line),
+    };
+    // If stderr is closed, the exit code still reports the result.
+    drop(writeln!(
+        std::io::stderr(),
+        "networkdb: {}",
+        hide_secrets(&line)
+    ));
+}
+
+/// The first error of [`print_line`], other than a reader that has exited.
+static OUTPUT_ERROR: OnceLock<std::io::Error> = OnceLock::new();
+
+/// Prints a line on stdout. It does not fail, so that a node keeps running if stdout is closed.
+pub fn print_line(line: &str) {
+    if let Err(error) = writeln!(std::io::stdout(), "{line}")
+        && error.kind() != ErrorKind::BrokenPipe
+    {
+        OUTPUT_ERROR.get_or_init(|| error);
+    }
+}
+
+/// Returns the reason why [`print_line`] has lost output, such as a full disk.
+pub fn output_error() -> Option<&'static std::io::Error> {
+    OUTPUT_ERROR.get()
+}

@@ -1,0 +1,103 @@
+//! `/v1/prometheus/targets`: the agents of the cluster, for the service discovery of Prometheus. Also provides the
+//! metric with the names of networks.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::num::NonZeroU16;
+
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::http::header::HOST;
+use axum::http::uri::Authority;
+use diagnostic::Families;
+use diagnostic::api::{Json, OpenApiRouter, Problem, QueryParams};
+use libnetwork::store::Definitions;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use crate::rpc::Rpc;
+
+/// Port of the diagnostic server that `networkdb up` chooses.
+const PORT: u16 = 2_000;
+
+/// Query of the targets.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct TargetsQuery {
+    /// Port of the diagnostic servers. The default is the port in the URL of this request, or 2000 if it has none.
+    #[param(value_type = Option<u16>, minimum = 1, maximum = 65_535)]
+    port: Option<NonZeroU16>,
+}
+
+/// An agent, as `http_sd_configs` of Prometheus reads it.
+#[derive(Debug, Serialize, ToSchema)]
+struct PrometheusTarget {
+    /// The address and port of the agent.
+    targets: Vec<String>,
+    /// Labels of the target: `host` is the name of the agent's host, and `__meta_networkdb_node` is the id of its node.
+    labels: BTreeMap<&'static str, String>,
+}
+
+/// Returns the route of this module with its OpenAPI description.
+pub(super) fn endpoints() -> OpenApiRouter<Rpc> {
+    OpenApiRouter::new().routes(routes!(targets))
+}
+
+/// Lists the agents of all hosts for Prometheus.
+///
+/// A host that is down stays in the list until it is removed from the cluster, so that the host's `up` series becomes
+/// 0.
+#[utoipa::path(get, path = "/v1/prometheus/targets", tag = "node", operation_id = "listPrometheusTargets", params(TargetsQuery), responses(
+    (status = 200, description = "One group for each host.", body = Vec<PrometheusTarget>),
+    (status = 400, description = "The query is invalid.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn targets(
+    State(definitions): State<Definitions>,
+    headers: HeaderMap,
+    QueryParams(query): QueryParams<TargetsQuery>,
+) -> Result<Json<Vec<PrometheusTarget>>, Problem> {
+    let of_url = || {
+        Authority::try_from(headers.get(HOST)?.as_bytes())
+            .ok()?
+            .port_u16()
+    };
+    let port = query.port.map(u16::from).or_else(of_url).unwrap_or(PORT);
+    let hosts = definitions.hosts().await?;
+    let targets = hosts.iter().map(|host| {
+        let node = host.id.name().to_string();
+        let name = host.name.clone().unwrap_or_else(|| node.clone());
+        // If the address is unknown, use the host's name. The scrape may then fail, which is better than having no
+        // series.
+        let target = host.address.map_or(format!("{name}:{port}"), |ip| {
+            SocketAddr::new(ip, port).to_string()
+        });
+        PrometheusTarget {
+            targets: vec![target],
+            labels: [("host", name), ("__meta_networkdb_node", node)].into(),
+        }
+    });
+    Ok(Json(targets.collect()))
+}
+
+/// Returns the metric that maps the network ids in other series to names.
+pub(super) fn families(definitions: &Definitions) -> Families {
+    let mut families = Families::default();
+    let networks = definitions.network_store.known();
+    let networks: Vec<_> = networks
+        .iter()
+        .map(|it| (it.id(), it.name.as_str()))
+        .collect();
+    let rows: Vec<_> = networks
+        .iter()
+        .map(|(id, name)| [("network", id.as_str()), ("name", *name)])
+        .collect();
+    let help = "1 for each network of the cluster, with its id and its name.";
+    families.labelled_gauges(
+        "network_info",
+        help,
+        rows.iter().map(|labels| (&labels[..], 1.0)),
+    );
+    families
+}
