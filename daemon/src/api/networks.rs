@@ -370,16 +370,6 @@ impl NetworkDetails {
         Call::new(Method::PATCH, &["definitions", "networks", network]).with_body(change)
     }
 
-    /// Requests to encrypt a network, given by id or name. With `is_dry_run` nothing changes.
-    #[must_use]
-    pub(crate) fn encrypt(network: &str, is_dry_run: bool) -> Call<Self> {
-        let call = Call::new(
-            Method::POST,
-            &["definitions", "networks", network, "encrypt"],
-        );
-        call.with_query("dry_run", is_dry_run)
-    }
-
     /// Describes the settings in `wanted` that this network lacks. Returns `None` if the network has all of them.
     #[must_use]
     pub fn lacks(&self, wanted: &NetworkSettings) -> Option<String> {

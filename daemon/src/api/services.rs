@@ -350,6 +350,7 @@ impl ServiceRequest {
 }
 
 impl ServiceChange {
+    /// Replaces the published ports.
     pub fn set_ports(&mut self, ports: Ports) {
         self.ports = ports.plain;
         self.port_rules = Some(ports.rules);
@@ -391,12 +392,6 @@ impl ServiceChange {
             }
             held.check = self.check.clone().unwrap_or(held.check.take());
         })
-    }
-
-    /// Requests the service as this change would leave it, with its warnings. Nothing changes.
-    #[must_use]
-    pub(crate) fn dry_run(&self, network: &str, service: &str) -> Call<ServiceDetails> {
-        self.put(network, service).with_query("dry_run", true)
     }
 
     /// Requests to replace the settings of a service.

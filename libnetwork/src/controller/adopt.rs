@@ -31,22 +31,6 @@ pub(crate) struct EndpointChange {
 }
 
 impl Controller {
-    /// Assigns an endpoint to the container into which a container engine has moved its interface.
-    pub(crate) async fn adopt(
-        &self,
-        endpoint: &Endpoint,
-        container: NewEndpoint,
-    ) -> Result<(), AttachError> {
-        let aliases = container.aliases.into_iter().map(String::from).collect();
-        let change = EndpointChange {
-            names: Some((container.name, aliases)),
-            mac: container.mac,
-            namespace: (!container.is_for_engine).then_some(container.namespace),
-            ..EndpointChange::default()
-        };
-        self.change_endpoint(&endpoint.id, change).await
-    }
-
     /// Sets the identity of an endpoint, and the clients that it admits. In an isolated network, the kernel's rules are
     /// updated before this returns.
     #[doc(hidden)]

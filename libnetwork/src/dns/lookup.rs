@@ -183,7 +183,7 @@ mod tests {
 
     use super::*;
     use crate::dns::view::Source;
-    use crate::dns::{line_of_reserved, lines_of};
+    use crate::dns::zone::{line_of_reserved, lines_of};
 
     const APP: &str = "10.0.1.2 db\n10.0.1.3 api\n10.0.1.4 cache";
     const PROXY: &str = "10.0.2.2 db\n10.0.2.3 api.app\n10.0.2.4 edge";

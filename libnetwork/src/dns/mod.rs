@@ -43,9 +43,8 @@ pub use self::message::{address_query, addresses_of, is_truncated};
 pub use self::server::NameServer;
 pub(crate) use self::server::{file_of, text_of};
 pub(crate) use self::view::{Origin, Source, View};
-pub(crate) use self::zone::{Zone, lines_of};
 pub(crate) use self::zone::{
-    add_project, line_of, line_of_reserved, lines_at, lines_of_service, near_lines,
+    Zone, add_project, line_of, line_of_reserved, lines_at, lines_of_service, near_lines,
 };
 pub(crate) use self::zone_text::ZoneText;
 

@@ -302,18 +302,6 @@ impl Definitions {
             .author()
     }
 
-    /// Refuses unless the cluster can have encrypted networks.
-    pub(crate) async fn require_encryption(&self) -> Result<(), EncryptionError> {
-        self.network_store.require_encryption().await
-    }
-
-    /// Returns true if this host knows that every new network of the cluster is encrypted. See also
-    /// [`Definitions::await_encryption_default`].
-    #[must_use]
-    pub(crate) fn encrypts_new_networks(&self) -> bool {
-        encrypts_new_networks(&self.node)
-    }
-
     /// Returns whether new networks are encrypted, or `None` if this host does not know. Waits up to 5 s for the tables of live hosts.
     pub async fn await_encryption_default(&self) -> Result<Option<bool>, EncryptionError> {
         self.network_store.await_encryption_default().await

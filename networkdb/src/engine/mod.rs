@@ -61,7 +61,6 @@ pub use io::{
     Output, Persistent, Question, Removal, RequestToken, StreamId, TableChange, Timer,
 };
 pub use membership::Member;
-pub(crate) use membership::SwimTimer;
 #[cfg(feature = "simulation")]
 pub use membership::forged_packet;
 pub use requests::SeenError;

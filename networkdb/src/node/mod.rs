@@ -70,22 +70,19 @@ mod udp;
 mod watch;
 
 pub use address::GOSSIP_PORT;
-pub(crate) use address::{AdvertiseError, resolve};
+pub(crate) use address::resolve;
 pub use aside::SetAside;
 pub use channel::{Channel, ChannelError, ChannelRequest};
 pub use check::{CheckError, CheckOutcome, PeerCheck};
 pub(crate) use consent::SeenRequests;
 pub use copy::renew_identity;
 pub use guest::{Guest, GuestError, GuestRequest};
-pub(crate) use history::HISTORY_BYTES;
 pub use history::{HISTORY_EVENTS, Position, PositionError};
 pub use inspect::{NodeStatus, Timings};
 pub use lasting::{LastingRecords, Leaving};
 pub use refusals::RefusedNode;
 pub use start::StartError;
-pub(crate) use state_dir::StateDirError;
 pub use tunnel::Tunnel;
-pub(crate) use watch::{PENDING_BYTES_MAX, PENDING_EXACT, PENDING_MAX};
 pub use watch::{Watch, WatchEvent, WatchFilter, WatchItem};
 
 use disk::DiskSync;

@@ -318,18 +318,6 @@ impl DataPath {
         self.request(|to| Request::SetConfigs(configs, to)).await
     }
 
-    /// Replaces the configurations that are defined for the cluster. A defined configuration replaces a network's local
-    /// configuration as soon as no container depends on the local configuration.
-    pub(crate) async fn set_definitions(
-        &self,
-        configs: BTreeMap<NetworkId, NetworkConfig>,
-    ) -> Result<(), Ended> {
-        let features = Features::default();
-        let all = configs.into_iter();
-        let all = all.map(|(id, layout)| (id, DefinedNetwork { layout, features }));
-        self.define_networks(all.collect()).await
-    }
-
     /// Replaces the networks that are defined for the cluster, with their features.
     pub async fn define_networks(
         &self,

@@ -19,7 +19,7 @@ use crate::model::isolation::Isolation;
 
 /// Linux errors, numbered as in `errno.h`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum InjectedError {
+pub enum InjectedError {
     /// A signal interrupted the call, or the tables changed during a dump.
     Interrupted,
     /// Out of memory.
@@ -35,7 +35,7 @@ pub(crate) enum InjectedError {
 impl InjectedError {
     /// Returns the kernel's error for an operation.
     #[must_use]
-    pub(crate) fn on(self, operation: impl fmt::Display) -> KernelError {
+    pub fn on(self, operation: impl fmt::Display) -> KernelError {
         let (errno, reason) = match self {
             Self::Interrupted => (4, "interrupted system call"),
             Self::NoMemory => (12, "cannot allocate memory"),
@@ -107,13 +107,13 @@ impl Default for MemoryKernel {
 impl MemoryKernel {
     /// Adds a fast path.
     #[must_use]
-    pub(crate) fn with_fast_path(self, path: MemoryFastPath) -> Self {
+    pub fn with_fast_path(self, path: MemoryFastPath) -> Self {
         Self(self.0, Some(path))
     }
 
     /// Returns the actual state of a network.
     #[must_use]
-    pub(crate) fn actual(&self, network: &NetworkId) -> Actual {
+    pub fn actual(&self, network: &NetworkId) -> Actual {
         let state = self.state();
         state.networks.get(network).cloned().unwrap_or_default()
     }
@@ -124,7 +124,7 @@ impl MemoryKernel {
     }
 
     /// Changes the interfaces of other programs in a network's namespace.
-    pub(crate) fn change_interfaces(
+    pub fn change_interfaces(
         &self,
         network: &NetworkId,
         change: impl FnOnce(&mut BTreeMap<u32, Interface>),
@@ -139,7 +139,7 @@ impl MemoryKernel {
     }
 
     /// Makes the next dump fail. Errors of several calls are queued.
-    pub(crate) fn fail_dump(&self, error: KernelError) {
+    pub fn fail_dump(&self, error: KernelError) {
         self.state().dump_errors.push_back(error);
     }
 
@@ -159,29 +159,29 @@ impl MemoryKernel {
     }
 
     /// Makes the next call of `underlay_mtu` fail. Errors of several calls are queued.
-    pub(crate) fn fail_underlay_mtu(&self, error: KernelError) {
+    pub fn fail_underlay_mtu(&self, error: KernelError) {
         self.state().underlay_errors.push_back(error);
     }
 
     /// Makes the next `count` calls of `apply` fail as a whole.
-    pub(crate) fn fail_calls(&self, count: usize, error: InjectedError) {
+    pub fn fail_calls(&self, count: usize, error: InjectedError) {
         let mut state = self.state();
         state.call_errors.extend([error].repeat(count));
     }
 
     /// Makes the next `count` operations fail.
-    pub(crate) fn fail_ops(&self, count: usize, error: InjectedError) {
+    pub fn fail_ops(&self, count: usize, error: InjectedError) {
         let mut state = self.state();
         state.op_errors.extend([error].repeat(count));
     }
 
     /// Makes matching operations fail with [`InjectedError::NoBuffers`] until [`MemoryKernel::clear_failures`].
-    pub(crate) fn fail_matching(&self, is_matching: impl Fn(&Op) -> bool + Send + 'static) {
+    pub fn fail_matching(&self, is_matching: impl Fn(&Op) -> bool + Send + 'static) {
         self.fail_matching_with(InjectedError::NoBuffers, is_matching);
     }
 
     /// Makes matching operations fail until [`MemoryKernel::clear_failures`].
-    pub(crate) fn fail_matching_with(
+    pub fn fail_matching_with(
         &self,
         error: InjectedError,
         is_matching: impl Fn(&Op) -> bool + Send + 'static,
@@ -190,7 +190,7 @@ impl MemoryKernel {
     }
 
     /// Removes all injected errors.
-    pub(crate) fn clear_failures(&self) {
+    pub fn clear_failures(&self) {
         let mut state = self.state();
         state.failing = None;
         state.dump_errors.clear();
@@ -200,17 +200,17 @@ impl MemoryKernel {
     }
 
     /// Sets the MTU of the underlay, in bytes.
-    pub(crate) fn set_underlay_mtu(&self, mtu: u32) {
+    pub fn set_underlay_mtu(&self, mtu: u32) {
         self.state().underlay_mtu = mtu;
     }
 
     /// Returns how often the MTU of the underlay was read since the last call.
-    pub(crate) fn take_underlay_reads(&self) -> usize {
+    pub fn take_underlay_reads(&self) -> usize {
         std::mem::take(&mut self.state().underlay_reads)
     }
 
     /// Sets the MTU of the containers' interfaces, in bytes.
-    pub(crate) fn set_port_mtu(&self, mtu: u32) {
+    pub fn set_port_mtu(&self, mtu: u32) {
         self.state().port_mtu = Some(mtu);
     }
 

@@ -282,12 +282,6 @@ impl DatagramSeal {
         });
     }
 
-    /// Returns the current keyring.
-    #[must_use]
-    pub(crate) fn keyring(&self) -> Option<&Keyring> {
-        self.keyring.as_ref()
-    }
-
     /// Returns the number of datagrams dropped because their sender did not answer a challenge in time, or because they
     /// were too old.
     #[must_use]

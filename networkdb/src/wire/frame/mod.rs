@@ -33,7 +33,6 @@ mod stream;
 mod tests;
 mod window;
 
-pub(crate) use datagram::CHALLENGE_NONCE_BYTES;
 pub use datagram::{DatagramSeal, Opened};
 pub use stream::{Hello, StreamSeal};
 

@@ -7,8 +7,8 @@ mod bridge_addresses;
 mod clients;
 mod interface;
 mod ipvs;
-#[cfg(any(test, feature = "memory-kernel"))]
-pub mod memory;
+#[cfg(test)]
+pub(crate) mod memory;
 pub(crate) mod mss;
 mod nftables;
 mod ranges;

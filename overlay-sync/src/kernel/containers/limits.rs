@@ -133,11 +133,6 @@ impl Connections {
         Namespace::open(path)?.inside(Self::of_host)
     }
 
-    /// Reads the count and the limit of a network, whose namespace is in `dir`.
-    pub(crate) fn of_network(dir: &Path, network: &NetworkId) -> io::Result<Self> {
-        Self::of_namespace(&Namespaces::new(dir).path(network))
-    }
-
     /// Reads the counts and limits of `networks`, followed by those of the namespaces at `paths`. This is much faster
     /// than one call for each namespace.
     pub fn of_all(

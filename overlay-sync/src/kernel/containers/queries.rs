@@ -95,23 +95,6 @@ impl Namespace {
         Ok(false)
     }
 
-    /// Opens sockets for the queries that processes in this namespace send to `server`, an address of the loopback
-    /// device. If another name server has that address, queries over TCP still go to that server.
-    ///
-    /// The namespace exists at least as long as the sockets. `earlier` is the UDP port of the sockets that the new ones
-    /// replace.
-    pub(crate) fn receive_queries(
-        &self,
-        server: Ipv4Addr,
-        earlier: Option<u16>,
-    ) -> Result<QuerySockets, KernelError> {
-        self.open_sockets(|| {
-            let has_other = has_socket(server, earlier)?;
-            let protocols: &[u8] = if has_other { &[UDP] } else { &[UDP, TCP] };
-            QuerySockets::new(bind(server, 0)?, server, has_other)?.redirected(server, protocols)
-        })
-    }
-
     /// Opens sockets for all queries that processes in this namespace send to `server`, and for passing them on to another name
     /// server at that address.
     ///

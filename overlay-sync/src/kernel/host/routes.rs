@@ -178,14 +178,7 @@ impl RouteWatch {
         })
     }
 
-    /// Waits for a change since the last call. Safe to cancel.
-    pub(crate) async fn changed(&self) {
-        // The content does not matter, and an error means that messages were lost.
-        drop(self.socket.recv(&mut [0]).await);
-        self.discard();
-    }
-
-    /// Waits like [`Self::changed`], but ignores the links of containers. Returns false if only routes have changed,
+    /// Waits for a change since the last call, and ignores the links of containers. Safe to cancel. Returns false if only routes have changed,
     /// and none of them leads to a subnet with a `used` address.
     pub async fn changed_for(&self, used: &BTreeSet<IpAddr>) -> bool {
         let is_used = |net: IpNet| {
