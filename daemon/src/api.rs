@@ -255,7 +255,7 @@ impl Report {
 
 impl Repaired {
     /// Creates the report of the given operations.
-    pub fn of<T: ToString>(ops: &[T]) -> Self {
+    pub(crate) fn of<T: ToString>(ops: &[T]) -> Self {
         Self {
             done: ops.iter().take(LISTED_MAX).map(T::to_string).collect(),
             operations: ops.len(),

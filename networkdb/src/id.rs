@@ -251,7 +251,7 @@ impl Epoch {
 
     /// Returns an epoch above `last`. The result is the wall-clock time in milliseconds, if that time is high enough.
     #[must_use]
-    pub fn after(last: Self, unix: Duration) -> Self {
+    pub(crate) fn after(last: Self, unix: Duration) -> Self {
         let millis = u64::try_from(unix.as_millis()).unwrap_or(0);
         let next = last.0.saturating_add(1);
         Self(millis.max(next).min(Self::END.0 - 1))

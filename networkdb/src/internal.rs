@@ -21,8 +21,8 @@ pub mod engine {
         InspectToken, Inspected, JoinProgress, JoinToken, Lookup, LostEntry, Member, MemberState,
         MemberStatus, MergedStats, MergedTable, NetworkStats, NetworkTables, NodeRecord, Output,
         Owner, Persistent, Proposal, Question, RecordName, RecordRef, RemovalError, RequestToken,
-        Roster, Standing, StateHash, Store, StreamId, Table, TableChange, TableRecord, TableStats,
-        Tenure, Timer, Unsaved, Write, WriteAction, WriteKind, short_hash, value_hash,
+        Roster, StateHash, Store, StreamId, Table, TableChange, TableRecord, TableStats, Tenure,
+        Timer, Unsaved, Write, WriteAction, WriteKind, short_hash, value_hash,
     };
 }
 
@@ -40,10 +40,10 @@ pub mod keyring {
 #[cfg(feature = "node")]
 pub mod node {
     pub use crate::node::{
-        BindError, Channel, ChannelError, ChannelRequest, CheckError, CheckOutcome, GOSSIP_PORT,
-        Guest, GuestError, GuestRequest, HISTORY_EVENTS, JoinError, JoinFailure, LastingRecords,
-        Leaving, NodeStatus, Peer, PeerCheck, Position, PositionError, RefusedNode, SetAside,
-        Timings, Tunnel, Watch, WatchEvent, WatchFilter, WatchItem, renew_identity,
+        Channel, ChannelError, ChannelRequest, CheckError, CheckOutcome, GOSSIP_PORT, Guest,
+        GuestError, GuestRequest, HISTORY_EVENTS, JoinError, JoinFailure, LastingRecords, Leaving,
+        NodeStatus, Peer, PeerCheck, Position, PositionError, RefusedNode, SetAside, Timings,
+        Tunnel, Watch, WatchEvent, WatchFilter, WatchItem, renew_identity,
     };
 }
 

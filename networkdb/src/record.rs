@@ -324,7 +324,7 @@ impl NodeRecord {
 /// Visibility of the entries that a node wrote under one attachment.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
-pub enum Standing {
+pub(crate) enum Standing {
     /// The owner is up and attached with this stamp: its entries are visible.
     Live = 0,
     /// The owner failed or is not known: its entries are hidden until it returns.

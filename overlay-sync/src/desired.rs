@@ -32,7 +32,7 @@ use crate::model::record::{PeerRecord, RecordError};
 use crate::model::vni::Vni;
 use crate::service::source;
 
-pub use layout::CutOff;
+pub(crate) use layout::CutOff;
 use layout::without_endpoints;
 pub use origin::Origin;
 pub(crate) use origin::earlier_run;
@@ -96,8 +96,7 @@ pub enum Rejection {
 
 /// Why a configuration cannot be used on this host.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum OverlayError {
+pub(crate) enum OverlayError {
     /// The configuration would cut off running containers.
     #[error(transparent)]
     CutOff(#[from] CutOff),
@@ -125,7 +124,7 @@ pub enum OverlayError {
 
 /// A row that several records claim with different values.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Conflict {
+pub(crate) struct Conflict {
     /// The row.
     pub row_key: RowKey,
     /// The record in use.
@@ -221,7 +220,7 @@ impl CompetingClaims {
 
 /// All records of one network, and the desired state that follows from them.
 #[derive(Debug)]
-pub struct Overlay {
+pub(crate) struct Overlay {
     pub(crate) config: NetworkConfig,
     pub(crate) underlay: Underlay,
     claims: BTreeMap<Key, Claim>,
@@ -243,7 +242,7 @@ pub struct Overlay {
 
 impl Overlay {
     /// Creates a network without records.
-    pub fn new(config: NetworkConfig, underlay: Underlay) -> Result<Self, OverlayError> {
+    pub(crate) fn new(config: NetworkConfig, underlay: Underlay) -> Result<Self, OverlayError> {
         Ok(Self {
             desired: without_endpoints(&config, &underlay)?,
             config,

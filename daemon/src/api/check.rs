@@ -126,7 +126,7 @@ impl PortCheckRequest {
 impl CheckStep {
     /// Creates a step without host and remedy.
     #[must_use]
-    pub fn new(step: Step, result: Outcome, text: String) -> Self {
+    pub(crate) fn new(step: Step, result: Outcome, text: String) -> Self {
         Self {
             step,
             result,

@@ -31,8 +31,7 @@ pub struct Encryption {
 /// The part of [`Encryption`] that can change.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct EncryptionSettings {
+pub(crate) struct EncryptionSettings {
     /// True if every new network of the cluster must be encrypted.
     pub new_networks: bool,
 }

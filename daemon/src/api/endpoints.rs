@@ -135,7 +135,7 @@ pub fn detach(network: &str, name: &Name) -> Call<()> {
 impl AttachedEndpoint {
     /// Describes an endpoint of this host.
     #[must_use]
-    pub fn new(endpoint: controller::Endpoint, controller: &Controller) -> Self {
+    pub(crate) fn new(endpoint: controller::Endpoint, controller: &Controller) -> Self {
         Self {
             name_server: controller.name_server(&endpoint),
             mac: endpoint.mac().to_string(),

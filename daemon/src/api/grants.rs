@@ -33,8 +33,7 @@ pub struct Grant {
 /// The networks to grant or to revoke.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct GrantChange {
+pub(crate) struct GrantChange {
     /// Their names or ids.
     pub networks: Vec<String>,
 }

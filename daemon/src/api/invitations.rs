@@ -39,8 +39,7 @@ pub struct Invitations {
 /// A request for an invitation.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct InvitationRequest {
+pub(crate) struct InvitationRequest {
     /// Number of seconds for which the invitation is valid.
     #[schema(minimum = 1, maximum = 7_776_000)]
     pub seconds: u64,

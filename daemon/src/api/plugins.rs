@@ -155,7 +155,7 @@ impl PluginEngine {
 impl PluggedEndpoint {
     /// Describes an endpoint. Returns `None` unless a plugin has requested the endpoint.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         endpoint: libnetwork::controller::Endpoint,
         controller: &libnetwork::Controller,
     ) -> Option<Self> {

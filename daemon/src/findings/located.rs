@@ -14,7 +14,7 @@ use crate::process::sudo::command_with_sudo;
 /// common cause.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
-pub struct Place {
+pub(crate) struct Place {
     /// The host that the finding is about. It can be the reporting host itself.
     pub(crate) host: Option<IpAddr>,
     /// Id of the network whose tunnel is broken.

@@ -66,7 +66,7 @@ const CONTAINERS: &str = "dns/";
 
 /// Names that a container can resolve.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Scope {
+pub(crate) struct Scope {
     /// The container has no route to the outside, so queries for other names are not forwarded.
     pub is_internal: bool,
     /// The container's networks. If several networks know a name, the first one answers.

@@ -47,7 +47,11 @@ pub enum Subject {
 
 impl Fault {
     /// Creates a fault with the code `other`.
-    pub fn new(subject: Subject, text: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub(crate) fn new(
+        subject: Subject,
+        text: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
         let text = text.into();
         let remedy = remedy.into();
         Self {

@@ -337,7 +337,7 @@ impl Lives {
 
     /// Returns the members and the hosts that are down.
     #[must_use]
-    pub fn hosts(&self) -> Hosts {
+    pub(crate) fn hosts(&self) -> Hosts {
         let hosts = self.hosts.iter().filter(|(_, it)| !it.0.has_ended());
         let described = hosts.map(|(id, (life, facts))| {
             // Keep the record of a host that is down even if it is stale, because that host cannot renew it.
@@ -363,7 +363,7 @@ impl Lives {
     /// Corrects the database's sorted list of nodes: removed and replaced hosts are shown as left, and hosts that the
     /// database has forgotten are added as down.
     #[must_use]
-    pub fn members(&self, mut members: Vec<MemberStatus>) -> Vec<MemberStatus> {
+    pub(crate) fn members(&self, mut members: Vec<MemberStatus>) -> Vec<MemberStatus> {
         for member in members.iter_mut().filter(|it| !is_up(it)) {
             member.state = match (self.of(&member.id), member.state) {
                 (Some(Life::Down), MemberState::Left) => MemberState::Down,

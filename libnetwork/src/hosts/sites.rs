@@ -80,7 +80,7 @@ pub struct Site {
 
 /// A host with a WireGuard device.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Neighbour {
+pub(crate) struct Neighbour {
     /// The host's node.
     pub tag: NodeTag,
     /// The host's tunnel address, and the port of WireGuard.

@@ -109,7 +109,7 @@ impl Subnets {
 
     /// Returns the offsets between the default gateway and [`Subnets::vips`].
     #[must_use]
-    pub fn containers(self) -> Range<u32> {
+    pub(crate) fn containers(self) -> Range<u32> {
         2..self.vips().start
     }
 

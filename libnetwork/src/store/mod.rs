@@ -82,7 +82,7 @@ use crate::hosts::membership::Membership;
 #[doc(inline)]
 pub use crate::hosts::membership::bootstrap::encrypts_new_networks;
 #[doc(inline)]
-pub use crate::hosts::membership::records::hosts;
+pub(crate) use crate::hosts::membership::records::hosts;
 pub use crate::model::addresses::defaults::RemovedNetwork;
 use crate::model::changes::Set;
 use crate::model::local_network::Network;

@@ -71,11 +71,12 @@ pub use tables::{
     WriteAction, WriteError,
 };
 
+pub(crate) use crate::record::Standing;
 #[cfg(feature = "node")]
 pub(crate) use crate::record::key_position;
 pub use crate::record::{
-    AttachmentRecord, Body, Digest, NodeRecord, Standing, StateHash, TableRecord, WriteKind,
-    short_hash, value_hash,
+    AttachmentRecord, Body, Digest, NodeRecord, StateHash, TableRecord, WriteKind, short_hash,
+    value_hash,
 };
 pub use crate::wire::Decision;
 

@@ -39,7 +39,7 @@ impl Engine {
 
     /// Returns this node's id.
     #[must_use]
-    pub fn id(&self) -> &NodeId {
+    pub(crate) fn id(&self) -> &NodeId {
         &self.io.me
     }
 

@@ -570,7 +570,7 @@ impl Node {
 /// Failure to bind a socket.
 #[derive(Debug, thiserror::Error)]
 #[error("{addr}: {source}")]
-pub struct BindError {
+pub(crate) struct BindError {
     /// Address of the socket.
     pub addr: SocketAddr,
     /// Reason for the failure.

@@ -76,7 +76,7 @@ impl Node {
     }
 
     /// Connects to a port on the path that the streams of this node take.
-    pub async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
+    pub(crate) async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
         self.context().await?.source.connect(to).await
     }
 

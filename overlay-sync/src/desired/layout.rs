@@ -22,7 +22,7 @@ const NAMED_MAX: usize = 5;
 
 /// Endpoints that a changed layout would cut off.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct CutOff {
+pub(crate) struct CutOff {
     /// Some of the endpoints, with the reasons.
     named: Vec<(Claimant, Cause)>,
     /// Total number of affected endpoints.

@@ -369,7 +369,7 @@ impl Paths {
 
     /// Returns the path to a peer.
     #[must_use]
-    pub fn path(&self, peer: IpAddr) -> Option<Path> {
+    pub(crate) fn path(&self, peer: IpAddr) -> Option<Path> {
         self.links.get(&peer).map(Link::path)
     }
 

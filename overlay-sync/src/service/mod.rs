@@ -160,7 +160,7 @@ impl Protocol {
 
     /// Returns the number in the IP header (IANA protocol numbers).
     #[must_use]
-    pub fn number(self) -> u8 {
+    pub(crate) fn number(self) -> u8 {
         match self {
             Self::Tcp => 6,
             Self::Udp => 17,

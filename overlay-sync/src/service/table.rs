@@ -25,7 +25,7 @@ use networkdb::{Key, NodeId};
 
 use self::records::Records;
 pub(crate) use self::view::ServiceView;
-pub use self::view::{Backend, BackendState};
+pub(crate) use self::view::{Backend, BackendState};
 use super::{BalancerConfig, DefinedService, Frontend, Standby, Target};
 use crate::model::network::NetworkConfig;
 use crate::model::record::{EndpointRecord, EndpointRecordError};

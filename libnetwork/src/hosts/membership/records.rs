@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 impl Membership {
     /// Returns the hosts of the cluster.
-    pub async fn hosts(&self) -> Result<Hosts, Closed> {
+    pub(crate) async fn hosts(&self) -> Result<Hosts, Closed> {
         let version = self.0.settings.lock().version.clone();
         read(&self.0.node, &version, &self.0.decoded).await
     }
@@ -130,7 +130,7 @@ impl Membership {
 }
 
 /// Returns the hosts that a node knows.
-pub async fn hosts(db: &Node) -> Result<Hosts, Closed> {
+pub(crate) async fn hosts(db: &Node) -> Result<Hosts, Closed> {
     read(db, LIBRARY_VERSION, &Mutex::default()).await
 }
 

@@ -16,7 +16,7 @@ pub(crate) const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Changes of a host's leases and endpoints in a network.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Changes {
+pub(crate) struct Changes {
     /// Single leases that the host writes, or writes again, without asking other hosts. These writes come before any
     /// deletion.
     pub write: BTreeSet<Block>,

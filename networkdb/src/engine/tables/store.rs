@@ -35,7 +35,7 @@ impl Store {
 
     /// Returns the bytes that the tables of all networks use.
     #[must_use]
-    pub fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.memory.load(Ordering::Relaxed)
     }
 
@@ -96,7 +96,7 @@ impl NetworkTables {
 
     /// Returns the bytes that the tables use.
     #[must_use]
-    pub fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.memory.bytes()
     }
 
@@ -108,7 +108,7 @@ impl NetworkTables {
 
     /// Returns true if there is no record.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 

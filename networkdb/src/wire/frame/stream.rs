@@ -195,7 +195,7 @@ impl std::fmt::Debug for StreamSeal {
 impl StreamSeal {
     /// Returns the id of the gossip key that this stream uses.
     #[must_use]
-    pub fn key(&self) -> Option<KeyId> {
+    pub(crate) fn key(&self) -> Option<KeyId> {
         self.key
     }
 

@@ -16,7 +16,7 @@ use crate::service::{
 
 /// State of a backend.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum BackendState {
+pub(crate) enum BackendState {
     /// Gets new connections.
     Active,
     /// Keeps its connections and gets no new ones.
@@ -27,7 +27,7 @@ pub enum BackendState {
 
 /// Backend of a service. It is identified by its address.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Backend {
+pub(crate) struct Backend {
     /// Key of the backend's newest enabled record, or of its newest record if none is enabled.
     pub key: Key,
     /// State of the backend.

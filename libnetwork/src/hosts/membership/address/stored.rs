@@ -95,7 +95,7 @@ impl Stored {
 }
 
 impl Inner {
-    pub fn new(number: Number, is_v6: bool, members: Vec<SocketAddr>) -> Self {
+    pub(crate) fn new(number: Number, is_v6: bool, members: Vec<SocketAddr>) -> Self {
         let wanted = None;
         Self {
             number,
