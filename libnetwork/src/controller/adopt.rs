@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use networkdb::Key;
 use overlay_sync::Mac;
 
-use super::{AttachError, Controller, ControllerState, Endpoint, NewEndpoint, Stored};
+use super::{AttachError, Controller, ControllerState, Endpoint, Stored};
 use crate::drivers::engine_port;
 use crate::model::claims::Withheld;
 use crate::model::endpoint::split_names;

@@ -29,8 +29,6 @@ const AS_REPLICAS: Advice =
 
 crate::codes! {
     pub
-    other(text: Phrase, remedy: Command) in "endpoint" after 1: "{text}", tell("{remedy}");
-
     // The start of the controller and of engines.
     controller_failed(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}",
         tell("remove the cause").run("networkdb down && networkdb up");

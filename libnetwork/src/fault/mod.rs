@@ -46,22 +46,6 @@ pub enum Subject {
 }
 
 impl Fault {
-    /// Creates a fault with the code `other`.
-    pub(crate) fn new(
-        subject: Subject,
-        text: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Self {
-        let text = text.into();
-        let remedy = remedy.into();
-        Self {
-            cause: codes::other(&text, &remedy),
-            subject,
-            text,
-            remedy,
-        }
-    }
-
     /// Returns the code of its cause, such as `container-not-connected`. Unlike the text, it is the same in every release.
     #[must_use]
     pub fn code(&self) -> String {

@@ -71,7 +71,6 @@ pub use tables::{
     WriteAction, WriteError,
 };
 
-pub(crate) use crate::record::Standing;
 #[cfg(feature = "node")]
 pub(crate) use crate::record::key_position;
 pub use crate::record::{

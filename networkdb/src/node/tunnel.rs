@@ -75,12 +75,7 @@ impl Node {
         Ok(())
     }
 
-    /// Connects to a port on the path that the streams of this node take.
-    pub(crate) async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        self.context().await?.source.connect(to).await
-    }
-
-    /// Connects like [`Node::connect`], but also works in a simulated network.
+    /// Connects to a port on the path that the streams of this node take, also in a simulated network.
     pub async fn connect_stream(
         &self,
         to: SocketAddr,

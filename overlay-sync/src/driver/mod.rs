@@ -38,7 +38,7 @@ use self::watcher::TableWatcher;
 use crate::fast_path::FastPathReport;
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Kernel, KernelError, Notification, Op, RowKey};
-use crate::model::features::{DefinedNetwork, Features};
+use crate::model::features::DefinedNetwork;
 use crate::model::isolation::Isolation;
 use crate::model::network::NetworkConfig;
 use crate::model::record::PEER_TABLE;

@@ -43,7 +43,7 @@ pub struct Unsaved {
 impl Unsaved {
     /// Returns true if nothing has changed.
     #[must_use]
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.names.is_empty() && !self.is_all
     }
 

@@ -108,7 +108,7 @@ impl NetworkTables {
 
     /// Returns true if there is no record.
     #[must_use]
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
