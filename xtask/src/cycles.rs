@@ -1,4 +1,4 @@
-//! Checks that the top-level modules below a directory import each other without a cycle.
+//! Checks that the top-level modules below a directory import each other without a cycle, and that they are few.
 //!
 //! The check follows the `mod` declarations from the directory's `mod.rs`, `main.rs` or `lib.rs`, the root. Each path in a `use`
 //! declaration or in other code counts as an import. A name that the root imports counts for the module that it comes from, and
@@ -10,6 +10,9 @@ use std::{fs, io};
 
 /// Longest chain of `use` declarations that is followed. `use log::log;` refers to itself.
 const ALIASES_MAX: usize = 8;
+
+/// Limit on the top-level modules of a crate. More do not show its architecture.
+const TOP_MODULES_MAX: usize = 16;
 
 /// Keywords of items that can have a comma outside of brackets.
 const ITEMS: [&str; 6] = ["fn", "impl", "struct", "enum", "trait", "type"];
@@ -49,6 +52,12 @@ pub(crate) fn check(workspace: &Path, dir: &str) -> io::Result<Vec<String>> {
     };
     tree.read(workspace, &format!("{dir}/{file}"), dir, &root)?;
     let (mut findings, mut graph) = (Vec::new(), Graph::new());
+    let count = tree.modules.iter().filter(|it| it.len() == 1).count();
+    if count > TOP_MODULES_MAX {
+        findings.push(format!(
+            "{dir}: {count} top-level modules, limit {TOP_MODULES_MAX}"
+        ));
+    }
     for (module, path, place) in &tree.paths {
         let Some(target) = tree.resolve(module, path, ALIASES_MAX) else {
             continue;
@@ -328,6 +337,15 @@ mod tests {
             "mod a { use super::a; } use a::A;",
         ] {
             assert_eq!(findings(code), [""; 0], "{code}");
+        }
+    }
+
+    #[test]
+    fn crate_has_few_top_level_modules() {
+        for (count, expected) in [(TOP_MODULES_MAX, 0), (TOP_MODULES_MAX + 1, 1)] {
+            let modules = Vec::from_iter((0..count).map(|it| format!("mod m{it} {{}}")));
+            let found = check_files("x/src", &[("lib.rs", &modules.concat())]);
+            assert_eq!(found.len(), expected);
         }
     }
 
