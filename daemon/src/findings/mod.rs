@@ -47,6 +47,8 @@ use self::facts::is_silent;
 pub use self::facts::{DataPathFacts, Facts, MachineFacts};
 use self::judge::{Verdict, judge};
 pub use self::located::Located;
+#[cfg(test)]
+pub(crate) use self::located::Place;
 use self::read::Reader;
 pub(crate) use self::read::{ConfigFile, Losses, System};
 pub use self::read::{Machine, Sources};
