@@ -35,7 +35,9 @@ pub fn decode_unchecked(bytes: &[u8]) -> String {
 fn to_text(bytes: &[u8]) -> (String, bool) {
     // A byte order mark overrides the encoding, and is removed.
     let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
-    (text.replace("\r\n", "\n").replace('\r', "\n"), has_errors)
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    // Files that `cat` has joined have further marks.
+    (text.replace("\n\u{feff}", "\n"), has_errors)
 }
 
 /// Refuses a text with a zero. The unsupported encodings decode without an error, but with zeros beside each ASCII
@@ -90,6 +92,14 @@ mod tests {
             let is_suspect = all.contains([REPLACEMENT_CHARACTER, '\0']);
             prop_assert!(decode(&bytes).map_or(is_suspect, |text| text == all));
             prop_assert!(decode_lossy(&bytes).map_or(all.contains('\0'), |text| text == all));
+        }
+    }
+
+    #[test]
+    fn joined_files_lose_each_mark() {
+        let joined = "\u{feff}a\r\n\u{feff}b\r\n";
+        for bytes in utf16(joined).into_iter().chain([joined.into()]) {
+            assert_eq!(decode(&bytes).unwrap(), "a\nb\n");
         }
     }
 

@@ -45,13 +45,12 @@ pub struct ClientFiles {
 #[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read, or is not a PEM file of the expected kind.
-    #[error("TLS file {}: {}", path.display(), describe(source))]
+    #[error("TLS file {}: {}", path.display(), describe(cause))]
     File {
         /// The file.
         path: PathBuf,
         /// The parser's error.
-        #[source]
-        source: pem::Error,
+        cause: pem::Error,
     },
     /// A file contains no certificate.
     #[error("TLS file {}: contains no certificate", path.display())]
@@ -128,22 +127,26 @@ fn roots(path: &Path) -> Result<RootCertStore, TlsError> {
 fn read(path: &Path) -> Result<String, pem::Error> {
     let text = SmallFile::open(path).and_then(SmallFile::text_lossy);
     let text = text.map_err(pem::Error::Io)?;
+    // `cat` joins a file that lacks its last line feed to the next one in the same line.
+    let text = text
+        .replace("-----\u{feff}-----", "----------")
+        .replace("----------BEGIN", "-----\n-----BEGIN");
     // Trim each line, because text that was pasted from a web page or from YAML may be indented.
     Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let key = read(path).and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()));
-    key.map_err(|source| TlsError::File {
+    key.map_err(|cause| TlsError::File {
         path: path.to_owned(),
-        source,
+        cause,
     })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let refused = |source| TlsError::File {
+    let refused = |cause| TlsError::File {
         path: path.to_owned(),
-        source,
+        cause,
     };
     let text = read(path).map_err(refused)?;
     let read: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes())
@@ -154,4 +157,19 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         return Err(TlsError::Empty { path });
     }
     Ok(read)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joined_files_keep_each_certificate() {
+        let one = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for between in ["\n", "", "\r\n\u{feff}", "\u{feff}"] {
+            std::fs::write(&file, [one, one].join(between)).unwrap();
+            assert_eq!(certificates(file.path()).unwrap().len(), 2, "{between:?}");
+        }
+    }
 }

@@ -234,6 +234,7 @@ serves() {
 @test "tools accept the name of a network and its id in Docker" {
     serve_in 1 web
     at 1 networkdb config set network-diagnostic-port 2000 3>&-
+    # shellcheck disable=SC2153 # helpers.bash sets it.
     eventually at 1 curl -sf "$AGENT/ready"
     for network in app "$(at 1 docker network inspect -f '{{.Id}}' app)"; do
         at 1 diagnosticClient -net "$network" -t sd

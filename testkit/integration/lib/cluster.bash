@@ -45,12 +45,12 @@ works() {
 
 # Prints the address of a host in its cluster: advertised HOST
 advertised() {
-    on "$1" curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/node | sed -n 's/.*"advertised_addr": *"\([^"]*\):[0-9]*".*/\1/p'
+    ask_agent "$1" -s localhost/v1/node | sed -n 's/.*"advertised_addr": *"\([^"]*\):[0-9]*".*/\1/p'
 }
 
 # Succeeds if a host has some members in a state: sees COUNT STATE HOST
 sees() {
-    [ "$(on "$3" curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/members | grep -o "\"$2\"" | wc -l)" = "$1" ]
+    [ "$(ask_agent "$3" -s localhost/v1/members | grep -o "\"$2\"" | wc -l)" = "$1" ]
 }
 
 # Gives a host another address, as a DHCP client does: lease HOST ADDRESS

@@ -25,6 +25,13 @@ on() {
     testkit hosts exec "$HOSTS" "$host" -- "$@"
 }
 
+# Runs curl with the socket of a host's agent. A host with an engine has a /run of its own: ask_agent HOST ARGUMENT...
+ask_agent() {
+    local runner=on
+    [ ! -e "$BATS_FILE_TMPDIR/engine$1/pid" ] || runner='at'
+    $runner "$1" curl --unix-socket "$AGENT_SOCKET" "${@:2}"
+}
+
 # Creates a cluster as the manual does. A runner is `on`, `at` or `in_system`: init_cluster RUNNER HOST [FLAG...]
 init_cluster() {
     "$1" "$2" networkdb init ${TESTKIT_PLAIN:+--encrypted=false} ${TESTKIT_FAST_PATH:+--fast-path} "${@:3}" 3>&-

@@ -82,7 +82,7 @@ restart() {
 
 # Sends a request to `/v1/` of a host: api HOST METHOD PATH [OPTION-OF-CURL...]
 api() {
-    on "$1" curl -sS --unix-socket "$AGENT_SOCKET" --fail-with-body -X "$2" "${@:4}" "localhost/v1/$3"
+    ask_agent "$1" -sS --fail-with-body -X "$2" "${@:4}" "localhost/v1/$3"
 }
 
 # Writes a shell script from standard input as a program in $BATS_TEST_TMPDIR/bin: stand_in NAME

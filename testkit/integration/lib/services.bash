@@ -37,7 +37,7 @@ is_listed() {
 
 # Succeeds if the published port of a host leads to a number of containers: has_targets COUNT HOST
 has_targets() {
-    [ "$(on "$2" curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/services | grep -o ':80": *1' | wc -l)" = "$1" ]
+    [ "$(ask_agent "$2" -s localhost/v1/services | grep -o ':80": *1' | wc -l)" = "$1" ]
 }
 
 # Starts requests from outside to a port of some hosts: start_load PORT ADDRESS...

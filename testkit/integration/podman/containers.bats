@@ -361,6 +361,7 @@ podman_runs() {
     podman run -d --name client --network open box sleep 1000
     podman run -d --name db --network open -l networkdb.allow=none box sh -c "$(server db)"
     await_remedy 'access-label-refused' in_system 2 'container db '
+    # shellcheck disable=SC2016 # The shell of the container expands it.
     eventually podman exec db sh -c '[ "$(busybox ls /sys/class/net)" = lo ]'
     follow 'access-label-refused' in_system 2
     eventually prints db fetch client db

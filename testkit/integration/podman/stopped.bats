@@ -74,6 +74,7 @@ has() {
     eventually has db '{{.RestartCount}} {{.State.Status}}' '1 running'
     eventually in_system 1 sh -c 'networkdb ps | grep ^db'
     # `podman stop --service` of Podman 5.8 leaves the same state: it stops the container, and does not set the flag.
+    # shellcheck disable=SC2016 # The shell of the host expands it.
     in_system 1 sh -ec 'systemctl kill --signal STOP networkdb; podman stop db
         python3 -c "import sqlite3, sys; db = sqlite3.connect(sys.argv[1]); db.execute(sys.argv[2]); db.commit()" "$0" "$1"
         systemctl kill --signal CONT networkdb' /var/lib/containers/storage/db.sql \

@@ -7,6 +7,9 @@
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+/// Limit on the length of a duration. A Unix time with nanoseconds and a unit fits.
+const DURATION_BYTES_MAX: usize = 21;
+
 /// The start of a list of events.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Since {
@@ -58,6 +61,10 @@ fn millis(text: &str) -> Option<i64> {
     // Docker also takes `.5s`, and the Greek letter in the place of the micro sign.
     let zero = if text.starts_with('.') { "0" } else { "" };
     let text = format!("{zero}{text}").replace('\u{3bc}', "\u{b5}");
+    // For `humantime`, a mistyped `90M` would be 90 months. It also panics if a sum is just too large.
+    if text.contains('M') || text.len() > DURATION_BYTES_MAX {
+        return None;
+    }
     let duration = humantime::parse_duration(&text).ok()?;
     duration.as_millis().try_into().ok()
 }
@@ -123,7 +130,14 @@ mod tests {
         let long = "9".repeat(40) + "h";
         let words =
             "yesterday . h 1x 1h30 -5 2027-13-01 2027-01-04T3 2027-01-04T 2027-01-04+1 2027-01-0é";
-        let others = ["", &long, "2027-01-04+99:00", "2027-01-04+01:99"];
+        let others = [
+            "",
+            "90M",
+            "18446744073709551615s1000ms",
+            &long,
+            "2027-01-04+99:00",
+            "2027-01-04+01:99",
+        ];
         for text in words.split(' ').chain(others) {
             assert!(Since::parse(text).is_err(), "{text}");
         }
