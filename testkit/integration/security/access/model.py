@@ -129,7 +129,8 @@ class Network:
             on(it.host, "sh", "-ec", "networkdb down; networkdb up >/dev/null")
 
     def compare_functions(self) -> None:
-        listed = json.loads(on(self.hosts[0], "curl", "-fsS", "--unix-socket", "/run/networkdb/networkdb.sock", "localhost/v1/cluster"))["containers"]
+        request = ["curl", "-fsS", "--unix-socket", "/run/networkdb/networkdb.sock", "localhost/v1/cluster"]
+        listed = json.loads(on(self.hosts[0], *request))["containers"]
         grants = {it["name"]: it.get("admits", []) for it in listed}
         for server, client, protocol, port in pairs(self.containers):
             says = server is client or matches(grants[server.name], "", client, protocol, port)
