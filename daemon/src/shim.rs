@@ -1,7 +1,7 @@
 //! The shim is a second process that holds network namespaces and sockets, and answers DNS and Docker, while the agent
 //! restarts. This module has the shim's entry point, and the agent's task that probes and replaces the shim.
 //!
-//! A probe checks the shim's descriptor table, DNS thread and Docker socket. [`Judge`] rates the results.
+//! A probe checks the shim's descriptor table, DNS thread and Docker socket. `Judge` rates the results.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};

@@ -55,6 +55,15 @@
 //! In the repository, `docs/internals/protocol.md` states the rules of the protocol, and `docs/internals/architecture.md` shows the
 //! layers.
 
+#![cfg_attr(
+    not(feature = "node"),
+    allow(
+        dead_code,
+        unused_imports,
+        reason = "only the node calls parts of the engine"
+    )
+)]
+
 mod config;
 #[cfg(feature = "node")]
 mod db;

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Each host records what it sees, and tells no other host unless that asks. `recorder`, `history` and `merge` decide, and do no
-//! I/O. The [`Journal`] runs them after each reading of the findings, so it has no timer. It writes only when something has changed.
+//! I/O. The `Journal` runs them after each reading of the findings, so it has no timer. It writes only when something has changed.
 //!
 //! 1. If the map of the hosts or the digest of a table has changed, `read` makes a new `View`.
 //! 2. `recorder` compares the view with the facts that it knows, and returns events. The facts outlive the agent, so a

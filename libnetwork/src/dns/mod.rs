@@ -8,9 +8,9 @@
 //! | key | text | descriptors |
 //! |---|---|---|
 //! | `dns-engine/CONTAINER` | the container's addresses and namespace | for a container with an engine: a TCP socket for the engine's name server, and a spare UDP socket |
-//! | `dns-names/NETWORK` | name of the network | a file with the lines of a [`Zone`] |
+//! | `dns-names/NETWORK` | name of the network | a file with the lines of a `Zone` |
 //! | `dns-view/CONTAINER` | a hash of the file | a file with the order of the container's networks, and its links |
-//! | `dns/CONTAINER` | a [`Scope`] | the UDP and the TCP socket for its queries, and a UDP socket for the name server of its engine |
+//! | `dns/CONTAINER` | a `Scope` | the UDP and the TCP socket for its queries, and a UDP socket for the name server of its engine |
 //!
 //! A query passes through the modules `listener`, `resolver`, `reply` and `lookup`. If these find no answer, `relay` or
 //! `upstream` forwards the query.

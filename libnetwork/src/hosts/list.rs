@@ -2,7 +2,7 @@
 //!
 //! Each host publishes a record with its name, version, capabilities and [underlay](crate::hosts::underlay). A host whose
 //! record lacks a capability is *outdated*. A host without a current record is *unknown*: it may have just joined, or
-//! have a full disk. Only encryption, isolation and key rotation wait for such hosts, through [`Hosts::require_fit`].
+//! have a full disk. Only encryption, isolation and key rotation wait for such hosts, through `Hosts::require_fit`.
 //!
 //! A record contains the epoch of its host, a number that rises with each start. A record of an earlier epoch is not
 //! current, because the host may have restarted with another program or other settings.

@@ -53,7 +53,7 @@ pub struct NewEndpoint {
     /// Network namespace of the container, for example `/run/netns/NAME` or `/proc/PID/ns/net`.
     pub namespace: PathBuf,
     /// If true, a container engine moves the interface into the container later, and also connects the container to the
-    /// outside. Until [`Controller::adopt`](crate::Controller::adopt) is called, `namespace` is the host's namespace.
+    /// outside. Until the engine reports that container, `namespace` is the host's namespace.
     pub is_for_engine: bool,
 }
 

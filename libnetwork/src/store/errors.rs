@@ -70,7 +70,7 @@ pub enum CreateError {
     /// Not all live hosts have accepted the definition.
     #[error(transparent)]
     Consent(#[from] ConsentError),
-    /// This host is not attached to [`CLUSTER`].
+    /// This host is not attached to the network of the cluster's tables.
     #[error(transparent)]
     Attach(#[from] NetworkError),
     /// The node is closed.
@@ -106,7 +106,7 @@ pub enum ChangeError {
     /// The record cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// This host is not attached to [`CLUSTER`].
+    /// This host is not attached to the network of the cluster's tables.
     #[error(transparent)]
     Attach(#[from] NetworkError),
     /// The node is closed.

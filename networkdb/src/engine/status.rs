@@ -207,7 +207,7 @@ impl Engine {
         self.sessions.differing(now, &self.io)
     }
 
-    /// Returns true if writers of any network should wait a moment; see [`Engine::is_congested_in`].
+    /// Returns true if writers of any network should wait a moment; see `Engine::is_congested_in`.
     #[must_use]
     pub fn is_congested(&self, now: Instant) -> bool {
         self.sessions.is_congested(&self.broadcast, now)

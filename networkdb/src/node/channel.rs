@@ -196,7 +196,7 @@ impl ChannelError {
 }
 
 impl ChannelRequest {
-    /// Sends the response. A response above [`Channel::BYTES_MAX`] closes the channel instead.
+    /// Sends the response. A response above `Channel::BYTES_MAX` closes the channel instead.
     pub fn respond(self, body: Bytes) {
         if body.len() <= Channel::BYTES_MAX {
             // Ignore a failure to send, because the channel may have ended.

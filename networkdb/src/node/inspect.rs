@@ -49,7 +49,7 @@ pub struct NodeStatus {
 pub struct Timings {
     /// Time from the arrival of records at a socket until they are readable. One observation per datagram or frame.
     pub applying: Histogram,
-    /// Time from a change until a peer was known to have the same contents; see [`crate::engine::Engine::convergence`].
+    /// Time from a change until a peer was known to have the same contents; see `Engine::convergence`.
     pub convergence: Histogram,
     /// Time since a peer was first known to differ, for each network, sorted by network. Zero if no peer differs.
     pub differing: Vec<(NetworkId, Duration)>,

@@ -105,7 +105,7 @@ pub enum NetworkConfigError {
     /// A segment has no subnet.
     #[error("the segment with VNI {0} needs at least one subnet")]
     NoSubnet(u32),
-    /// The network has more than [`SUBNETS_MAX`] subnets.
+    /// The network has more than `SUBNETS_MAX` subnets.
     #[error("a network has at most {SUBNETS_MAX} subnets")]
     TooManySubnets,
     /// Two segments have the same VNI.

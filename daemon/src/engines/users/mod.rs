@@ -1,6 +1,6 @@
 //! Gives networks of the cluster to the Podman of users other than root.
 //!
-//! Root grants networks to a user. Each such user gets one more [`Podman`] with its reconciler, whose smaller rights
+//! Root grants networks to a user. Each such user gets one more `Podman` with its reconciler, whose smaller rights
 //! are in [`Rights`]. A host without a grant has no socket, task or timer of this module.
 //!
 //! | module | |

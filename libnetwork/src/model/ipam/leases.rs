@@ -5,7 +5,7 @@
 //! failed host keeps its leases until its records expire.
 //!
 //! To get a lease, the host writes the record and sends it to every live member. Each member stores the record and then
-//! answers ([`answer`]). The host has the lease when all live members have accepted and [`check_grant`] agrees. Otherwise
+//! answers (`answer`). The host has the lease when all live members have accepted and `check_grant` agrees. Otherwise
 //! it deletes the record.
 //!
 //! A *single lease* has one address. It is used for a container that needs a fixed address, or whose host finds no free

@@ -2,11 +2,11 @@
 //!
 //! | module | decides |
 //! |---|---|
-//! | [`layout`] | the addresses of a network that can be assigned |
+//! | `layout` | the addresses of a network that can be assigned |
 //! | [`leases`] | which host has a block or a single address |
 //! | [`pool`] | which addresses a host can assign, and when it releases a lease |
-//! | [`history`] | which addresses clients may still remember |
-//! | [`allocation`] | the address of the next container, service or balancer |
+//! | `history` | which addresses clients may still remember |
+//! | `allocation` | the address of the next container, service or balancer |
 //! | [`overlaps`] | which host keeps an address that several hosts have |
 //!
 //! Subnets and their blocks are in [`addresses`](crate::model::addresses), because the definitions of networks need them too.

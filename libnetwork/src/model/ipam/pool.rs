@@ -27,7 +27,7 @@ const DOWN_ADVICE: &str =
 pub struct Grant {
     /// Time of the grant.
     pub time: Duration,
-    /// Addresses in the block that other hosts may have, as [`check_grant`](crate::model::ipam::leases::check_grant) returned them.
+    /// Addresses in the block that other hosts may have, as `check_grant` returned them.
     pub excluded: BTreeSet<u32>,
 }
 
