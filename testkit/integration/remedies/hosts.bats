@@ -91,7 +91,7 @@ END
     join 2
     join 3
     # A node that starts stops again if it finds its id in use, so the two start apart.
-    on 3 sh -c "networkdb down; rm $S/key"
+    on 3 sh -c "networkdb down; rm $S/key $S/state.redb"
     on 2 cat $S/node.json | on 3 sh -c "cat >$S/node.json"
     on_switch 'ip link set p3 nomaster'
     configure 3 '{"join": []}'

@@ -83,10 +83,8 @@ async fn dispatch(mut args: Args) -> Result<Verdict> {
     }
     let is_given = args.server.agent.is_some();
     let mut agent = args.server.client()?;
-    if !is_given
-        && matches!(agent.addr(), ServerAddr::Tcp(..))
-        && UnixStream::connect(SHARED_SOCKET).is_ok()
-    {
+    let has_socket = matches!(agent.addr(), ServerAddr::Unix(path) if path.exists());
+    if !is_given && !has_socket && UnixStream::connect(SHARED_SOCKET).is_ok() {
         agent = Client::new(ServerAddr::Unix(SHARED_SOCKET.into()));
     }
     let agent = agent.with_keep_alive();
