@@ -1,5 +1,6 @@
 //! `networkdb leave`, `node rm` and `node prune`: remove this node or dead nodes from the cluster permanently.
 
+use std::io::ErrorKind;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -56,7 +57,13 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Err(ClientError::Refused(problem)) => Ok(refusal(&problem)),
-        Err(error) => Ok(no_answer(&client, &error.into())),
+        Err(error) => {
+            let is_denied = matches!(&error, ClientError::Connect { reason, .. } if reason.kind() == ErrorKind::PermissionDenied);
+            if is_own && is_denied {
+                root::require()?;
+            }
+            Ok(no_answer(&client, &error.into()))
+        }
     }
 }
 

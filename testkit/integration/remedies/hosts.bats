@@ -165,7 +165,7 @@ END
     containers 1 2
     fails_with 'No space left' mounted 2 sh -c "cat /dev/zero >$S/filler"
     api 2 PUT networks/large
-    fill 2 50
+    fails_with 507 fill 2 50
     await_remedy 'state-not-stored' on 2
     shows "100% $S" mounted 2
     mounted 2 rm $S/filler

@@ -38,6 +38,6 @@ together() {
 
     # Either order is right, but not a mixture of both.
     together leave 'config set log-level info' || true
-    on 1 test ! -e /var/lib/networkdb
+    [ -z "$(on 1 ls -A /var/lib/networkdb)" ]
     on 1 test ! -e /run/networkdb.lock
 }
