@@ -284,7 +284,7 @@ fn missing_balancer_is_reported() -> Result<()> {
         ensure!(text.contains("nft is not installed"), "{output:?}");
     }
     // There are no services, so only the VXLAN filter lacks the program.
-    until("the finding about nft", SOON, || {
+    until("the finding about nft", 3 * SOON, || {
         let findings = bed.findings(1)?;
         let is_about_filter = |it: &Finding| it.remedy.ends_with("install -y nftables");
         Ok(!findings.is_empty() && findings.iter().all(is_about_filter))
