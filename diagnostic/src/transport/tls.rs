@@ -127,6 +127,11 @@ fn roots(path: &Path) -> Result<RootCertStore, TlsError> {
 fn read(path: &Path) -> Result<String, pem::Error> {
     let text = SmallFile::open(path).and_then(SmallFile::text_lossy);
     let text = text.map_err(pem::Error::Io)?;
+    // Read as UTF-16, two dashes are this character. The parser would skip their section as a comment.
+    if text.contains('\u{2d2d}') {
+        let reason = "it is partly UTF-16 and partly UTF-8; save all of it as UTF-8";
+        return Err(pem::Error::Io(std::io::Error::other(reason)));
+    }
     // `cat` joins a file that lacks its last line feed to the next one in the same line.
     let text = text
         .replace("-----\u{feff}-----", "----------")
@@ -163,12 +168,28 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 mod tests {
     use super::*;
 
+    const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----";
+
+    #[test]
+    fn utf8_after_utf16_is_refused() {
+        let first = format!("\u{feff}{CERTIFICATE}\r\n");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for order in [u16::to_le_bytes, u16::to_be_bytes] {
+            for start in ["", "\u{feff}"] {
+                let mut bytes = Vec::from_iter(first.encode_utf16().flat_map(order));
+                bytes.extend(format!("{start}{CERTIFICATE}").bytes());
+                std::fs::write(&file, bytes).unwrap();
+                let error = certificates(file.path()).unwrap_err().to_string();
+                assert!(error.ends_with("save all of it as UTF-8"), "{error}");
+            }
+        }
+    }
+
     #[test]
     fn joined_files_keep_each_certificate() {
-        let one = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----";
         let file = tempfile::NamedTempFile::new().unwrap();
         for between in ["\n", "", "\r\n\u{feff}", "\u{feff}"] {
-            std::fs::write(&file, [one, one].join(between)).unwrap();
+            std::fs::write(&file, [CERTIFICATE; 2].join(between)).unwrap();
             assert_eq!(certificates(file.path()).unwrap().len(), 2, "{between:?}");
         }
     }
