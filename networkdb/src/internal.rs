@@ -26,7 +26,7 @@ pub mod engine {
     };
 }
 
-/// What nodes sign with their [`NodeKey`].
+/// The statements that nodes sign with their [`NodeKey`].
 pub mod identity {
     pub use crate::identity::{Attestation, ExchangeKey, NodeStatement, Signature, SignedNode};
 }
@@ -47,7 +47,7 @@ pub mod node {
     };
 }
 
-/// What the simulators add to a [`Cluster`](crate::test::Cluster): a network of their own, and copies of disks.
+/// Simulated networks and copies of disks for a [`Cluster`](crate::test::Cluster).
 #[cfg(feature = "test-util")]
 pub mod test {
     pub use crate::node::fabric::{Arrival, Fabric, NameAnswer, Packet};

@@ -40,7 +40,7 @@ fn to_text(bytes: &[u8]) -> (String, bool) {
     (text.replace("\n\u{feff}", "\n"), has_errors)
 }
 
-/// Refuses a text with a zero. The unsupported encodings decode without an error, but with zeros beside each ASCII
+/// Refuses a text with a zero. The unsupported encodings decode without an error, but with zeros next to each ASCII
 /// character.
 fn refuse_zeros(text: String) -> io::Result<String> {
     match text.contains('\0') {

@@ -1,4 +1,4 @@
-//! How a request has ended: its outcome for the log, and the response if it was refused before it reached an endpoint.
+//! The outcome of a request for the log, and the response if it was refused before it reached an endpoint.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! What other layers add to the metrics of a node.
+//! The metrics that other layers add to those of a node.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;

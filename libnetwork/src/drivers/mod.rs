@@ -134,7 +134,7 @@ pub trait Driver: fmt::Debug + Send + Sync {
     /// Gives addresses to an endpoint, or returns the addresses that it already has. By default returns `None`.
     /// The controller then chooses the addresses by itself, and tells no other host.
     ///
-    /// The key of an endpoint changes with each start, so `asker` tells whose earlier address may be reused.
+    /// The key of an endpoint changes with each start, so `asker` names the container whose earlier address may be reused.
     async fn assign(
         &self,
         _network: &Network,
@@ -228,7 +228,7 @@ pub trait Driver: fmt::Debug + Send + Sync {
     }
 
     /// Returns the addresses of running containers whose records this host has not received since its restart. Returns
-    /// `None` if it cannot tell yet, which is the case for a short time after a restart. By default there are none.
+    /// `None` if they are not known yet, which is the case for a short time after a restart. By default there are none.
     async fn unrecorded(&self, _network: &NetworkId) -> Option<BTreeSet<IpAddr>> {
         Some(BTreeSet::new())
     }
