@@ -261,12 +261,10 @@ fn missing_balancer_is_reported() -> Result<()> {
         return Ok(());
     };
     bed.end(1, Signal::TERM)?;
+    // The first agent may have written the filter already. An intact one needs no nft.
+    let script = "! nft=$(command -v nft) || { nft flush ruleset && mount --bind /dev/null $nft; }";
     let mut hide = bed.on(1)?;
-    hide.args([
-        "sh",
-        "-c",
-        "command -v nft | xargs -r mount --bind /dev/null",
-    ]);
+    hide.args(["sh", "-c", script]);
     ensure!(hide.status()?.success());
     bed.start(1)?;
     let services = bed.call(1, &Services::get())?;
@@ -284,7 +282,7 @@ fn missing_balancer_is_reported() -> Result<()> {
         ensure!(text.contains("nft is not installed"), "{output:?}");
     }
     // There are no services, so only the VXLAN filter lacks the program.
-    until("the finding about nft", 3 * SOON, || {
+    until("the finding about nft", SOON, || {
         let findings = bed.findings(1)?;
         let is_about_filter = |it: &Finding| it.remedy.ends_with("install -y nftables");
         Ok(!findings.is_empty() && findings.iter().all(is_about_filter))
