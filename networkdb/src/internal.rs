@@ -18,11 +18,12 @@ pub mod engine {
     pub use crate::engine::{
         Accepted, Answers, AttachmentRecord, Audience, Barred, Body, Bookmark, ConsentError,
         ConsentRule, Decision, Difference, Digest, Engine, HostProbe, Identity, Input,
-        InspectToken, Inspected, JoinProgress, JoinToken, Lookup, LostEntry, Member, MemberState,
-        MemberStatus, MergedStats, MergedTable, NetworkStats, NetworkTables, NodeRecord, Output,
-        Owner, Persistent, Proposal, Question, RecordName, RecordRef, RemovalError, RequestToken,
-        Roster, StateHash, Store, StreamId, Table, TableChange, TableRecord, TableStats, Tenure,
-        Timer, Unsaved, Write, WriteAction, WriteKind, short_hash, value_hash,
+        InspectToken, Inspected, JoinProgress, JoinToken, KeyRange, Lookup, LostEntry, Member,
+        MemberState, MemberStatus, MergedStats, MergedTable, NetworkStats, NetworkTables,
+        NodeRecord, Output, Owner, Persistent, Proposal, Question, RecordName, RecordRef,
+        RemovalError, RequestToken, Roster, StateHash, Store, StreamId, Table, TableChange,
+        TableRecord, TableStats, Tenure, Timer, Unsaved, Write, WriteAction, WriteKind, short_hash,
+        value_hash,
     };
 }
 
@@ -41,9 +42,9 @@ pub mod keyring {
 pub mod node {
     pub use crate::node::{
         Channel, ChannelError, ChannelRequest, CheckError, CheckOutcome, GOSSIP_PORT, Guest,
-        GuestError, GuestRequest, HISTORY_EVENTS, JoinError, JoinFailure, LastingRecords, Leaving,
-        NodeStatus, Peer, PeerCheck, Position, PositionError, RefusedNode, SetAside, Timings,
-        Tunnel, Watch, WatchEvent, WatchFilter, WatchItem, renew_identity,
+        GuestError, GuestRequest, HISTORY_EVENTS, JoinError, JoinFailure, KeyFilter,
+        LastingRecords, Leaving, NodeStatus, Peer, PeerCheck, Position, PositionError, RefusedNode,
+        SetAside, Timings, Tunnel, Watch, WatchEvent, WatchFilter, WatchItem, renew_identity,
     };
 }
 

@@ -84,7 +84,7 @@ mod wire;
 #[cfg(feature = "node")]
 pub use db::{
     BoxError, Builder, Change, Codec, Db, Entry, Member, MemberChange, MemberState, MemberWatch,
-    Mirror, Network, Raw, ReadError, Table, Watch, Written,
+    Mirror, Network, Raw, ReadError, Snapshot, Table, Watch, Written,
 };
 pub use engine::{NetworkError, Removal, SeenError, WriteError};
 pub use id::{Key, NameError, NetworkId, NodeId, NodeName, TableName, TableOptions, VersionTag};

@@ -1,21 +1,18 @@
 //! Endpoint that lists the entries of a table in pages.
 //!
-//! Tables are not ordered by key. Each page therefore walks the whole table, keeping only the keys of one page, and
-//! then reads the values of these keys. The cursor is the last key of a page, and the next page starts after it. So
-//! concurrent creates and deletes never make a page skip or repeat an entry that exists throughout.
-
-use std::cell::RefCell;
-use std::collections::BinaryHeap;
+//! The cursor is the last key of a page, and the next page starts after it. So concurrent creates and deletes never make
+//! a page skip or repeat an entry that exists throughout.
 
 use axum::extract::State;
 use networkdb::Key;
-use networkdb::internal::engine::{MergedTable, RecordRef};
+use networkdb::internal::engine::{KeyRange, MergedTable, RecordRef};
 use serde::{Deserialize, Deserializer, Serialize};
+use tokio::task::yield_now;
 use utoipa::{IntoParams, ToSchema};
 
 use super::entries::Entry;
 use super::extract::{PathParams, QueryParams, TablePath};
-use super::{Api, Json, networks, run_blocking};
+use super::{Api, Json, networks};
 use crate::client::Call;
 use crate::http::Problem;
 
@@ -66,51 +63,23 @@ impl Page {
 
 /// Key after which a page starts; hexadecimal in the query.
 #[derive(Debug)]
-struct Cursor(Vec<u8>);
+struct Cursor(Key);
 
 impl<'de> Deserialize<'de> for Cursor {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let is_lowercase = !text.bytes().any(|it| it.is_ascii_uppercase());
         let bytes = hex::decode(text).ok().filter(|_| is_lowercase);
-        let bytes = bytes.filter(|bytes| (1..=255).contains(&bytes.len()));
+        let key = bytes.and_then(|bytes| Key::new(String::from_utf8(bytes).ok()?).ok());
         let no_cursor =
             || serde::de::Error::custom("invalid cursor: use `next` of the previous page");
-        bytes.map(Self).ok_or_else(no_cursor)
+        key.map(Self).ok_or_else(no_cursor)
     }
 }
 
 /// Returns the cursor for the page after a key.
 fn cursor(key: &str) -> String {
     hex::encode(key)
-}
-
-/// Collects the keys of one page: the smallest keys that start with a prefix and sort after a given key.
-#[derive(Debug)]
-struct FirstKeys<'a> {
-    after: Option<&'a [u8]>,
-    prefix: &'a str,
-    limit: usize,
-    keys: BinaryHeap<Box<str>>,
-}
-
-impl FirstKeys<'_> {
-    /// Returns true if a key belongs to the page, as far as the keys so far show.
-    fn wants(&self, key: &str) -> bool {
-        let is_after = self.after.is_none_or(|after| key.as_bytes() > after);
-        let last = self.keys.peek().filter(|_| self.keys.len() >= self.limit);
-        is_after && key.starts_with(self.prefix) && last.is_none_or(|last| key < &**last)
-    }
-
-    fn offer(&mut self, key: &str) {
-        if !self.wants(key) {
-            return;
-        }
-        if self.keys.len() >= self.limit {
-            self.keys.pop();
-        }
-        self.keys.push(key.into());
-    }
 }
 
 impl PageQuery {
@@ -123,48 +92,43 @@ impl PageQuery {
     }
 }
 
-fn page(table: &MergedTable<'_>, query: &PageQuery) -> Page {
+/// Reads a page. Lets other tasks run while it sorts the keys, or passes over entries that it does not list.
+async fn page(table: &MergedTable<'_>, query: &PageQuery) -> Page {
     let limit = usize::from(query.limit.unwrap_or(LIMIT));
-    let first = RefCell::new(FirstKeys {
-        after: query.cursor.as_ref().map(|cursor| &cursor.0[..]),
-        prefix: query.prefix.as_deref().unwrap_or_default(),
-        // Collect one extra key to find out whether there is a next page.
-        limit: limit + 1,
-        keys: BinaryHeap::new(),
-    });
-    table.walk(
-        |key| first.borrow().wants(key),
-        |_, record| {
-            if query.value_of(record).is_some() {
-                first.borrow_mut().offer(record.key());
-            }
-        },
-    );
-    let mut keys = first.into_inner().keys.into_sorted_vec();
-    let mut has_more = keys.len() > limit;
-    keys.truncate(limit);
-    let mut entries = Vec::new();
-    let mut bytes = 0;
-    let mut last = None;
-    for name in &keys {
-        if bytes >= VALUE_BYTES_MAX {
-            has_more = true;
-            break;
+    let mut range = KeyRange::prefix(query.prefix.as_deref().unwrap_or_default());
+    if let Some(Cursor(after)) = &query.cursor {
+        range.skip_through(after.as_str());
+    }
+    let (mut entries, mut bytes) = (Vec::<Entry>::new(), 0);
+    loop {
+        while !table.sort_some() {
+            yield_now().await;
         }
-        last = Some(name);
-        let entry = table.inspect(name, |twin, record| {
-            let key = Key::new(name).expect("copied from a valid key");
-            let value = query.value_of(record)?.to_vec().into();
-            Some(Entry::new(key, value, &record.version(), twin.is_lasting()))
-        });
-        // Skip an entry that was deleted since the walk.
-        if let Some(entry) = entry.flatten() {
+        // One more key shows whether there is a next page.
+        let keys = table.keys_in(&range, limit + 1);
+        for key in &keys {
+            let entry = table.inspect(key.as_str(), |twin, record| {
+                let value = query.value_of(record)?.to_vec().into();
+                let version = record.version();
+                Some(Entry::new(key.clone(), value, &version, twin.is_lasting()))
+            });
+            let Some(entry) = entry.flatten() else {
+                continue;
+            };
+            if entries.len() == limit || bytes >= VALUE_BYTES_MAX {
+                let next = entries.last().map(|last| cursor(last.key.as_str()));
+                return Page { entries, next };
+            }
             bytes += entry.value.0.len();
             entries.push(entry);
         }
+        let Some(last) = keys.get(limit) else {
+            let next = None;
+            return Page { entries, next };
+        };
+        range.skip_through(last.as_str());
+        yield_now().await;
     }
-    let next = last.filter(|_| has_more).map(|key| cursor(key));
-    Page { entries, next }
 }
 
 /// Lists the entries of a table in pages, sorted by key.
@@ -192,8 +156,11 @@ pub(crate) async fn list(
         )));
     }
     let tables = networks::tables_in(&api.db, &names.network)?;
-    let page = run_blocking(move || page(&tables.merged(&names.table), &query)).await;
-    Ok(Json(page))
+    if query.hidden == Some(true) && !tables.has_hidden_owners() {
+        let (entries, next) = (Vec::new(), None);
+        return Ok(Json(Page { entries, next }));
+    }
+    Ok(Json(page(&tables.merged(&names.table), &query).await))
 }
 
 #[cfg(test)]
@@ -201,28 +168,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_keys_after_the_cursor_are_kept() {
-        let mut first = FirstKeys {
-            after: Some(b"b"),
-            prefix: "",
-            limit: 2,
-            keys: BinaryHeap::new(),
-        };
-        for key in ["e", "a", "d", "b", "c", "f"] {
-            first.offer(key);
-            assert!(first.keys.len() <= 2);
-        }
-        assert_eq!(first.keys.into_sorted_vec(), ["c".into(), "d".into()]);
-    }
-
-    #[test]
     fn cursor_round_trips() {
         let read = |text: &str| {
             let value = serde_json::Value::from(text);
             serde_json::from_value::<Cursor>(value).ok().map(|it| it.0)
         };
-        assert_eq!(read(&cursor("é/x")), Some("é/x".into()));
-        for text in ["", "0", "0g", "+1", "AA", &"00".repeat(256)] {
+        assert_eq!(read(&cursor("é/x")), Key::new("é/x").ok());
+        for text in ["", "0", "0g", "+1", "AA", "ff", &"00".repeat(256)] {
             assert_eq!(read(text), None, "{text}");
         }
     }

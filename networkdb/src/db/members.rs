@@ -147,12 +147,11 @@ impl Db {
     /// Reports the live members, and then each node that joins, moves, fails or leaves.
     pub async fn watch_members(&self) -> Result<MemberWatch, Closed> {
         let filter = WatchFilter {
-            network: None,
             // Only member events are wanted. A filter cannot exclude all tables, so this filter selects an unused
             // table.
             table: Some(TableName::new("_no-table").expect("a short name")),
             members: true,
-            is_merged: false,
+            ..WatchFilter::default()
         };
         let mut tick = interval(ADDRESS_PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

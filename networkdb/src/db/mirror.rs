@@ -1,6 +1,6 @@
 //! A decoded copy of a table that follows its changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::sync::watch::{Receiver, Sender, channel};
 
 use super::table::Caller;
 use super::watch::{Event, Watch};
-use super::{Change, Codec, Entry};
+use super::{Change, Codec, Entry, Snapshot};
 use crate::id::{Key, TableName};
 use crate::node::Closed;
 
@@ -20,7 +20,7 @@ const CHANGES_MAX: usize = 1_024;
 /// The content of a mirror.
 #[derive(Debug)]
 struct Content<T> {
-    entries: Arc<BTreeMap<Key, Arc<Entry<T>>>>,
+    entries: Arc<Snapshot<T>>,
     unreadable: BTreeSet<Key>,
     /// The name of the table, until the log has a line about an omitted entry.
     warns_for: Option<TableName>,
@@ -82,11 +82,9 @@ impl<T: Send + Sync + 'static> Mirror<T> {
 }
 
 impl<T> Mirror<T> {
-    /// Returns all entries as they are now. Later changes do not affect the returned map.
-    ///
-    /// Drop the map soon: while a caller holds the map, the next change has to copy all of it.
+    /// Returns all entries as they are now. Later changes do not affect the snapshot.
     #[must_use]
-    pub fn current(&self) -> Arc<BTreeMap<Key, Arc<Entry<T>>>> {
+    pub fn current(&self) -> Arc<Snapshot<T>> {
         Arc::clone(&self.content.borrow().entries)
     }
 
@@ -122,17 +120,19 @@ impl<T> Content<T> {
         match event {
             Event::Change(Change::Put(entry)) => {
                 self.unreadable.remove(&entry.key);
-                Arc::make_mut(&mut self.entries).insert(entry.key.clone(), Arc::new(entry));
+                Arc::make_mut(&mut self.entries)
+                    .0
+                    .insert(entry.key.clone(), Arc::new(entry));
             }
             Event::Change(Change::Removed { key, .. }) => {
-                Arc::make_mut(&mut self.entries).remove(&key);
+                Arc::make_mut(&mut self.entries).0.remove(&key);
             }
             Event::Unreadable { key, error, .. } => {
                 if let Some(table) = self.warns_for.take() {
                     let error: &dyn std::error::Error = &error;
                     tracing::warn!(%table, error, "a mirror omits entries; Mirror::unreadable lists them");
                 }
-                Arc::make_mut(&mut self.entries).remove(&key);
+                Arc::make_mut(&mut self.entries).0.remove(&key);
                 self.unreadable.insert(key);
             }
             Event::UnreadableRemoved(key) => {
@@ -156,7 +156,7 @@ async fn follow<C: Codec>(mut watch: Watch<C>, content: Sender<Content<C::Value>
             Some(event) => vec![event],
             None => return,
         };
-        // Apply all pending changes at once, because each update has to copy the map if a reader holds it.
+        // Apply all pending changes at once, so that readers wake up once.
         let mut context = Context::from_waker(Waker::noop());
         while events.len() < CHANGES_MAX
             && let Poll::Ready(Some(event)) = watch.poll_event(&mut context)

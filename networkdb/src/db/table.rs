@@ -3,23 +3,22 @@
 //! Values are copied while the table is locked, but decoded after the lock is released, because a codec may be slow or
 //! panic.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
+use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::watch::{Feed, Watch};
 use super::{BoxError, Codec, Mirror, Written};
-use crate::engine::{
-    Accepted, ConsentError, ConsentRule, Decision, Proposal, RecordName, RecordRef, SeenError,
-    Write, WriteAction, WriteError,
-};
+use crate::engine::{Accepted, KeyRange, RecordName, RecordRef, Write, WriteAction, WriteError};
 use crate::id::{Key, LamportTime, NetworkId, NodeId, Stamp, TableName, Version, VersionTag};
-use crate::node::{Closed, Node};
+use crate::node::{Closed, KeyFilter, Node};
 use crate::record::WriteKind;
 use crate::sync::RwLock;
+
+mod workspace;
 
 /// Largest value, in bytes, that [`Table::get`] copies without an allocation.
 const SMALL_BYTES: usize = 256;
@@ -214,6 +213,13 @@ impl Inner {
     }
 }
 
+/// An item of an iteration.
+type Read<C> = Result<Entry<<C as Codec>::Value>, ReadError>;
+
+fn copy_value(record: &RecordRef<'_>) -> Option<Vec<u8>> {
+    record.value().map(<[u8]>::to_vec)
+}
+
 /// Encodes a value for a write.
 fn encode<C: Codec>(value: &C::Value) -> Result<bytes::Bytes, WriteError> {
     let encoded = C::encode(value).map_err(|error| WriteError::Encode {
@@ -274,39 +280,89 @@ impl<C: Codec> Table<C> {
     ///
     /// Writes may happen during the iteration. An entry that exists all the time is returned exactly once.
     pub fn try_iter(&self) -> impl Iterator<Item = Result<Entry<C::Value>, ReadError>> + use<C> {
-        self.try_prefix("")
+        self.decode_all(|table| table.copies(copy_value))
     }
 
-    /// Returns the entries whose keys begin with `prefix`, like [`Table::try_iter`]. Scans the whole table, unless it is
-    /// a stored table. Use a [`Mirror`] for frequent calls.
+    /// Returns the entries whose keys begin with `prefix`, sorted by key. Otherwise works like [`Table::try_iter`].
+    ///
+    /// The time depends on the entries that are read, not on the size of the table. But the first read in order sorts
+    /// the keys, which takes about a second for a million. They stay sorted, and take 40 bytes each beside their text.
     pub fn try_prefix(
         &self,
         prefix: &str,
     ) -> impl Iterator<Item = Result<Entry<C::Value>, ReadError>> + use<C> {
-        let (table, error) = match self.inner.with(Arc::clone) {
-            Ok(table) => (table, None),
-            Err(error) => (None, Some(Err(error))),
-        };
-        let copies =
-            table.map(|table| table.copies(prefix, |record| record.value().map(<[u8]>::to_vec)));
-        let copies = copies.into_iter().flatten();
-        let entries = copies.map(|(key, value, version)| Entry::decode::<C>(key, &value, version));
-        entries.chain(error)
+        self.in_order(KeyRange::prefix(prefix))
+    }
+
+    /// Returns the entries whose keys are between two bounds, like [`Table::try_prefix`]. Keys are compared by their bytes.
+    ///
+    /// ```
+    /// # use std::ops::Bound::{Excluded, Unbounded};
+    /// # use networkdb::{BoxError, Db};
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), BoxError> {
+    /// # let db = Db::builder().start().await?;
+    /// let visits = db.network("app").await?.table::<u32>("visits")?;
+    /// for day in ["2030-01-31", "2030-02-01", "2030-02-02"] {
+    ///     visits.put(day, &1).await?;
+    /// }
+    /// assert_eq!(visits.try_range("2030-02".."2030-03").count(), 2);
+    ///
+    /// // A page of at most 100 entries, after the last key of the page before.
+    /// let page = visits.try_range((Excluded("2030-02-01"), Unbounded)).take(100);
+    /// assert_eq!(page.count(), 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn try_range<'a, R: RangeBounds<&'a str>>(
+        &self,
+        keys: R,
+    ) -> impl Iterator<Item = Result<Entry<C::Value>, ReadError>> + use<C, R> {
+        self.in_order(KeyRange::between(&keys))
     }
 
     /// Returns the entries of [`Table::try_iter`] without its errors. Logs the first error of this handle as a warning.
     pub fn iter(&self) -> impl Iterator<Item = Entry<C::Value>> + use<C> {
-        self.prefix("")
+        self.try_iter().filter_map(self.without_errors())
     }
 
-    /// Returns the entries of [`Table::try_prefix`] without its errors. Logs the first error of this handle as a warning.
+    /// Returns the entries of [`Table::try_prefix`] without its errors, like [`Table::iter`].
     pub fn prefix(&self, prefix: &str) -> impl Iterator<Item = Entry<C::Value>> + use<C> {
-        let inner = Arc::clone(&self.inner);
-        let entries = self.try_prefix(prefix);
-        entries.filter_map(move |entry| entry.inspect_err(|error| inner.warn(error)).ok())
+        self.try_prefix(prefix).filter_map(self.without_errors())
     }
 
-    /// Counts the entries by visiting all of them. Includes values that cannot be decoded.
+    /// Returns the entries of [`Table::try_range`] without its errors, like [`Table::iter`].
+    pub fn range<'a, R: RangeBounds<&'a str>>(
+        &self,
+        keys: R,
+    ) -> impl Iterator<Item = Entry<C::Value>> + use<C, R> {
+        self.try_range(keys).filter_map(self.without_errors())
+    }
+
+    fn in_order(&self, range: KeyRange) -> impl Iterator<Item = Read<C>> + use<C> {
+        self.decode_all(|table| table.copies_in(range, copy_value))
+    }
+
+    fn decode_all<F, I>(&self, copy: F) -> impl Iterator<Item = Read<C>> + use<C, F, I>
+    where
+        F: FnOnce(Arc<crate::engine::Table>) -> I,
+        I: Iterator<Item = (Key, Vec<u8>, Version)>,
+    {
+        let (table, error) = match self.inner.with(Arc::clone) {
+            Ok(table) => (table, None),
+            Err(error) => (None, Some(Err(error))),
+        };
+        let copies = table.map(copy).into_iter().flatten();
+        let entries = copies.map(|(key, value, version)| Entry::decode::<C>(key, &value, version));
+        entries.chain(error)
+    }
+
+    fn without_errors(&self) -> impl Fn(Read<C>) -> Option<Entry<C::Value>> + use<C> {
+        let inner = Arc::clone(&self.inner);
+        move |entry| entry.inspect_err(|error| inner.warn(error)).ok()
+    }
+
+    /// Returns the number of entries. Includes values that cannot be decoded.
     #[must_use]
     pub fn len(&self) -> usize {
         let entries = self.inner.with(|table| table.stats().entries);
@@ -401,10 +457,20 @@ impl<C: Codec> Table<C> {
             .await
     }
 
-    /// Watches the entries whose keys begin with `prefix`: reports the existing ones, then every change.
+    /// Watches the entries whose keys begin with `prefix`: reports the existing ones, then every change. Writes of other
+    /// keys cost the watch nothing. A prefix that is not empty sorts the keys, like [`Table::try_prefix`].
     pub async fn watch(&self, prefix: &str) -> Result<Watch<C>, Closed> {
+        self.watch_keys(KeyFilter::Prefix(prefix.to_owned())).await
+    }
+
+    /// Watches one key, like [`Table::watch`].
+    pub async fn watch_key(&self, key: Key) -> Result<Watch<C>, Closed> {
+        self.watch_keys(KeyFilter::Exact(key)).await
+    }
+
+    async fn watch_keys(&self, keys: KeyFilter) -> Result<Watch<C>, Closed> {
         let it = &self.inner;
-        let feed = Feed::start(&it.node, (&it.network, &it.name), prefix).await?;
+        let feed = Feed::start(&it.node, (&it.network, &it.name), keys).await?;
         Ok(Watch::new(feed))
     }
 
@@ -415,110 +481,6 @@ impl<C: Codec> Table<C> {
         C::Value: Send + Sync + 'static,
     {
         Mirror::start(self.watch(prefix).await?, self.inner.caller).await
-    }
-}
-
-/// Methods that the other crates of this repository need.
-#[doc(hidden)]
-impl<C: Codec> Table<C> {
-    /// Works like [`Table::update_if`], but the entry keeps its place among the writes of its key. So a correction that
-    /// a program makes by itself never undoes a write or a delete that it has not seen. Only for the cluster-owned tables
-    /// of `libnetwork`, like [`internal`](crate::internal).
-    pub async fn amend(&self, read: &Entry<C::Value>, value: &C::Value) -> Result<(), WriteError> {
-        assert!(self.inner.name.options().is_cluster_owned);
-        let action = WriteAction::Amend {
-            value: encode::<C>(value)?,
-            version: Box::new(read.full_version()),
-        };
-        self.inner.write(read.key.clone(), action).await.map(drop)
-    }
-
-    /// Returns a handle to the same table whose writes do not wait for the disk. Such a write reaches the disk at the
-    /// latest with the next write that does wait. Only for `libnetwork`, like [`internal`](crate::internal).
-    #[must_use]
-    pub fn unsynced(&self) -> Self {
-        let it = &self.inner;
-        it.node.unsynced().typed_table(&it.network, &it.name)
-    }
-
-    /// Creates an entry if all live nodes of the network accept it. Returns the answers of the nodes. Only for
-    /// `libnetwork`, like [`internal`](crate::internal).
-    ///
-    /// Each node decides by the rule that its program has set with [`Table::set_consent_rule`]. So if two entries
-    /// conflict, such as two claims of one address, at most one of them is created. During a partition of the network,
-    /// both can be created.
-    ///
-    /// This normally takes one round trip, and some seconds if a node fails at that moment. After an error there is no entry,
-    /// except after [`WriteError::NotStored`]. If this node stops before the call returns, an entry can remain that not all
-    /// nodes have accepted.
-    pub async fn create_with_consent(
-        &self,
-        key: &str,
-        value: &C::Value,
-    ) -> Result<BTreeMap<NodeId, Vec<u8>>, ConsentError> {
-        let key = Key::new(key).map_err(WriteError::from)?;
-        let value = encode::<C>(value)?;
-        self.inner.check_disk()?;
-        let name = self.inner.record(key);
-        self.inner.node.create_with_consent(name, value).await
-    }
-
-    /// Waits for the outcome of a [`Table::create_with_consent`] that is running for this key on any node. The wait
-    /// ends when all live nodes of the network hold the record under the key, and the creating node has their
-    /// decisions. Afterwards the entry exists only if all nodes have accepted it.
-    pub async fn await_creation(&self, key: &str, timeout: Duration) -> Result<(), SeenError> {
-        let Ok(key) = Key::new(key) else {
-            return Ok(());
-        };
-        let requests = self.inner.node.seen_requests();
-        let name = self.inner.record(key);
-        requests.wait(name, None, timeout).await.map(drop)
-    }
-
-    /// Sets the rule by which this node decides about new entries of the table, those of other nodes included.
-    ///
-    /// The rule is called with the new entry and all other entries. Entries of failed nodes are included, because these
-    /// nodes may return. The rule must be fast, because the node handles nothing else in the meantime. Set the rule on
-    /// every node of the network: a node without a rule does not answer. While a value cannot be decoded, every new
-    /// entry is rejected, because it might conflict with that value.
-    ///
-    /// ```
-    /// # use networkdb::{BoxError, Db, internal::engine::Decision};
-    /// # #[tokio::main]
-    /// # async fn main() -> Result<(), BoxError> {
-    /// # let db = Db::builder().start().await?;
-    /// // Each service has a port of its own.
-    /// let ports = db.network("app").await?.table::<u16>("ports")?;
-    /// ports
-    ///     .set_consent_rule(|new, others| {
-    ///         match others.iter().any(|other| other.value == new.value) {
-    ///             true => Decision::Reject("another service has the port".to_owned()),
-    ///             false => Decision::Accept(Vec::new()),
-    ///         }
-    ///     })
-    ///     .await?;
-    /// ports.create_with_consent("web", &8080).await?;
-    /// assert!(ports.create_with_consent("mail", &8080).await.is_err());
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn set_consent_rule(
-        &self,
-        rule: impl Fn(&Entry<C::Value>, &[Entry<C::Value>]) -> Decision + Send + Sync + 'static,
-    ) -> Result<(), Closed> {
-        let decode = |(key, value, version): (Key, Vec<u8>, Version)| {
-            Entry::<C::Value>::decode::<C>(key, &value, version)
-        };
-        let rule = ConsentRule::new(move |new: &Proposal| {
-            let entry = decode((new.key.clone(), new.value.to_vec(), new.version.clone()));
-            let others: Result<Vec<_>, _> = new.others().map(decode).collect();
-            match (entry, others) {
-                (Ok(entry), Ok(others)) => rule(&entry, &others),
-                (Err(error), _) | (_, Err(error)) => Decision::Reject(error.to_string()),
-            }
-        });
-        let it = &self.inner;
-        it.node.set_consent_rule(&it.network, &it.name, rule).await
     }
 }
 

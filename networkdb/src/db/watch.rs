@@ -17,7 +17,7 @@ use bytes::Bytes;
 use super::{Codec, Entry, ReadError};
 use crate::engine::{RecordRef, Removal, Store, TableChange};
 use crate::id::{Key, NetworkId, NodeId, TableName, Version};
-use crate::node::{self, Closed, Node, WatchEvent, WatchFilter, WatchItem};
+use crate::node::{self, Closed, KeyFilter, Node, WatchEvent, WatchFilter, WatchItem};
 
 /// A change of an entry.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -72,6 +72,8 @@ pub struct Watch<C> {
     feed: Feed,
     /// Keys whose values cannot be decoded.
     unreadable: BTreeSet<Key>,
+    /// True once the entries that existed at the start have been reported.
+    has_existing: bool,
     codec: PhantomData<fn() -> C>,
 }
 
@@ -80,6 +82,7 @@ impl<C: Codec> Watch<C> {
         Self {
             feed,
             unreadable: BTreeSet::new(),
+            has_existing: false,
             codec: PhantomData,
         }
     }
@@ -91,22 +94,46 @@ impl<C: Codec> Watch<C> {
         poll_fn(|context| self.poll_change(context)).await
     }
 
+    /// Works like [`Watch::next`] until the watch has reported all entries that existed at its start. From then on, it
+    /// returns `None` at once. Fails if the node stops before.
+    ///
+    /// This method is cancel safe.
+    ///
+    /// ```
+    /// # use networkdb::{BoxError, Db};
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), BoxError> {
+    /// # let db = Db::builder().start().await?;
+    /// let routes = db.network("app").await?.table::<u16>("routes")?;
+    /// let mut changes = routes.watch("").await?;
+    /// while let Some(change) = changes.next_existing().await? {
+    ///     println!("{change:?}");
+    /// }
+    /// println!("all routes are known");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn next_existing(&mut self) -> Result<Option<Change<C::Value>>, Closed> {
+        while !self.has_existing {
+            let event = poll_fn(|context| self.poll_event(context)).await;
+            if let Some(change) = event.ok_or(Closed)?.into_change() {
+                return Ok(Some(change));
+            }
+        }
+        Ok(None)
+    }
+
     pub(super) fn table(&self) -> &TableName {
         &self.feed.table
     }
 
     fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<Option<Change<C::Value>>> {
-        loop {
-            match ready!(self.poll_event(context)) {
-                Some(Event::Change(change)) => return Poll::Ready(Some(change)),
-                Some(Event::Unreadable { key, owner, .. }) => {
-                    let reason = Removal::Unreadable;
-                    return Poll::Ready(Some(Change::Removed { key, owner, reason }));
-                }
-                Some(Event::UnreadableRemoved(_) | Event::Complete) => {}
-                None => return Poll::Ready(None),
+        while let Some(event) = ready!(self.poll_event(context)) {
+            if let Some(change) = event.into_change() {
+                return Poll::Ready(Some(change));
             }
         }
+        Poll::Ready(None)
     }
 
     /// Returns the next change, or the notice that all existing entries were reported.
@@ -138,7 +165,10 @@ impl<C: Codec> Watch<C> {
             FeedEvent::Removed(key, owner, reason) => {
                 Event::Change(Change::Removed { key, owner, reason })
             }
-            FeedEvent::Complete => Event::Complete,
+            FeedEvent::Complete => {
+                self.has_existing = true;
+                Event::Complete
+            }
         };
         Poll::Ready(Some(event))
     }
@@ -157,7 +187,7 @@ impl<C> fmt::Debug for Watch<C> {
         f.debug_struct("Watch")
             .field("network", &self.feed.network)
             .field("table", &self.feed.table)
-            .field("prefix", &self.feed.prefix)
+            .field("keys", &self.feed.keys)
             .finish_non_exhaustive()
     }
 }
@@ -178,6 +208,19 @@ pub(super) enum Event<T> {
     Complete,
 }
 
+impl<T> Event<T> {
+    fn into_change(self) -> Option<Change<T>> {
+        match self {
+            Self::Change(change) => Some(change),
+            Self::Unreadable { key, owner, .. } => {
+                let reason = Removal::Unreadable;
+                Some(Change::Removed { key, owner, reason })
+            }
+            Self::UnreadableRemoved(_) | Self::Complete => None,
+        }
+    }
+}
+
 /// Event of a watch before decoding.
 #[derive(Debug, Eq, PartialEq)]
 enum FeedEvent {
@@ -193,45 +236,47 @@ pub(super) struct Feed {
     store: Arc<Store>,
     network: NetworkId,
     table: TableName,
-    prefix: String,
+    keys: KeyFilter,
     /// The entries that were reported to the watcher.
     reported: BTreeMap<Key, Version>,
     /// Reported entries that have not yet appeared in the snapshot that is being read.
     unconfirmed: BTreeMap<Key, Version>,
-    /// True if no snapshot is being read. An entry that is then still in `unconfirmed` was missing from the last
-    /// snapshot, so it no longer exists.
-    is_complete: bool,
+    /// True if a snapshot has just ended. An entry that is still in `unconfirmed` was missing from it, so it no longer
+    /// exists.
+    has_snapshot_ended: bool,
 }
 
 impl Feed {
     pub(super) async fn start(
         node: &Node,
         (network, table): (&NetworkId, &TableName),
-        prefix: &str,
+        keys: KeyFilter,
     ) -> Result<Self, Closed> {
         let filter = WatchFilter {
             network: Some(network.clone()),
             table: Some(table.clone()),
-            members: false,
-            is_merged: false,
+            keys: keys.clone(),
+            ..WatchFilter::default()
         };
         Ok(Self {
             watch: node.watch(filter).await?,
             store: Arc::clone(node.store()),
             network: network.clone(),
             table: table.clone(),
-            prefix: prefix.to_owned(),
+            keys,
             reported: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
-            is_complete: false,
+            has_snapshot_ended: false,
         })
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<FeedEvent>> {
         loop {
-            if self.is_complete
-                && let Some((key, version)) = self.unconfirmed.pop_first()
-            {
+            if self.has_snapshot_ended {
+                let Some((key, version)) = self.unconfirmed.pop_first() else {
+                    self.has_snapshot_ended = false;
+                    return Poll::Ready(Some(FeedEvent::Complete));
+                };
                 let reason = self.reason_of_absence(&key);
                 return Poll::Ready(Some(FeedEvent::Removed(key, version.owner, reason)));
             }
@@ -247,11 +292,10 @@ impl Feed {
     fn handle(&mut self, item: WatchItem) -> Option<FeedEvent> {
         match item {
             WatchItem::Synced(_) => {
-                self.is_complete = true;
-                Some(FeedEvent::Complete)
+                self.has_snapshot_ended = true;
+                None
             }
             WatchItem::Snapshot(WatchEvent::Resync) => {
-                self.is_complete = false;
                 self.unconfirmed.append(&mut self.reported);
                 None
             }
@@ -264,9 +308,6 @@ impl Feed {
     /// Compares a change with the reported entries. Returns an event if the change is new to the watcher.
     fn compare(&mut self, change: TableChange) -> Option<FeedEvent> {
         let TableChange { key, version, .. } = change;
-        if !key.as_str().starts_with(&self.prefix) {
-            return None;
-        }
         let unconfirmed = self.unconfirmed.remove(&key);
         let Some(value) = change.value else {
             let removed = unconfirmed.or_else(|| self.reported.remove(&key))?;

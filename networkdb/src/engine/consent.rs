@@ -28,7 +28,7 @@ use super::Engine;
 use super::apply::Source;
 use super::io::{Output, RequestToken};
 use super::requests::{Missing, Purpose, Request, names};
-use super::tables::table::{Lookup, Table};
+use super::tables::table::{KeyRange, Lookup, Table};
 use super::tables::{RecordName, Write, WriteAction, WriteError};
 use crate::config::Rule;
 use crate::id::{Key, NetworkId, NodeId, Stamp, TableName, Version};
@@ -99,15 +99,15 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Returns the other entries of the table, those of failed nodes included, in no particular order.
+    /// Returns the other entries of the table, those of failed nodes included, sorted by key.
     pub fn others(&self) -> impl Iterator<Item = (Key, Vec<u8>, Version)> {
         self.others_with("")
     }
 
-    /// Returns the other entries whose keys begin with `prefix`. In a stored table, only these entries are read.
+    /// Returns the other entries whose keys begin with `prefix`. Only these entries are read.
     pub fn others_with(&self, prefix: &str) -> impl Iterator<Item = (Key, Vec<u8>, Version)> {
         let copies = self.table.clone().map(|table| {
-            table.copies(prefix, move |record| {
+            table.copies_in(KeyRange::prefix(prefix), move |record| {
                 self.read.update(|read| read + 1);
                 let hidden = record.hidden_value().filter(|_| self.counts_hidden);
                 let value = record.value().or(hidden)?;

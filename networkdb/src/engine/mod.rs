@@ -65,7 +65,7 @@ pub use membership::Member;
 pub use membership::forged_packet;
 pub use requests::SeenError;
 pub use status::NetworkStats;
-pub use tables::table::{Bookmark, Lookup, Owner, RecordRef, Table, TableStats};
+pub use tables::table::{Bookmark, KeyRange, Lookup, Owner, RecordRef, Table, TableStats};
 pub use tables::{
     Accepted, MergedStats, MergedTable, NetworkTables, RecordName, Store, Tenure, Unsaved, Write,
     WriteAction, WriteError,

@@ -20,7 +20,7 @@ use super::report::{Report, log_progress};
 use super::shared::SharedEngine;
 use super::table_limits::TableLimits;
 use super::udp::SealedSocket;
-use super::watch::{WatchEvent, Watcher};
+use super::watch::{Shared, WatchEvent, Watcher, Watchers};
 use super::{NodeStatus, Refusals, StopReason, Timings, tcp};
 use crate::engine::{
     Accepted, Answers, ConsentError, ConsentRule, Engine, Input, Inspected, JoinProgress,
@@ -92,8 +92,8 @@ pub(crate) enum Command {
     RemoveFailed(NodeName, bool, oneshot::Sender<Result<usize, RemovalError>>),
     /// Starts a watch, optionally from the position of an earlier one.
     Watch(Watcher, Option<Position>, oneshot::Sender<()>),
-    /// Queues the next chunk of the snapshot for each watcher whose queue is empty.
-    QueueSnapshots,
+    /// Queues the next chunk of the snapshot of a watch.
+    QueueSnapshot(Arc<Shared>),
     SetKeyring(Keyring, oneshot::Sender<()>),
     Mute,
     NetworkStats(NetworkId, oneshot::Sender<Option<NetworkStats>>),
@@ -167,7 +167,7 @@ pub(crate) struct State {
     seen: Callers<Result<usize, SeenError>>,
     consents: Callers<Result<Answers, ConsentError>>,
     networks: BTreeMap<NetworkId, Vec<oneshot::Sender<Result<(), NetworkError>>>>,
-    watchers: Vec<Watcher>,
+    watchers: Watchers,
     members: MemberSignal,
     /// Counters of stream frames. All other counters in this `Stats` stay 0.
     frames: Stats,
@@ -274,7 +274,7 @@ impl Driver {
         }
         // Wait a moment, so that the last datagrams and frames are sent before the sockets are closed.
         tokio::time::sleep(LINGER).await;
-        self.state.watchers.clear();
+        self.state.watchers = Watchers::default();
         self.socket_tasks.shutdown().await;
         drop(self.socket);
         self.disk.close(is_leaving).await;
@@ -310,7 +310,7 @@ impl Driver {
     }
 
     async fn handle_command(&mut self, command: Command) {
-        let is_snapshot = matches!(command, Command::Watch(..) | Command::QueueSnapshots);
+        let is_snapshot = matches!(command, Command::Watch(..) | Command::QueueSnapshot(_));
         if is_snapshot {
             // Deliver pending changes first. The snapshot includes them, so a new watcher would get them twice.
             self.engine.set_direct_writes(false);
@@ -353,11 +353,11 @@ impl Driver {
             Command::Watch(watcher, from, to) => {
                 engine.set_watching(true);
                 watcher.subscribe(from, &mut self.history);
-                watcher.queue_snapshot((engine.store(), engine.roster()), self.history.position());
-                self.state.watchers.push(watcher);
+                self.queue_snapshot(watcher.shared(), &engine);
+                self.state.watchers.add(watcher);
                 reply(to, ());
             }
-            Command::QueueSnapshots => self.queue_snapshots(&engine),
+            Command::QueueSnapshot(watch) => self.queue_snapshot(&watch, &engine),
             Command::SetKeyring(keyring, to) => {
                 self.socket.seal().set_keyring(keyring.clone());
                 self.context.keyring.send_replace(Some(keyring));
@@ -394,11 +394,8 @@ impl Driver {
         }
     }
 
-    fn queue_snapshots(&self, engine: &Engine) {
-        let position = self.history.position();
-        for watcher in &self.state.watchers {
-            watcher.queue_snapshot((engine.store(), engine.roster()), position);
-        }
+    fn queue_snapshot(&self, watch: &Shared, engine: &Engine) {
+        watch.queue_snapshot((engine.store(), engine.roster()), self.history.position());
     }
 
     fn status(&self, engine: &Engine, now: Instant) -> NodeStatus {
@@ -557,10 +554,7 @@ impl Driver {
 
     fn notify_watchers(&mut self, event: &WatchEvent) {
         let number = self.history.record(event);
-        for watcher in &self.state.watchers {
-            watcher.push(event, number);
-        }
-        self.state.watchers.retain(Watcher::is_watched);
+        self.state.watchers.push(event, number);
         if self.state.watchers.is_empty() && !self.history.record_unwatched() {
             self.engine.lock().set_watching(false);
         }

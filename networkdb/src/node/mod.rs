@@ -83,7 +83,7 @@ pub use lasting::{LastingRecords, Leaving};
 pub use refusals::RefusedNode;
 pub use start::StartError;
 pub use tunnel::Tunnel;
-pub use watch::{Watch, WatchEvent, WatchFilter, WatchItem};
+pub use watch::{KeyFilter, Watch, WatchEvent, WatchFilter, WatchItem};
 
 use disk::DiskSync;
 use driver::Command;

@@ -26,13 +26,17 @@ use tokio::sync::{Notify, mpsc};
 use super::driver::Command;
 use super::history::{HISTORY_EVENTS, History, Position};
 use super::{Closed, Node};
-use crate::engine::{Audience, LostEntry, Roster, Store, TableChange, key_position};
+use crate::engine::{LostEntry, Roster, Store, TableChange};
 use crate::id::{Key, NetworkId, NodeId, TableName};
 use crate::sync::Mutex;
 
 mod filter;
+mod snapshot;
+mod watchers;
 
-pub use filter::WatchFilter;
+pub use filter::{KeyFilter, WatchFilter};
+use snapshot::Walk;
+pub(crate) use watchers::Watchers;
 
 /// Maximum number of queued events before changes of the same key are merged.
 pub(crate) const PENDING_EXACT: usize = 4_096;
@@ -45,6 +49,8 @@ pub(crate) const PENDING_BYTES_MAX: usize = 64 << 20;
 const CHUNK_ENTRIES: usize = 1_024;
 /// Size of one chunk of a snapshot in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
+/// Number of items for which an empty queue keeps its memory.
+const IDLE_CAPACITY: usize = 64;
 
 /// Event of a watch.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -124,30 +130,6 @@ pub(super) fn bytes_of(event: &WatchEvent) -> usize {
         WatchEvent::MemberUp { .. } | WatchEvent::MemberDown { .. } | WatchEvent::Resync => 0,
     };
     size_of::<WatchEvent>() + values
-}
-
-/// Progress of a snapshot.
-#[derive(Debug, Default, Eq, PartialEq)]
-enum Walk {
-    #[default]
-    NotStarted,
-    /// Everything before this position in the table has been queued.
-    At(NetworkId, TableName, u64),
-    Done,
-}
-
-impl Walk {
-    /// Returns true if a change affects an entry that the snapshot has not reached yet. The change then needs no event.
-    fn is_ahead(&self, change: &TableChange) -> bool {
-        match self {
-            Self::NotStarted => true,
-            Self::At(network, table, position) => {
-                let changed = (&change.network, &change.table, key_position(&change.key));
-                changed >= (network, table, *position)
-            }
-            Self::Done => false,
-        }
-    }
 }
 
 /// Queue of a watch.
@@ -291,46 +273,17 @@ impl Pending {
 
     /// Queues the entries of the next chunk.
     fn queue_entries(&mut self, filter: &WatchFilter, store: &Store, position: Position) {
-        for network in store.networks() {
-            let Some(tables) = store.network(&network) else {
-                continue;
-            };
-            for name in &filter.tables_of(&network, &tables) {
-                let mut from = match &self.walk {
-                    Walk::At(at, of, _) if (&network, name) < (at, of) => continue,
-                    Walk::At(at, of, from) if (&network, name) == (at, of) => *from,
-                    Walk::At(..) | Walk::NotStarted | Walk::Done => 0,
-                };
-                loop {
-                    let next = filter.walk_from((&tables, name), from, |record| {
-                        if let (Some(value), Ok(key)) = (record.value(), Key::new(record.key())) {
-                            self.enqueue(QueuedItem::Snapshot(WatchEvent::Change(TableChange {
-                                network: network.clone(),
-                                table: name.clone(),
-                                key,
-                                previous: None,
-                                value: Some(value.to_vec().into()),
-                                removal: None,
-                                version: record.version(),
-                                audience: Audience::All,
-                            })));
-                        }
-                    });
-                    // At the end of a table, use `u64::MAX`. This position is past every key, because positions keep
-                    // only 32 bits of the hash.
-                    self.walk = Walk::At(network.clone(), name.clone(), next.unwrap_or(u64::MAX));
-                    if self.queue.len() >= CHUNK_ENTRIES || self.bytes >= CHUNK_BYTES {
-                        return;
-                    }
-                    match next {
-                        Some(next) if from < next => from = next,
-                        Some(_) | None => break,
-                    }
-                }
+        let mut walk = std::mem::take(&mut self.walk);
+        walk.advance(filter, store, |entries| {
+            for entry in entries {
+                self.enqueue(QueuedItem::Snapshot(WatchEvent::Change(entry)));
             }
+            self.queue.len() < CHUNK_ENTRIES && self.bytes < CHUNK_BYTES
+        });
+        if walk == Walk::Done {
+            self.queue.push_back(QueuedItem::Synced(position));
         }
-        self.walk = Walk::Done;
-        self.queue.push_back(QueuedItem::Synced(position));
+        self.walk = walk;
     }
 }
 
@@ -345,7 +298,6 @@ fn entry_name(change: &TableChange) -> (NetworkId, TableName, Key) {
 /// The driver's end of a watch.
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    filter: WatchFilter,
     /// True if another watch may resume at a position of this one.
     is_resumable: bool,
     shared: Arc<Shared>,
@@ -353,19 +305,22 @@ pub(crate) struct Watcher {
 
 /// State shared by both ends of a watch.
 #[derive(Debug, Default)]
-struct Shared {
+pub(crate) struct Shared {
+    filter: WatchFilter,
     pending: Mutex<Pending>,
     changed: Notify,
 }
 
 impl Watcher {
     /// Returns true while the [`Watch`] exists.
-    pub(crate) fn is_watched(&self) -> bool {
+    fn is_watched(&self) -> bool {
         Arc::strong_count(&self.shared) > 1
     }
 
-    pub(crate) fn push(&self, event: &WatchEvent, number: u64) {
-        if let Some(event) = self.filter.select(event) {
+    fn push(&self, event: &WatchEvent, number: u64) {
+        if self.is_watched()
+            && let Some(event) = self.shared.filter.select(event)
+        {
             self.shared.pending.lock().push(event, number);
             self.shared.changed.notify_one();
         }
@@ -388,15 +343,21 @@ impl Watcher {
         pending.walk = Walk::Done;
         pending.is_synced = true;
         for (number, event) in missed {
-            if let Some(event) = self.filter.select(&event) {
+            if let Some(event) = self.shared.filter.select(&event) {
                 pending.push(event, number);
             }
         }
     }
 
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.shared
+    }
+}
+
+impl Shared {
     /// Queues the next chunk of the snapshot, if one is due and the watcher has read the previous one.
     pub(crate) fn queue_snapshot(&self, (store, roster): (&Store, &Roster), position: Position) {
-        let mut pending = self.shared.pending.lock();
+        let mut pending = self.pending.lock();
         if !pending.needs_snapshot() {
             return;
         }
@@ -410,7 +371,7 @@ impl Watcher {
             }
         }
         pending.queue_entries(&self.filter, store, position);
-        self.shared.changed.notify_one();
+        self.changed.notify_one();
     }
 }
 
@@ -433,6 +394,13 @@ pub struct Watch {
     waiting: Option<Waiting>,
 }
 
+impl Drop for Watch {
+    /// Frees the queue. The driver removes its end later.
+    fn drop(&mut self) {
+        *self.shared.pending.lock() = Pending::default();
+    }
+}
+
 impl fmt::Debug for Watch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Watch").finish_non_exhaustive()
@@ -446,8 +414,8 @@ async fn wait(
 ) -> Result<(), Closed> {
     if let Some(commands) = commands {
         let commands = commands.upgrade().ok_or(Closed)?;
-        let sent = commands.send(Command::QueueSnapshots).await;
-        sent.map_err(|_| Closed)?;
+        let sent = commands.send(Command::QueueSnapshot(Arc::clone(&shared)));
+        sent.await.map_err(|_| Closed)?;
     }
     shared.changed.notified().await;
     Ok(())
@@ -459,13 +427,15 @@ impl Watch {
         is_resumable: bool,
         commands: &mpsc::Sender<Command>,
     ) -> (Self, Watcher) {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(Shared {
+            filter,
+            ..Shared::default()
+        });
         shared.pending.lock().exact_max = match is_resumable {
             true => HISTORY_EVENTS,
             false => PENDING_EXACT,
         };
         let watcher = Watcher {
-            filter,
             is_resumable,
             shared: Arc::clone(&shared),
         };
@@ -514,6 +484,7 @@ impl Watch {
                 if pending.is_closed {
                     return Poll::Ready(None);
                 }
+                pending.queue.shrink_to(IDLE_CAPACITY);
                 pending.needs_snapshot()
             };
             let commands = needs_snapshot.then(|| self.commands.clone());
@@ -595,8 +566,9 @@ mod orders {
 mod tests {
     use bytes::Bytes;
 
+    use super::snapshot::Place;
     use super::*;
-    use crate::engine::Removal;
+    use crate::engine::{Audience, Removal, key_position};
     use crate::id::{LamportTime, Stamp, Version};
 
     fn change(
@@ -735,9 +707,9 @@ mod tests {
         assert_eq!(pop(&mut pending), None);
         let here = change(1, None, Some("v"));
         let at = |position| Walk::At(here.network.clone(), here.table.clone(), position);
-        pending.walk = at(key_position(&here.key));
+        pending.walk = at(Place::BeforeHash(key_position(&here.key)));
         assert!(pending.walk.is_ahead(&here), "its bucket comes next");
-        pending.walk = at(u64::MAX);
+        pending.walk = at(Place::End);
         assert!(!pending.walk.is_ahead(&here));
         push(&mut pending, here.clone());
         assert_eq!(

@@ -429,6 +429,48 @@ async fn changes_add_up_to_the_table_after_a_watcher_was_far_behind() {
 }
 
 #[tokio::test]
+async fn watch_says_when_it_has_reported_the_existing_entries_of_a_large_table() {
+    let (db, network) = node().await;
+    let table = numbers(&network);
+    for number in 0..12_000 {
+        table.put(&number.to_string(), &number).await.unwrap();
+    }
+    let key = |change| {
+        let Change::Put(entry) = change else {
+            panic!("{change:?}");
+        };
+        String::from(entry.key)
+    };
+    let (mut some, mut existing) = (table.watch("1").await.unwrap(), Vec::new());
+    while let Some(change) = within(some.next_existing()).await.unwrap() {
+        existing.push(key(change));
+    }
+    assert_eq!(existing.len(), 3_111);
+    assert!(
+        table
+            .prefix("1")
+            .map(|it| String::from(it.key))
+            .eq(existing)
+    );
+
+    let mut one = table.watch_key("1".parse().unwrap()).await.unwrap();
+    assert_eq!(one.next_existing().await.unwrap().map(key).unwrap(), "1");
+    for key in ["2", "10", "1"] {
+        table.put(key, &0).await.unwrap();
+    }
+    assert_eq!(one.next_existing().await, Ok(None));
+    assert_eq!(within(one.next()).await.map(key).unwrap(), "1");
+    assert_eq!(some.next_existing().await, Ok(None));
+    assert_eq!(within(some.next()).await.map(key).unwrap(), "10");
+
+    let mut unfinished = table.watch("").await.unwrap();
+    db.close().await;
+    while let Ok(change) = unfinished.next_existing().await {
+        assert!(change.is_some(), "most entries were not reported");
+    }
+}
+
+#[tokio::test]
 async fn mirror_is_complete_at_once_and_follows_the_table() {
     let [(_, first), (second_db, second)] = nodes().await;
     let (here, there) = (numbers(&first), numbers(&second));

@@ -86,8 +86,7 @@ async fn a_watch_gets_the_networks_and_tables_it_asked_for_and_nothing_else() {
         let filter = WatchFilter {
             network: network.map(|number: usize| networks[number].clone()),
             table: table.map(|number: usize| tables[number].clone()),
-            members: false,
-            is_merged: false,
+            ..WatchFilter::default()
         };
         let watch = node.watch(filter.clone()).await.expect("not closed");
         watches.push((watch, filter, places));

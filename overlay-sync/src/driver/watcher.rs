@@ -106,10 +106,8 @@ impl TableWatcher {
     /// Opens the watches. Returns the signal for changes of the members.
     pub(super) async fn open(&mut self) -> Result<watch::Receiver<bool>, Closed> {
         let filter = |table: TableName| WatchFilter {
-            network: None,
             table: Some(table),
-            members: false,
-            is_merged: false,
+            ..WatchFilter::default()
         };
         let mut tick = interval(TICK_PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

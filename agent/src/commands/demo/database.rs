@@ -212,14 +212,11 @@ impl Demo {
     fn entries(&self, node: &Node) -> BTreeMap<String, Vec<u8>> {
         let mut entries = BTreeMap::new();
         if let Some(tables) = node.store().network(&self.network) {
-            tables.merged(&self.table).walk(
-                |_| true,
-                |_, record| {
-                    if let Some(value) = record.value() {
-                        entries.insert(record.key().to_owned(), value.to_vec());
-                    }
-                },
-            );
+            tables.merged(&self.table).walk(|_, record| {
+                if let Some(value) = record.value() {
+                    entries.insert(record.key().to_owned(), value.to_vec());
+                }
+            });
         }
         entries
     }

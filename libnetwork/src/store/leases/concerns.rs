@@ -75,10 +75,9 @@ impl Host {
     pub(super) async fn count_concerns(&self) -> Result<(), Closed> {
         let watch = |table, members| {
             self.db.watch(WatchFilter {
-                network: None,
                 table: Some(table),
                 members,
-                is_merged: false,
+                ..WatchFilter::default()
             })
         };
         let named = |name| TableName::new(name).expect("a short name");

@@ -27,8 +27,6 @@ const UNIT_BYTES: usize = 16;
 const SLOT_BYTES: usize = 48;
 /// Memory of an index entry, including its share of the unused space in the B-tree.
 const INDEX_BYTES: usize = 85;
-/// Memory of an element of a sorted set of keys, including its share of the unused space.
-const SORTED_BYTES: usize = 24;
 /// Size of the header of a reference-counted string.
 const SHARED_BYTES: usize = 16;
 /// Memory of an owner, including its index entry.
@@ -52,11 +50,6 @@ pub(super) fn record_bytes(key: usize, data: usize, indexes: usize) -> usize {
         0
     };
     SLOT_BYTES + allocation(data) + indexes * INDEX_BYTES + name
-}
-
-/// Returns the memory of a key in the sorted set of its table.
-pub(super) fn sorted_key_bytes(key: usize) -> usize {
-    SORTED_BYTES + allocation(key)
 }
 
 /// Counters of the memory in use: one for a single network, and one for the total of all networks.

@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::NetworkTables;
-use super::table::{Lookup, RecordRef, Table, TableStats};
-use crate::id::{NodeId, TableName, Version};
+use super::table::{KeyRange, Lookup, RecordRef, Table, TableStats};
+use crate::id::{Key, NodeId, TableName, Version};
 use crate::record::Digest;
 
 /// The twins of a name, read as one table.
@@ -43,6 +43,14 @@ impl NetworkTables {
         MergedTable {
             network: self,
             names: name.twins().collect(),
+        }
+    }
+
+    /// Returns one twin, for code that also reads merged tables.
+    pub(crate) fn unmerged(&self, name: &TableName) -> MergedTable<'_> {
+        MergedTable {
+            network: self,
+            names: vec![name.clone()],
         }
     }
 
@@ -89,6 +97,15 @@ impl MergedTable<'_> {
         key: &str,
         mut each: impl FnMut(&TableName, &RecordRef<'_>) -> T,
     ) -> Option<T> {
+        let twins = self.twins();
+        if let [only] = &twins[..] {
+            let found = only.inspect(key, |record| {
+                (!record.id().tombstone).then(|| each(only.name(), record))
+            });
+            if let Some(found) = found.flatten() {
+                return Some(found);
+            }
+        }
         loop {
             let (mut version, mut twin) = self.newest(key)?;
             if version.tombstone {
@@ -113,27 +130,39 @@ impl MergedTable<'_> {
         held.max_by(|a, b| a.0.cmp(&b.0))
     }
 
-    /// Works like [`Table::walk_from`] on the newest records whose keys `is_wanted` accepts.
+    /// Sorts some of the keys, for a caller that must not block. Returns true if all are sorted.
+    #[must_use]
+    pub fn sort_some(&self) -> bool {
+        self.twins().iter().all(|twin| twin.sort_some())
+    }
+
+    /// Returns the first `limit` keys of a range under which a twin has a value, visible or not.
+    #[must_use]
+    pub fn keys_in(&self, range: &KeyRange, limit: usize) -> Vec<Key> {
+        let twins = self.twins();
+        let mut keys = Vec::from_iter(twins.iter().flat_map(|it| it.keys_in(range, limit)));
+        if twins.len() > 1 {
+            keys.sort();
+            keys.dedup();
+            keys.truncate(limit);
+        }
+        keys
+    }
+
+    /// Works like [`Table::walk_from`] on the newest records.
     pub(crate) fn walk_from(
         &self,
         position: u64,
-        is_wanted: impl Fn(&str) -> bool,
         mut each: impl FnMut(&TableName, &RecordRef<'_>),
     ) -> Option<u64> {
         let twins = self.twins();
         if let [only] = &twins[..] {
-            return only.walk_from(position, |record| {
-                if is_wanted(record.key()) {
-                    each(only.name(), record);
-                }
-            });
+            return only.walk_from(position, |record| each(only.name(), record));
         }
         let mut keys = BTreeSet::new();
         let ends = twins.iter().filter_map(|twin| {
             twin.walk_from(position, |record| {
-                if is_wanted(record.key()) {
-                    keys.insert((record.hash(), record.key().to_owned()));
-                }
+                keys.insert((record.hash(), record.key().to_owned()));
             })
         });
         // The buckets of the twins differ in size. The step ends with the smallest one.
@@ -146,31 +175,39 @@ impl MergedTable<'_> {
         end
     }
 
-    /// Calls `each` with the newest record of every key that `is_wanted` accepts.
-    pub fn walk(
-        &self,
-        is_wanted: impl Fn(&str) -> bool,
-        mut each: impl FnMut(&TableName, &RecordRef<'_>),
-    ) {
+    /// Calls `each` with the newest record of every key.
+    pub fn walk(&self, mut each: impl FnMut(&TableName, &RecordRef<'_>)) {
         let mut position = Some(0);
         while let Some(from) = position {
-            position = self.walk_from(from, &is_wanted, &mut each);
+            position = self.walk_from(from, &mut each);
         }
     }
 
-    /// Counts the keys by walking the table. `me` is the counting node.
+    /// Counts the keys. `me` is the counting node. Only a name with several twins needs a walk.
     #[must_use]
     pub fn stats(&self, me: &NodeId) -> MergedStats {
         let mut stats = MergedStats::default();
-        let count = |twin: &TableName, record: &RecordRef<'_>| {
-            stats.all.add(record);
-            if record.value().is_some() {
-                let is_own = !twin.options().is_cluster_owned && record.owner().node == *me;
-                stats.lasting += usize::from(twin.is_lasting());
-                stats.own += usize::from(is_own);
-            }
+        let mut add_visible = |twin: &TableName, all: usize, own: usize| {
+            stats.lasting += if twin.is_lasting() { all } else { 0 };
+            stats.own += if twin.options().is_cluster_owned {
+                0
+            } else {
+                own
+            };
         };
-        self.walk(|_| true, count);
-        stats
+        let mut all = TableStats::default();
+        if let [only] = &self.twins()[..] {
+            all = only.stats();
+            let own = only.stats_of(|owner| owner.node == *me);
+            add_visible(only.name(), all.entries, own.entries);
+        } else {
+            self.walk(|twin, record| {
+                all.add(record);
+                if record.value().is_some() {
+                    add_visible(twin, 1, usize::from(record.owner().node == *me));
+                }
+            });
+        }
+        MergedStats { all, ..stats }
     }
 }

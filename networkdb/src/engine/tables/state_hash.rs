@@ -37,16 +37,13 @@ impl StateHash {
         }
         let mut entries = Vec::new();
         let mut bytes = 0;
-        table.walk(
-            |_| true,
-            |_, record| {
-                let Some(value) = record.value() else { return };
-                bytes += record.key().len() + value.len();
-                if bytes <= bytes_max {
-                    entries.push((record.key().to_owned(), value.to_vec()));
-                }
-            },
-        );
+        table.walk(|_, record| {
+            let Some(value) = record.value() else { return };
+            bytes += record.key().len() + value.len();
+            if bytes <= bytes_max {
+                entries.push((record.key().to_owned(), value.to_vec()));
+            }
+        });
         if bytes > bytes_max {
             return None;
         }

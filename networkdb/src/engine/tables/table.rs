@@ -11,6 +11,7 @@
 //! A record is *exchanged* if it is part of digests and syncs. Invariant: `digest` is the sum of the hashes of all
 //! exchanged records. Implements `docs/internals/protocol.md`, section "Tables".
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -25,13 +26,14 @@ use crate::sync::{AtomicBool, RwLock};
 
 mod count;
 mod exchange;
+mod order;
 mod owner;
-mod prefix;
 mod ranges;
 mod recent;
 mod slots;
 
 pub use count::TableStats;
+pub use order::KeyRange;
 pub use owner::Owner;
 pub use recent::Bookmark;
 
@@ -276,11 +278,10 @@ impl Drop for Table {
 
 impl Table {
     pub(super) fn new(name: TableName, memory: &Arc<Memory>) -> Self {
-        let is_sorted = name.options().is_stored;
         Self {
             name,
             memory: Arc::clone(memory),
-            slots: RwLock::new(Slots::new(is_sorted)),
+            slots: RwLock::new(Slots::new()),
             is_retired: AtomicBool::new(false),
             has_twins: AtomicBool::new(false),
         }
@@ -405,6 +406,29 @@ impl Table {
         }
     }
 
+    /// Returns copies of the records for which `select` returns a value, in no particular order.
+    ///
+    /// Writes may happen in the meantime, because the lock is not held while the caller handles a copy. A record that is in the
+    /// table all the time is returned exactly once.
+    pub(crate) fn copies<F: Fn(&RecordRef<'_>) -> Option<Vec<u8>>>(
+        self: Arc<Self>,
+        select: F,
+    ) -> impl Iterator<Item = (Key, Vec<u8>, Version)> + use<F> {
+        let copy = move |record: &RecordRef<'_>| {
+            let value = select(record)?;
+            let key = Key::new(record.key()).expect("written from a key");
+            Some((key, value, record.version()))
+        };
+        let mut position = Some(0);
+        let mut copied = VecDeque::new();
+        std::iter::from_fn(move || {
+            while copied.is_empty() {
+                position = self.walk_from(position?, |record| copied.extend(copy(record)));
+            }
+            copied.pop_front()
+        })
+    }
+
     /// Returns one digest for each of the 2^`bits` ranges of hashes.
     #[must_use]
     pub(crate) fn range_digests(&self, bits: u8) -> Vec<Digest> {
@@ -500,10 +524,10 @@ impl Table {
     pub(super) fn elapse(&self, key: &str) -> Option<Bytes> {
         let mut slots = self.slots.write();
         let (bucket, found) = slots.locate(key_hash(key), key);
-        let slot = &mut slots.buckets[bucket].slots[found?];
+        let slot = &slots.buckets[bucket].slots[found?];
         let value = slot.visible_value();
         if slot.kind == Kind::Timed {
-            slot.kind = Kind::Elapsed;
+            slots.elapse(bucket, found?);
             slots.note_change(None);
         }
         value

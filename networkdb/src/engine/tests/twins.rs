@@ -244,10 +244,9 @@ fn walk_meets_each_key_once() {
     let tables = rig.engine.store().network(&network()).unwrap();
     let mut found = Vec::new();
     let name = TableName::with_options("t", TableOptions::default().stored()).unwrap();
-    tables.merged(&name).walk(
-        |_| true,
-        |twin, record| found.push((record.key().to_owned(), twin.clone())),
-    );
+    tables
+        .merged(&name)
+        .walk(|twin, record| found.push((record.key().to_owned(), twin.clone())));
     found.sort();
     assert_eq!(found, Vec::from_iter(expected));
 }

@@ -6,14 +6,14 @@ use proptest::prelude::*;
 use super::super::driver::now;
 use super::super::shared::tests::{attached, network};
 use super::*;
-use crate::engine::{Engine, Output, Write, WriteAction};
+use crate::engine::{Engine, Lookup, Output, Write, WriteAction};
 
-const KEYS: u8 = 6;
+const KEYS: u32 = 6;
 
 #[derive(Clone, Debug)]
 enum Step {
-    Put(u8),
-    Delete(u8),
+    Put(u32),
+    Delete(u32),
     Read(usize),
     Disconnect,
 }
@@ -23,6 +23,9 @@ struct Rig {
     engine: Engine,
     history: History,
     exact_max: usize,
+    keys: KeyFilter,
+    /// The client's end, without which the watcher gets no events.
+    watch: Option<Watch>,
     watcher: Option<Watcher>,
     /// Number of writes so far. Each write has its number as its value.
     writes: u32,
@@ -42,6 +45,8 @@ impl Rig {
             engine,
             history: History::new(7),
             exact_max,
+            keys: KeyFilter::All,
+            watch: None,
             watcher: None,
             writes: 0,
             known: BTreeMap::new(),
@@ -57,7 +62,7 @@ impl Rig {
                 self.writes += 1;
                 self.write(key, WriteAction::Put(self.writes.to_string().into()));
             }
-            Step::Delete(key) if self.entries().contains_key(&key_of(key)) => {
+            Step::Delete(key) if self.has(key) => {
                 self.write(key, WriteAction::Delete);
             }
             Step::Delete(_) => {}
@@ -70,7 +75,7 @@ impl Rig {
         }
     }
 
-    fn write(&mut self, key: u8, action: WriteAction) {
+    fn write(&mut self, key: u32, action: WriteAction) {
         let write = Write {
             network: network(),
             table: TableName::new("t").unwrap(),
@@ -92,13 +97,20 @@ impl Rig {
     /// Reads one item, and connects first if necessary. Returns false if there is none.
     fn read(&mut self) -> bool {
         let watcher = self.watcher.get_or_insert_with(|| {
-            let (_, watcher) = Watch::new(WatchFilter::default(), true, &mpsc::channel(1).0);
+            let filter = WatchFilter {
+                keys: self.keys.clone(),
+                ..WatchFilter::default()
+            };
+            let (watch, watcher) = Watch::new(filter, true, &mpsc::channel(1).0);
+            self.watch = Some(watch);
             watcher.shared.pending.lock().exact_max = self.exact_max;
             watcher.subscribe(self.position, &mut self.history);
             watcher
         });
         let tables = (&**self.engine.store(), &**self.engine.roster());
-        watcher.queue_snapshot(tables, self.history.position());
+        watcher
+            .shared
+            .queue_snapshot(tables, self.history.position());
         let item = watcher.shared.pending.lock().pop();
         let (event, position) = match item {
             None => return false,
@@ -131,6 +143,12 @@ impl Rig {
         assert_eq!(change.previous, previous);
     }
 
+    fn has(&self, key: u32) -> bool {
+        let (store, table) = (self.engine.store(), TableName::new("t").unwrap());
+        let found = store.lookup(&network(), &table, &key_of(key));
+        matches!(found, Lookup::Visible { .. })
+    }
+
     fn entries(&self) -> BTreeMap<Key, Bytes> {
         let mut entries = BTreeMap::new();
         for table in self.engine.store().network(&network()).unwrap().tables() {
@@ -143,7 +161,7 @@ impl Rig {
     }
 }
 
-fn key_of(number: u8) -> Key {
+fn key_of(number: u32) -> Key {
     Key::new(format!("k{number}")).unwrap()
 }
 
@@ -168,6 +186,36 @@ proptest! {
         }
         while rig.read() {}
         prop_assert_eq!(&rig.known, &rig.entries());
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn watch_of_some_keys_equals_them_after_writes_between_the_chunks_of_its_snapshot(
+        steps in prop::collection::vec((0..2_400_u32, any::<bool>(), 0..40_usize), 150),
+    ) {
+        let exact = KeyFilter::Exact(key_of(steps[149].0));
+        for keys in [KeyFilter::All, KeyFilter::Prefix("k1".to_owned()), exact] {
+            let mut rig = Rig::new(PENDING_EXACT);
+            rig.keys = keys;
+            (0..2_200).for_each(|key| rig.run(&Step::Put(key)));
+            for (key, is_put, count) in steps.iter().copied() {
+                rig.run(&Step::Read(count));
+                rig.run(&if is_put { Step::Put(key) } else { Step::Delete(key) });
+                // The last key that a chunk has read is the edge of the walk.
+                let walk = rig.watch.as_ref().and_then(|it| match &it.shared.pending.lock().walk {
+                    Walk::At(.., snapshot::Place::AfterKey(key)) => key.as_str()[1..].parse().ok(),
+                    Walk::At(..) | Walk::NotStarted | Walk::Done => None,
+                });
+                walk.into_iter().for_each(|key| rig.run(&Step::Put(key)));
+            }
+            while rig.read() {}
+            let mut entries = rig.entries();
+            entries.retain(|key, _| rig.keys.selects(key));
+            prop_assert_eq!(&rig.known, &entries);
+        }
     }
 }
 

@@ -1,6 +1,12 @@
 //! Counts the records of a [`super::Table`].
+//!
+//! An owner's entries are hidden without a write to the table. So the table counts the entries of each owner, and a
+//! reader adds up these counts.
 
-use super::{Kind, RecordRef, Table};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{Kind, Owner, RecordRef, Slot, Table};
 use crate::record::Standing;
 
 /// Numbers of records in a table, by what readers see of them.
@@ -21,14 +27,78 @@ pub struct TableStats {
 impl TableStats {
     /// Counts a record.
     pub(crate) fn add(&mut self, record: &RecordRef<'_>) {
-        match (record.slot.kind, record.owner().standing()) {
-            (Kind::Value | Kind::Timed, Standing::Live) => {
-                self.entries += 1;
-                self.value_bytes += record.slot.value().len();
+        let slot = record.slot;
+        match slot.kind {
+            Kind::Value | Kind::Timed => self.add_entries(&slot.owner, 1, slot.value().len()),
+            Kind::Deleted | Kind::Expired | Kind::Elapsed => self.tombstones += 1,
+            Kind::Stub => self.stubs += 1,
+        }
+    }
+
+    fn add_entries(&mut self, owner: &Owner, entries: usize, value_bytes: usize) {
+        match owner.standing() {
+            Standing::Live => {
+                self.entries += entries;
+                self.value_bytes += value_bytes;
             }
-            (Kind::Value | Kind::Timed, Standing::Hidden) => self.hidden += 1,
-            (Kind::Deleted | Kind::Expired | Kind::Elapsed, _) => self.tombstones += 1,
-            (Kind::Stub, _) | (Kind::Value | Kind::Timed, Standing::Over) => self.stubs += 1,
+            Standing::Hidden => self.hidden += entries,
+            Standing::Over => self.stubs += entries,
+        }
+    }
+}
+
+/// Numbers of the records in a table, as its writes leave them.
+#[derive(Debug, Default)]
+pub(super) struct Counts {
+    /// The owners that have entries, by their address in memory.
+    owners: BTreeMap<usize, Owned>,
+    /// Records that have a value, elapsed ones included.
+    values: usize,
+    tombstones: usize,
+    stubs: usize,
+}
+
+/// The entries of one owner.
+#[derive(Debug)]
+struct Owned {
+    owner: Arc<Owner>,
+    entries: usize,
+    value_bytes: usize,
+}
+
+impl Counts {
+    pub(super) fn insert(&mut self, slot: &Slot) {
+        self.values += usize::from(slot.has_value());
+        match slot.kind {
+            Kind::Value | Kind::Timed => {
+                let owned = self.owners.entry(Arc::as_ptr(&slot.owner).addr());
+                let owned = owned.or_insert_with(|| Owned {
+                    owner: Arc::clone(&slot.owner),
+                    entries: 0,
+                    value_bytes: 0,
+                });
+                owned.entries += 1;
+                owned.value_bytes += slot.value().len();
+            }
+            Kind::Deleted | Kind::Expired | Kind::Elapsed => self.tombstones += 1,
+            Kind::Stub => self.stubs += 1,
+        }
+    }
+
+    pub(super) fn remove(&mut self, slot: &Slot) {
+        self.values -= usize::from(slot.has_value());
+        match slot.kind {
+            Kind::Value | Kind::Timed => {
+                let address = Arc::as_ptr(&slot.owner).addr();
+                let owned = self.owners.get_mut(&address).expect("counted before");
+                owned.entries -= 1;
+                owned.value_bytes -= slot.value().len();
+                if owned.entries == 0 {
+                    self.owners.remove(&address);
+                }
+            }
+            Kind::Deleted | Kind::Expired | Kind::Elapsed => self.tombstones -= 1,
+            Kind::Stub => self.stubs -= 1,
         }
     }
 }
@@ -36,14 +106,26 @@ impl TableStats {
 impl Table {
     /// Returns true if any record has a value, visible or not.
     pub(crate) fn has_values(&self) -> bool {
-        self.slots.read().values > 0
+        self.slots.read().counts.values > 0
     }
 
-    /// Counts the records by walking the table.
+    /// Counts the records.
     #[must_use]
     pub(crate) fn stats(&self) -> TableStats {
-        let mut stats = TableStats::default();
-        self.walk(|record| stats.add(record));
+        self.stats_of(|_| true)
+    }
+
+    /// Counts the records, but of the entries only those of some owners.
+    pub(crate) fn stats_of(&self, is_counted: impl Fn(&Owner) -> bool) -> TableStats {
+        let counts = &self.slots.read().counts;
+        let mut stats = TableStats {
+            tombstones: counts.tombstones,
+            stubs: counts.stubs,
+            ..TableStats::default()
+        };
+        for owned in counts.owners.values().filter(|it| is_counted(&it.owner)) {
+            stats.add_entries(&owned.owner, owned.entries, owned.value_bytes);
+        }
         stats
     }
 }

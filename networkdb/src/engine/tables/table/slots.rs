@@ -5,13 +5,15 @@
 //! that depth gets an index of its keys instead of splitting.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::count::Counts;
+use super::order::Order;
 use super::{HeldRecord, Owner, RecordWrite, TombstoneTimes};
-use crate::engine::tables::memory::{record_bytes, sorted_key_bytes};
+use crate::engine::tables::memory::record_bytes;
 use crate::id::{LamportTime, TableName, Version};
 use crate::record::{
     Body, Digest, EXPIRED, Standing, fixed_digest_part, key_hash, range_of, record_digest_of,
@@ -285,12 +287,11 @@ pub(super) struct Slots {
     pub(super) buckets: Vec<Bucket>,
     /// Positions of the keys in the buckets that hold more than [`BUCKET_ENTRIES`].
     positions: BTreeMap<Box<[u8]>, usize>,
-    /// The keys in order, if the table is read by prefix.
-    pub(super) sorted: Option<BTreeSet<Box<str>>>,
+    /// The keys in order, once the table has been read in order.
+    pub(super) order: Option<Order>,
     pub(super) recent: Option<super::recent::RecentKeys>,
     pub(super) entries: usize,
-    /// Number of the records that have a value.
-    pub(super) values: usize,
+    pub(super) counts: Counts,
     pub(super) digest: Digest,
     /// Digests of ranges of hashes, see `ranges`. Empty in a small table.
     pub(super) sums: Vec<Digest>,
@@ -334,16 +335,16 @@ pub(super) fn new_slot(hash: u64, write: &RecordWrite<'_>) -> Slot {
 }
 
 impl Slots {
-    pub(super) fn new(is_sorted: bool) -> Self {
+    pub(super) fn new() -> Self {
         Self {
             depth: 0,
             directory: vec![0],
             buckets: vec![Bucket::default()],
             positions: BTreeMap::new(),
-            sorted: is_sorted.then(BTreeSet::new),
+            order: None,
             recent: None,
             entries: 0,
-            values: 0,
+            counts: Counts::default(),
             digest: Digest::default(),
             sums: Vec::new(),
             record_bytes: 0,
@@ -386,10 +387,9 @@ impl Slots {
     /// Adds an entry. The caller splits the bucket if [`Self::can_split`] returns true.
     pub(super) fn push(&mut self, bucket: usize, hash: u64, slot: Slot) {
         self.record_bytes += slot.bytes();
-        self.values += usize::from(slot.has_value());
-        if let Some(sorted) = &mut self.sorted {
-            sorted.insert(slot.key().into());
-            self.record_bytes += sorted_key_bytes(slot.key_bytes.into());
+        self.counts.insert(&slot);
+        if let Some(order) = &mut self.order {
+            order.insert(&slot);
         }
         let at = self.buckets[bucket].slots.len();
         if at > BUCKET_ENTRIES {
@@ -406,10 +406,9 @@ impl Slots {
         self.entries -= 1;
         let removed = self.buckets[bucket].swap_remove(at);
         self.record_bytes -= removed.bytes();
-        self.values -= usize::from(removed.has_value());
-        if let Some(sorted) = &mut self.sorted {
-            sorted.remove(removed.key());
-            self.record_bytes -= sorted_key_bytes(removed.key_bytes.into());
+        self.counts.remove(&removed);
+        if let Some(order) = &mut self.order {
+            order.remove(&removed);
         }
         let slots = &self.buckets[bucket].slots;
         if slots.len() < BUCKET_ENTRIES {
@@ -427,11 +426,26 @@ impl Slots {
     /// Replaces the record with the same key, and returns the old record.
     pub(super) fn replace(&mut self, bucket: usize, at: usize, slot: Slot) -> Slot {
         self.record_bytes += slot.bytes();
-        self.values += usize::from(slot.has_value());
-        let replaced = std::mem::replace(&mut self.buckets[bucket].slots[at], slot);
+        self.counts.insert(&slot);
+        let held = &mut self.buckets[bucket].slots[at];
+        if let Some(order) = &mut self.order
+            && held.has_value() != slot.has_value()
+        {
+            order.remove(held);
+            order.insert(&slot);
+        }
+        let replaced = std::mem::replace(held, slot);
         self.record_bytes -= replaced.bytes();
-        self.values -= usize::from(replaced.has_value());
+        self.counts.remove(&replaced);
         replaced
+    }
+
+    /// Marks a value whose time to live is over.
+    pub(super) fn elapse(&mut self, bucket: usize, at: usize) {
+        let slot = &mut self.buckets[bucket].slots[at];
+        self.counts.remove(slot);
+        slot.kind = Kind::Elapsed;
+        self.counts.insert(slot);
     }
 
     /// Turns the values of an owner into stubs.
@@ -440,8 +454,11 @@ impl Slots {
         let is_due = |slot: &&mut Slot| slot.has_value() && Arc::ptr_eq(&slot.owner, owner);
         for slot in slots.filter(is_due) {
             self.record_bytes -= slot.bytes();
+            self.counts.remove(slot);
+            self.order.iter_mut().for_each(|order| order.remove(slot));
             slot.make_stub();
-            self.values -= 1;
+            self.order.iter_mut().for_each(|order| order.insert(slot));
+            self.counts.insert(slot);
             self.record_bytes += slot.bytes();
         }
     }

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::id::{Stamp, TableOptions};
+use crate::id::Stamp;
 
 mod chosen;
+mod order;
 mod shared;
 
 fn owner(name: &str) -> Arc<Owner> {
@@ -75,36 +76,6 @@ fn every_entry_is_found_and_walked_once_and_range_digests_add_up() {
         let digests = table.range_digests(bits);
         assert_eq!(digests.len(), 1 << bits);
         assert_eq!(sum(&digests), table.digest(), "{bits} bits");
-    }
-}
-
-#[test]
-fn prefix_selects_the_same_records_with_and_without_an_order_of_keys() {
-    let stored = TableName::with_options("t", TableOptions::default().stored()).unwrap();
-    let (ordered, a) = (Table::new(stored, &Arc::default()), owner("a"));
-    for table in [Arc::new(ordered), Arc::new(table())] {
-        for number in 0..200 {
-            write(&table, number, 1, &a, &value("v"));
-            write(&table, number, 2, &a, &value("w"));
-        }
-        for number in 10..15 {
-            assert!(table.remove_if(key(number).as_str(), |_| true));
-        }
-        let (mut walked, mut copied) = (Vec::new(), Vec::new());
-        table.walk_prefix("key-1", |record| walked.push(record.key().to_owned()));
-        let select = |record: &RecordRef<'_>| record.value().map(<[u8]>::to_vec);
-        copied.extend(
-            table
-                .copies("key-1", select)
-                .map(|(key, ..)| key.to_string()),
-        );
-        walked.sort();
-        copied.sort();
-        let numbers = [1].into_iter().chain(15..20).chain(100..200);
-        let mut expected: Vec<String> = numbers.map(|number| key(number).to_string()).collect();
-        expected.sort();
-        assert_eq!(walked, expected);
-        assert_eq!(copied, expected);
     }
 }
 

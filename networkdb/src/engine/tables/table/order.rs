@@ -1,0 +1,205 @@
+//! Reads in the order of the keys: prefixes, ranges and pages.
+//!
+//! The first such read sorts the keys of a table, and from then on each write keeps them sorted. So a table that nobody
+//! reads in order pays nothing. The sorting takes the lock for one bucket at a time, and writes go on in between.
+//!
+//! The sorted keys do not count towards the memory limit. Otherwise a read could make one node refuse records that
+//! all others accept.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+
+use super::slots::{Slot, Slots};
+use super::{RecordRef, Table};
+use crate::id::{Key, Version};
+use crate::record::key_hash;
+
+/// Buckets that one call of [`Table::sort_some`] sorts. That takes a few milliseconds.
+const BUCKETS_PER_STEP: usize = 256;
+/// Records that an iterator copies while it holds the lock.
+const COPIES_PER_STEP: usize = 32;
+
+/// Consecutive keys, compared by their bytes.
+#[derive(Clone, Debug)]
+pub struct KeyRange {
+    start: Bound<String>,
+    end: Bound<String>,
+    /// What all keys begin with. `start` is not before it.
+    prefix: String,
+}
+
+impl KeyRange {
+    /// Returns the keys that begin with `prefix`.
+    #[must_use]
+    pub fn prefix(prefix: &str) -> Self {
+        Self {
+            start: Bound::Included(prefix.to_owned()),
+            end: Bound::Unbounded,
+            prefix: prefix.to_owned(),
+        }
+    }
+
+    /// Returns the keys between two bounds.
+    #[must_use]
+    pub fn between<'a>(bounds: &impl RangeBounds<&'a str>) -> Self {
+        Self {
+            start: bounds.start_bound().map(|key| (*key).to_owned()),
+            end: bounds.end_bound().map(|key| (*key).to_owned()),
+            prefix: String::new(),
+        }
+    }
+
+    /// Drops `key` and the keys before it.
+    pub fn skip_through(&mut self, key: &str) {
+        if RangeBounds::<str>::contains(&(self.start(), Bound::Unbounded), key) {
+            self.start = Bound::Excluded(key.to_owned());
+        }
+    }
+
+    fn start(&self) -> Bound<&str> {
+        self.start.as_ref().map(String::as_str)
+    }
+
+    fn select<'a>(&'a self, keys: &'a BTreeSet<Key>) -> impl Iterator<Item = &'a Key> {
+        let up_to_end = (Bound::Unbounded, self.end.as_ref().map(String::as_str));
+        let later = keys.range::<str, _>((self.start(), Bound::Unbounded));
+        later.take_while(move |key| {
+            key.as_str().starts_with(&self.prefix)
+                && RangeBounds::<str>::contains(&up_to_end, key.as_str())
+        })
+    }
+}
+
+/// The sorted keys of a table.
+#[derive(Debug)]
+pub(super) struct Order {
+    /// Keys of the records that have a value.
+    values: BTreeSet<Key>,
+    /// Keys of tombstones and stubs. They are apart, so that a read does not pass over deleted entries.
+    others: BTreeSet<Key>,
+    /// Position of the first bucket whose keys may be missing.
+    unsorted: Option<u64>,
+}
+
+impl Order {
+    fn new() -> Self {
+        Self {
+            values: BTreeSet::new(),
+            others: BTreeSet::new(),
+            unsorted: Some(0),
+        }
+    }
+
+    pub(super) fn insert(&mut self, slot: &Slot) {
+        let key = Key::new(slot.key()).expect("written from a key");
+        self.set_of(slot).insert(key);
+    }
+
+    pub(super) fn remove(&mut self, slot: &Slot) {
+        self.set_of(slot).remove(slot.key());
+    }
+
+    fn set_of(&mut self, slot: &Slot) -> &mut BTreeSet<Key> {
+        match slot.has_value() {
+            true => &mut self.values,
+            false => &mut self.others,
+        }
+    }
+}
+
+impl Slots {
+    /// Returns the order if it has all keys.
+    fn complete_order(&self) -> Option<&Order> {
+        self.order.as_ref().filter(|it| it.unsorted.is_none())
+    }
+
+    /// Sorts the keys of the next bucket. Returns true if all are sorted.
+    pub(super) fn sort_bucket(&mut self) -> bool {
+        let mut order = self.order.take().unwrap_or_else(Order::new);
+        if let Some(position) = order.unsorted {
+            let bucket = self.bucket(position);
+            bucket.slots.iter().for_each(|slot| order.insert(slot));
+            order.unsorted = self.range_end(position, bucket.depth);
+        }
+        self.order.insert(order).unsorted.is_none()
+    }
+
+    fn record(&self, key: &Key) -> RecordRef<'_> {
+        let slot = self.find(key_hash(key.as_str()), key.as_str());
+        let slot = slot.expect("each sorted key has a record");
+        RecordRef { slot }
+    }
+}
+
+impl Table {
+    /// Sorts some of the keys, for a caller that must not block. Returns true if all are sorted.
+    pub(crate) fn sort_some(&self) -> bool {
+        let is_sorted = self.slots.read().complete_order().is_some();
+        is_sorted || (0..BUCKETS_PER_STEP).any(|_| self.slots.write().sort_bucket())
+    }
+
+    /// Calls `read` with the sorted keys. Sorts them first if necessary.
+    fn in_order<T>(&self, read: impl FnOnce(&Slots, &Order) -> T) -> T {
+        loop {
+            let slots = self.slots.read();
+            if let Some(order) = slots.complete_order() {
+                return read(&slots, order);
+            }
+            drop(slots);
+            self.sort_some();
+        }
+    }
+
+    /// Returns the first `limit` keys of a range whose records have a value, visible or not.
+    pub(crate) fn keys_in(&self, range: &KeyRange, limit: usize) -> Vec<Key> {
+        self.in_order(|_, order| range.select(&order.values).take(limit).cloned().collect())
+    }
+
+    /// Calls `each` for every record whose key begins with `prefix`, in no particular order.
+    pub fn walk_prefix(&self, prefix: &str, mut each: impl FnMut(&RecordRef<'_>)) {
+        if prefix.is_empty() {
+            return self.walk(each);
+        }
+        let range = KeyRange::prefix(prefix);
+        let keys: Vec<Key> = self.in_order(|_, order| {
+            let others = range.select(&order.others);
+            range.select(&order.values).chain(others).cloned().collect()
+        });
+        for key in keys {
+            self.inspect(key.as_str(), &mut each);
+        }
+    }
+
+    /// Works like [`Table::copies`] for the keys of a range, and returns them in order.
+    pub(crate) fn copies_in<F: Fn(&RecordRef<'_>) -> Option<Vec<u8>>>(
+        self: Arc<Self>,
+        range: KeyRange,
+        select: F,
+    ) -> impl Iterator<Item = (Key, Vec<u8>, Version)> + use<F> {
+        let mut rest = Some(range);
+        let mut copied = VecDeque::new();
+        std::iter::from_fn(move || {
+            while copied.is_empty() {
+                let mut range = rest.take()?;
+                let last = self.in_order(|slots, order| {
+                    let keys = range.select(&order.values).take(COPIES_PER_STEP);
+                    // Separate loops let the processor wait for the memory of several records at once.
+                    let keys = Vec::from_iter(keys);
+                    let records = Vec::from_iter(keys.iter().map(|key| slots.record(key)));
+                    copied.reserve(keys.len());
+                    for (key, record) in keys.iter().zip(records) {
+                        let copy = |value| ((*key).clone(), value, record.version());
+                        copied.extend(select(&record).map(copy));
+                    }
+                    keys.get(COPIES_PER_STEP - 1).copied().cloned()
+                });
+                if let Some(last) = last {
+                    range.skip_through(last.as_str());
+                    rest = Some(range);
+                }
+            }
+            copied.pop_front()
+        })
+    }
+}
