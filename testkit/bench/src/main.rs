@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `floor` | limits of this machine |
 //! | `ops`, `memory`, `synced` | the engine and the handle of one node |
+//! | `features` | each feature through each interface, beside etcd |
 //! | `propagate`, `rate`, `bulk` | time until all nodes have a write |
 //! | `growth` | cost of a write with direct pushes and with trees |
 //! | `addresses` | networks and addresses of containers |
@@ -63,6 +64,7 @@ mod engine;
 mod failover;
 mod fast_path;
 mod fdb;
+mod features;
 mod figure;
 mod fleet;
 mod floor;

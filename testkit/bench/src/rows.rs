@@ -7,7 +7,7 @@ use anyhow::Result;
 use crate::figure::Report;
 use crate::{
     addresses, attach, bulk, busy, crowd, datapath, definitions, detect, docker, encrypted,
-    failover, fast_path, fdb, floor, growth, idle, isolation, join, joins, many_hosts,
+    failover, fast_path, fdb, features, floor, growth, idle, isolation, join, joins, many_hosts,
     many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair, scale, services,
     starts, synced, traffic,
 };
@@ -77,6 +77,17 @@ pub(crate) const ROWS: &[Row] = &[
     Row::new("ops", "writes, reads and scans on one node", ops::run),
     Row::new("synced", "writes that wait for the disk", synced::run),
     Row::new("memory", "bytes per entry", memory::run),
+    Row::new("library", "each feature through Rust", features::library),
+    Row::new(
+        "mirrors",
+        "many mirrors, and a large one",
+        features::mirrors,
+    ),
+    Row::new(
+        "interfaces",
+        "each feature through HTTP and the shell (etcd)",
+        features::interfaces,
+    ),
     Row::new("propagate", "one key to all nodes", propagate::run),
     Row::new("define", "networks and addresses", addresses::define),
     Row::new("ready", "a node joins many networks", addresses::ready),
@@ -202,7 +213,8 @@ pub(crate) const ROOT_ROWS: [&str; 25] = [
 ];
 
 /// Rows that start many hosts or engines, and get more time than the others.
-pub(crate) const LONG_ROWS: [&str; 13] = [
+pub(crate) const LONG_ROWS: [&str; 14] = [
+    "interfaces",
     "apply",
     "failover",
     "starts",

@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::rows::Row;
 
 mod chitchat;
+mod features;
 mod rows;
 
 /// Gossip intervals and their names in the table.
@@ -20,6 +21,7 @@ const INTERVALS: [(Duration, &str); 2] = [
 /// The rows that chitchat runs; names as in [`crate::rows::ROWS`].
 pub(super) const ROWS: &[Row] = &[
     Row::new("ops", "set and get at 1 M keys", rows::ops),
+    Row::new("library", "each feature through Rust", features::library),
     Row::new("propagate", "one key to all nodes", rows::propagate),
     Row::new("bulk", "many keys set at once on one node", rows::bulk),
     Row::new("idle", "traffic and CPU time of idle nodes", rows::idle),

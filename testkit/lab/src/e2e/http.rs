@@ -62,6 +62,18 @@ impl Connection {
 
     /// Sends a request with a JSON body, or an empty one, and returns the response.
     pub fn send(&mut self, method: &str, target: &str, body: &str) -> Result<Reply> {
+        let addr = self.addr;
+        let read = self
+            .open_stream(method, target, body)
+            .and_then(|mut reply| {
+                reply.body = String::from_utf8(self.body_of(&reply)?)?;
+                Ok(reply)
+            });
+        read.with_context(|| format!("{method} http://{addr}{target}"))
+    }
+
+    /// Sends a request like [`Connection::send`], and returns the response without its body.
+    pub fn open_stream(&mut self, method: &str, target: &str, body: &str) -> Result<Reply> {
         let (addr, length) = (self.addr, body.len());
         let about_body = match method {
             "GET" => String::new(),
@@ -69,11 +81,6 @@ impl Connection {
         };
         let request =
             format!("{method} {target} HTTP/1.1\r\nHost: {addr}\r\n{about_body}\r\n{body}");
-        self.exchange(&request)
-            .with_context(|| format!("{method} http://{addr}{target}"))
-    }
-
-    fn exchange(&mut self, request: &str) -> Result<Reply> {
         self.stream.get_mut().write_all(request.as_bytes())?;
         let status_line = self.line()?;
         let status = status_line
@@ -88,19 +95,43 @@ impl Connection {
                 line => headers.push(line),
             }
         }
-        // 204 has no body and no Content-Length (RFC 9110, section 8.6).
-        let length = if status == 204 {
-            0
-        } else {
-            body_bytes(&headers)?
-        };
-        let mut body = vec![0; length];
-        self.stream.read_exact(&mut body)?;
         Ok(Reply {
             status,
             headers,
-            body: String::from_utf8(body)?,
+            body: String::new(),
         })
+    }
+
+    /// Reads the chunks of an open stream until they contain a text, and returns them.
+    pub fn chunks_until(&mut self, text: &str) -> Result<String> {
+        let mut read = Vec::new();
+        while !String::from_utf8_lossy(&read).contains(text) {
+            ensure!(self.read_chunk(&mut read)? > 0, "the stream has ended");
+        }
+        Ok(String::from_utf8(read)?)
+    }
+
+    fn body_of(&mut self, reply: &Reply) -> Result<Vec<u8>> {
+        let is_chunked = |it: &String| it.eq_ignore_ascii_case("transfer-encoding: chunked");
+        let mut body = Vec::new();
+        if reply.headers.iter().any(is_chunked) {
+            while self.read_chunk(&mut body)? > 0 {}
+        } else if reply.status != 204 {
+            // 204 has no body and no Content-Length (RFC 9110, section 8.6).
+            body.resize(body_bytes(&reply.headers)?, 0);
+            self.stream.read_exact(&mut body)?;
+        }
+        Ok(body)
+    }
+
+    /// Appends a chunk to a body, and returns its size. The last chunk is empty.
+    fn read_chunk(&mut self, body: &mut Vec<u8>) -> Result<usize> {
+        let (start, size) = (body.len(), usize::from_str_radix(&self.line()?, 16)?);
+        body.resize(start + size, 0);
+        self.stream.read_exact(&mut body[start..])?;
+        // The empty line, which follows the trailers of the last chunk.
+        while !self.line()?.is_empty() {}
+        Ok(size)
     }
 
     fn line(&mut self) -> Result<String> {
