@@ -3,6 +3,7 @@
 
 pub mod file;
 pub mod input;
+pub mod memory;
 pub mod quote;
 pub mod secret;
 pub mod tasks;

@@ -9,9 +9,12 @@ use std::time::Duration;
 
 use networkdb::{BoxError, Db, ReadError, Table, TableOptions, Written};
 
+/// Longest wait until the other instance has a write.
+const WAIT: Duration = Duration::from_secs(10);
+
 struct Counter {
     counts: Table<u64>,
-    /// The key of this instance. Without a configured id, each start has a new one.
+    /// The key of this instance, which only it writes.
     key: String,
     own: u64,
 }
@@ -20,16 +23,17 @@ impl Counter {
     async fn new(db: &Db) -> Result<Self, BoxError> {
         // The count of an instance remains when it stops.
         let options = TableOptions::default().cluster_owned();
-        Ok(Self {
-            counts: db.network("app").await?.table_with("requests", options)?,
-            key: db.id().to_string(),
-            own: 0,
-        })
+        let counts = db.network("app").await?.table_with("requests", options)?;
+        let key = db.id().to_string();
+        // With a configured id or a state directory, an instance continues the count of its last run.
+        let own = counts.get(&key)?.map_or(0, |entry| entry.value);
+        Ok(Self { counts, key, own })
     }
 
     async fn add(&mut self, count: u64) -> Result<Written, BoxError> {
+        let written = self.counts.put(&self.key, &(self.own + count)).await?;
         self.own += count;
-        Ok(self.counts.put(&self.key, &self.own).await?)
+        Ok(written)
     }
 
     fn total(&self) -> Result<u64, ReadError> {
@@ -40,16 +44,20 @@ impl Counter {
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let first = Db::builder().start().await?;
-    let second = Db::builder().seeds([first.addr()]).start().await?;
+    let builder = Db::builder().node_id("second").seeds([first.addr()]);
+    let second = builder.clone().start().await?;
     let (mut here, mut there) = (Counter::new(&first).await?, Counter::new(&second).await?);
 
     for _ in 0..100 {
         here.add(1).await?;
         there.add(1).await?;
     }
-    let last = there.add(1).await?;
-    last.seen_by(1, Duration::from_secs(10)).await?;
+    there.add(1).await?.seen_by(1, WAIT).await?;
+    second.close().await;
+
+    let mut restarted = Counter::new(&builder.start().await?).await?;
+    restarted.add(1).await?.seen_by(1, WAIT).await?;
     println!("requests: {}", here.total()?);
-    assert_eq!(here.total()?, 201);
+    assert_eq!(here.total()?, 202);
     Ok(())
 }

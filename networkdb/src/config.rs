@@ -116,7 +116,7 @@ pub struct Config {
     pub entries_max: usize,
     /// Memory that the tables of all networks may use, in bytes, indexes and allocation overhead included. Writes that
     /// exceed it are refused; records of other nodes may use an eighth more. Should be equal on all nodes. Default no
-    /// limit; the agent sets a share of the machine's memory.
+    /// limit; the agent and `Builder` set a share of the machine's memory.
     pub memory_max: usize,
     /// Maximum number of tables with entries in one network. Emptied tables may be 15 times as many. Bounds memory.
     /// Default 1,024.

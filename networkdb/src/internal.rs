@@ -21,9 +21,8 @@ pub mod engine {
         InspectToken, Inspected, JoinProgress, JoinToken, KeyRange, Lookup, LostEntry, Member,
         MemberState, MemberStatus, MergedStats, MergedTable, NetworkStats, NetworkTables,
         NodeRecord, Output, Owner, Persistent, Proposal, Question, RecordName, RecordRef,
-        RemovalError, RequestToken, Roster, StateHash, Store, StreamId, Table, TableChange,
-        TableRecord, TableStats, Tenure, Timer, Unsaved, Write, WriteAction, WriteKind, short_hash,
-        value_hash,
+        RequestToken, Roster, StateHash, Store, StreamId, Table, TableChange, TableRecord,
+        TableStats, Tenure, Timer, Unsaved, Write, WriteAction, WriteKind, short_hash, value_hash,
     };
 }
 

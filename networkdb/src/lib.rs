@@ -49,6 +49,15 @@
 //! Nodes on several hosts should have a gossip key ([`Builder::keys`]), because everyone who can reach the port could otherwise
 //! change all tables.
 //!
+//! # Operation
+//! * [`Db::metrics`] reports the members, memory and traffic of the node.
+//! * [`Builder::memory_max`] limits the tables, by default to a quarter of the memory.
+//! * [`Builder::preset`] sets how soon a silent node counts as failed.
+//! * [`Builder::advertise`] and [`Builder::advertise_port`] make a node reachable behind a port mapping.
+//! * [`Db::set_keys`] changes the gossip keys without a restart.
+//! * [`Db::remove_member`] removes a node that will not return.
+//! * The crate `diagnostic` of the repository serves a node over HTTP, with metrics for Prometheus and a web page.
+//!
 //! The folder `examples` has a service registry, feature flags, presence, cache invalidation, work sharding and a counter, each in
 //! less than a hundred lines.
 //!
@@ -84,9 +93,10 @@ mod wire;
 #[cfg(feature = "node")]
 pub use db::{
     BoxError, Builder, Change, Codec, Db, Entry, Member, MemberChange, MemberState, MemberWatch,
-    Mirror, Network, Raw, ReadError, Snapshot, Table, Watch, Written,
+    Metrics, Mirror, Network, Preset, Raw, ReadError, SetKeysError, Snapshot, Table, Watch,
+    Written,
 };
-pub use engine::{NetworkError, Removal, SeenError, WriteError};
+pub use engine::{NetworkError, Removal, RemovalError, SeenError, WriteError};
 pub use id::{Key, NameError, NetworkId, NodeId, NodeName, TableName, TableOptions, VersionTag};
 pub use keyring::{GossipKey, KeyFileError, Keyring};
 #[cfg(feature = "test-util")]

@@ -114,6 +114,7 @@ impl Settings {
                 hostname: args.hostname.unwrap_or_else(system_hostname),
                 bind: (bind_ip, args.bind_port.unwrap_or(GOSSIP_PORT)).into(),
                 advertise: None,
+                advertise_port: None,
                 join: args.join,
                 keyring,
                 insecure_gossip,

@@ -14,7 +14,7 @@ use libnetwork::model::ipam::leases::Lease;
 use libnetwork::model::networks::NetworkDraft;
 use libnetwork::store::leases::{Addresses, AssignError, disconnected, end_leases};
 use libnetwork::store::{CLUSTER, Definitions, Run};
-use networkdb::internal::engine::RemovalError;
+use networkdb::RemovalError;
 use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::{Cluster, eventually};
 use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::memory;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -22,6 +23,24 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const SEED_JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to reach a seed.
 const RETRY_PERIOD: Duration = Duration::from_millis(100);
+/// Default of [`Builder::memory_max`] where the memory of the machine is not known.
+const UNKNOWN_MEMORY_MAX: u64 = 1 << 30;
+
+/// Timing of the failure detector, for [`Builder::preset`]. An agent has the same choices in `--preset`.
+///
+/// A node whose runtime is blocked for longer than the others wait counts as failed. They hide its entries until it
+/// answers again.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum Preset {
+    /// Detects a crashed node within 4 s. Distant nodes and large clusters get more time.
+    #[default]
+    Default,
+    /// Detects a crashed node within 2 s, and sends twice as many probes.
+    Fast,
+    /// Waits at least 9 s for a silent node. For links or programs that stall for seconds.
+    Wan,
+}
 
 /// Settings of a node. Returned by [`Db::builder`].
 ///
@@ -53,8 +72,13 @@ pub struct Builder {
 
 impl Builder {
     pub(super) fn new() -> Self {
+        let memory_max = memory::share(memory::DEFAULT_PERCENT).unwrap_or(UNKNOWN_MEMORY_MAX);
         Self {
             node: NodeConfig {
+                protocol: Config {
+                    memory_max: usize::try_from(memory_max).unwrap_or(usize::MAX),
+                    ..Config::default()
+                },
                 bind: SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0),
                 ..NodeConfig::default()
             },
@@ -67,7 +91,8 @@ impl Builder {
     /// Sets the seeds: members of the cluster, each as `HOST[:PORT]`. One seed that answers is sufficient, because the
     /// node learns the other members from it. The list may contain this node, so all nodes can use the same list.
     ///
-    /// A seed without a port is tried at the port of [`Builder::bind`], and then at 7946.
+    /// A seed without a port is tried at the port of [`Builder::advertise_port`] or else of [`Builder::bind`], and then at
+    /// 7946.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: ToString>) -> Self {
         self.node.join = seeds.into_iter().map(|seed| seed.to_string()).collect();
         self
@@ -100,6 +125,15 @@ impl Builder {
         self
     }
 
+    /// Sets the port that other nodes use to reach this node. Defaults to the bound port.
+    ///
+    /// Use it with [`Builder::advertise`] behind a port mapping. The mapping must forward both UDP and TCP, as
+    /// `docker run -p 17946:7946 -p 17946:7946/udp` does.
+    pub fn advertise_port(mut self, port: u16) -> Self {
+        self.node.advertise_port = Some(port);
+        self
+    }
+
     /// Sets the id of the node, unique in the cluster. Default 12 random hex digits.
     pub fn node_id(mut self, id: &str) -> Self {
         self.node_id = Some(id.to_owned());
@@ -125,6 +159,7 @@ impl Builder {
     }
 
     /// Sets the gossip keys. All traffic between nodes is then encrypted, and nodes without a common key refuse each other.
+    /// [`Db::set_keys`] changes them while the node runs.
     pub fn keys(mut self, keys: Keyring) -> Self {
         self.node.keyring = Some(keys);
         self
@@ -133,6 +168,33 @@ impl Builder {
     /// Allows plain-text gossip on addresses other than loopback. Anyone who reaches the port can then change all tables.
     pub fn insecure(mut self) -> Self {
         self.node.insecure_gossip = true;
+        self
+    }
+
+    /// Sets the timing of the failure detector. Use the same preset on all nodes.
+    pub fn preset(mut self, preset: Preset) -> Self {
+        let timing = match preset {
+            Preset::Default => Config::lan(),
+            Preset::Fast => Config::fast(),
+            Preset::Wan => Config::wan(),
+        };
+        self.node.protocol = Config {
+            cluster: self.node.protocol.cluster,
+            memory_max: self.node.protocol.memory_max,
+            ..timing
+        };
+        self
+    }
+
+    /// Limits the memory of all tables together, in bytes and to at least 512 KiB. Mirrors are not counted.
+    ///
+    /// The default is 25 % of the machine's memory, or of the cgroup's limit if that is lower. On a system without
+    /// `/proc`, such as macOS, it is 1 GiB.
+    ///
+    /// At the limit, writes fail with [`OutOfMemory`](crate::WriteError::OutOfMemory), but deletes still work. Use the
+    /// same limit on all nodes: the entries of others may exceed it by an eighth, and beyond that a node lacks some.
+    pub fn memory_max(mut self, bytes: usize) -> Self {
+        self.node.protocol.memory_max = bytes;
         self
     }
 

@@ -15,8 +15,8 @@ use std::time::Duration;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::Db;
-use crate::engine::{self, Roster};
-use crate::id::{NodeId, TableName};
+use crate::engine::{self, RemovalError, Roster};
+use crate::id::{NodeId, NodeName, TableName};
 use crate::node::{self, Closed, WatchEvent, WatchFilter, WatchItem};
 
 /// Interval for polling the members' addresses. Polling is needed because the node emits no event when a live member
@@ -142,6 +142,16 @@ impl Db {
     #[must_use]
     pub fn addr_of(&self, node: &NodeId) -> Option<SocketAddr> {
         self.node.roster().addr(node)
+    }
+
+    /// Removes the members with a name that are [down](MemberState::Down) and will not return. Returns their number.
+    ///
+    /// All nodes then list them as [left](MemberState::Left), and stop trying to reach them. Their entries stay hidden
+    /// until they expire. A removed node that has a valid gossip key can join again; [`Db::set_keys`] prevents that.
+    ///
+    /// Fails if only a live member has the name.
+    pub async fn remove_member(&self, name: &NodeName) -> Result<usize, RemovalError> {
+        self.node.remove_failed(name, false).await
     }
 
     /// Reports the live members, and then each node that joins, moves, fails or leaves.

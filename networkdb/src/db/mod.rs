@@ -12,7 +12,9 @@ use crate::node::{Node, StopReason};
 
 mod builder;
 mod codec;
+mod keys;
 mod members;
+mod metrics;
 mod mirror;
 mod network;
 mod snapshot;
@@ -20,9 +22,11 @@ mod table;
 mod watch;
 mod written;
 
-pub use builder::Builder;
+pub use builder::{Builder, Preset};
 pub use codec::{BoxError, Codec, Raw};
+pub use keys::SetKeysError;
 pub use members::{Member, MemberChange, MemberState, MemberWatch};
+pub use metrics::Metrics;
 pub use mirror::Mirror;
 pub use network::Network;
 pub use snapshot::Snapshot;

@@ -126,8 +126,12 @@ fn interface_addrs(is_ipv6: bool) -> io::Result<Vec<(String, IpAddr)>> {
     Ok(addrs)
 }
 
-/// Returns the interfaces of the default routes with the lowest metric, from `/proc/net/route`.
+/// Returns the interfaces of the default routes with the lowest metric, from `/proc/net/route`. Other systems than Linux
+/// lack that file, so there only [`default_source`] selects among the addresses.
 fn default_interfaces() -> io::Result<Vec<String>> {
+    if !cfg!(target_os = "linux") {
+        return Ok(Vec::new());
+    }
     Ok(parse_default_interfaces(&std::fs::read_to_string(
         "/proc/net/route",
     )?))

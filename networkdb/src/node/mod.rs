@@ -106,6 +106,8 @@ pub struct NodeConfig {
     /// Address that other nodes use to reach this one. Defaults to the bound address, or to that of the default route's
     /// interface if the bound address is unspecified.
     pub advertise: Option<IpAddr>,
+    /// Port that other nodes use to reach this one. Defaults to the bound port.
+    pub advertise_port: Option<u16>,
     /// Members to join, each as `HOST[:PORT]`. The node resolves these names, and keeps retrying each address that has
     /// no live member. The node's own address is skipped.
     pub join: Vec<String>,
@@ -126,6 +128,7 @@ impl Default for NodeConfig {
             hostname: "localhost".to_owned(),
             bind: SocketAddr::new(Ipv4Addr::LOCALHOST.into(), GOSSIP_PORT),
             advertise: None,
+            advertise_port: None,
             join: Vec::new(),
             keyring: None,
             insecure_gossip: false,
@@ -230,7 +233,7 @@ pub struct Node {
     commands: mpsc::Sender<Command>,
     disk: DiskSync,
     seeds: watch_channel::Sender<Vec<String>>,
-    /// The configured port, which may be 0.
+    /// The configured port at which others reach this node, which may be 0.
     own_port: u16,
     inbound: Arc<crate::sync::Mutex<inbound::Inbound>>,
     stopped: watch_channel::Receiver<Option<StopReason>>,

@@ -124,7 +124,21 @@ fn choose_identity(
 /// Validates the settings, and returns the checked protocol settings.
 fn check(config: &NodeConfig) -> Result<CheckedConfig, StartError> {
     let protocol = config.protocol.clone().check();
-    let protocol = protocol.map_err(|error| StartError::setting("protocol", error))?;
+    let protocol = protocol.map_err(|error| match error.field {
+        "memory_max" => {
+            let least = config.protocol.value_bytes_max.saturating_mul(8);
+            let reason = format_args!(
+                "memory_max is {}, it must be at least {least} bytes",
+                error.value
+            );
+            StartError::setting("memory_max", reason)
+        }
+        _ => StartError::setting("protocol", error),
+    })?;
+    if config.advertise_port == Some(0) {
+        let reason = "advertise_port is 0, at which no node can be reached";
+        return Err(StartError::setting("advertise_port", reason));
+    }
     if config.keyring.is_none() && !config.insecure_gossip && !config.bind.ip().is_loopback() {
         return Err(StartError::Insecure(config.bind));
     }
@@ -205,7 +219,7 @@ impl Node {
             None => (None, host.last_run()),
         };
         let (socket, listener, bound) = host.bind(config.bind).await.map_err(StartError::bind)?;
-        let advertised = SocketAddr::new(advertised, bound.port());
+        let advertised = SocketAddr::new(advertised, config.advertise_port.unwrap_or(bound.port()));
         let identity = choose_identity(&config, last_run, files.as_ref(), advertised, &host)?;
         let engine = new_engine(protocol.clone(), &identity, &config, &host);
         let store = Arc::clone(engine.store());
@@ -222,8 +236,8 @@ impl Node {
         let (commands, commands_waiting) = mpsc::channel(driver::COMMAND_CAPACITY);
         let (seeds, seeds_receiver) = watch::channel(config.join.clone());
         let id = engine.lock().id().clone();
-        let bind_port = config.bind.port();
-        let seeking = (config.protocol.rejoin_period, bind_port, id.clone());
+        let own_port = config.advertise_port.unwrap_or(config.bind.port());
+        let seeking = (config.protocol.rejoin_period, own_port, id.clone());
         let resolving = seeds::keep_resolved(
             host.clone(),
             seeds_receiver,
@@ -245,7 +259,7 @@ impl Node {
             commands,
             disk: DiskSync::new(&disk),
             seeds,
-            own_port: bind_port,
+            own_port,
             inbound: Arc::default(),
             stopped: stopped_receiver,
             host: host.clone(),

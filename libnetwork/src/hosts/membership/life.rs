@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use networkdb::internal::engine::{Lookup, MemberState, MemberStatus, RemovalError, Store};
+use networkdb::RemovalError;
+use networkdb::internal::engine::{Lookup, MemberState, MemberStatus, Store};
 use networkdb::internal::{Node, NodeTag};
 use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, Raw, TableName, WriteError};
 use overlay_sync::model::record::PEER_TABLE;

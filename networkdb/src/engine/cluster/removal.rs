@@ -25,7 +25,7 @@ pub enum RemovalError {
         /// Its address.
         addr: SocketAddr,
     },
-    /// The node does not answer, but its host does.
+    /// The node does not answer, but its host does. Only an agent with container networks can know that.
     #[error(
         "node {name} does not answer, but its host still forwards packets of network {network}"
     )]
