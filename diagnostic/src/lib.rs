@@ -26,6 +26,8 @@
 //! `/v1/` is a REST API for the node, members, networks, tables, entries (pages, conditional writes, batches) and watches
 //! (server-sent events). `/v1/openapi.json` describes it. `/metrics` serves Prometheus, `/ui` is a web page for operators.
 //!
+//! A program that embeds a node starts the server with [`serve`], or with [`Server`] for other addresses, tokens and TLS.
+//!
 //! Other layers add their own endpoints through [`Extras`]. Requests that exceed a limit get status 400, 408, 413, 414 or 431;
 //! requests that [`Access`] rejects get 401 or 403. Every request is logged in one line, which never contains a value.
 //!
@@ -65,7 +67,7 @@ pub use hyper::Method;
 pub use metrics::{Families, Labels};
 pub use server::connections::release_memory;
 pub use server::extras::Extras;
-pub use server::{BindError, Running, Server};
+pub use server::{BindError, Running, Server, serve};
 pub use transport::restart;
 pub use transport::tls::{ClientFiles, Tls, TlsError, TlsFiles};
 pub use transport::unix::{UnixSocketError, default_socket};

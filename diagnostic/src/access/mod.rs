@@ -55,6 +55,18 @@ pub struct Access {
     is_read_only: bool,
     trusts_the_network: bool,
     guard: Option<Guard>,
+    clients: Clients,
+}
+
+/// The TCP clients that the other rules apply to. All others are refused.
+#[derive(Clone, Copy, Debug, Default)]
+enum Clients {
+    #[default]
+    All,
+    /// Those on loopback, and those with a certificate.
+    Machine,
+    /// Root and this user on loopback. Other users there get only the paths for monitoring.
+    User(u32),
 }
 
 /// Limits the changes of TCP clients that have neither a token nor a certificate.
@@ -129,6 +141,22 @@ impl Access {
     #[must_use]
     pub fn local() -> Self {
         Self::default()
+    }
+
+    /// Accepts only clients on loopback or with a certificate.
+    pub(crate) fn machine() -> Self {
+        Self {
+            clients: Clients::Machine,
+            ..Self::default()
+        }
+    }
+
+    /// Accepts only root and one user on loopback. Other users of the machine can read the metrics.
+    pub(crate) fn user(uid: u32) -> Self {
+        Self {
+            clients: Clients::User(uid),
+            ..Self::default()
+        }
     }
 
     /// Accepts requests for any host name. A web page whose host name resolves to this server can then read all data.
@@ -211,6 +239,8 @@ impl Access {
         if matches!(remote, Remote::Unix { .. }) {
             return Ok(());
         }
+        let is_private = needs_token && !MONITORING.contains(&head.uri.path());
+        self.clients.check(remote, is_private)?;
         let mut lists = self.tokens.iter().chain(&self.read_tokens).peekable();
         let has_lists = lists.peek().is_some();
         let has_token = lists.any(|it| it.accept(&head.headers));
@@ -229,7 +259,7 @@ impl Access {
         }
         let is_reader = has_token && !self.tokens.iter().any(|it| it.accept(&head.headers));
         let is_exposed = !self.trusts_the_network && remote.is_in_clear_text();
-        if needs_token && is_reader && is_exposed && !MONITORING.contains(&head.uri.path()) {
+        if is_private && is_reader && is_exposed {
             return Err(AccessDenied::forbidden(
                 "without TLS, this token reads only the metrics from another machine: set --diagnostic-tls-cert and --diagnostic-tls-key".into(),
             ));
@@ -269,8 +299,7 @@ impl Access {
         if self.any_host || self.tokens.is_some() || *has_certificate {
             return Ok(());
         }
-        let is_loopback =
-            [addr, local].map(|addr| addr.ip().to_canonical().is_loopback()) == [true; 2];
+        let is_loopback = is_loopback(*addr, *local);
         match &self.guard {
             None if is_loopback || head.headers.contains_key(REQUESTED_WITH) => Ok(()),
             None => Err(AccessDenied::forbidden(format!(
@@ -313,6 +342,34 @@ impl Remote {
     }
 }
 
+impl Clients {
+    fn check(self, remote: &Remote, is_private: bool) -> Result<(), AccessDenied> {
+        let Remote::Tcp {
+            addr,
+            local,
+            inode,
+            has_certificate,
+            ..
+        } = *remote
+        else {
+            return Ok(());
+        };
+        let reason = match self {
+            Self::Machine | Self::User(_) if !is_loopback(addr, local) && !has_certificate => {
+                "this server has no access rules, so it accepts only clients on loopback".to_owned()
+            }
+            Self::User(uid) if is_private => {
+                let Some(why) = objection(socket_owner(addr, local, inode), uid) else {
+                    return Ok(());
+                };
+                format!("this server accepts only root and user {uid}: {why}")
+            }
+            Self::All | Self::Machine | Self::User(_) => return Ok(()),
+        };
+        Err(AccessDenied::forbidden(reason))
+    }
+}
+
 impl Guard {
     fn check(
         &self,
@@ -320,11 +377,8 @@ impl Guard {
         owner: io::Result<Option<u32>>,
         url: &str,
     ) -> Result<(), AccessDenied> {
-        let why = match owner {
-            Ok(Some(0)) => return Ok(()),
-            Ok(Some(uid)) => format!("the connection belongs to user {uid}"),
-            Ok(None) => "the client has closed its connection".to_owned(),
-            Err(error) => format!("cannot read the owner of the connection: {error}"),
+        let Some(why) = objection(owner, 0) else {
+            return Ok(());
         };
         let denied = AccessDenied::forbidden(format!(
             "this server controls the data path of its host, so only root may change data: {why}"
@@ -356,6 +410,20 @@ impl Guard {
         );
         denied.advise(&command, "http://localhost", head)
     }
+}
+
+/// Returns the reason if a connection belongs neither to root nor to the user `allowed`.
+fn objection(owner: io::Result<Option<u32>>, allowed: u32) -> Option<String> {
+    Some(match owner {
+        Ok(Some(uid)) if [0, allowed].contains(&uid) => return None,
+        Ok(Some(uid)) => format!("the connection belongs to user {uid}"),
+        Ok(None) => "the client has closed its connection".to_owned(),
+        Err(error) => format!("cannot read the owner of the connection: {error}"),
+    })
+}
+
+fn is_loopback(client: SocketAddr, server: SocketAddr) -> bool {
+    [client, server].map(|addr| addr.ip().to_canonical().is_loopback()) == [true; 2]
 }
 
 fn url(is_tls: bool, local: SocketAddr) -> String {

@@ -9,7 +9,7 @@ mod service;
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use networkdb::internal::Node;
+use networkdb::Db;
 use parking_lot::RwLock;
 use socket2::SockRef;
 use tokio::net::TcpListener;
@@ -103,6 +103,16 @@ enum Listener {
     Unix(UnixSocket),
 }
 
+/// Serves an embedded node at a port of 127.0.0.1; port 0 selects a free one. Docker's tools expect port 2000.
+///
+/// Only root and the user of this process can read and change data. Other users of the machine get `/metrics` and
+/// `/ready`. For other rules or addresses, use [`Server`].
+pub async fn serve(db: &Db, port: u16) -> Result<Running, BindError> {
+    let server = Server::bind((Ipv4Addr::LOCALHOST, port).into()).await?;
+    let access = Access::user(rustix::process::geteuid().as_raw());
+    Ok(server.with_access(access).serve(db.clone()))
+}
+
 impl Server {
     /// Binds a TCP address; port 0 selects a free port.
     pub async fn bind(addr: SocketAddr) -> Result<Self, BindError> {
@@ -134,7 +144,7 @@ impl<A: Clone> Server<A> {
         Self {
             listener,
             addr,
-            access: Access::local(),
+            access: Access::machine(),
             tls: None,
             extras: Extras::default(),
         }
@@ -146,7 +156,7 @@ impl<A: Clone> Server<A> {
         Self { extras, ..self }
     }
 
-    /// Sets the access rules; the default is [`Access::local`].
+    /// Sets the access rules. Without them, the server accepts every client on loopback or with a certificate, and no other.
     #[must_use]
     pub fn with_access(self, access: Access) -> Self {
         Self { access, ..self }
@@ -158,9 +168,15 @@ impl<A: Clone> Server<A> {
         self.addr.clone()
     }
 
-    /// Starts to serve a node in a new task.
+    /// Starts to serve a node in a new task. The server keeps the node running until it is stopped.
     #[must_use]
-    pub fn serve(self, db: Node) -> Running<A> {
+    pub fn serve(self, db: impl Into<Db>) -> Running<A> {
+        self.serve_db(db.into())
+    }
+
+    /// Is not generic over the handle, so that it is compiled once for each kind of address.
+    fn serve_db(self, db: Db) -> Running<A> {
+        let db = db.into_node();
         limit_free_memory();
         let (shutdown, stopped) = watch::channel(None);
         let mut routes = self.extras.routes();
@@ -264,7 +280,7 @@ async fn run(
             };
             let connection = open(&connections, &remote).await;
             let id = connection.id();
-            let task = serve(site.clone(), stream, tls, connection, graceful.watcher());
+            let task = serve_connection(site.clone(), stream, tls, connection, graceful.watcher());
             connections.set_task(id, tasks.spawn(task));
         }
     };
@@ -348,7 +364,7 @@ impl Listener {
 }
 
 /// Serves a connection until it closes.
-async fn serve(
+async fn serve_connection(
     site: Site,
     stream: Box<dyn Stream>,
     tls: Option<Tls>,

@@ -1,6 +1,6 @@
 //! Connections of a real server: shutdown, and limits against clients that block it.
 
-use networkdb::internal::NodeConfig;
+use networkdb::internal::{Node, NodeConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -177,4 +177,25 @@ async fn unix_socket_serves_the_same_endpoints() {
     running.stop().await;
     let error = client.get("/ready").await.unwrap_err();
     assert!(error.advice().unwrap().contains("networkdb up"), "{error}");
+}
+
+#[tokio::test]
+async fn server_without_access_rules_accepts_other_machines_only_with_a_certificate() {
+    let server = Server::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let (head, ()) = hyper::Request::new(()).into_parts();
+    for (ip, has_certificate, is_accepted) in [
+        ([127, 0, 0, 1], false, true),
+        ([192, 0, 2, 1], false, false),
+        ([192, 0, 2, 1], true, true),
+    ] {
+        let remote = Remote::Tcp {
+            addr: (ip, 4_000).into(),
+            local: (ip, 2_000).into(),
+            inode: 0,
+            is_tls: has_certificate,
+            has_certificate,
+        };
+        let checked = server.access.check(&head, &remote, true);
+        assert_eq!(checked.is_ok(), is_accepted, "{remote:?}");
+    }
 }

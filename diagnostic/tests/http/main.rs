@@ -2,6 +2,7 @@
 
 mod authority;
 mod client;
+mod embedded;
 mod large_table;
 mod metrics;
 mod tls;
