@@ -422,9 +422,9 @@ pub(crate) struct DemoArgs {
     /// Number of hosts
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=50))]
     pub(crate) nodes: u16,
-    /// Local port for the first host's web page and API; 0 selects a free one
-    #[arg(long, value_name = "PORT", default_value_t = 2000)]
-    pub(crate) network_diagnostic_port: u16,
+    /// Local port for the first host's web page and API; 0 selects a free one [default: 2000, or a free one if that is in use]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) network_diagnostic_port: Option<u16>,
     /// Run only the database: agents in one process, without containers. Their diagnostic servers use the given port and the
     /// following ones
     #[arg(long)]
@@ -466,7 +466,7 @@ mod tests {
         let args = Args::try_parse_from(["networkdb", "--nodes", "5"]).unwrap();
         assert!(args.command.is_none());
         assert_eq!(args.demo.nodes, 5);
-        assert_eq!(args.demo.network_diagnostic_port, 2000);
+        assert_eq!(args.demo.network_diagnostic_port, None);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use networkdb::{Keyring, NetworkId, NodeName, Raw, Table, TableName};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{now, own_path};
+use super::{curl_line, first_port, now, own_path};
 use crate::commands::args::DemoArgs;
 
 /// Longest time to wait until all nodes know each other before the first writes.
@@ -65,8 +65,9 @@ pub(super) async fn run(args: &DemoArgs) -> Result<()> {
 /// Binds all diagnostic ports before any node starts.
 async fn bind_servers(args: &DemoArgs) -> Result<Vec<Server>> {
     let mut servers = Vec::new();
+    let first = first_port(args, args.nodes);
     for index in 0..args.nodes {
-        let port = match args.network_diagnostic_port {
+        let port = match first {
             0 => 0,
             first => first.checked_add(index).with_context(|| {
                 let nodes = args.nodes;
@@ -162,6 +163,7 @@ impl Demo {
         ] {
             print_line(&format!("  {} table {command} --agent {agent}", own_path()));
         }
+        print_line(&format!("  {}", curl_line(first, "demo")));
         print_line("Press Ctrl-C to exit.\n");
     }
 

@@ -30,7 +30,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::now;
+use super::{DIAGNOSTIC_PORT, curl_line, now};
 use crate::commands::args::DemoArgs;
 
 /// Directory of the demo's files. It is a tmpfs that only the demo's processes see.
@@ -51,15 +51,12 @@ const TUN: &str = "/dev/net/tun";
 /// Number of leading characters of a token or an invitation that are shown.
 const TOKEN_SHOWN: usize = 8;
 
-/// Port of the diagnostic server of each host.
-const DIAGNOSTIC_PORT: u16 = 2_000;
-
 /// Pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Longest wait for the replicas of the service.
+/// Longest wait for the replicas of the service, or for an entry.
 const READY_MAX: Duration = Duration::from_secs(30);
-/// Pause between two checks of the replicas.
+/// Pause between two checks of those.
 const READY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A host.
@@ -85,9 +82,12 @@ pub(super) async fn run(args: &DemoArgs) -> Result<()> {
         let hosts = create(args.nodes)?;
         show(&hosts).await?;
         let took = start.elapsed();
-        let port = listener.local_addr()?.port();
+        let addr = listener.local_addr()?;
+        let (port, curl) = (addr.port(), curl_line(addr, "app"));
         print_line(&format!(
-            "\nThat took {took:.1?}. See the cluster at http://localhost:{port}/ui\nPress Ctrl-C to stop the demo."
+            "\nThat took {took:.1?}. See the cluster at http://localhost:{port}/ui\n\
+             To read the entry from host1's diagnostic server, run in another terminal:\n  {curl}\n\
+             Press Ctrl-C to stop the demo."
         ));
         forward(&listener, &hosts[0]).await;
         Ok(())
@@ -177,7 +177,38 @@ async fn show(hosts: &[Host]) -> Result<()> {
     first.show(&format!("networkdb {}", create.join(" ")));
     first.run(&create).await?;
 
-    show_service(first, others, no_nft.is_none()).await
+    show_service(first, others, no_nft.is_none()).await?;
+    show_entry(others.first().unwrap_or(first), first).await
+}
+
+/// Writes an entry on one host, and reads it on another.
+async fn show_entry(writer: &Host, reader: &Host) -> Result<()> {
+    print_line(
+        "\nThe hosts share all this through a gossip database, which also takes your own entries:\n",
+    );
+    // Docker's diagnostic API shows only owned entries.
+    let put = [
+        "table",
+        "put",
+        "--owned",
+        "app",
+        "greetings",
+        "hello",
+        "world",
+    ];
+    writer.show(&format!("networkdb {}", put.join(" ")));
+    print_line(writer.run(&put).await?.trim_end());
+    let get = ["table", "get", "app", "greetings", "hello"];
+    reader.show(&format!("networkdb {}", get.join(" ")));
+    let arrived = async {
+        while reader.run(&get).await.is_err() {
+            tokio::time::sleep(READY_PAUSE).await;
+        }
+    };
+    // After the timeout, the next call reports the error.
+    drop(timeout(READY_MAX, arrived).await);
+    print_line(reader.run(&get).await?.trim_end());
+    Ok(())
 }
 
 /// Forms the cluster, which is encrypted if this machine can do that.
@@ -317,7 +348,7 @@ impl Host {
     }
 }
 
-/// Passes connections on to the diagnostic server of a host.
+/// Passes connections on to the diagnostic server of a host. After `init`, that server refuses all changes over TCP.
 async fn forward(listener: &TcpListener, host: &Host) {
     loop {
         let Ok((mut client, _)) = listener.accept().await else {

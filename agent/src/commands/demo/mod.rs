@@ -8,7 +8,7 @@ mod hello;
 mod hosts;
 
 use std::io;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -19,7 +19,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use base::quote::shell_word;
 use base::tasks::now;
 use daemon::process::signals::Signals;
-use daemon::process::{block_on, print_error};
+use daemon::process::{block_on, print_error, print_line};
 use libnetwork::sandbox::{enter_user_namespace, is_root};
 use overlay_sync::kernel::check::check;
 use overlay_sync::kernel::netns::{enter_namespaces, run_as_first_process};
@@ -28,6 +28,9 @@ use tokio::time::timeout;
 
 pub(crate) use self::hello::hello;
 use crate::commands::args::{DemoArgs, DemoStage};
+
+/// Port of the diagnostic server in the manual.
+const DIAGNOSTIC_PORT: u16 = 2_000;
 
 /// Time limit for the hosts to exit.
 const LEAVE_WAIT: Duration = Duration::from_millis(300);
@@ -40,15 +43,10 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
         None if args.database => return block_on(database::run(args)),
         None => {}
     }
-    let port = args.network_diagnostic_port;
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).with_context(|| {
-        format!("--network-diagnostic-port {port}: the port is in use; 0 selects a free one")
-    })?;
     // Test in a child process whether the namespaces are allowed, because the test takes steps that a process cannot
     // undo.
     let trial = own_program(args, "trial").output()?;
     if !trial.status.success() {
-        drop(listener);
         let reason = String::from_utf8_lossy(&trial.stderr);
         let reason = reason.trim().trim_start_matches("networkdb: ");
         print_error(&format!(
@@ -56,10 +54,36 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
         ));
         return block_on(database::run(args));
     }
+    let port = first_port(args, 1);
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).with_context(|| {
+        format!("--network-diagnostic-port {port}: the port is in use; 0 selects a free one")
+    })?;
     enter()?;
     let mut hosts = own_program(args, "hosts");
     hosts.stdin(Stdio::from(OwnedFd::from(listener)));
     block_on(wait(hosts))
+}
+
+/// Returns the first of `count` consecutive diagnostic ports, or 0 for free ones. A port that the user has chosen is
+/// never replaced.
+fn first_port(args: &DemoArgs, count: u16) -> u16 {
+    if let Some(port) = args.network_diagnostic_port {
+        return port;
+    }
+    let mut ports = DIAGNOSTIC_PORT..DIAGNOSTIC_PORT + count;
+    let Some(port) = ports.find(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_err())
+    else {
+        return DIAGNOSTIC_PORT;
+    };
+    print_line(&format!(
+        "Port {port} is in use, so the demo takes another. Where the manual has port {DIAGNOSTIC_PORT}, use the one shown below.\n"
+    ));
+    0
+}
+
+/// Returns a command that lists the table `greetings` of a network through Docker's diagnostic API.
+fn curl_line(server: SocketAddr, network: &str) -> String {
+    format!("curl '{server}/gettable?nid={network}&tname=greetings&unsafe'")
 }
 
 /// Runs the hosts until they exit, or until a signal arrives. The hosts die with this process.

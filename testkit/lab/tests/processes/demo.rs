@@ -77,6 +77,64 @@ fn await_good_verdict(demo: &Process) -> Result<()> {
     demo.line("good: all 3 hosts are well", 1).map(drop)
 }
 
+/// Checks the entry that the demo shows, and that its port only reads.
+fn check_entry(demo: &Process, addr: SocketAddr) -> Result<()> {
+    demo.line("host2$ networkdb table put ", 1)?;
+    demo.line("host1$ networkdb table get ", 1)?;
+    demo.line("world", 1)?;
+    let change = http::get(addr, "/deleteentry?nid=app&tname=greetings&key=hello")?;
+    ensure!(change.status == 403, "{}", change.body);
+    if !skip::unless_installed(&["curl"])? {
+        let table = run_curl(demo, Command::new("env"))?;
+        ensure!(table.contains("k:`hello` -> v:`world`"), "{table}");
+    }
+    Ok(())
+}
+
+/// Runs the demo's line with `curl` under a command, and returns its output.
+fn run_curl(demo: &Process, mut under: Command) -> Result<String> {
+    let line = format!("curl {}", demo.line("  curl ", 1)?);
+    let output = under
+        .args(["sh", "-c", &line])
+        .env("no_proxy", "*")
+        .output()?;
+    ensure!(output.status.success(), "{line}: {output:?}");
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+#[test]
+fn demo_takes_port_2000_and_another_one_if_that_is_in_use() -> Result<()> {
+    if skip::if_missing(missing_namespaces())?
+        || skip::unless_installed(&["curl", "nsenter", "ip"])?
+    {
+        return Ok(());
+    }
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "--net", "sh", "-ec"]);
+    command
+        .args(["ip link set lo up; exec \"$0\" demo --database"])
+        .arg(binary()?);
+    let first = Process::start_command(command)?;
+    first.line("3 entries, one written on each node", 1)?;
+    ensure!(first.line("  curl ", 1)?.starts_with("'127.0.0.1:2000/"));
+    let beside = || {
+        let mut command = Command::new("nsenter");
+        command.args(["--user", "--net", "--preserve-credentials", "--target"]);
+        command.arg(first.id().to_string());
+        command
+    };
+    let mut command = beside();
+    command
+        .arg(binary()?)
+        .args(["demo", "--database", "--nodes", "2"]);
+    let second = Process::start_command(command)?;
+    second.line("Port 2000 is in use", 1)?;
+    second.line("2 entries, one written on each node", 1)?;
+    ensure!(run_curl(&first, beside())?.starts_with("OK\ntotal entries: 3\n"));
+    ensure!(run_curl(&second, beside())?.starts_with("OK\ntotal entries: 2\n"));
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs root"]
 fn as_root_demo_shows_init_where_it_can_encrypt_and_ends_well() -> Result<()> {
@@ -162,6 +220,7 @@ fn demo_connects_containers_for_an_ordinary_user_and_leaves_nothing() -> Result<
         let members = http::get(addr, "/clusterpeers")?.body;
         ensure!(members.starts_with("OK\ntotal entries: 3\n"), "{members}");
         ensure!(http::get(addr, "/ui")?.status == 200);
+        check_entry(&demo, addr)?;
         ensure!(count(&program)? >= 7, "three agents and the demo run");
         demo.signal(signal)?;
         let code = demo.exit_code()?;
