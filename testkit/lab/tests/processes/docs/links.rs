@@ -26,6 +26,16 @@ fn links_between_documents_are_valid() -> Result<()> {
     Ok(())
 }
 
+/// On crates.io and docs.rs, a relative link in the library's README leads nowhere.
+#[test]
+fn published_readme_links_to_no_file() -> Result<()> {
+    let text = read("networkdb/README.md")?;
+    let is_file = |link: &&str| !link.starts_with('#') && !link.contains("://");
+    let files: Vec<&str> = prose(&text).flat_map(links).filter(is_file).collect();
+    assert!(files.is_empty(), "{files:?}");
+    Ok(())
+}
+
 /// Returns true if the file and the section of a link exist.
 fn has_target(page: &str, link: &str) -> Result<bool> {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
