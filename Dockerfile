@@ -22,11 +22,13 @@ WORKDIR /source
 COPY . .
 # For --version: pass --build-arg NETWORKDB_COMMIT=$(git rev-parse HEAD).
 ARG NETWORKDB_COMMIT
-RUN RUSTFLAGS='-C target-feature=+crt-static' cargo build --release --locked --target x86_64-unknown-linux-gnu \
+# The target is this machine's own. Naming it keeps the flags away from procedural macros, which cannot be static.
+RUN target=$(rustc --print host-tuple) \
+    && RUSTFLAGS='-C target-feature=+crt-static' cargo build --release --locked --target "$target" \
         --package agent --package diagnostic --package networkdb-test \
         --bin networkdb --bin networkdb-test --bin diagnosticClient --bin ssd \
     && mkdir -p /programs /empty \
-    && cd target/x86_64-unknown-linux-gnu/release && cp networkdb networkdb-test diagnosticClient ssd /programs/
+    && cd "target/$target/release" && cp networkdb networkdb-test diagnosticClient ssd /programs/
 
 FROM scratch AS given
 COPY programs /programs

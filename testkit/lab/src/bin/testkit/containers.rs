@@ -21,9 +21,6 @@ const PROGRAMS: [&str; 4] = ["networkdb", "networkdb-test", "diagnosticClient", 
 /// Images that contain only those programs; the others need a base image of a distribution.
 const TARGETS: [&str; 3] = ["networkdb", "client", "e2e"];
 
-/// Target triple of the programs.
-const TRIPLE: &str = "x86_64-unknown-linux-gnu";
-
 /// Number of servers.
 const REPLICAS: usize = 3;
 
@@ -108,15 +105,16 @@ impl Bed {
 
     /// Builds the static programs and returns their directory.
     fn build_programs(&self, source: &Path) -> Result<PathBuf> {
+        let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
         let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         cargo
-            .args(["build", "--release", "--locked", "--target", TRIPLE])
+            .args(["build", "--release", "--locked", "--target", &triple])
             .args(["-p", "agent", "-p", "diagnostic", "-p", "networkdb-test"])
             .args(PROGRAMS.iter().flat_map(|program| ["--bin", program]))
             .env("RUSTFLAGS", "-C target-feature=+crt-static")
             .current_dir(source);
         self.finish(cargo).context("build the static programs")?;
-        Ok(source.join("target").join(TRIPLE).join("release"))
+        Ok(source.join("target").join(triple).join("release"))
     }
 
     fn play(&self, source: &Path, programs: &Path) -> Result<()> {
