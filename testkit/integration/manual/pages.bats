@@ -91,14 +91,14 @@ in_any_page() {
 
 @test "each task page has a test" {
     for page in "$DOCS"/*.md; do
-        ! grep -q '^```console' "$page" || grep -F "follow \"\$DOCS/${page##*/}\"" "$BATS_TEST_DIRNAME"/{pages,tutorial}.bats
+        ! grep -q '^```console' "$page" || grep -F "follow \"\$DOCS/${page##*/}\"" "$BATS_TEST_DIRNAME"/{pages,tutorial,database}.bats
     done
 }
 
 in_readme() {
     in_any_page "$1"
-    # The README leaves out all output but the last.
-    [[ $1 == *wget* || $1 == 'networkdb join'* ]] || COMMAND="{ $1
+    # The README leaves out all output but that of the reads.
+    [[ $1 == *wget* || $1 == *'table get'* || $1 == 'networkdb join'* ]] || COMMAND="{ $1
         } >printed"
     [[ $1 != 'networkdb join'* ]] || COMMAND="{ $(as_reader 1 'tail -n 1 printed'); } >printed"
 }
