@@ -1,9 +1,9 @@
 //! The order of the commands and flags in `--help`, and the hints for nonexistent commands that users are likely to
 //! try.
 
-use std::env;
 use std::ffi::OsString;
-use std::path::Path;
+use std::io::ErrorKind::NotFound;
+use std::{env, fs};
 
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
@@ -73,7 +73,7 @@ impl Args {
                 .error(ErrorKind::InvalidSubcommand, UNINSTALL)
                 .exit(),
             // On a host of a cluster, a user who types only the name expects no demo.
-            None if Path::new(HOME).exists() => words.push("--help".into()),
+            None if has_state() => words.push("--help".into()),
             Some(_) | None => {}
         }
         refuse_secrets(&command, &words, &WITH_SECRETS).unwrap_or_else(|error| error.exit());
@@ -126,6 +126,14 @@ fn grouped(command: Command) -> Command {
         ))
         .mut_subcommands(|it| common_flags_first(it).hide(true))
         .mut_args(|it| it.help_heading("Options of the demo"))
+}
+
+/// Returns true if this machine may have the state of a host. An empty directory, as the tests leave it, is none.
+fn has_state() -> bool {
+    match fs::read_dir(HOME) {
+        Ok(mut files) => files.next().is_some(),
+        Err(error) => error.kind() != NotFound,
+    }
 }
 
 fn common_flags_first(command: Command) -> Command {

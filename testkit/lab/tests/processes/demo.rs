@@ -136,6 +136,22 @@ fn demo_takes_port_2000_and_another_one_if_that_is_in_use() -> Result<()> {
 }
 
 #[test]
+fn bare_name_starts_the_demo_unless_the_machine_has_the_state_of_a_host() -> Result<()> {
+    if skip::if_missing(missing_namespaces())? || skip::unless_installed(&["ip"])? {
+        return Ok(());
+    }
+    let script =
+        "ip link set lo up; mount -t tmpfs tmpfs /var/lib; mkdir -p /var/lib/$1; exec \"$0\"";
+    for (dir, line) in [("networkdb", "host1$ "), ("networkdb/state", "Usage: ")] {
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--net", "--mount", "sh", "-ec", script]);
+        command.arg(binary()?).arg(dir);
+        Process::start_command(command)?.line(line, 1)?;
+    }
+    Ok(())
+}
+
+#[test]
 #[ignore = "needs root"]
 fn as_root_demo_shows_init_where_it_can_encrypt_and_ends_well() -> Result<()> {
     let missing = check_root().err().map(|it| it.to_string());
