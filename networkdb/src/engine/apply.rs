@@ -5,7 +5,7 @@
 //! the status of the record's owner, and the broadcast queues decide which nodes get the record next.
 
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::context::{Class, ClusterRecord};
 use super::tables::table::{Applied, Expected};
@@ -42,13 +42,16 @@ impl Engine {
         self.io.prepare_clock(self.retention.millis(now), now);
         let stamp = self.tables.latest_stamp(&write.network, &self.io);
         let stamp = stamp.or_else(|| self.cluster.own_stamp(&write.network, &self.io));
-        let mut tenure = None;
+        let (mut tenure, mut ttl) = (None, None);
         while let WriteAction::Merged(action, chosen) = write.action {
             (write.action, tenure) = (*action, Some(chosen));
         }
+        while let WriteAction::Expiring(action, chosen) = write.action {
+            (write.action, ttl) = (*action, Some(chosen));
+        }
         let Some(tenure) = tenure else {
             return match self.tables.prepare(write, stamp, now, &self.io) {
-                Ok(prepared) => self.commit(prepared, &[], now),
+                Ok(prepared) => self.commit(prepared, ttl, &[], now),
                 Err(error) => Err(self.count_refusal(error)),
             };
         };
@@ -56,7 +59,7 @@ impl Engine {
             .tables
             .prepare_merged((write, tenure), stamp, now, &self.io)
         {
-            Ok((prepared, endings)) => self.commit(prepared, &endings, now),
+            Ok((prepared, endings)) => self.commit(prepared, ttl, &endings, now),
             Err(error) => Err(self.count_refusal(error)),
         }
     }
@@ -70,10 +73,17 @@ impl Engine {
     #[inline(always)]
     fn commit(
         &mut self,
-        Prepared { record, expected }: Prepared,
+        Prepared {
+            mut record,
+            expected,
+        }: Prepared,
+        ttl: Option<Duration>,
         endings: &[TableRecord],
         now: Instant,
     ) -> Result<Accepted, WriteError> {
+        if ttl.is_some() && !record.version.tombstone {
+            record.lifetime = ttl;
+        }
         match self.apply(&record, expected, Source::Local, now) {
             Applied::Newer(_) => {
                 if self.io.clocks.note_write(record.version.time) {

@@ -40,6 +40,17 @@ impl Node {
         SeenRequests(self.commands.downgrade())
     }
 
+    /// Waits until other live nodes hold this node's record under a key, or a later one, like
+    /// [`Written::seen_by`](crate::Written::seen_by). `None` waits for all. Returns the number of nodes that have replied.
+    pub async fn await_seen(
+        &self,
+        name: RecordName,
+        nodes: Option<usize>,
+        timeout: Duration,
+    ) -> Result<usize, SeenError> {
+        self.seen_requests().wait(name, nodes, timeout).await
+    }
+
     /// Sets the rule by which this node decides about new entries of a table that need consent.
     pub async fn set_consent_rule(
         &self,

@@ -32,6 +32,8 @@ pub enum Tenure {
     Owned,
     /// The stored, cluster-owned twin: only a delete ends the entry.
     Lasting,
+    /// The twin with these options.
+    In(TableOptions),
 }
 
 /// The record under a key in one twin.
@@ -96,6 +98,7 @@ impl Tables {
             (_, Some(kept)) if is_delete => kept.twin.clone(),
             (Tenure::Unchanged | Tenure::Owned, _) => TableName::new(write.table.as_str())?,
             (Tenure::Lasting, _) => lasting_twin(&write.table)?,
+            (Tenure::In(options), _) => TableName::with_options(write.table.as_str(), options)?,
         };
         let mut prepared = self.prepare(write, stamp, now, io)?;
         let record = &mut prepared.record;

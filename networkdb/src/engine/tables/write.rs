@@ -74,6 +74,9 @@ pub enum WriteAction {
     },
     /// Applies an action to the [merged table](super::MergedTable), and ends the key in all twins but one.
     Merged(Box<Self>, Tenure),
+    /// Applies an action, and gives its value this time to live. So a conditional write can set one. It goes inside
+    /// [`WriteAction::Merged`], and never around it.
+    Expiring(Box<Self>, Duration),
 }
 
 /// A write that was accepted.
@@ -242,7 +245,9 @@ impl Tables {
                 (self.kind_of_put(place), Body::Value(value))
             }
             WriteAction::Delete | WriteAction::DeleteKept => (WriteKind::Delete, Body::Tombstone),
-            WriteAction::Merged(..) => unreachable!("`prepare_merged` has unwrapped the action"),
+            WriteAction::Merged(..) | WriteAction::Expiring(..) => {
+                unreachable!("`perform` has unwrapped the action")
+            }
             WriteAction::UpdateIf { value, versions } => {
                 self.check_version(place, &versions)?;
                 lifetime = self.lifetime_left(place, now);
