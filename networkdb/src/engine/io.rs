@@ -240,6 +240,8 @@ pub struct TableChange {
     pub version: Version,
     /// Reason of the removal, `None` if there is a value.
     pub removal: Option<Removal>,
+    /// Owner of the removed value, if that is not the owner in `version`. The box keeps all other changes small.
+    pub removed_owner: Option<Box<NodeId>>,
     /// The watchers that see this change.
     pub audience: Audience,
 }

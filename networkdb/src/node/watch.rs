@@ -197,6 +197,7 @@ impl Pending {
                 if let Some(merged) = queued.change_mut() {
                     merged.value.clone_from(&change.value);
                     merged.removal = change.removal;
+                    merged.removed_owner.clone_from(&change.removed_owner);
                     merged.version.clone_from(&change.version);
                 }
                 self.bytes += queued.bytes();
@@ -585,6 +586,7 @@ mod tests {
             previous: previous.map(bytes),
             value: value.map(bytes),
             removal: value.is_none().then_some(Removal::Deleted),
+            removed_owner: None,
             version: Version {
                 time: LamportTime(1),
                 owner: NodeId::of_test("n"),

@@ -92,6 +92,7 @@ mod tests {
             previous: None,
             value: value.map(Bytes::from_static),
             removal: value.is_none().then_some(Removal::Deleted),
+            removed_owner: None,
             audience: Audience::All,
             version: Version {
                 time: LamportTime(1),

@@ -127,6 +127,7 @@ impl Tables {
                     previous: Some(previous),
                     value: None,
                     removal: Some(Removal::Expired),
+                    removed_owner: None,
                     version,
                 }));
             }

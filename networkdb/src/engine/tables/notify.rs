@@ -10,19 +10,26 @@ use super::table::{Change, Owner, Table};
 use super::{NetworkTables, Tables, Target};
 use crate::engine::context::Io;
 use crate::engine::io::{Audience, LostEntry, Output, Removal, TableChange};
-use crate::id::{Key, NetworkId, TableName};
+use crate::id::{Key, NetworkId, NodeId, TableName};
 use crate::record::TableRecord;
 
 impl Tables {
-    /// Returns the value that the merged table shows under the key of a record, if watchers need it.
-    pub(super) fn merged_value(&self, target: &Target, record: &TableRecord) -> Option<Bytes> {
+    /// Returns the value that the merged table shows under the key of a record, and its owner, if watchers need them.
+    pub(super) fn merged_value(
+        &self,
+        target: &Target,
+        record: &TableRecord,
+    ) -> Option<(Bytes, NodeId)> {
         if !self.is_watched || !target.has_twins() {
             return None;
         }
         let tables = &self.networks.get(&record.network)?.tables;
         let merged = tables.merged(&record.table);
         merged.inspect(record.key.as_str(), |_, held| {
-            held.value().map(Bytes::copy_from_slice)
+            Some((
+                Bytes::copy_from_slice(held.value()?),
+                held.owner().node.clone(),
+            ))
         })?
     }
 
@@ -32,7 +39,7 @@ impl Tables {
         &self,
         (target, record): (&Target, &TableRecord),
         change: &Change,
-        merged: Option<Bytes>,
+        merged: Option<(Bytes, NodeId)>,
         io: &mut Io,
     ) {
         let by = &record.version.owner;
@@ -47,10 +54,11 @@ impl Tables {
         if !self.is_watched {
             return;
         }
-        let mut notify = |previous: Option<Bytes>, audience| {
+        let mut notify = |previous: Option<Bytes>, owner: Option<&NodeId>, audience| {
             if previous.is_none() && change.after.is_none() {
                 return;
             }
+            let owner = owner.filter(|it| change.after.is_none() && *it != by);
             io.push(Output::Notify(TableChange {
                 network: record.network.clone(),
                 table: record.table.clone(),
@@ -63,17 +71,20 @@ impl Tables {
                     None if record.version.tombstone => Some(Removal::Deleted),
                     None => Removal::by_owner(target.owner.standing()),
                 },
+                removed_owner: owner.map(|it| Box::new(it.clone())),
                 version: record.version.clone(),
                 audience,
             }));
         };
+        let owner = change.owner_before.as_ref();
         if !target.has_twins() {
-            return notify(change.before.clone(), Audience::All);
+            return notify(change.before.clone(), owner, Audience::All);
         }
-        notify(change.before.clone(), Audience::Twin);
+        notify(change.before.clone(), owner, Audience::Twin);
         let network = self.networks.get(&record.network);
         if network.is_some_and(|it| it.tables.is_newest(&target.table, &record.key)) {
-            notify(merged, Audience::Merged);
+            let (previous, owner) = merged.unzip();
+            notify(previous, owner.as_ref(), Audience::Merged);
         }
     }
 
@@ -104,6 +115,7 @@ impl Tables {
                         previous: None,
                         value: held.value,
                         removal: None,
+                        removed_owner: None,
                         version: held.version,
                         audience: Audience::Merged,
                     }));
@@ -163,6 +175,7 @@ pub(super) fn notify_all_of(
                 previous,
                 value,
                 removal,
+                removed_owner: None,
                 version,
             }));
         }

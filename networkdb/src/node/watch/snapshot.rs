@@ -141,6 +141,7 @@ fn creation(network: &NetworkId, table: &TableName, record: &RecordRef<'_>) -> O
         key: Key::new(record.key()).expect("written from a key"),
         previous: None,
         removal: None,
+        removed_owner: None,
         version: record.version(),
         audience: Audience::All,
     })
