@@ -108,4 +108,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its file descriptors"
-          action: "Raise LimitNOFILE. The diagnostic server uses up to 512 descriptors, gossip up to 400."
+          action: "Raise LimitNOFILE. The diagnostic server uses up to 512 descriptors and one for each watch, gossip up to 400."

@@ -65,7 +65,7 @@ pub use docker::routes::Route;
 pub use http::percent::UNRESERVED;
 pub use hyper::Method;
 pub use metrics::{Families, Labels};
-pub use server::connections::release_memory;
+pub use server::connections::{raise_open_files, release_memory};
 pub use server::extras::Extras;
 pub use server::{BindError, Running, Server, serve};
 pub use transport::restart;
@@ -76,10 +76,11 @@ pub use transport::unix::{UnixSocketError, default_socket};
 pub mod api {
     pub use crate::http::Problem;
     pub use crate::v1::{
-        Base64, CheckedPeer, Consistency, Digest, Entry, HeldVersion, Holders, Json, JsonBody,
-        KeyDifference, Member, Members, Network, NetworkPath, Networks, NoQuery, Node, OutcomeName,
-        Page, PathParams, Peer, Peers, QueryParams, Readiness, ReadyState, StateName, Stats, Sync,
-        Syncs, Table, Tables, attach, check_copied, is_agent_network, no_query,
+        Base64, CheckedPeer, Consistency, Deleted, Digest, Entry, HeldVersion, Holders, Json,
+        JsonBody, KeyDifference, Member, Members, Network, NetworkPath, Networks, NoQuery, Node,
+        OutcomeName, Page, PathParams, Peer, Peers, QueryParams, Readiness, ReadyState, Seen,
+        SeenBy, Span, StateName, Stats, Sync, Syncs, Table, Tables, Timeout, Ttl, attach,
+        check_copied, is_agent_network, no_query, parse_duration,
     };
     pub use utoipa_axum::router::OpenApiRouter;
 }

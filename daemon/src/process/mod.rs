@@ -15,9 +15,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use base::secret::hide_secrets;
-use rustix::process::{Resource, geteuid, getrlimit, setrlimit};
+use rustix::process::geteuid;
 
-/// The limit on open files that the agent's unit sets.
+/// The limit on open files that the agent's unit sets. Each network takes about 30 descriptors.
+///
+/// The agent raises its limit no further, so that child processes inherit the same one as under systemd. The hard limit
+/// can be a billion, and some programs close every possible descriptor when they start.
 const OPEN_FILES: u64 = 65_536;
 
 /// Returns the time since the Unix epoch.
@@ -31,19 +34,7 @@ pub fn unix_time() -> Duration {
 /// Sets the limits of this process for an agent. Call it before the first thread starts.
 pub(crate) fn set_agent_limits() {
     heap::limit_arenas();
-    raise_open_files();
-}
-
-/// Raises the limit on open files as far as the hard limit allows, because each network takes about 30 descriptors.
-///
-/// The limit rises only to [`OPEN_FILES`], so that child processes inherit the same one as under systemd. The hard limit
-/// can be a billion, and some programs close every possible descriptor when they start.
-fn raise_open_files() {
-    let mut limit = getrlimit(Resource::Nofile);
-    let wanted = limit.maximum.map_or(OPEN_FILES, |it| it.min(OPEN_FILES));
-    limit.current = limit.current.map(|it| it.max(wanted));
-    // Only a sandbox refuses this, and the agent also works with a lower limit.
-    setrlimit(Resource::Nofile, limit).unwrap_or_default();
+    diagnostic::raise_open_files(OPEN_FILES);
 }
 
 /// Runs a future to completion, without waiting for tasks that are still running afterwards.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use diagnostic::api::parse_duration;
 use serde::de::{self, DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
@@ -19,16 +20,7 @@ impl FromStr for TimeSpan {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        // Use lower case, because humantime reads `1M` as a month.
-        let mut text = text.trim().trim_start_matches('+').to_ascii_lowercase();
-        if is_decimal(&text) {
-            text.push('s');
-        }
-        match humantime::parse_duration(&text) {
-            Ok(time) if time <= TIME_MAX => Ok(Self(time)),
-            Ok(_) => Err(format!("the limit is {} seconds", TIME_MAX.as_secs())),
-            Err(_) => Err("expected seconds, or a time such as 30s, 1m30s or 2h".to_owned()),
-        }
+        parse_duration(text, TIME_MAX).map(Self)
     }
 }
 

@@ -20,9 +20,12 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
+use hyper::header::{
+    AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH,
+};
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
+use networkdb::VersionTag;
 use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
 use serde::Serialize;
@@ -40,6 +43,7 @@ use crate::http::percent::UNRESERVED;
 use crate::transport::tls::{ClientFiles, TlsError, client_config};
 use crate::transport::unix::GROUP;
 use crate::transport::{Stream, restart};
+use crate::v1::etag;
 
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,6 +79,7 @@ pub enum ServerAddr {
 pub struct Call<T> {
     method: Method,
     target: String,
+    headers: HeaderMap,
     body: Bytes,
     response: PhantomData<fn() -> T>,
 }
@@ -188,6 +193,7 @@ impl<T> Call<T> {
         Self {
             method,
             target,
+            headers: HeaderMap::new(),
             body: Bytes::new(),
             response: PhantomData,
         }
@@ -200,6 +206,25 @@ impl<T> Call<T> {
         let value = value.to_string();
         let value = utf8_percent_encode(&value, UNRESERVED);
         self.target += &format!("{separator}{name}={value}");
+        self
+    }
+
+    /// Adds a query parameter if there is a value.
+    #[must_use]
+    pub fn with_optional(self, name: &str, value: Option<impl ToString>) -> Self {
+        match value {
+            Some(value) => self.with_query(name, value),
+            None => self,
+        }
+    }
+
+    /// Makes a write fail unless the entry has this version. `None` stands for no entry.
+    #[must_use]
+    pub fn if_version(mut self, version: Option<VersionTag>) -> Self {
+        match version {
+            Some(version) => self.headers.insert(IF_MATCH, etag(version)),
+            None => (self.headers).insert(IF_NONE_MATCH, HeaderValue::from_static("*")),
+        };
         self
     }
 
@@ -311,7 +336,10 @@ impl Client {
         };
         let method = call.method.clone();
         loop {
-            let sent = self.send(method.clone(), &call.target, media_type, call.body.clone());
+            let mut request =
+                self.request(method.clone(), &call.target, media_type, call.body.clone())?;
+            request.headers_mut().extend(call.headers.clone());
+            let sent = async { self.exchange(self.connection().await?, request).await };
             match sent.await.and_then(|it| call.parse(it.status, &it.body)) {
                 Err(error) if method == Method::GET && self.is_restart(&error) => {
                     sleep(restart::PAUSE).await;

@@ -48,6 +48,32 @@ pub struct Problem {
     /// For a failed join: the reason for each member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     failures: Vec<FailedMember>,
+    /// The change that the request has made despite the problem.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    made: Option<Box<Made>>,
+}
+
+/// A change that was made, although its request has failed.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[serde(default)]
+pub(crate) struct Made {
+    /// The new version of the entry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub(crate) version: Option<String>,
+    /// Number of entries that a delete by prefix has deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub(crate) deleted: Option<usize>,
+    /// Number of other nodes that have confirmed the change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub(crate) seen_by: Option<usize>,
+    /// Ids of the nodes that are attached and up, and have not confirmed the change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub(crate) missing: Option<Vec<String>>,
 }
 
 /// A member that could not be joined.
@@ -70,6 +96,7 @@ macro_rules! kinds {
                 status: StatusCode::$status.as_u16(),
                 detail: shorten(&detail.to_string(), DETAIL_BYTES_MAX).into_owned(),
                 failures: Vec::new(),
+                made: None,
             }
         })*
     };
@@ -149,6 +176,8 @@ impl Problem {
         pub(crate) memory, INSUFFICIENT_STORAGE, "memory", "The tables have reached their memory limit";
         /// The change was made, but the disk has refused it.
         pub not_stored, INSUFFICIENT_STORAGE, "not-stored", "The change is made, but not on the disk";
+        /// The change was made, but too few other nodes have confirmed it.
+        pub(crate) not_seen, GATEWAY_TIMEOUT, "not-seen", "The change is made, but not confirmed by the other nodes";
         /// Some nodes that have to accept a definition have not replied.
         pub no_consent, SERVICE_UNAVAILABLE, "no-consent", "Not all nodes have replied";
         /// The node has just started and does not know the state of the others yet.
@@ -172,7 +201,21 @@ impl Problem {
             status: status.as_u16(),
             detail,
             failures: Vec::new(),
+            made: None,
         }
+    }
+
+    /// Adds what the request has changed.
+    pub(crate) fn with_made(mut self, describe: impl FnOnce(&mut Made)) -> Self {
+        describe(self.made.get_or_insert_default());
+        self
+    }
+
+    /// Returns the number of entries that a failed delete by prefix has deleted.
+    #[must_use]
+    pub fn deleted(&self) -> usize {
+        let made = self.made.as_ref();
+        made.and_then(|it| it.deleted).unwrap_or_default()
     }
 
     /// Creates the problem of a network that this node is not attached to.

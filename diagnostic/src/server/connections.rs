@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::task::AbortHandle;
 
 use crate::access::Remote;
 
-/// Largest number of open connections.
+/// Largest number of open connections, without those of watches.
 pub(crate) const CONNECTIONS_MAX: usize = 512;
 
 /// Number of connections in one phase that are protected from replacement while another phase has more than this
@@ -41,7 +42,14 @@ pub(crate) enum Phase {
     Sending,
     /// Waits for the result of an endpoint. The connection is never replaced in this phase.
     Answering,
+    /// Sends an [`Endless`] response. The connection is never replaced in this phase, and does not count against
+    /// [`CONNECTIONS_MAX`].
+    Watching,
 }
+
+/// Marks the response of a watch. Its endpoint limits the number of such responses.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Endless;
 
 /// The open connections.
 #[derive(Debug, Default)]
@@ -58,6 +66,8 @@ struct Open {
     receiving: BTreeMap<u64, u64>,
     /// Ids of the connections that send a response, keyed by the turn in which the phase began.
     sending: BTreeMap<u64, u64>,
+    /// Number of connections in the phase `Watching`.
+    watching: usize,
     /// True if closed connections have used much memory that was not returned yet.
     must_trim: bool,
 }
@@ -87,7 +97,7 @@ impl Connections {
     pub(crate) fn open(self: &Arc<Self>, remote: Remote) -> Option<Arc<Connection>> {
         let mut open = self.0.lock();
         open.must_trim |= open.slots.len() >= CROWD;
-        if open.slots.len() >= CONNECTIONS_MAX {
+        while open.slots.len() - open.watching >= CONNECTIONS_MAX {
             let id = open.replaceable()?;
             if let Some(task) = open.remove(id).and_then(|slot| slot.task) {
                 task.abort();
@@ -121,7 +131,7 @@ impl Open {
             Phase::Idle => Some(&mut self.idle),
             Phase::Receiving => Some(&mut self.receiving),
             Phase::Sending => Some(&mut self.sending),
-            Phase::Accepted | Phase::Answering => None,
+            Phase::Accepted | Phase::Answering | Phase::Watching => None,
         }
     }
 
@@ -143,6 +153,8 @@ impl Open {
         let before = (slot.phase, slot.since);
         slot.phase = phase;
         slot.since = since;
+        self.watching += usize::from(phase == Phase::Watching);
+        self.watching -= usize::from(before.0 == Phase::Watching);
         if let Some(connections) = self.replaceable_in(before.0) {
             connections.remove(&before.1);
         }
@@ -153,6 +165,7 @@ impl Open {
 
     fn remove(&mut self, id: u64) -> Option<Slot> {
         let slot = self.slots.remove(&id)?;
+        self.watching -= usize::from(slot.phase == Phase::Watching);
         if let Some(connections) = self.replaceable_in(slot.phase) {
             connections.remove(&slot.since);
         }
@@ -200,6 +213,16 @@ impl Drop for Connection {
             release_memory();
         }
     }
+}
+
+/// Raises the process's soft limit on open files to `wanted`, as far as the hard limit allows. Returns the soft limit.
+pub fn raise_open_files(wanted: u64) -> u64 {
+    let mut limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.map_or(wanted, |it| it.min(wanted));
+    limit.current = limit.current.map(|it| it.max(wanted));
+    // Only a sandbox refuses this, and the process also works with a lower limit.
+    setrlimit(Resource::Nofile, limit).unwrap_or_default();
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// Limits how much free memory glibc keeps at the end of each heap, because [`release_memory`] cannot return that

@@ -18,7 +18,7 @@ use hyper::http::request::Parts;
 use parking_lot::RwLock;
 use tower_service::Service as _;
 
-use super::connections::{Connection, Phase};
+use super::connections::{Connection, Endless, Phase};
 use super::secrets;
 use crate::access::Access;
 use crate::audit;
@@ -63,7 +63,10 @@ impl Site {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(CONNECTION, close);
         }
-        connection.enter(Phase::Sending);
+        connection.enter(match response.extensions().get::<Endless>() {
+            Some(Endless) => Phase::Watching,
+            None => Phase::Sending,
+        });
         Ok(response.map(|body| Body::new(SentBody { body, connection })))
     }
 

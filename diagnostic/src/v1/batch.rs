@@ -7,8 +7,11 @@ use networkdb::{Key, VersionTag};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{PartialSchema, ToSchema};
 
-use super::extract::{Base64, JsonBody, PathParams, TablePath};
-use super::{Api, Json, networks, writes};
+use super::extract::{Base64, JsonBody, PathParams, QueryParams, TablePath};
+use super::seen::{SeenQuery, Wait};
+use super::span::Ttl;
+use super::writes::{self, Lifetime, TableOption};
+use super::{Api, Json, networks};
 use crate::http::Problem;
 
 /// Largest number of writes in a request.
@@ -38,6 +41,12 @@ struct BatchWrite {
     /// True writes a lasting entry, and false one that this node owns. Without it, a visible entry stays what it is, and
     /// a new one is owned. A `delete` must not have it.
     lasting: Option<bool>,
+    /// Instead of `lasting`: writes into the table that a Rust program has opened with only this option.
+    #[schema(inline)]
+    table_option: Option<TableOption>,
+    /// Time after which the entry is removed, unless it is written again. A `delete` must not have it.
+    #[schema(inline)]
+    ttl: Option<Ttl>,
 }
 
 /// Operation of a write.
@@ -65,6 +74,11 @@ pub(crate) struct Results {
     results: Vec<Outcome>,
     /// Number of successful writes.
     accepted: usize,
+    /// With `seen_by`: the smallest number of other nodes that have confirmed a write. Absent if the wait has failed, or
+    /// nothing was written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    seen_by: Option<usize>,
 }
 
 /// Result of one write.
@@ -105,8 +119,10 @@ impl PartialSchema for Version {
 impl ToSchema for Version {}
 
 impl BatchWrite {
-    /// Returns the key and the action of this write. Returns a problem if its fields contradict each other.
-    fn action(self) -> Result<(Key, WriteAction), Problem> {
+    /// Returns the key, the action and the lifetime of this write. Returns a problem if its fields contradict each other.
+    fn action(self) -> Result<(Key, WriteAction, Lifetime), Problem> {
+        let lifetime = Lifetime::new(self.lasting, self.table_option, self.ttl);
+        let lifetime = lifetime.map_err(Problem::shape)?;
         let key = Key::new(self.key).map_err(Problem::name)?;
         let value = self.value.map(|value| value.0);
         let versions = self.version.map(|version| vec![version.0]);
@@ -115,8 +131,10 @@ impl BatchWrite {
             (Op::Put, Some(value), None) => WriteAction::Put(value),
             (Op::Update, Some(value), None) => WriteAction::Update(value),
             (Op::Update, Some(value), Some(versions)) => WriteAction::UpdateIf { value, versions },
-            (Op::Delete, _, _) if self.lasting.is_some() => {
-                return Err(Problem::shape("a delete must not have the member lasting"));
+            (Op::Delete, _, _) if lifetime != Lifetime::default() => {
+                return Err(Problem::shape(
+                    "a delete must not have lasting, table_option or ttl",
+                ));
             }
             (Op::Delete, None, None) => WriteAction::DeleteKept,
             (Op::Delete, None, Some(versions)) => WriteAction::DeleteIf { versions },
@@ -130,7 +148,7 @@ impl BatchWrite {
                 return Err(Problem::shape("a delete must not have a value"));
             }
         };
-        Ok((key, action))
+        Ok((key, action, lifetime))
     }
 }
 
@@ -160,9 +178,10 @@ impl From<Result<Accepted, Problem>> for Outcome {
 /// Performs several writes in order and returns a result for each.
 ///
 /// A failed write does not stop the others. The batch is not a transaction: writes of other clients may come in between.
-/// A node with a state directory answers when its disk has all of them.
+/// A node with a state directory answers when its disk has all of them. If the wait of `seen_by` fails, each write
+/// that was made has its `version` and the problem `not-seen`.
 #[utoipa::path(post, path = "/v1/networks/{network}/tables/{table}/batch", tag = "entries",
-    operation_id = "writeBatch", params(TablePath), request_body = Batch, responses(
+    operation_id = "writeBatch", params(TablePath, SeenQuery), request_body = Batch, responses(
     (status = 200, description = "The result of each write.", body = Results),
     (status = 404, response = Problem), (status = 408, response = Problem), (status = 413, response = Problem),
     (status = 415, response = Problem), (status = 422, response = Problem),
@@ -170,6 +189,7 @@ impl From<Result<Accepted, Problem>> for Outcome {
 pub(crate) async fn write(
     State(api): State<Api>,
     PathParams(names): PathParams<TablePath>,
+    QueryParams(query): QueryParams<SeenQuery>,
     JsonBody(batch): JsonBody<Batch>,
 ) -> Result<Json<Results>, Problem> {
     if batch.writes.len() > WRITES_MAX {
@@ -179,27 +199,44 @@ pub(crate) async fn write(
         )));
     }
     networks::check_attached(&api.db, &names.network)?;
+    let wait = Wait::new(&api, query.seen_by, query.timeout)?;
     let mut refused = Vec::new();
     let mut valid = Vec::new();
     for write in batch.writes {
-        let lasting = write.lasting;
-        let write = write.action().and_then(|(key, action)| {
+        let write = write.action().and_then(|(key, action, lifetime)| {
             let write = Write {
                 network: names.network.clone(),
                 table: names.table.clone(),
                 key,
                 action,
             };
-            writes::direct(&api.db, write, lasting)
+            writes::direct(&api.db, write, lifetime)
         });
         refused.push(write.map(|write| valid.push(write)).err());
     }
-    let mut written = writes::perform_all(&api.db, valid).await?.into_iter();
+    let awaited = valid.iter().filter(|_| wait.is_wanted());
+    let awaited = Vec::from_iter(awaited.map(|it| it.key.clone()));
+    let written = writes::perform_all(&api.db, valid).await?;
+    let made = awaited.into_iter().zip(&written).filter(|it| it.1.is_ok());
+    let made = Vec::from_iter(made.map(|it| it.0));
+    let seen = wait.until_seen((&names.network, &names.table), &made).await;
+    let mut written = written.into_iter();
     let outcomes = refused.into_iter().filter_map(|refused| match refused {
         Some(problem) => Some(Outcome::from(Err(problem))),
         None => written.next().map(|it| it.map_err(Problem::from).into()),
     });
-    let results: Vec<Outcome> = outcomes.collect();
+    let mut results: Vec<Outcome> = outcomes.collect();
+    let seen_by = seen.unwrap_or_else(|problem| {
+        for outcome in results.iter_mut().filter(|it| it.problem.is_none()) {
+            outcome.status = problem.status().as_u16();
+            outcome.problem = Some(problem.clone());
+        }
+        None
+    });
     let accepted = results.iter().filter(|it| it.problem.is_none()).count();
-    Ok(Json(Results { results, accepted }))
+    Ok(Json(Results {
+        results,
+        accepted,
+        seen_by,
+    }))
 }

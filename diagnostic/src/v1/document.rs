@@ -41,6 +41,11 @@ pub(super) fn base() -> Document {
 /// Adds the responses that every endpoint can return.
 pub(super) fn finished(mut document: Document) -> Document {
     let (name, _) = Problem::response();
+    // The router writes a parameter that can contain `/` as `{*name}`.
+    let paths = std::mem::take(&mut document.paths.paths).into_iter();
+    document.paths.paths = paths
+        .map(|(path, item)| (path.replace("{*", "{"), item))
+        .collect();
     for item in document.paths.paths.values_mut() {
         for operation in operations(item) {
             for parameter in operation.parameters.iter_mut().flatten() {

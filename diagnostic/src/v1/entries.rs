@@ -14,9 +14,13 @@ use utoipa::openapi::schema::{KnownFormat, ObjectBuilder, Schema, SchemaFormat, 
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use super::extract::{
-    Base64, Condition, EntryPath, IfNoneMatch, PathParams, QueryParams, body, parse, tags,
+    Base64, Condition, EntryPath, Flag, IfNoneMatch, PathParams, QueryParams, body, parse, tags,
 };
-use super::{Api, Json, networks, writes};
+use super::prefix::Deleted;
+use super::seen::{SeenBy, SeenQuery, Wait};
+use super::span::{Timeout, Ttl};
+use super::writes::{self, Lifetime, TableOption};
+use super::{Api, Json, networks};
 use crate::http::Problem;
 use crate::http::upload::media_type;
 
@@ -39,39 +43,27 @@ pub(crate) struct RawQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct PutQuery {
-    /// Accepts the raw value instead of JSON; `?raw` without a value is enough. A body of type application/json is still
-    /// parsed as JSON.
+    /// Stores the body as it is, whatever its media type; `?raw` without a value is enough.
     #[serde(default)]
     #[param(inline)]
     raw: Flag,
-    /// `true` or no value writes a lasting entry, which only a delete ends. `false` writes an entry that this node owns.
+    /// `true` or no value writes a lasting entry, which outlives this node. `false` writes an entry that this node owns.
     /// Without the parameter, a visible entry stays what it is, and a new one is owned.
     #[param(inline)]
     lasting: Option<Flag>,
+    /// Instead of `lasting`: writes into the table that a Rust program has opened with only this option.
+    #[param(inline)]
+    table_option: Option<TableOption>,
+    /// Time after which the entry is removed, unless it is written again.
+    #[param(inline)]
+    ttl: Option<Ttl>,
+    /// Waits until this many other nodes have the write, or `all` that are attached and up.
+    #[param(inline)]
+    seen_by: Option<SeenBy>,
+    /// Longest wait for other nodes, 5 seconds by default.
+    #[param(inline)]
+    timeout: Option<Timeout>,
 }
-
-/// A boolean query parameter; its name alone means true.
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
-enum Flag {
-    #[default]
-    #[serde(rename = "false")]
-    Off,
-    #[serde(rename = "")]
-    Bare,
-    #[serde(rename = "true")]
-    On,
-}
-
-impl PartialSchema for Flag {
-    fn schema() -> RefOr<Schema> {
-        ObjectBuilder::new()
-            .schema_type(Type::String)
-            .enum_values(Some(["false", "true", ""]))
-            .into()
-    }
-}
-
-impl ToSchema for Flag {}
 
 /// A raw value.
 struct Raw;
@@ -103,7 +95,7 @@ pub struct Entry {
     /// The version of the entry. The headers `ETag` and `If-Match` contain this value in quotes.
     #[schema(pattern = "^[0-9a-f]{32}$")]
     pub version: String,
-    /// True if only a delete ends the entry. Otherwise it can end with its owner.
+    /// True if only a delete or its expiry ends the entry. Otherwise it can end with its owner.
     #[serde(default)]
     #[schema(required = true)]
     pub is_lasting: bool,
@@ -116,10 +108,14 @@ pub(crate) struct WriteResult {
     /// The new version of the entry.
     #[schema(pattern = "^[0-9a-f]{32}$")]
     version: String,
-    /// True if only a delete ends the entry.
+    /// True if only a delete or its expiry ends the entry.
     is_lasting: bool,
     /// True if the entry is on the disk of this node; false if the node has no state directory.
     is_stored: bool,
+    /// With `seen_by`: the number of other nodes that have confirmed the write.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    seen_by: Option<usize>,
 }
 
 /// Value to write.
@@ -128,12 +124,6 @@ pub(crate) struct WriteResult {
 pub(crate) struct NewValue {
     /// The new value.
     value: Base64,
-}
-
-impl Flag {
-    fn is_on(self) -> bool {
-        !matches!(self, Self::Off)
-    }
 }
 
 impl Entry {
@@ -150,7 +140,7 @@ impl Entry {
 }
 
 /// Returns the entity tag of a version.
-fn etag(version: VersionTag) -> HeaderValue {
+pub(crate) fn etag(version: VersionTag) -> HeaderValue {
     HeaderValue::from_str(&format!("\"{version}\"")).expect("quotes and hex digits")
 }
 
@@ -162,7 +152,7 @@ fn accepts_raw(headers: &HeaderMap) -> bool {
 }
 
 /// Returns an entry from this node.
-#[utoipa::path(get, path = "/v1/networks/{network}/tables/{table}/entries/{key}", tag = "entries",
+#[utoipa::path(get, path = "/v1/networks/{network}/tables/{table}/entries/{*key}", tag = "entries",
     operation_id = "getEntry",
     params(EntryPath, RawQuery, IfNoneMatch),
     responses(
@@ -199,12 +189,12 @@ pub(crate) async fn get(
 /// Creates or updates an entry.
 ///
 /// A node with a state directory answers when its disk has the entry. The other nodes receive it by gossip. With the
-/// problem `not-stored`, the entry is written nevertheless.
+/// problems `not-stored` and `not-seen`, the entry is written nevertheless.
 ///
 /// With `If-Match: "VERSION"` (one or more versions, or `*` for any), the request updates an existing entry that has
-/// one of these versions, keeps its expiry, and never creates an entry. With `If-None-Match: *`, the request creates an entry and never
+/// one of these versions, keeps its expiry unless `ttl` sets a new one, and never creates an entry. With `If-None-Match: *`, the request creates an entry and never
 /// updates one. If the condition fails, nothing is written and the status is 412.
-#[utoipa::path(put, path = "/v1/networks/{network}/tables/{table}/entries/{key}", tag = "entries",
+#[utoipa::path(put, path = "/v1/networks/{network}/tables/{table}/entries/{*key}", tag = "entries",
     operation_id = "putEntry",
     params(EntryPath, PutQuery),
     request_body(content((NewValue = "application/json"), (Raw = "application/octet-stream"))),
@@ -215,7 +205,7 @@ pub(crate) async fn get(
         headers(("ETag" = String, description = "The new version, in quotes."))),
     (status = 404, response = Problem), (status = 408, response = Problem), (status = 409, response = Problem),
     (status = 412, response = Problem), (status = 413, response = Problem), (status = 415, response = Problem),
-    (status = 422, response = Problem), (status = 507, response = Problem),
+    (status = 422, response = Problem), (status = 504, response = Problem), (status = 507, response = Problem),
 ))]
 pub(crate) async fn put(
     State(api): State<Api>,
@@ -233,7 +223,10 @@ pub(crate) async fn put(
         Condition::Versions(versions) => WriteAction::UpdateIf { value, versions },
     };
     let lasting = query.lasting.map(Flag::is_on);
-    let accepted = writes::perform(&api.db, new_write(names, action), lasting)
+    let lifetime = Lifetime::new(lasting, query.table_option, query.ttl);
+    let lifetime = lifetime.map_err(Problem::bad_request)?;
+    let wait = Wait::new(&api, query.seen_by, query.timeout)?;
+    let accepted = writes::perform(&api.db, new_write(&names, action), lifetime)
         .await
         .map_err(|error| write_problem(error, is_conditional))?;
     let status = match accepted.kind {
@@ -241,7 +234,11 @@ pub(crate) async fn put(
         WriteKind::Update | WriteKind::Delete => StatusCode::OK,
     };
     let tag = accepted.version.tag();
+    let with_version = |it: Problem| it.with_made(|made| made.version = Some(tag.to_string()));
+    let keys = [names.key];
+    let seen = wait.until_seen((&names.network, &names.table), &keys);
     let result = WriteResult {
+        seen_by: seen.await.map_err(with_version)?,
         version: tag.to_string(),
         is_lasting: accepted.is_lasting,
         is_stored: api.db.keeps_records(),
@@ -255,19 +252,21 @@ pub(crate) async fn put(
 ///
 /// With `If-Match: "VERSION"` (one or more versions, or `*` for any), the entry is only deleted if it has one of these
 /// versions; otherwise the status is 412.
-#[utoipa::path(delete, path = "/v1/networks/{network}/tables/{table}/entries/{key}", tag = "entries",
+#[utoipa::path(delete, path = "/v1/networks/{network}/tables/{table}/entries/{*key}", tag = "entries",
     operation_id = "deleteEntry",
-    params(EntryPath),
+    params(EntryPath, SeenQuery),
     responses(
+    (status = 200, description = "With `seen_by`: the entry was deleted, and the other nodes have confirmed that.", body = Deleted),
     (status = 204, description = "The entry was deleted."),
     (status = 404, response = Problem), (status = 409, response = Problem), (status = 412, response = Problem),
-    (status = 507, response = Problem),
+    (status = 504, response = Problem), (status = 507, response = Problem),
 ))]
 pub(crate) async fn delete(
     State(api): State<Api>,
     PathParams(names): PathParams<EntryPath>,
+    QueryParams(query): QueryParams<SeenQuery>,
     condition: Condition,
-) -> Result<StatusCode, Problem> {
+) -> Result<Response, Problem> {
     let is_conditional = condition != Condition::Always;
     let action = match condition {
         Condition::Always => WriteAction::DeleteKept,
@@ -279,9 +278,19 @@ pub(crate) async fn delete(
             ));
         }
     };
-    let deleted = writes::perform(&api.db, new_write(names, action), None).await;
+    let wait = Wait::new(&api, query.seen_by, query.timeout)?;
+    let deleted = writes::perform(&api.db, new_write(&names, action), Lifetime::default()).await;
     deleted.map_err(|error| write_problem(error, is_conditional))?;
-    Ok(StatusCode::NO_CONTENT)
+    let keys = [names.key];
+    let seen = wait.until_seen((&names.network, &names.table), &keys);
+    Ok(match seen.await? {
+        None => StatusCode::NO_CONTENT.into_response(),
+        seen_by => Json(Deleted {
+            deleted: 1,
+            seen_by,
+        })
+        .into_response(),
+    })
 }
 
 /// Converts the error of a conditional or unconditional write.
@@ -292,11 +301,11 @@ fn write_problem(problem: Problem, is_conditional: bool) -> Problem {
     problem
 }
 
-fn new_write(names: EntryPath, action: WriteAction) -> Write {
+fn new_write(names: &EntryPath, action: WriteAction) -> Write {
     Write {
-        network: names.network,
-        table: names.table,
-        key: names.key,
+        network: names.network.clone(),
+        table: names.table.clone(),
+        key: names.key.clone(),
         action,
     }
 }
@@ -304,7 +313,7 @@ fn new_write(names: EntryPath, action: WriteAction) -> Write {
 /// Reads the value from a raw or JSON body.
 async fn read_value(request: Request, is_raw: bool) -> Result<Bytes, Problem> {
     let media_type = media_type(request.headers());
-    let is_json = media_type == "application/json";
+    let is_json = !is_raw && media_type == "application/json";
     if !is_json && !is_raw && media_type != RAW {
         return Err(Problem::media_type(format!(
             "the body must be application/json or {RAW}"

@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Collected};
+use networkdb::internal::NAME_BYTES_MAX;
 use networkdb::{Key, NetworkId, TableName, VersionTag};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -57,8 +58,8 @@ pub(crate) struct EntryPath {
     /// Name of the table, percent-encoded, 1 to 255 bytes of UTF-8.
     #[param(value_type = String, min_length = 1, max_length = 255)]
     pub(crate) table: TableName,
-    /// Key of the entry, percent-encoded, 1 to 255 bytes of UTF-8. Encode `/` as `%2F`, and the keys `.` and `..` as `%2E`
-    /// and `%2E%2E`.
+    /// Key of the entry, percent-encoded, 1 to 255 bytes of UTF-8. A `/` needs no encoding, unless the key has a
+    /// part `.` or `..`. Encode the keys `.` and `..` as `%2E` and `%2E%2E`.
     #[param(value_type = String, min_length = 1, max_length = 255)]
     pub(crate) key: Key,
 }
@@ -108,6 +109,45 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for QueryParams<T>
             .map_err(|error| Problem::bad_request(error.body_text()))?;
         Ok(Self(params))
     }
+}
+
+/// A boolean query parameter; its name alone means true.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+pub(crate) enum Flag {
+    #[default]
+    #[serde(rename = "false")]
+    Off,
+    #[serde(rename = "")]
+    Bare,
+    #[serde(rename = "true")]
+    On,
+}
+
+impl Flag {
+    pub(crate) fn is_on(self) -> bool {
+        !matches!(self, Self::Off)
+    }
+}
+
+impl PartialSchema for Flag {
+    fn schema() -> RefOr<Schema> {
+        ObjectBuilder::new()
+            .schema_type(Type::String)
+            .enum_values(Some(["false", "true", ""]))
+            .into()
+    }
+}
+
+impl ToSchema for Flag {}
+
+/// Refuses a prefix that is longer than any key.
+pub(crate) fn check_prefix(prefix: &str) -> Result<&str, Problem> {
+    if prefix.chars().count() > NAME_BYTES_MAX {
+        return Err(Problem::bad_request(format!(
+            "prefix is longer than {NAME_BYTES_MAX} characters"
+        )));
+    }
+    Ok(prefix)
 }
 
 /// Extractor for a JSON body.

@@ -28,14 +28,19 @@ mod networks;
 mod node;
 mod objects;
 mod page;
+mod prefix;
 mod readiness;
+mod seen;
+mod span;
 mod watch;
+mod watch_slots;
 mod writes;
 
 use crate::http::Problem;
 use crate::http::shutdown::ShutdownSignal;
 pub use consistency::{CheckedPeer, Consistency, HeldVersion, KeyDifference, OutcomeName};
 pub use entries::Entry;
+pub(crate) use entries::etag;
 pub(crate) use extract::BodyLimit;
 pub use extract::{Base64, JsonBody, NetworkPath, NoQuery, PathParams, QueryParams};
 pub use networks::{
@@ -45,7 +50,10 @@ pub use networks::{
 pub(crate) use networks::{check_all_copied, check_detach};
 pub use node::{Member, Members, Node, StateName, Stats};
 pub use page::Page;
+pub use prefix::Deleted;
 pub use readiness::{Readiness, ReadyState};
+pub use seen::{Seen, SeenBy};
+pub use span::{Span, Timeout, Ttl, parse_duration};
 pub use writes::is_agent_network;
 
 /// State shared by all handlers.
@@ -53,7 +61,9 @@ pub use writes::is_agent_network;
 pub(crate) struct Api {
     db: networkdb::internal::Node,
     /// Slots for open watches.
-    watches: Arc<watch::WatchSlots>,
+    watches: Arc<watch_slots::WatchSlots>,
+    /// Slots for requests that wait for other nodes.
+    waits: Arc<seen::WaitSlots>,
     /// Slots for consistency checks.
     checks: Arc<Semaphore>,
     stopped: ShutdownSignal,
@@ -91,6 +101,7 @@ pub(crate) fn router(
     let api = Api {
         db: db.clone(),
         watches: Arc::default(),
+        waits: Arc::default(),
         checks: Arc::new(Semaphore::new(consistency::CHECKS_MAX)),
         stopped,
         document: document.expect("the document is JSON").into(),
@@ -117,13 +128,14 @@ fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(networks::tables))
         .routes(routes!(networks::table_digest))
         .routes(routes!(networks::sync))
-        .routes(routes!(batch::write))
         .routes(routes!(openapi))
         .route_layer(from_fn(no_query));
     let with_query = OpenApiRouter::with_openapi(document::base())
         .routes(routes!(node::leave))
         .routes(routes!(networks::delete))
-        .routes(routes!(page::list))
+        .routes(routes!(page::list, prefix::delete))
+        .routes(routes!(batch::write))
+        .routes(routes!(seen::get))
         .routes(routes!(consistency::check))
         .routes(routes!(entries::get, entries::put, entries::delete))
         .routes(routes!(watch::everything))

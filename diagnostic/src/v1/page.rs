@@ -3,6 +3,8 @@
 //! The cursor is the last key of a page, and the next page starts after it. So concurrent creates and deletes never make
 //! a page skip or repeat an entry that exists throughout.
 
+use std::ops::Bound;
+
 use axum::extract::State;
 use networkdb::Key;
 use networkdb::internal::engine::{KeyRange, MergedTable, RecordRef};
@@ -11,7 +13,7 @@ use tokio::task::yield_now;
 use utoipa::{IntoParams, ToSchema};
 
 use super::entries::Entry;
-use super::extract::{PathParams, QueryParams, TablePath};
+use super::extract::{PathParams, QueryParams, TablePath, check_prefix};
 use super::{Api, Json, networks};
 use crate::client::Call;
 use crate::http::Problem;
@@ -20,8 +22,6 @@ use crate::http::Problem;
 const LIMIT: u16 = 100;
 /// Largest number of entries in a page.
 const LIMIT_MAX: u16 = 1_000;
-/// Largest number of characters in a prefix.
-const PREFIX_MAX: usize = 255;
 /// Total size of values after which a page ends early.
 const VALUE_BYTES_MAX: usize = 4 << 20;
 
@@ -39,6 +39,10 @@ pub(crate) struct PageQuery {
     /// Returns only keys with this prefix.
     #[param(max_length = 255)]
     prefix: Option<String>,
+    /// Instead of `prefix`: returns only this key and later ones, compared by their bytes.
+    from: Option<String>,
+    /// Instead of `prefix`: returns only the keys before this one.
+    to: Option<String>,
     /// `true` lists the entries that are hidden because their owner is down, instead of the visible ones.
     #[param(default = false)]
     hidden: Option<bool>,
@@ -83,6 +87,26 @@ fn cursor(key: &str) -> String {
 }
 
 impl PageQuery {
+    /// Returns the keys of this page and of the later ones.
+    fn range(&self) -> Result<KeyRange, Problem> {
+        let mut range = match (&self.prefix, self.from.as_deref(), self.to.as_deref()) {
+            (Some(prefix), None, None) => KeyRange::prefix(check_prefix(prefix)?),
+            (Some(_), ..) => {
+                return Err(Problem::bad_request(
+                    "prefix cannot be combined with from or to",
+                ));
+            }
+            (None, from, to) => KeyRange::between(&(
+                from.map_or(Bound::Unbounded, Bound::Included),
+                to.map_or(Bound::Unbounded, Bound::Excluded),
+            )),
+        };
+        if let Some(Cursor(after)) = &self.cursor {
+            range.skip_through(after.as_str());
+        }
+        Ok(range)
+    }
+
     /// Returns the value of a record if the page lists such records.
     fn value_of<'a>(&self, record: &'a RecordRef<'_>) -> Option<&'a [u8]> {
         match self.hidden.unwrap_or(false) {
@@ -93,12 +117,8 @@ impl PageQuery {
 }
 
 /// Reads a page. Lets other tasks run while it sorts the keys, or passes over entries that it does not list.
-async fn page(table: &MergedTable<'_>, query: &PageQuery) -> Page {
+async fn page(table: &MergedTable<'_>, mut range: KeyRange, query: &PageQuery) -> Page {
     let limit = usize::from(query.limit.unwrap_or(LIMIT));
-    let mut range = KeyRange::prefix(query.prefix.as_deref().unwrap_or_default());
-    if let Some(Cursor(after)) = &query.cursor {
-        range.skip_through(after.as_str());
-    }
     let (mut entries, mut bytes) = (Vec::<Entry>::new(), 0);
     loop {
         while !table.sort_some() {
@@ -146,21 +166,15 @@ pub(crate) async fn list(
             "limit must be 1 to {LIMIT_MAX}"
         )));
     }
-    if query
-        .prefix
-        .as_ref()
-        .is_some_and(|it| it.chars().count() > PREFIX_MAX)
-    {
-        return Err(Problem::bad_request(format!(
-            "prefix is longer than {PREFIX_MAX} characters"
-        )));
-    }
+    let range = query.range()?;
     let tables = networks::tables_in(&api.db, &names.network)?;
     if query.hidden == Some(true) && !tables.has_hidden_owners() {
         let (entries, next) = (Vec::new(), None);
         return Ok(Json(Page { entries, next }));
     }
-    Ok(Json(page(&tables.merged(&names.table), &query).await))
+    Ok(Json(
+        page(&tables.merged(&names.table), range, &query).await,
+    ))
 }
 
 #[cfg(test)]

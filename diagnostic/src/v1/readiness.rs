@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::extract::{NetworkPath, PathParams};
+use super::networks::tables_in;
 use super::{Api, Json};
 use crate::client::Call;
 use crate::http::Problem;
@@ -35,6 +36,10 @@ pub struct Readiness {
     /// Tables all of whose records are stored or cluster-owned.
     #[schema(value_type = Vec<String>)]
     pub tables_with_options: Vec<TableName>,
+    /// True if entries may be hidden, because their owners are down.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub may_hide: bool,
 }
 
 /// State of this node's copy of a network.
@@ -134,5 +139,6 @@ pub(crate) async fn get(
     Ok(Json(Readiness {
         state,
         tables_with_options: others,
+        may_hide: tables_in(&api.db, &names.network)?.has_hidden_owners(),
     }))
 }

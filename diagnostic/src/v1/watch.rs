@@ -4,7 +4,7 @@
 //! event `create`, `update` or `delete`. `synced` and all later events have an id. A client that reconnects with the
 //! last id in `Last-Event-ID` receives the events after that id. If these events are no longer available, or if the
 //! client was too slow, the client receives `resync`. The client must then discard its state, and gets a new snapshot.
-//! An id is valid only for the path that returned the id. The first event of a snapshot has an id that leads to
+//! An id is valid only for the path and the keys that returned the id. The first event of a snapshot has an id that leads to
 //! `resync`, so that a client that was interrupted there discards the part that it has.
 //!
 //! A client that reads the entries page by page can omit the snapshot. Its stream starts with `synced`, and `resync` is
@@ -13,7 +13,6 @@
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -26,25 +25,19 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Frame;
 use networkdb::internal::engine::short_hash;
-use networkdb::internal::node::{Position, Watch, WatchEvent, WatchFilter, WatchItem};
+use networkdb::internal::node::{KeyFilter, Position, Watch, WatchEvent, WatchFilter, WatchItem};
+use networkdb::{Key, Removal};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Base64, NetworkPath, PathParams, QueryParams, TablePath};
+use super::extract::{Base64, NetworkPath, PathParams, QueryParams, TablePath, check_prefix};
 use super::{Api, networks};
 use crate::http::Problem;
 use crate::http::shutdown::ShutdownSignal;
+use crate::server::connections::Endless;
 
-/// Largest number of open watches.
-const WATCHES_MAX: usize = 200;
-/// Pause between two probes for disconnected clients. A probe writes a comment line, which clients ignore, to each
-/// event stream. The pause is long enough for the host of a disconnected client to answer with a TCP reset.
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of probes before a new watch is refused. Several probes are needed, because the first write to a disconnected
-/// client still succeeds. That write triggers a reset, and only later writes fail.
-const PROBES: usize = 4;
 /// Idle time after which a comment is sent to keep the connection alive.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Largest `Last-Event-ID` that is accepted.
@@ -65,6 +58,12 @@ pub(crate) struct WatchQuery {
     /// `false` omits the snapshot at the start and after `resync`: only `synced` is sent, then changes.
     #[param(default = true)]
     snapshot: Option<bool>,
+    /// Reports only the entries with this key.
+    #[param(min_length = 1, max_length = 255)]
+    key: Option<String>,
+    /// Reports only the entries whose keys begin with this text.
+    #[param(max_length = 255)]
+    prefix: Option<String>,
 }
 
 /// Header with the position of a client that reconnects.
@@ -131,6 +130,44 @@ pub(crate) struct Change {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     previous: Option<Base64>,
+    /// The node that wrote the value, or the removed value.
+    owner: String,
+    /// The version of the value, as for `If-Match`. For a removal, the version of the record that causes it.
+    #[schema(pattern = "^[0-9a-f]{32}$")]
+    version: String,
+    /// Why the entry was removed; only in `delete`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false, inline)]
+    reason: Option<Reason>,
+}
+
+/// Why an entry was removed.
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+enum Reason {
+    /// A node has deleted the entry.
+    Deleted,
+    /// Its time to live is over.
+    Expired,
+    /// Its owner is down. The entry returns with its owner.
+    OwnerFailed,
+    /// Its owner has left the network or the cluster.
+    OwnerLeft,
+    /// This node has left the network.
+    Detached,
+}
+
+impl From<Removal> for Reason {
+    fn from(removal: Removal) -> Self {
+        match removal {
+            Removal::Expired => Self::Expired,
+            Removal::OwnerFailed => Self::OwnerFailed,
+            Removal::OwnerLeft => Self::OwnerLeft,
+            Removal::Detached => Self::Detached,
+            // Only typed watches find a value unreadable.
+            Removal::Deleted | Removal::Unreadable | _ => Self::Deleted,
+        }
+    }
 }
 
 /// The data of `lost`: another node has replaced or deleted an entry of this node.
@@ -162,7 +199,7 @@ pub(crate) struct MemberChange {
 /// Writes server-sent events.
 #[derive(Debug)]
 struct Events {
-    /// Identifies the path of this watch. Event ids are valid only for that path.
+    /// Identifies the path and the keys of this watch. Event ids are valid only for these.
     scope: u64,
     /// False if the client omitted the snapshot.
     sends_snapshot: bool,
@@ -217,12 +254,17 @@ impl Events {
                     (Some(_), Some(_)) => "update",
                     (Some(_), None) => "delete",
                 };
+                let owner = change.removed_owner.as_deref();
+                let owner = owner.unwrap_or(&change.version.owner);
                 let data = Change {
                     network: change.network.into(),
                     table: change.table.into(),
                     key: change.key.into(),
                     value: change.value.map(Base64),
                     previous: change.previous.map(Base64),
+                    owner: owner.as_str().to_owned(),
+                    version: change.version.tag().to_string(),
+                    reason: change.removal.map(Reason::from),
                 };
                 self.push(name, id, &data);
             }
@@ -262,7 +304,11 @@ impl Events {
 }
 
 /// The body of a stream of events.
-struct Stream(mpsc::Receiver<Bytes>);
+struct Stream {
+    chunks: mpsc::Receiver<Bytes>,
+    /// The slot of this watch. It is released when the connection no longer sends the stream.
+    _slot: OwnedSemaphorePermit,
+}
 
 impl HttpBody for Stream {
     type Data = Bytes;
@@ -272,47 +318,9 @@ impl HttpBody for Stream {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0
+        self.chunks
             .poll_recv(context)
             .map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
-    }
-}
-
-/// Slots for open watches.
-///
-/// A disconnected client is only detected when data is sent to it. A quiet watch sends little data, so a disconnected
-/// client can keep its slot for a long time. When no slot is free, the server therefore sends a comment to every
-/// client. The write fails for disconnected clients, which frees their slots.
-#[derive(Debug)]
-pub(crate) struct WatchSlots {
-    free: Arc<Semaphore>,
-    probes: watch::Sender<()>,
-}
-
-impl Default for WatchSlots {
-    fn default() -> Self {
-        Self {
-            free: Arc::new(Semaphore::new(WATCHES_MAX)),
-            probes: watch::Sender::new(()),
-        }
-    }
-}
-
-impl WatchSlots {
-    async fn take(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        for _ in 0..PROBES {
-            if let Ok(slot) = Arc::clone(&self.free).try_acquire_owned() {
-                return Ok(slot);
-            }
-            self.probes.send_replace(());
-            let slot = timeout(PROBE_INTERVAL, Arc::clone(&self.free).acquire_owned()).await;
-            if let Ok(Ok(slot)) = slot {
-                return Ok(slot);
-            }
-        }
-        Err(Problem::busy(format!(
-            "limit of {WATCHES_MAX} open watches reached"
-        )))
     }
 }
 
@@ -324,8 +332,6 @@ struct Pump {
     follows: bool,
     /// Requests to probe the client.
     probes: watch::Receiver<()>,
-    /// The slot of this watch. It is released when the watch ends.
-    _slot: OwnedSemaphorePermit,
 }
 
 impl Pump {
@@ -395,11 +401,26 @@ async fn open(
     path: &str,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
+    let (keys, scope) = match (&query.key, &query.prefix) {
+        (None, None) => (KeyFilter::All, path.to_owned()),
+        (Some(key), None) => (
+            KeyFilter::Exact(Key::new(key).map_err(Problem::name)?),
+            format!("{path}?key={key}"),
+        ),
+        (None, Some(prefix)) => (
+            KeyFilter::Prefix(check_prefix(prefix)?.to_owned()),
+            format!("{path}?prefix={prefix}"),
+        ),
+        (Some(_), Some(_)) => {
+            return Err(Problem::bad_request("key and prefix cannot be combined"));
+        }
+    };
     let slot = api.watches.take().await?;
-    let scope = short_hash(path.as_bytes());
+    let scope = short_hash(scope.as_bytes());
     let (from, is_unknown) = last_event(headers, scope)?;
     let filter = WatchFilter {
         is_merged: true,
+        keys,
         ..filter
     };
     let watch = api.db.watch_from(filter, from).await?;
@@ -419,10 +440,14 @@ async fn open(
         chunks,
         follows: query.follow.unwrap_or(true),
         probes: api.watches.probes.subscribe(),
-        _slot: slot,
     };
     tokio::spawn(pump.run(api.stopped));
-    let mut response = Response::new(Body::new(Stream(receiver).boxed_unsync()));
+    let stream = Stream {
+        chunks: receiver,
+        _slot: slot,
+    };
+    let mut response = Response::new(Body::new(stream.boxed_unsync()));
+    response.extensions_mut().insert(Endless);
     let headers = response.headers_mut();
     let content_type = HeaderValue::from_static("text/event-stream; charset=utf-8");
     headers.insert(CONTENT_TYPE, content_type);
@@ -451,7 +476,8 @@ fn last_event(headers: &HeaderMap, scope: u64) -> Result<(Option<Position>, bool
 #[utoipa::path(get, path = "/v1/watch", tag = "watch", operation_id = "watch",
     params(WatchQuery, LastEvent),
     responses((status = 200, body = ServerEvent, content_type = "text/event-stream",
-        description = "Server-sent events: `snapshot` (Change), `synced`, `create`, `update`, `delete` (Change), `lost` (LostEntry), `member` (MemberChange), `resync`."))
+        description = "Server-sent events: `snapshot` (Change), `synced`, `create`, `update`, `delete` (Change), `lost` (LostEntry), `member` (MemberChange), `resync`."),
+        (status = 404, response = Problem))
 )]
 pub(crate) async fn everything(
     State(api): State<Api>,

@@ -2,9 +2,48 @@
 
 use networkdb::internal::Node;
 use networkdb::internal::engine::{Accepted, Tenure, Write, WriteAction};
-use networkdb::{NetworkId, TableName, WriteError};
+use networkdb::{NetworkId, TableName, TableOptions, WriteError};
+use serde::Deserialize;
+use utoipa::ToSchema;
 
+use super::span::Ttl;
 use crate::http::Problem;
+
+/// The client's choice of what ends an entry.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct Lifetime {
+    tenure: Tenure,
+    ttl: Option<Ttl>,
+}
+
+/// The one option of a table that a Rust program has opened. A table with both options is lasting.
+#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum TableOption {
+    /// Each node stores the entries, but they end with their owner.
+    Stored,
+    /// The entries outlive their writer, but the other nodes keep them only in memory.
+    ClusterOwned,
+}
+
+impl Lifetime {
+    pub(super) fn new(
+        lasting: Option<bool>,
+        option: Option<TableOption>,
+        ttl: Option<Ttl>,
+    ) -> Result<Self, &'static str> {
+        let plain = TableOptions::default();
+        let tenure = match (lasting, option) {
+            (None, None) => Tenure::Unchanged,
+            (Some(false), None) => Tenure::Owned,
+            (Some(true), None) => Tenure::Lasting,
+            (None, Some(TableOption::Stored)) => Tenure::In(plain.stored()),
+            (None, Some(TableOption::ClusterOwned)) => Tenure::In(plain.cluster_owned()),
+            (Some(_), Some(_)) => return Err("lasting and table_option cannot be combined"),
+        };
+        Ok(Self { tenure, ttl })
+    }
+}
 
 /// Returns true for a network in which the agents keep their own state.
 #[must_use]
@@ -17,16 +56,20 @@ pub(super) fn is_definition(network: &NetworkId, table: &TableName, key: &str) -
     table.as_str() == "definition" && key == network.as_str()
 }
 
-/// Directs a write to the merged table. `lasting` is the client's choice.
+/// Directs a write to the merged table.
 ///
 /// A write to the state of the agents reaches only tables without options, and ends no entry of a twin.
-pub(super) fn direct(db: &Node, write: Write, lasting: Option<bool>) -> Result<Write, Problem> {
+pub(super) fn direct(db: &Node, mut write: Write, lifetime: Lifetime) -> Result<Write, Problem> {
+    let Lifetime { tenure, ttl } = lifetime;
+    if let Some(ttl) = ttl {
+        write.action = WriteAction::Expiring(Box::new(write.action), ttl.0);
+    }
     if is_agent_network(write.network.as_str())
         || is_definition(&write.network, &write.table, write.key.as_str())
     {
         let mut tables = db.tables(&write.network).into_iter();
         let has_twin = tables.any(|it| it != write.table && it.as_str() == write.table.as_str());
-        if has_twin || lasting == Some(true) {
+        if has_twin || !matches!(tenure, Tenure::Unchanged | Tenure::Owned) {
             return Err(Problem::read_only(format!(
                 "only the agents write stored entries in table {} of network {}",
                 write.table, write.network
@@ -34,11 +77,6 @@ pub(super) fn direct(db: &Node, write: Write, lasting: Option<bool>) -> Result<W
         }
         return Ok(write);
     }
-    let tenure = match lasting {
-        None => Tenure::Unchanged,
-        Some(false) => Tenure::Owned,
-        Some(true) => Tenure::Lasting,
-    };
     let action = WriteAction::Merged(Box::new(write.action), tenure);
     Ok(Write { action, ..write })
 }
@@ -47,9 +85,9 @@ pub(super) fn direct(db: &Node, write: Write, lasting: Option<bool>) -> Result<W
 pub(super) async fn perform(
     db: &Node,
     write: Write,
-    lasting: Option<bool>,
+    lifetime: Lifetime,
 ) -> Result<Accepted, Problem> {
-    let write = direct(db, write, lasting)?;
+    let write = direct(db, write, lifetime)?;
     let needs_flush = needs_flush(&write);
     let accepted = db.perform(write).await?;
     if needs_flush {

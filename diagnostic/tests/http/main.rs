@@ -9,3 +9,4 @@ mod tls;
 mod ui;
 mod v1;
 mod v1_load;
+mod v1_tables;

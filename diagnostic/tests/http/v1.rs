@@ -123,7 +123,7 @@ async fn conditional_write_requires_the_current_version() {
 }
 
 #[tokio::test]
-async fn raw_write_accepts_any_media_type_but_json() {
+async fn raw_write_stores_the_body_of_any_media_type() {
     let rig = Rig::start().await;
     let target = format!("{ENTRIES}/k?raw");
     let form = "Content-Type: application/x-www-form-urlencoded\r\n";
@@ -131,18 +131,28 @@ async fn raw_write_accepts_any_media_type_but_json() {
     assert_eq!(written.status, 201, "{}", written.body);
     assert_eq!(rig.request("GET", &target, "", "").await.body, "a=b");
     let json_body = "Content-Type: application/json\r\n";
-    rig.request("PUT", &target, json_body, "a=b")
-        .await
-        .is_problem(400);
-    let written = rig
-        .request("PUT", &target, json_body, r#"{"value": "Yw=="}"#)
-        .await;
-    assert_eq!(written.status, 200, "{}", written.body);
-    assert_eq!(rig.request("GET", &target, "", "").await.body, "c");
+    for body in [r#"{"port":80}"#, r#"{"value":"blue"}"#] {
+        let written = rig.request("PUT", &target, json_body, body).await;
+        assert_eq!(written.status, 200, "{}", written.body);
+        assert_eq!(rig.request("GET", &target, "", "").await.body, body);
+    }
     let target = format!("{ENTRIES}/k");
     rig.request("PUT", &target, form, "a=b")
         .await
         .is_problem(415);
+}
+
+#[tokio::test]
+async fn slash_in_a_key_needs_no_escape() {
+    let rig = Rig::start().await;
+    for key in ["svc/web/1", "/lead", "trail/", "a//b", "watch/batch"] {
+        assert_eq!(rig.put(key, "", "v").await.0.status, 201, "{key}");
+        let escaped = format!("{ENTRIES}/{}", key.replace('/', "%2F"));
+        assert_eq!(rig.get(&escaped).await["key"], key);
+        let target = format!("{ENTRIES}/{key}");
+        assert_eq!(rig.request("DELETE", &target, "", "").await.status, 204);
+        rig.request("GET", &escaped, "", "").await.is_problem(404);
+    }
 }
 
 #[tokio::test]

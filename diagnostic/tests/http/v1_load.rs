@@ -15,28 +15,28 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Duration, timeout};
 
-const TABLE: &str = "/v1/networks/net/tables/t";
+pub(super) const TABLE: &str = "/v1/networks/net/tables/t";
 const DEADLINE: Duration = Duration::from_secs(30);
 
-struct Rig {
+pub(super) struct Rig {
     server: Running,
-    db: Node,
-    client: Client,
+    pub(super) db: Node,
+    pub(super) client: Client,
 }
 
 /// A stream of events.
-struct Events(BufReader<TcpStream>);
+pub(super) struct Events(BufReader<TcpStream>);
 
 /// An event of a watch.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-struct Event {
-    name: String,
-    id: Option<String>,
-    data: Value,
+pub(super) struct Event {
+    pub(super) name: String,
+    pub(super) id: Option<String>,
+    pub(super) data: Value,
 }
 
 impl Rig {
-    async fn start() -> Self {
+    pub(super) async fn start() -> Self {
         let config = NodeConfig {
             bind: ([127, 0, 0, 1], 0).into(),
             ..NodeConfig::default()
@@ -53,21 +53,21 @@ impl Rig {
         Self { server, db, client }
     }
 
-    async fn send(&self, method: &str, target: &str, body: &Value) -> Answer {
+    pub(super) async fn send(&self, method: &str, target: &str, body: &Value) -> Answer {
         let method = method.parse().expect("a method");
         let body = body.to_string().into();
         let answer = self.client.send(method, target, "application/json", body);
         answer.await.expect("it answers")
     }
 
-    async fn get(&self, target: &str) -> Value {
+    pub(super) async fn get(&self, target: &str) -> Value {
         let answer = self.client.get(target).await.expect("it answers");
         assert_eq!(answer.status, 200, "{target}: {}", answer.text());
         serde_json::from_slice(&answer.body).expect("JSON")
     }
 
     /// Creates entries with the keys `PREFIX-NUMBER`.
-    async fn fill(&self, prefix: &str, entries: usize) {
+    pub(super) async fn fill(&self, prefix: &str, entries: usize) {
         let writes = (0..entries).map(|number| {
             let key = format!("{prefix}-{number:05}");
             json!({"op": "put", "key": key, "value": "dg=="})
@@ -101,7 +101,7 @@ impl Rig {
     }
 
     /// Opens a watch; returns its status and its events.
-    async fn watch(&self, target: &str, last: Option<&str>) -> (u16, Events) {
+    pub(super) async fn watch(&self, target: &str, last: Option<&str>) -> (u16, Events) {
         let mut stream = TcpStream::connect(self.server.local_addr())
             .await
             .expect("it listens");
@@ -125,12 +125,16 @@ impl Rig {
 }
 
 impl Events {
-    async fn next(&mut self) -> Option<Event> {
+    pub(super) async fn next(&mut self) -> Option<Event> {
+        // One deadline for the whole event, because keep-alive comments arrive in between.
+        timeout(DEADLINE, self.read()).await.expect("in time")
+    }
+
+    async fn read(&mut self) -> Option<Event> {
         let mut event = Event::default();
         loop {
             let mut line = String::new();
-            let read = timeout(DEADLINE, self.0.read_line(&mut line)).await;
-            if read.expect("in time").expect("text") == 0 {
+            if self.0.read_line(&mut line).await.expect("text") == 0 {
                 return None;
             }
             let line = line.trim_end_matches('\n');
@@ -145,7 +149,7 @@ impl Events {
     }
 
     /// Reads up to the next event with a name; returns the events before it, and the event.
-    async fn until(&mut self, name: &str) -> (Vec<Event>, Event) {
+    pub(super) async fn until(&mut self, name: &str) -> (Vec<Event>, Event) {
         let mut before = Vec::new();
         loop {
             let event = self.next().await.expect("the stream goes on");
@@ -158,7 +162,7 @@ impl Events {
 }
 
 #[tokio::test]
-async fn two_hundred_watchers_see_every_write_and_more_are_refused() {
+async fn two_hundred_watchers_see_every_write() {
     let rig = Rig::start().await;
     rig.fill("before", 10).await;
     let mut watchers = Vec::new();
@@ -168,8 +172,6 @@ async fn two_hundred_watchers_see_every_write_and_more_are_refused() {
         assert_eq!(events.until("synced").await.0.len(), 10);
         watchers.push(events);
     }
-    let (status, _) = rig.watch("/v1/watch", None).await;
-    assert_eq!(status, 503);
     rig.fill("after", 500).await;
     let mut readers = JoinSet::new();
     for mut events in watchers {
@@ -185,12 +187,6 @@ async fn two_hundred_watchers_see_every_write_and_more_are_refused() {
     while let Some(read) = readers.join_next().await {
         read.expect("every watcher sees all of them");
     }
-    // All watchers have disconnected, so their slots become free.
-    let mut status = 503;
-    while status == 503 {
-        status = rig.watch("/v1/watch", None).await.0;
-    }
-    assert_eq!(status, 200);
     rig.db.close().await;
 }
 
