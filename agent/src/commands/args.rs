@@ -149,7 +149,7 @@ pub(crate) enum Command {
     ///
     /// Each network has tables, and each host that is attached to the network has a copy of them. Queries the agent of this host.
     /// Exit codes: 0 done; 1 no such entry, or refused; 2 wrong usage; 3 the agent is not reachable, cannot know the answer,
-    /// or has made the change but cannot store it.
+    /// or has made the change, which its disk refuses or the hosts of --seen-by do not confirm.
     Table(tables::TableArgs),
     /// List, restore and discard what this host has set aside after a long absence
     ///

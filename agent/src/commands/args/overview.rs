@@ -227,7 +227,7 @@ mod tests {
         let needs = |it: &Arg| {
             it == wanted
                 || it.is_required_set()
-                || it.is_positional()
+                || it.is_positional() && !command.get_arg_conflicts_with(wanted).contains(&it)
                 || is_tls(wanted) && is_tls(it)
         };
         let mut args: Vec<&Arg> = command.get_arguments().filter(|it| needs(it)).collect();

@@ -3,8 +3,9 @@
 use std::ffi::OsString;
 
 use clap::Subcommand;
+use diagnostic::api::{SeenBy, Timeout, Ttl};
 use diagnostic::flags::ServerArgs;
-use networkdb::{Key, NetworkId, TableName};
+use networkdb::{Key, NetworkId, TableName, VersionTag};
 
 use super::OutputFormat;
 
@@ -27,7 +28,7 @@ pub(crate) enum TableAction {
     /// per line, with a tab after the key; a key or value that is not printable text is in quotes, with escapes. The records of
     /// endpoint_table and overlay_peer_table are decoded.
     Get(GetArgs),
-    /// Create or replace an entry. It lasts until it is deleted
+    /// Create or replace an entry. It lasts until it is deleted or expires
     ///
     /// Attaches this host to the network if necessary, and returns when it and up to two other hosts have stored the entry. The
     /// cluster owns the entry, and each attached host stores it. An agent without a state directory keeps it only in memory.
@@ -39,6 +40,7 @@ pub(crate) enum TableAction {
     /// Print each change as a line, until Ctrl-C
     ///
     /// A line has PUT or DELETE, the table, the key and the value, with tabs between them. An entry whose owner fails counts as deleted.
+    /// With -o json, a line also has the owner, the version, and the reason for a removal.
     /// If the agent restarts or is detached, the command says so on stderr, waits, and then prints what has changed in the meantime.
     Watch(WatchArgs),
     /// Detach this host from a network after `put` or --attach, and say what that discards
@@ -59,14 +61,17 @@ pub(crate) struct CommonArgs {
 }
 
 #[derive(Clone, Debug, clap::Args)]
+#[command(mut_group("RangeArgs", |it| it.requires("table")))]
 pub(crate) struct LsArgs {
     /// Name or id of the network
     pub(crate) network: Option<NetworkId>,
     /// Name of the table
     pub(crate) table: Option<TableName>,
     /// List only the keys that begin with this text
-    #[arg(value_name = "PREFIX")]
+    #[arg(id = "entry", value_name = "PREFIX")]
     pub(crate) start: Option<String>,
+    #[command(flatten)]
+    pub(crate) range: RangeArgs,
     /// Accepted as in the other commands
     #[arg(long, hide = true)]
     pub(crate) prefix: bool,
@@ -78,6 +83,28 @@ pub(crate) struct LsArgs {
     pub(crate) attach: bool,
     #[command(flatten)]
     pub(crate) common: CommonArgs,
+}
+
+/// Selects consecutive keys.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct RangeArgs {
+    /// Select only this key and later ones, compared by their bytes
+    #[arg(long, value_name = "KEY", conflicts_with = "entry")]
+    pub(crate) from: Option<Key>,
+    /// Select only the keys before this one
+    #[arg(long, value_name = "KEY", conflicts_with = "entry")]
+    pub(crate) to: Option<Key>,
+}
+
+/// Flags that wait for other hosts.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct WaitArgs {
+    /// Wait until this many other hosts have the change, or all that are attached and up
+    #[arg(long, value_name = "N|all")]
+    pub(crate) seen_by: Option<SeenBy>,
+    /// Longest wait of --seen-by, at most 50s. After that, the exit code is 3, but the change is made [default: 5s]
+    #[arg(long, value_name = "DURATION", requires = "seen_by")]
+    pub(crate) timeout: Option<Timeout>,
 }
 
 /// Selects entries of a table.
@@ -102,6 +129,8 @@ pub(crate) struct GetArgs {
     pub(crate) table: TableName,
     #[command(flatten)]
     pub(crate) keys: KeyArgs,
+    #[command(flatten)]
+    pub(crate) range: RangeArgs,
     /// Print the bytes of one value, also of a record and also to a terminal
     #[arg(long, requires = "entry", conflicts_with_all = ["prefix", "output"])]
     pub(crate) raw: bool,
@@ -124,6 +153,20 @@ pub(crate) struct PutArgs {
     /// Let this host own the entry: it is hidden while the host is down, and ends when the host leaves the network
     #[arg(long)]
     pub(crate) owned: bool,
+    /// Write into the table that a Rust program has opened with only this option
+    #[arg(long, value_name = "OPTION", value_parser = ["stored", "cluster-owned"], conflicts_with = "owned")]
+    pub(crate) table_option: Option<String>,
+    /// Remove the entry after this time, such as 30s, unless it is written again
+    #[arg(long, value_name = "DURATION")]
+    pub(crate) ttl: Option<Ttl>,
+    /// Only create the entry; fail if this host has one with the key
+    #[arg(long, conflicts_with = "if_version")]
+    pub(crate) if_absent: bool,
+    /// Only replace the entry if it has this version, which -o json shows. It keeps its lifetime, unless other flags set it
+    #[arg(long, value_name = "VERSION")]
+    pub(crate) if_version: Option<VersionTag>,
+    #[command(flatten)]
+    pub(crate) wait: WaitArgs,
     /// Change a table of the agent itself. This can cut off containers
     #[arg(long)]
     pub(crate) force: bool,
@@ -144,6 +187,11 @@ pub(crate) struct RmArgs {
     /// Delete all entries of the table
     #[arg(long, conflicts_with = "prefix")]
     pub(crate) all: bool,
+    /// Only delete the entry if it has this version, which -o json shows
+    #[arg(long, value_name = "VERSION", conflicts_with_all = ["prefix", "all"])]
+    pub(crate) if_version: Option<VersionTag>,
+    #[command(flatten)]
+    pub(crate) wait: WaitArgs,
     /// Change a table of the agent itself. This can cut off containers
     #[arg(long)]
     pub(crate) force: bool,
@@ -182,10 +230,21 @@ impl PutArgs {
     pub(crate) fn words_without_value(&self) -> Vec<String> {
         let flags = [
             ("--owned", self.owned),
+            ("--if-absent", self.if_absent),
             ("--force", self.force),
             ("--output=json", self.common.output == OutputFormat::Json),
         ];
         let flags = flags.into_iter().filter(|it| it.1).map(|it| it.0);
+        let options = [
+            self.table_option
+                .as_ref()
+                .map(|it| format!("--table-option={it}")),
+            self.ttl.map(|it| format!("--ttl={it}")),
+            self.if_version.map(|it| format!("--if-version={it}")),
+            self.wait.seen_by.map(|it| format!("--seen-by={it}")),
+            self.wait.timeout.map(|it| format!("--timeout={it}")),
+        ];
+        let flags = flags.chain(options.iter().flatten().map(String::as_str));
         let place = [
             self.network.as_str(),
             self.table.as_str(),

@@ -2,7 +2,7 @@
 //!
 //! Each stream and each resync begins with a snapshot. [`Fold`] compares the snapshot with the entries that were
 //! already reported, so the reported changes always add up to the current tables. To save memory, only a hash of each
-//! value is kept.
+//! value and its version is kept.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,9 @@ use diagnostic::api::Base64;
 use diagnostic::{ClientError, Event};
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
+
+/// The reason for a removal that happened while the watch was interrupted.
+const MISSED: &str = "unknown";
 
 /// Table and key of an entry.
 type Name = (String, String);
@@ -29,12 +32,16 @@ pub(super) enum Step {
 }
 
 /// The new state of an entry.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
 pub(super) struct Change {
     pub(super) table: String,
     pub(super) key: String,
     /// The new value; `None` if the entry was removed.
     value: Option<Base64>,
+    pub(super) owner: Option<String>,
+    pub(super) version: Option<String>,
+    /// Why the entry was removed.
+    pub(super) reason: Option<String>,
 }
 
 /// The entries that were reported to a watcher.
@@ -77,6 +84,11 @@ impl Change {
     pub(super) fn value(&self) -> Option<&Bytes> {
         self.value.as_ref().map(|value| &value.0)
     }
+
+    /// Returns true for a removal, unless its reason is another one than that the node has left the network.
+    pub(super) fn may_be_detach(&self) -> bool {
+        self.value.is_none() && self.reason.as_ref().is_none_or(|it| it == "detached")
+    }
 }
 
 impl Fold {
@@ -109,7 +121,8 @@ impl Fold {
                 let gone = gone.map(|(table, key)| Change {
                     table,
                     key,
-                    value: None,
+                    reason: Some(MISSED.to_owned()),
+                    ..Change::default()
                 });
                 return gone.collect();
             }
@@ -121,7 +134,8 @@ impl Fold {
     fn replace(&mut self, change: &Change) -> bool {
         let name = (change.table.clone(), change.key.clone());
         let unconfirmed = self.unconfirmed.remove(&name);
-        let hash = change.value().map(|value| Sha256::digest(value).into());
+        let version = Sha256::new_with_prefix(change.version.as_deref().unwrap_or_default());
+        let hash = (change.value()).map(|value| version.chain_update(value).finalize().into());
         let reported = match hash {
             Some(hash) => self.reported.insert(name, hash),
             None => self.reported.remove(&name),
@@ -143,6 +157,8 @@ mod tests {
             table: "t".into(),
             key: key.to_string(),
             value: value.map(|value| Base64(vec![value].into())),
+            reason: value.is_none().then(|| MISSED.to_owned()),
+            ..Change::default()
         }
     }
 

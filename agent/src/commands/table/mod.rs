@@ -18,14 +18,16 @@ use std::process::ExitCode;
 use anyhow::Result;
 use base::quote::one_line;
 use daemon::process::print_error;
+use daemon::text::directory;
+use diagnostic::api::Node;
 use diagnostic::{Client, ClientError};
 use networkdb::Key;
 
-use super::args::tables::{KeyArgs, TableAction, TableArgs};
+use super::args::tables::{KeyArgs, RangeArgs, TableAction, TableArgs};
 
 /// Exit code for wrong usage.
 const EXIT_USAGE: u8 = 2;
-/// Exit code if the agent does not answer, cannot know the answer, or has made a change that its disk refuses.
+/// Exit code if the agent does not answer, cannot know the answer, or has made a change that its disk refuses or other hosts do not confirm.
 const EXIT_UNKNOWN: u8 = 3;
 
 /// The reason why a command has failed.
@@ -51,6 +53,7 @@ enum Keys {
     One(Key),
     /// All keys that begin with the text.
     Prefix(String),
+    Range(RangeArgs),
 }
 
 /// Runs the command.
@@ -79,6 +82,7 @@ pub(crate) async fn run(args: &TableArgs) -> Result<ExitCode> {
             ExitCode::SUCCESS
         }
         Err(failure) => {
+            let failure = failure.explained(&client).await;
             let code = failure.exit_code();
             print_error(&failure.describe(&client));
             ExitCode::from(code)
@@ -95,6 +99,28 @@ fn code(error: &ClientError) -> &str {
 }
 
 impl Failure {
+    /// Adds the release of the agent, or the names of hosts, where they explain the failure.
+    async fn explained(self, client: &Client) -> Self {
+        let Self::Agent(error) = &self else {
+            return self;
+        };
+        match code(error) {
+            "not-seen" => {
+                directory::load(client).await;
+                Self::Unknown(directory::named(&error.to_string()))
+            }
+            "bad-request" | "method-not-allowed" => match client.call(&Node::get()).await {
+                Ok(Node { version, .. }) if version != env!("CARGO_PKG_VERSION") => {
+                    Self::Refused(format!(
+                        "nothing was written, because the agent runs release {version}, and does not understand this command; upgrade and restart it"
+                    ))
+                }
+                Ok(_) | Err(_) => self,
+            },
+            _ => self,
+        }
+    }
+
     fn exit_code(&self) -> u8 {
         match self {
             Self::Refused(_) | Self::Output(_) => 1,
@@ -140,14 +166,27 @@ impl Keys {
         Ok(Self::Prefix(start.to_owned()))
     }
 
+    /// Replaces the selection by a range, if the user has given one.
+    fn or_range(self, range: &RangeArgs) -> Self {
+        match range.from.is_some() || range.to.is_some() {
+            true => Self::Range(range.clone()),
+            false => self,
+        }
+    }
+
     fn check(key: &str) -> Result<Key, Failure> {
         Key::new(key).map_err(|error| Failure::Usage(error.to_string()))
     }
 
-    fn contains(&self, key: &str) -> bool {
+    /// Lets the agent select the keys.
+    fn select<T>(&self, call: diagnostic::Call<T>) -> diagnostic::Call<T> {
         match self {
-            Self::One(only) => only.as_str() == key,
-            Self::Prefix(start) => key.starts_with(start),
+            Self::One(key) => call.with_query("key", key.as_str()),
+            Self::Prefix(start) if start.is_empty() => call,
+            Self::Prefix(start) => call.with_query("prefix", start),
+            Self::Range(RangeArgs { from, to }) => call
+                .with_optional("from", from.as_ref().map(Key::as_str))
+                .with_optional("to", to.as_ref().map(Key::as_str)),
         }
     }
 }

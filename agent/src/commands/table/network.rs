@@ -35,6 +35,8 @@ pub(super) struct Network<'a> {
 pub(super) struct Replica {
     /// The reason why entries may be missing, if there is one.
     pub(super) doubt: Option<&'static str>,
+    /// True if entries may be hidden, because their owners are down.
+    pub(super) may_hide: bool,
 }
 
 impl<'a> Network<'a> {
@@ -164,7 +166,10 @@ impl<'a> Network<'a> {
             ReadyState::Full => Some("the tables of this host have reached their memory limit"),
             ReadyState::Syncing | ReadyState::Searching | _ => return Ok(None),
         };
-        Ok(Some(Replica { doubt }))
+        Ok(Some(Replica {
+            doubt,
+            may_hide: readiness.may_hide,
+        }))
     }
 
     async fn attach(&self) -> Result<(), Failure> {

@@ -1,10 +1,8 @@
 //! `networkdb table ls` and `get`.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use base::quote::shell_word;
-use bytes::Bytes;
 use daemon::process::print_error;
 use daemon::text::directory;
 use diagnostic::api::{Entry, Networks, Page, Tables};
@@ -13,7 +11,6 @@ use networkdb::{Key, TableName};
 use serde::Serialize;
 use serde_json::json;
 
-use super::fold::Step;
 use super::network::{Network, Replica};
 use super::show::{self, Columns, JsonValue};
 use super::{Failure, Keys, code};
@@ -31,18 +28,6 @@ pub(super) struct Table<'a> {
     pub(super) network: Network<'a>,
     pub(super) replica: Replica,
     pub(super) name: &'a TableName,
-    /// True if pages have the hidden entries instead of the visible ones.
-    pub(super) reads_hidden: bool,
-}
-
-/// An entry. An entry from a snapshot has only a key and a value.
-#[derive(Debug)]
-pub(super) struct Row {
-    pub(super) key: String,
-    value: Bytes,
-    pub(super) owner: Option<String>,
-    version: Option<String>,
-    pub(super) is_lasting: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -50,14 +35,14 @@ struct JsonRow<'a> {
     key: &'a str,
     #[serde(flatten)]
     value: JsonValue<'a>,
-    owner: Option<&'a str>,
-    version: Option<&'a str>,
+    owner: &'a str,
+    version: &'a str,
     lasting: bool,
 }
 
 /// Prints networks, tables or entries.
 pub(super) async fn list(client: &Client, args: &LsArgs) -> Result<(), Failure> {
-    let keys = Keys::prefix(args.start.as_deref())?;
+    let keys = Keys::prefix(args.start.as_deref())?.or_range(&args.range);
     let Some(network) = &args.network else {
         return list_networks(client, args).await;
     };
@@ -66,54 +51,47 @@ pub(super) async fn list(client: &Client, args: &LsArgs) -> Result<(), Failure> 
         return list_tables(&network, args).await;
     };
     let table = Table::open(network, name, args.attach).await?;
-    table.warn_of_hidden().await?;
     if args.common.output == OutputFormat::Json {
         return table.print_json(&keys).await;
     }
     let directory = directory::load(client).await;
     let mut columns = Columns::new(["KEY", "OWNER", "VALUE"], args.quiet);
-    let cells = |row: &Row| {
-        let owner = row.owner.as_deref().map_or("-", |it| directory.host(it));
+    let cells = |row: &Entry| {
+        let owner = directory.host(row.owner.as_str());
         let owner = if row.is_lasting { "(cluster)" } else { owner };
-        let record = show::record(name.as_str(), &row.value);
-        let value = record.unwrap_or_else(|| shortened(&row.value));
-        [show::text(&row.key), show::text(owner), value]
+        let record = show::record(name.as_str(), &row.value.0);
+        let value = record.unwrap_or_else(|| shortened(&row.value.0));
+        [show::text(row.key.as_str()), show::text(owner), value]
     };
-    let print = async |rows: &[Row]| Ok(columns.print(rows.iter().map(cells))?);
-    match args.quiet {
-        true => table.for_each_without_owner(&keys, print).await,
-        false => table.for_each_page(&keys, print).await,
-    }
+    let print = async |rows: &[Entry]| Ok(columns.print(rows.iter().map(cells))?);
+    table.for_each_page(&keys, print).await
 }
 
 /// Prints one value, or many entries.
 pub(super) async fn get(client: &Client, args: &GetArgs) -> Result<(), Failure> {
-    let keys = Keys::of(&args.keys)?;
+    let keys = Keys::of(&args.keys)?.or_range(&args.range);
     let name = args.table.as_str();
     let network = Network::find(client, &args.network).await?;
     let table = Table::open(network, &args.table, args.keys.attach).await?;
-    if let Keys::Prefix(_) = keys {
-        table.warn_of_hidden().await?;
-    }
     let mut out = BufWriter::new(io::stdout());
     match (&keys, args.common.output) {
-        (Keys::Prefix(_), OutputFormat::Json) => table.print_json(&keys).await?,
-        (Keys::Prefix(_), OutputFormat::Text) => {
-            let print = async |rows: &[Row]| {
+        (Keys::Prefix(_) | Keys::Range(_), OutputFormat::Json) => table.print_json(&keys).await?,
+        (Keys::Prefix(_) | Keys::Range(_), OutputFormat::Text) => {
+            let print = async |rows: &[Entry]| {
                 for row in rows {
-                    let key = show::text(&row.key);
-                    let value = show::value(name, &row.value);
+                    let key = show::text(row.key.as_str());
+                    let value = show::value(name, &row.value.0);
                     writeln!(out, "{key}\t{value}")?;
                 }
                 Ok(out.flush()?)
             };
-            table.for_each_without_owner(&keys, print).await?;
+            table.for_each_page(&keys, print).await?;
         }
         (Keys::One(key), OutputFormat::Json) => {
-            show::write_json(&mut out, &table.get(key).await?.json(name))?;
+            show::write_json(&mut out, &JsonRow::new(name, &table.get(key).await?))?;
         }
         (Keys::One(key), OutputFormat::Text) => {
-            let value = table.get(key).await?.value;
+            let value = table.get(key).await?.value.0;
             match show::record(name, &value) {
                 Some(record) if !args.raw => writeln!(out, "{record}")?,
                 None if !args.raw && io::stdout().is_terminal() => {
@@ -174,7 +152,6 @@ impl<'a> Table<'a> {
             replica: network.open(may_attach).await?,
             network,
             name,
-            reads_hidden: false,
         })
     }
 
@@ -185,10 +162,10 @@ impl<'a> Table<'a> {
     }
 
     /// Returns an entry, or fails with the reason why there is none.
-    pub(super) async fn get(&self, key: &Key) -> Result<Row, Failure> {
+    pub(super) async fn get(&self, key: &Key) -> Result<Entry, Failure> {
         let call = self.entry::<Entry>(Method::GET, key);
         let reason = match self.network.client.call(&call).await {
-            Ok(entry) => return Ok(entry.into()),
+            Ok(entry) => return Ok(entry),
             Err(error) => match code(&error) {
                 "unknown-entry" => "does not exist",
                 "deleted-entry" => "was deleted",
@@ -203,100 +180,48 @@ impl<'a> Table<'a> {
 
     /// Calls `each` for every page of entries, and at least once. The entries are sorted by key. Warns if entries may
     /// be missing.
-    pub(super) async fn for_each_page(
+    async fn for_each_page(
         &self,
         keys: &Keys,
-        mut each: impl AsyncFnMut(&[Row]) -> Result<(), Failure>,
+        mut each: impl AsyncFnMut(&[Entry]) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let (mut rows, mut next) = self.first_page(keys).await?;
+        self.warn_of_hidden(keys).await?;
+        let mut page = self.page(keys, false, None).await?;
+        (self.replica).check_list(page.entries.is_empty() && page.next.is_none())?;
         loop {
-            each(&rows).await?;
-            if next.is_none() {
+            each(&page.entries).await?;
+            if page.next.is_none() {
                 return Ok(());
             }
-            (rows, next) = self.page(keys, next).await?;
+            page = self.page(keys, false, page.next).await?;
         }
     }
 
-    /// Like [`Self::for_each_page`], for callers that need no owners. Reads a large table from a snapshot, because the
-    /// agent walks the whole table for each page but only once for a snapshot.
-    pub(super) async fn for_each_without_owner(
+    /// Returns the visible or the hidden entries after a cursor.
+    async fn page(
         &self,
         keys: &Keys,
-        mut each: impl AsyncFnMut(&[Row]) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let (mut rows, next) = self.first_page(keys).await?;
-        if next.is_some() {
-            rows = self.snapshot(keys).await?;
-        }
-        if rows.is_empty() {
-            return each(&[]).await;
-        }
-        for rows in rows.chunks(PAGE_ENTRIES.into()) {
-            each(rows).await?;
-        }
-        Ok(())
-    }
-
-    async fn first_page(&self, keys: &Keys) -> Result<(Vec<Row>, Option<String>), Failure> {
-        let (rows, next) = self.page(keys, None).await?;
-        self.replica.check_list(rows.is_empty() && next.is_none())?;
-        Ok((rows, next))
-    }
-
-    /// Returns the entries after a cursor, and the next cursor.
-    pub(super) async fn page(
-        &self,
-        keys: &Keys,
+        is_hidden: bool,
         cursor: Option<String>,
-    ) -> Result<(Vec<Row>, Option<String>), Failure> {
-        let mut call = Page::get(self.network.id.as_str(), self.name.as_str(), PAGE_ENTRIES);
-        if self.reads_hidden {
-            call = call.with_query("hidden", true);
-        }
-        if let Keys::Prefix(start) = keys {
-            call = call.with_query("prefix", start);
-        }
-        if let Some(cursor) = cursor {
-            call = call.with_query("cursor", cursor);
-        }
-        let page = self.network.client.call(&call).await?;
-        Ok((page.entries.into_iter().map(Row::from).collect(), page.next))
+    ) -> Result<Page, Failure> {
+        let call = Page::get(self.network.id.as_str(), self.name.as_str(), PAGE_ENTRIES);
+        let call = keys
+            .select(call)
+            .with_optional("hidden", is_hidden.then_some(true))
+            .with_optional("cursor", cursor);
+        Ok(self.network.client.call(&call).await?)
     }
 
-    /// Reads entries from the snapshot of a watch.
-    async fn snapshot(&self, keys: &Keys) -> Result<Vec<Row>, Failure> {
-        let path = ["tables", self.name.as_str(), "watch"];
-        let call = self
-            .network
-            .call(Method::GET, &path)
-            .with_query("follow", false);
-        let mut events = self.network.client.watch(&call).await?;
-        let mut entries = BTreeMap::new();
-        while let Some(events) = events.next().await? {
-            for event in &events {
-                match Step::parse(event)? {
-                    Some(Step::Existing(it) | Step::Changed(it)) if keys.contains(&it.key) => {
-                        entries.insert(it.key.clone(), it.value().cloned());
-                    }
-                    Some(Step::Resync) => entries.clear(),
-                    Some(Step::Synced) => {
-                        let entries = entries.into_iter();
-                        let rows = entries.filter_map(|(key, value)| Some(Row::new(key, value?)));
-                        return Ok(rows.collect());
-                    }
-                    Some(Step::Existing(_) | Step::Changed(_)) | None => {}
-                }
-            }
+    async fn warn_of_hidden(&self, keys: &Keys) -> Result<(), Failure> {
+        let (mut hidden, mut cursor) = (0, None);
+        let mut has_more = self.replica.may_hide;
+        while has_more {
+            let page = self.page(keys, true, cursor).await?;
+            hidden += page.entries.len();
+            cursor = page.next;
+            has_more = cursor.is_some();
         }
-        Err(Failure::Unknown("the agent has stopped".to_owned()))
-    }
-
-    async fn warn_of_hidden(&self) -> Result<(), Failure> {
-        let call = Tables::get(self.network.id.as_str());
-        let tables = self.network.client.call(&call).await?.tables;
-        let same = tables.iter().filter(|it| it.table == *self.name);
-        if let hidden @ 1.. = same.map(|it| it.hidden).sum::<usize>() {
+        if hidden > 0 {
             print_error(&format!(
                 "warning: entries of this table are hidden, because their owners are down: {hidden}"
             ));
@@ -309,10 +234,10 @@ impl<'a> Table<'a> {
     async fn print_json(&self, keys: &Keys) -> Result<(), Failure> {
         let mut out = BufWriter::new(io::stdout());
         let mut is_empty = true;
-        let print = async |rows: &[Row]| {
+        let print = async |rows: &[Entry]| {
             for row in rows {
                 out.write_all(if is_empty { b"[\n" } else { b",\n" })?;
-                serde_json::to_writer(&mut out, &row.json(self.name.as_str()))
+                serde_json::to_writer(&mut out, &JsonRow::new(self.name.as_str(), row))
                     .map_err(io::Error::from)?;
                 is_empty = false;
             }
@@ -324,35 +249,14 @@ impl<'a> Table<'a> {
     }
 }
 
-impl Row {
-    fn new(key: String, value: Bytes) -> Self {
+impl<'a> JsonRow<'a> {
+    fn new(table: &str, entry: &'a Entry) -> Self {
         Self {
-            key,
-            value,
-            owner: None,
-            version: None,
-            is_lasting: false,
-        }
-    }
-
-    fn json(&self, table: &str) -> JsonRow<'_> {
-        JsonRow {
-            key: &self.key,
-            value: JsonValue::new(table, &self.value),
-            owner: self.owner.as_deref(),
-            version: self.version.as_deref(),
-            lasting: self.is_lasting,
-        }
-    }
-}
-
-impl From<Entry> for Row {
-    fn from(entry: Entry) -> Self {
-        Self {
-            owner: Some(entry.owner.into()),
-            version: Some(entry.version),
-            is_lasting: entry.is_lasting,
-            ..Self::new(entry.key.into(), entry.value.0)
+            key: entry.key.as_str(),
+            value: JsonValue::new(table, &entry.value.0),
+            owner: entry.owner.as_str(),
+            version: &entry.version,
+            lasting: entry.is_lasting,
         }
     }
 }

@@ -48,10 +48,15 @@ enum Line<'a> {
         key: &'a str,
         #[serde(flatten)]
         value: JsonValue<'a>,
+        owner: Option<&'a str>,
+        version: Option<&'a str>,
     },
     Delete {
         table: &'a str,
         key: &'a str,
+        owner: Option<&'a str>,
+        version: Option<&'a str>,
+        reason: Option<&'a str>,
     },
     Synced,
     Interrupted {
@@ -107,15 +112,14 @@ impl Watcher<'_> {
                 .call(Method::GET, &["tables", table.as_str(), "watch"]),
             None => self.network.call(Method::GET, &["watch"]),
         };
-        let mut events = self.network.client.watch(&call).await?;
+        let mut events = self.network.client.watch(&self.keys.select(call)).await?;
         self.fold.apply(Step::Resync);
         while let Some(events) = events.next().await? {
             let steps = events.iter().filter_map(|it| Step::parse(it).transpose());
-            let mut steps = steps.collect::<Result<Vec<_>, _>>()?;
-            steps.retain(|step| step.change().is_none_or(|it| self.selects(it)));
+            let steps = steps.collect::<Result<Vec<_>, _>>()?;
             // A node that gets detached from the network reports all entries as deleted, and then stays silent. So
-            // check the node's state before printing deletions.
-            let removes = |step: &Step| step.change().is_none_or(|it| it.value().is_none());
+            // check the node's state before printing such deletions.
+            let removes = |step: &Step| step.change().is_none_or(Change::may_be_detach);
             let is_suspect = events.is_empty() || steps.iter().any(removes);
             if is_suspect && self.network.replica().await?.is_none() {
                 return Ok(());
@@ -126,10 +130,6 @@ impl Watcher<'_> {
             self.out.flush()?;
         }
         Err(Failure::Unknown("the agent has stopped".to_owned()))
-    }
-
-    fn selects(&self, change: &Change) -> bool {
-        self.keys.contains(&change.key)
     }
 
     fn print(&mut self, step: Step) -> io::Result<()> {
@@ -150,6 +150,7 @@ impl Watcher<'_> {
     fn print_change(&mut self, change: &Change) -> io::Result<()> {
         let table = change.table.as_str();
         let key = change.key.as_str();
+        let (owner, version) = (change.owner.as_deref(), change.version.as_deref());
         let name = || format!("{}\t{}", show::text(table), show::text(key));
         match (self.args.common.output, change.value()) {
             (OutputFormat::Text, Some(value)) => {
@@ -158,9 +159,21 @@ impl Watcher<'_> {
             (OutputFormat::Text, None) => writeln!(self.out, "DELETE\t{}", name()),
             (OutputFormat::Json, Some(value)) => {
                 let value = JsonValue::new(table, value);
-                self.print_json(&Line::Put { table, key, value })
+                self.print_json(&Line::Put {
+                    table,
+                    key,
+                    value,
+                    owner,
+                    version,
+                })
             }
-            (OutputFormat::Json, None) => self.print_json(&Line::Delete { table, key }),
+            (OutputFormat::Json, None) => self.print_json(&Line::Delete {
+                table,
+                key,
+                owner,
+                version,
+                reason: change.reason.as_deref(),
+            }),
         }
     }
 

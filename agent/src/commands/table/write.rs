@@ -8,21 +8,21 @@ use base::quote::{one_line, shell_word};
 use daemon::api::copies::{Copies, CopyRequest};
 use daemon::process::print_error;
 use daemon::text::directory;
-use diagnostic::api::{Base64, Node, Peers, Problem, Tables};
-use diagnostic::{Client, ClientError, Method};
+use diagnostic::api::{Base64, Deleted, Entry, Node, Peers, Seen, Tables};
+use diagnostic::{Call, Client, ClientError, Method};
 use libnetwork::store::COPY_TABLE;
 use networkdb::internal::Config;
-use networkdb::{Key, TableName};
+use networkdb::{Key, NodeName, TableName};
 use overlay_sync::driver::{CONFIG_TABLE, IDLE_TABLE};
 use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::network::Network;
-use super::read::{Row, Table};
+use super::read::Table;
 use super::{Failure, Keys, code, show};
 use crate::commands::args::OutputFormat;
-use crate::commands::args::tables::{DetachArgs, PutArgs, RmArgs};
+use crate::commands::args::tables::{DetachArgs, PutArgs, RmArgs, WaitArgs};
 
 /// Tables that the agent reads in every network.
 const AGENT_TABLES: [&str; 5] = [
@@ -40,59 +40,39 @@ struct Written {
     is_stored: bool,
 }
 
-/// The answer to a batch.
-#[derive(Debug, Deserialize)]
-struct Results {
-    results: Vec<Outcome>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Outcome {
-    problem: Option<Problem>,
-}
-
 /// Writes an entry.
 pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> {
     let value = Base64(read_value(args.value.as_deref())?.into());
     let network = Network::find(client, &args.network).await?;
     // The agent reads only the entries of its tables that hosts own.
-    let is_lasting = !args.owned && !belongs_to_agent(&network, &args.table);
+    let is_of_agent = belongs_to_agent(&network, &args.table);
+    let lasting = match args.owned || is_of_agent {
+        _ if args.table_option.is_some() => None,
+        true => Some(false),
+        false => args.if_version.is_none().then_some(true),
+    };
     let table = open_for_change(network, &args.table, args.force, true).await?;
     let before = match table.get(&args.entry).await {
-        Ok(row) => Some(row),
+        Ok(entry) => Some(entry),
         Err(Failure::Refused(_) | Failure::Unknown(_)) => None,
         Err(failure) => return Err(failure),
     };
-    let Node {
-        id: me, version, ..
-    } = client.call(&Node::get()).await?;
-    let call = table.entry::<Written>(Method::PUT, &args.entry);
-    let call = call.with_query("lasting", is_lasting);
-    let written = match client.call(&call.with_body(&json!({"value": value}))).await {
-        Err(error) if code(&error) == "bad-request" && version != env!("CARGO_PKG_VERSION") => {
-            return Err(Failure::Refused(format!(
-                "nothing was written, because the agent runs release {version}, and does not understand this command; upgrade and restart it"
-            )));
-        }
-        written => written?,
-    };
-    let owner = match before {
-        Some(row) if row.is_lasting => (!is_lasting).then(|| "the cluster".to_owned()),
-        Some(Row {
-            owner: Some(owner), ..
-        }) if owner != me.as_str() => Some(shell_word(directory::load(client).await.host(&owner))),
-        Some(_) | None => None,
-    };
-    if let Some(owner) = owner {
-        let end = match is_lasting {
-            true => "it is deleted",
-            false => "this host leaves the network",
-        };
-        print_error(&format!(
-            "the entry belonged to {owner}; now it exists until {end}"
-        ));
+    let me = client.call(&Node::get()).await?.id;
+    let mut call = table
+        .entry::<Written>(Method::PUT, &args.entry)
+        .with_optional("lasting", lasting)
+        .with_optional("table_option", args.table_option.as_ref())
+        .with_optional("ttl", args.ttl);
+    if args.if_absent || args.if_version.is_some() {
+        call = call.if_version(args.if_version);
     }
-    if !is_lasting && !args.owned {
+    let written = client
+        .call(&call.with_body(&json!({"value": value})))
+        .await?;
+    if let Some(before) = before.filter(|_| lasting.is_some()) {
+        report_takeover(client, &before, (&me, written.is_lasting), args).await;
+    }
+    if is_of_agent && !args.owned {
         print_error("this host owns the entry, as in all tables of the agent");
     }
     let copies = match written.is_lasting {
@@ -107,7 +87,7 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
     if let Some(doubt) = table.replica.doubt {
         print_error(&format!("warning: {doubt}"));
     }
-    let json = json!({
+    let mut json = json!({
         "key": args.entry,
         "owner": me,
         "version": written.version,
@@ -115,7 +95,49 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
         "stored": written.is_stored,
         "copies": copies,
     });
+    // Wait after `copy`, which can attach the hosts that count.
+    report_seen(await_seen(&table, args).await?, &mut json);
     print(args.common.output, "OK", &json)
+}
+
+/// Says so if a write has taken an entry from another owner.
+async fn report_takeover(
+    client: &Client,
+    before: &Entry,
+    (me, is_lasting): (&NodeName, bool),
+    args: &PutArgs,
+) {
+    let owner = match before.is_lasting {
+        true if !is_lasting => "the cluster".to_owned(),
+        false if before.owner != *me => {
+            shell_word(directory::load(client).await.host(before.owner.as_str()))
+        }
+        true | false => return,
+    };
+    let end = match is_lasting {
+        true => "it is deleted",
+        false => "this host leaves the network",
+    };
+    let expiry = args.ttl.map_or("", |_| "it expires or ");
+    print_error(&format!(
+        "the entry belonged to {owner}; now it exists until {expiry}{end}"
+    ));
+}
+
+/// Waits for the hosts of `--seen-by`, and returns the number of those that have the entry.
+async fn await_seen(table: &Table<'_>, args: &PutArgs) -> Result<Option<usize>, Failure> {
+    if args.wait.seen_by.is_none() {
+        return Ok(None);
+    }
+    let path = ["tables", table.name.as_str(), "seen", args.entry.as_str()];
+    let call = waiting(table.network.call::<Seen>(Method::GET, &path), &args.wait);
+    match table.network.client.call(&call).await {
+        Ok(seen) => Ok(Some(seen.seen_by)),
+        Err(error) if code(&error) == "not-seen" => Err(error.into()),
+        Err(error) => Err(Failure::Unknown(format!(
+            "the entry is written, but the wait for other hosts has failed: {error}"
+        ))),
+    }
 }
 
 /// Lets other hosts store a lasting entry, and returns their node ids.
@@ -159,25 +181,57 @@ pub(super) async fn remove(client: &Client, args: &RmArgs) -> Result<(), Failure
     let keys = Keys::of(&args.keys)?;
     let network = Network::find(client, &args.network).await?;
     let table = open_for_change(network, &args.table, args.force, args.keys.attach).await?;
-    let mut deleted = 0;
-    if let Keys::One(key) = &keys {
-        match client.call(&table.entry::<()>(Method::DELETE, key)).await {
-            Ok(()) => deleted = 1,
-            // A read shows why there is no entry.
-            Err(error) if code(&error) == "unknown-entry" => {
-                return Err(table.get(key).await.err().unwrap_or(error.into()));
-            }
-            Err(error) => return Err(error.into()),
-        }
-    } else {
-        let done = delete_matching(&table, &keys, &mut deleted).await;
-        if done.is_err() && deleted > 0 {
-            print_error(&format!("not finished; entries deleted so far: {deleted}"));
-        }
-        done?;
-    }
-    let json = json!({"deleted": deleted});
+    let Deleted { deleted, seen_by } = match &keys {
+        Keys::One(key) => delete_one(&table, key, args).await?,
+        Keys::Prefix(_) | Keys::Range(_) => delete_matching(&table, &keys, args).await?,
+    };
+    let mut json = json!({"deleted": deleted});
+    report_seen(seen_by, &mut json);
     print(args.common.output, &deleted.to_string(), &json)
+}
+
+async fn delete_one(table: &Table<'_>, key: &Key, args: &RmArgs) -> Result<Deleted, Failure> {
+    let mut call = waiting(
+        table.entry::<Option<Deleted>>(Method::DELETE, key),
+        &args.wait,
+    );
+    if args.if_version.is_some() {
+        call = call.if_version(args.if_version);
+    }
+    match table.network.client.call(&call).await {
+        Ok(deleted) => Ok(deleted.unwrap_or(Deleted {
+            deleted: 1,
+            seen_by: None,
+        })),
+        // A read shows why there is no entry.
+        Err(error) if code(&error) == "unknown-entry" => {
+            Err(table.get(key).await.err().unwrap_or(error.into()))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Deletes the hidden and the visible entries with a prefix.
+async fn delete_matching(
+    table: &Table<'_>,
+    keys: &Keys,
+    args: &RmArgs,
+) -> Result<Deleted, Failure> {
+    let path = ["tables", table.name.as_str(), "entries"];
+    let call = keys.select(table.network.call::<Deleted>(Method::DELETE, &path));
+    let call = waiting(
+        call.with_optional("all", args.all.then_some(true)),
+        &args.wait,
+    );
+    let done = table.network.client.call(&call).await;
+    if let Err(ClientError::Refused(problem)) = &done
+        && let deleted @ 1.. = problem.deleted()
+    {
+        print_error(&format!("entries deleted so far: {deleted}"));
+    }
+    let done = done?;
+    table.replica.check_list(done.deleted == 0)?;
+    Ok(done)
 }
 
 /// Detaches the node from a network.
@@ -285,52 +339,19 @@ async fn open_for_change<'a>(
     Table::open(network, name, may_attach).await
 }
 
-/// Deletes the hidden and the visible entries with some keys, and counts them.
-async fn delete_matching(
-    table: &Table<'_>,
-    keys: &Keys,
-    deleted: &mut usize,
-) -> Result<(), Failure> {
-    let hidden = Table {
-        reads_hidden: true,
-        ..table.clone()
-    };
-    let mut cursor = None;
-    loop {
-        let (rows, next) = hidden.page(keys, cursor).await?;
-        delete_all(table, &rows, deleted).await?;
-        cursor = next;
-        if cursor.is_none() {
-            break;
-        }
-    }
-    let mut visible = table.clone();
-    if *deleted > 0 {
-        // An empty list is no failure after some entries were deleted.
-        visible.replica.check_list(false)?;
-        visible.replica.doubt = None;
-    }
-    let delete = async |rows: &[Row]| delete_all(table, rows, deleted).await;
-    visible.for_each_without_owner(keys, delete).await
+/// Lets a request wait for other hosts.
+fn waiting<T>(call: Call<T>, args: &WaitArgs) -> Call<T> {
+    call.with_optional("seen_by", args.seen_by)
+        .with_optional("timeout", args.timeout)
 }
 
-/// Deletes entries and counts them. An entry that no longer exists is no failure.
-async fn delete_all(table: &Table<'_>, rows: &[Row], deleted: &mut usize) -> Result<(), Failure> {
-    let delete = |row: &Row| json!({"op": "delete", "key": row.key});
-    let body = json!({"writes": rows.iter().map(delete).collect::<Vec<_>>()});
-    let path = ["tables", table.name.as_str(), "batch"];
-    let call = table.network.call::<Results>(Method::POST, &path);
-    let done = table.network.client.call(&call.with_body(&body)).await?;
-    let is_made = |it: &&Outcome| {
-        it.problem
-            .as_ref()
-            .is_none_or(|it| it.code() == "not-stored")
-    };
-    *deleted += done.results.iter().filter(is_made).count();
-    let mut problems = done.results.into_iter().filter_map(|it| it.problem);
-    match problems.find(|problem| problem.code() != "unknown-entry") {
-        Some(problem) => Err(ClientError::Refused(problem.into()).into()),
-        None => Ok(()),
+/// Adds the result of a wait to the output. Warns if there was no host to wait for.
+fn report_seen(seen_by: Option<usize>, json: &mut Value) {
+    if seen_by == Some(0) {
+        print_error("warning: no other host is attached and up, so only this one has the change");
+    }
+    if let Some(seen_by) = seen_by {
+        json["seen_by"] = seen_by.into();
     }
 }
 

@@ -1,6 +1,8 @@
 //! `networkdb table` with real agents.
 
 mod lasting;
+mod options;
+mod watchers;
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Seek as _, Write as _};
@@ -183,6 +185,14 @@ fn large_table_is_read_and_deleted_across_pages() -> Result<()> {
     assert_eq!(run(&agent, "ls n t -q")?.text()?, keys.join("\n") + "\n");
     let listed = run(&agent, "get n t -o json")?.json()?;
     assert_eq!(listed.as_array().map(Vec::len), Some(keys.len()));
+
+    let range = run(&agent, "ls n t -q --from k0500 --to k1700")?.text()?;
+    assert_eq!(range, keys[500..1_700].join("\n") + "\n");
+    assert_eq!(run(&agent, "get n t --from k2099")?.text()?, "k2099\tv\n");
+    assert_eq!(run(&agent, "get n t --from z --to a")?.text()?, "");
+    for line in ["ls n t k --to z", "get n t k --prefix --to z"] {
+        run(&agent, line)?.fails(2, "cannot be used with")?;
+    }
 
     let full = File::options().write(true).open("/dev/full")?;
     let full = command(&agent, "get n t k0000")?.stdout(full).output()?;
