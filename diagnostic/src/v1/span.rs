@@ -25,6 +25,9 @@ pub type Timeout = Span<50>;
 
 /// Parses a number of seconds, or numbers with units, such as `1m30s`.
 pub fn parse_duration(text: &str, limit: Duration) -> Result<Duration, String> {
+    if text.trim().len() > TEXT_BYTES_MAX {
+        return Err(format!("a time has at most {TEXT_BYTES_MAX} characters"));
+    }
     // Use lower case, because humantime reads `1M` as a month.
     let mut text = text.trim().trim_start_matches('+').to_ascii_lowercase();
     if text.bytes().all(|it| it.is_ascii_digit() || it == b'.') {
@@ -41,9 +44,6 @@ impl<const SECONDS_MAX: u64> FromStr for Span<SECONDS_MAX> {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if text.len() > TEXT_BYTES_MAX {
-            return Err(format!("a time has at most {TEXT_BYTES_MAX} characters"));
-        }
         match parse_duration(text, Duration::from_secs(SECONDS_MAX))? {
             time if time.as_millis() == 0 => Err("the shortest time is 1ms".to_owned()),
             time => Ok(Self(time)),
