@@ -16,6 +16,7 @@ use networkdb::{Key, NetworkId, TableName, VersionTag};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::error::Category;
+use serde_json::value::RawValue;
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Schema, Type};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
@@ -214,7 +215,10 @@ pub struct Base64(pub Bytes);
 
 impl Serialize for Base64 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&STANDARD.encode(&self.0))
+        // Base64 needs no escapes. The search for them would take several times as long as the encoding.
+        let text = ["\"", &STANDARD.encode(&self.0), "\""].concat();
+        let json = RawValue::from_string(text).expect("base64 in quotes is JSON");
+        json.serialize(serializer)
     }
 }
 
