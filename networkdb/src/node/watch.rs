@@ -8,6 +8,7 @@
 //! The memory of a slow watcher is bounded. Above [`PENDING_EXACT`] queued events, changes of the same key are merged.
 //! Above [`PENDING_MAX`] queued events or [`PENDING_BYTES_MAX`] bytes, the queue is cleared. The watcher then receives
 //! [`WatchEvent::Resync`] and a new snapshot, which replaces everything that the watcher has received before.
+//! [`Watchers`] also limits the sum of all queues.
 //!
 //! A position stands for all events up to it, and for no later one. No position describes a watcher that has read only
 //! a part of a merged queue, so such a watcher gets [`Position::NOWHERE`] until its queue is empty. A watch that can be
@@ -167,11 +168,16 @@ impl Pending {
         self.last = number;
         self.enqueue(QueuedItem::Event(event, number));
         if self.queue.len() > PENDING_MAX || self.bytes > PENDING_BYTES_MAX {
-            self.queue.clear();
-            self.bytes = 0;
-            self.queued_changes = None;
-            self.needs_resync = true;
+            self.resync();
         }
+    }
+
+    /// Drops the queue. The watcher gets a new snapshot instead.
+    fn resync(&mut self) {
+        self.queue = VecDeque::new();
+        self.bytes = 0;
+        self.queued_changes = None;
+        self.needs_resync = true;
     }
 
     fn start_merging(&mut self) {
@@ -318,13 +324,16 @@ impl Watcher {
         Arc::strong_count(&self.shared) > 1
     }
 
-    fn push(&self, event: &WatchEvent, number: u64) {
-        if self.is_watched()
-            && let Some(event) = self.shared.filter.select(event)
-        {
-            self.shared.pending.lock().push(event, number);
-            self.shared.changed.notify_one();
-        }
+    /// Queues an event if the watch selects it. Returns the bytes by which the queue may have grown.
+    fn push(&self, event: &WatchEvent, number: u64) -> usize {
+        let selected = self.shared.filter.select(event);
+        let Some(event) = selected.filter(|_| self.is_watched()) else {
+            return 0;
+        };
+        let bytes = bytes_of(&event);
+        self.shared.pending.lock().push(event, number);
+        self.shared.changed.notify_one();
+        bytes
     }
 
     /// Starts the watch: with the events after `from` if the history still has them, otherwise with a snapshot.
@@ -572,7 +581,7 @@ mod tests {
     use crate::engine::{Audience, Removal, key_position};
     use crate::id::{LamportTime, Stamp, Version};
 
-    fn change(
+    pub(super) fn change(
         key: usize,
         previous: Option<&'static str>,
         value: Option<&'static str>,

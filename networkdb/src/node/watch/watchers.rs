@@ -3,21 +3,30 @@
 //! An entry has a *path*: its network, the name of its table and its key, each followed by a separator. A watcher is
 //! filed under what all paths begin with that its filter selects.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{KeyFilter, WatchEvent, WatchFilter, Watcher};
+use super::{KeyFilter, PENDING_BYTES_MAX, WatchEvent, WatchFilter, Watcher};
 
 /// A byte that no UTF-8 text has.
 const SEPARATOR: u8 = 0xff;
+
+/// Events between two removals of ended watches, for each open one.
+const EVENTS_PER_WATCHER: usize = 8;
+/// Maximum size of all queues together. Above it, the longest queues are dropped until half of it is left. A value
+/// counts in each queue that has it.
+const QUEUED_BYTES_MAX: usize = 8 * PENDING_BYTES_MAX;
 
 /// All watchers of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     by_path: BTreeMap<Vec<u8>, Vec<Watcher>>,
-    /// Events and new watchers until the ended watches are removed. That visits all watchers, so it is done once for
-    /// as many events as there are watchers.
+    /// The lengths that the keys of `by_path` have.
+    lengths: BTreeSet<usize>,
+    /// Events and new watchers until the ended watches are removed. That visits all watchers, so it is done rarely
+    /// if there are many.
     until_sweep: usize,
+    /// Size of all queues when they were last added up, plus that of the events since.
+    queued_bytes: usize,
 }
 
 impl Watchers {
@@ -27,17 +36,37 @@ impl Watchers {
 
     pub(crate) fn add(&mut self, watcher: Watcher) {
         let path = path_of(&watcher.shared.filter);
+        self.lengths.insert(path.len());
         self.by_path.entry(path).or_default().push(watcher);
         self.sweep_if_due();
     }
 
     /// Queues an event for each watcher that selects it.
     pub(crate) fn push(&mut self, event: &WatchEvent, number: u64) {
-        self.each_candidate(event, |watcher| watcher.push(event, number));
+        let mut bytes = self.queued_bytes;
+        self.each_candidate(event, |watcher| bytes += watcher.push(event, number));
+        self.queued_bytes = bytes;
+        if bytes > QUEUED_BYTES_MAX {
+            self.drop_longest_queues();
+        }
         self.sweep_if_due();
     }
 
-    fn each_candidate(&self, event: &WatchEvent, mut each: impl FnMut(&Watcher)) {
+    fn drop_longest_queues(&mut self) {
+        let mut queues = Vec::from_iter(self.by_path.values().flatten().map(|it| &it.shared));
+        queues.sort_by_cached_key(|it| it.pending.lock().bytes);
+        self.queued_bytes = 0;
+        for shared in queues {
+            let mut pending = shared.pending.lock();
+            if self.queued_bytes + pending.bytes > QUEUED_BYTES_MAX / 2 {
+                pending.resync();
+                shared.changed.notify_one();
+            }
+            self.queued_bytes += pending.bytes;
+        }
+    }
+
+    fn each_candidate(&self, event: &WatchEvent, each: impl FnMut(&Watcher)) {
         let (network, table, key) = match event {
             WatchEvent::Change(change) => (&change.network, &change.table, &change.key),
             WatchEvent::Lost(entry) => (&entry.network, &entry.table, &entry.key),
@@ -46,22 +75,9 @@ impl Watchers {
             }
         };
         let path = join(&[network.as_str(), table.as_str(), key.as_str()]);
-        // The beginnings of a path sort before it, the longest one last.
-        let mut end = Bound::Included(&path[..]);
-        loop {
-            let mut before = self.by_path.range::<[u8], _>((Bound::Unbounded, end));
-            let Some((filed, watchers)) = before.next_back() else {
-                return;
-            };
-            let common = filed.iter().zip(&path).take_while(|(a, b)| a == b).count();
-            end = match common == filed.len() {
-                true => {
-                    watchers.iter().for_each(&mut each);
-                    Bound::Excluded(&path[..common])
-                }
-                false => Bound::Included(&path[..common]),
-            };
-        }
+        let beginnings = self.lengths.iter().map_while(|length| path.get(..*length));
+        let watchers = beginnings.filter_map(|it| self.by_path.get(it));
+        watchers.flatten().for_each(each);
     }
 
     fn sweep_if_due(&mut self) {
@@ -71,7 +87,9 @@ impl Watchers {
                 watchers.retain(Watcher::is_watched);
                 !watchers.is_empty()
             });
-            self.until_sweep = self.by_path.values().map(Vec::len).sum();
+            self.lengths = self.by_path.keys().map(Vec::len).collect();
+            let watchers = self.by_path.values().map(Vec::len).sum::<usize>();
+            self.until_sweep = EVENTS_PER_WATCHER * watchers;
         }
     }
 }
@@ -106,7 +124,7 @@ mod tests {
     use proptest::prelude::*;
     use tokio::sync::mpsc;
 
-    use super::super::Watch;
+    use super::super::{Walk, Watch};
     use super::*;
     use crate::engine::LostEntry;
     use crate::id::NodeId;
@@ -169,6 +187,22 @@ mod tests {
     }
 
     #[test]
+    fn many_stalled_watchers_are_resynced_and_one_that_reads_is_not() {
+        let mut watchers = Watchers::default();
+        let watches = Vec::from_iter((0..100).map(|_| add(&mut watchers, WatchFilter::default())));
+        let pending = |number: usize| watches[number].shared.pending.lock();
+        (0..100).for_each(|number| pending(number).walk = Walk::Done);
+        let mut large = super::super::tests::change(0, None, None);
+        large.value = Some(vec![0; 1 << 20].into());
+        for number in 0..30 {
+            watchers.push(&WatchEvent::Change(large.clone()), number);
+            assert!(pending(0).pop().is_some());
+            assert!((0..100).map(|it| pending(it).bytes).sum::<usize>() <= QUEUED_BYTES_MAX);
+        }
+        assert!((1..100).any(|it| pending(it).needs_resync));
+    }
+
+    #[test]
     fn ended_watches_are_removed_also_if_no_event_concerns_them() {
         let mut watchers = Watchers::default();
         let filter = WatchFilter {
@@ -179,9 +213,9 @@ mod tests {
         for _ in 0..1_000 {
             add(&mut watchers, filter.clone());
         }
-        assert!(watchers.by_path.values().flatten().count() <= 3 * open.len());
+        assert!(watchers.by_path.values().flatten().count() <= 100);
         drop(open);
-        (0..30).for_each(|number| watchers.push(&event(("n", "t", "k")), number));
+        (0..100).for_each(|number| watchers.push(&event(("n", "t", "k")), number));
         assert!(watchers.is_empty());
     }
 }
