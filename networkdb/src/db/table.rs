@@ -216,10 +216,6 @@ impl Inner {
 /// An item of an iteration.
 type Read<C> = Result<Entry<<C as Codec>::Value>, ReadError>;
 
-fn copy_value(record: &RecordRef<'_>) -> Option<Vec<u8>> {
-    record.value().map(<[u8]>::to_vec)
-}
-
 /// Encodes a value for a write.
 fn encode<C: Codec>(value: &C::Value) -> Result<bytes::Bytes, WriteError> {
     let encoded = C::encode(value).map_err(|error| WriteError::Encode {
@@ -280,18 +276,18 @@ impl<C: Codec> Table<C> {
     ///
     /// Writes may happen during the iteration. An entry that exists all the time is returned exactly once.
     pub fn try_iter(&self) -> impl Iterator<Item = Result<Entry<C::Value>, ReadError>> + use<C> {
-        self.decode_all(|table| table.copies(copy_value))
+        self.read(None)
     }
 
     /// Returns the entries whose keys begin with `prefix`, sorted by key. Otherwise works like [`Table::try_iter`].
     ///
     /// The time depends on the entries that are read, not on the size of the table. But the first read in order sorts
-    /// the keys, which takes about a second for a million. They stay sorted, and take 40 bytes each beside their text.
+    /// the keys, which takes about a second for a million. They stay sorted, which takes 70 bytes for a short key.
     pub fn try_prefix(
         &self,
         prefix: &str,
     ) -> impl Iterator<Item = Result<Entry<C::Value>, ReadError>> + use<C> {
-        self.in_order(KeyRange::prefix(prefix))
+        self.read(Some(KeyRange::prefix(prefix)))
     }
 
     /// Returns the entries whose keys are between two bounds, like [`Table::try_prefix`]. Keys are compared by their bytes.
@@ -318,7 +314,7 @@ impl<C: Codec> Table<C> {
         &self,
         keys: R,
     ) -> impl Iterator<Item = Result<Entry<C::Value>, ReadError>> + use<C, R> {
-        self.in_order(KeyRange::between(&keys))
+        self.read(Some(KeyRange::between(&keys)))
     }
 
     /// Returns the entries of [`Table::try_iter`] without its errors. Logs the first error of this handle as a warning.
@@ -339,22 +335,13 @@ impl<C: Codec> Table<C> {
         self.try_range(keys).filter_map(self.without_errors())
     }
 
-    fn in_order(&self, range: KeyRange) -> impl Iterator<Item = Read<C>> + use<C> {
-        self.decode_all(|table| table.copies_in(range, copy_value))
-    }
-
-    fn decode_all<F, I>(&self, copy: F) -> impl Iterator<Item = Read<C>> + use<C, F, I>
-    where
-        F: FnOnce(Arc<crate::engine::Table>) -> I,
-        I: Iterator<Item = (Key, Vec<u8>, Version)>,
-    {
+    fn read(&self, range: Option<KeyRange>) -> impl Iterator<Item = Read<C>> + use<C> {
         let (table, error) = match self.inner.with(Arc::clone) {
             Ok(table) => (table, None),
             Err(error) => (None, Some(Err(error))),
         };
-        let copies = table.map(copy).into_iter().flatten();
-        let entries = copies.map(|(key, value, version)| Entry::decode::<C>(key, &value, version));
-        entries.chain(error)
+        let entries = table.map(|it| it.copies(range, |record| record.value(), Entry::decode::<C>));
+        entries.into_iter().flatten().chain(error)
     }
 
     fn without_errors(&self) -> impl Fn(Read<C>) -> Option<Entry<C::Value>> + use<C> {

@@ -107,12 +107,16 @@ impl Proposal {
     /// Returns the other entries whose keys begin with `prefix`. Only these entries are read.
     pub fn others_with(&self, prefix: &str) -> impl Iterator<Item = (Key, Vec<u8>, Version)> {
         let copies = self.table.clone().map(|table| {
-            table.copies_in(KeyRange::prefix(prefix), move |record| {
-                self.read.update(|read| read + 1);
-                let hidden = record.hidden_value().filter(|_| self.counts_hidden);
-                let value = record.value().or(hidden)?;
-                (record.key() != self.key.as_str()).then(|| value.to_vec())
-            })
+            table.copies(
+                Some(KeyRange::prefix(prefix)),
+                move |record| {
+                    self.read.update(|read| read + 1);
+                    let hidden = record.hidden_value().filter(|_| self.counts_hidden);
+                    let value = record.value().or(hidden);
+                    value.filter(|_| record.key() != self.key.as_str())
+                },
+                |key, value, version| (key, value.to_vec(), version),
+            )
         });
         copies.into_iter().flatten()
     }

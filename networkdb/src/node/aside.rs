@@ -28,7 +28,11 @@ impl Node {
             let options = TableOptions::default().stored().cluster_owned();
             let table = TableName::with_options(copies.name().as_str(), options);
             let table = table.expect("the name had options before");
-            let values = copies.copies(|it| it.value().map(<[u8]>::to_vec));
+            let values = copies.copies(
+                None,
+                |it| it.value(),
+                |key, value, version| (key, value.to_vec(), version),
+            );
             entries.extend(values.map(|(key, value, _)| SetAside {
                 table: table.clone(),
                 key,

@@ -11,7 +11,6 @@
 //! A record is *exchanged* if it is part of digests and syncs. Invariant: `digest` is the sum of the hashes of all
 //! exchanged records. Implements `docs/internals/protocol.md`, section "Tables".
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -24,6 +23,7 @@ use crate::id::{Key, LamportTime, NodeId, NodeTag, TableName, Version};
 use crate::record::{Body, Digest, Standing, key_hash};
 use crate::sync::{AtomicBool, RwLock};
 
+mod copies;
 mod count;
 mod exchange;
 mod order;
@@ -404,29 +404,6 @@ impl Table {
         while let Some(from) = position {
             position = self.walk_from(from, &mut each);
         }
-    }
-
-    /// Returns copies of the records for which `select` returns a value, in no particular order.
-    ///
-    /// Writes may happen in the meantime, because the lock is not held while the caller handles a copy. A record that is in the
-    /// table all the time is returned exactly once.
-    pub(crate) fn copies<F: Fn(&RecordRef<'_>) -> Option<Vec<u8>>>(
-        self: Arc<Self>,
-        select: F,
-    ) -> impl Iterator<Item = (Key, Vec<u8>, Version)> + use<F> {
-        let copy = move |record: &RecordRef<'_>| {
-            let value = select(record)?;
-            let key = Key::new(record.key()).expect("written from a key");
-            Some((key, value, record.version()))
-        };
-        let mut position = Some(0);
-        let mut copied = VecDeque::new();
-        std::iter::from_fn(move || {
-            while copied.is_empty() {
-                position = self.walk_from(position?, |record| copied.extend(copy(record)));
-            }
-            copied.pop_front()
-        })
     }
 
     /// Returns one digest for each of the 2^`bits` ranges of hashes.

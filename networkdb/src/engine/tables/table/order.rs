@@ -6,19 +6,21 @@
 //! The sorted keys do not count towards the memory limit. Otherwise a read could make one node refuse records that
 //! all others accept.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
+
+use smallvec::SmallVec;
 
 use super::slots::{Slot, Slots};
 use super::{RecordRef, Table};
-use crate::id::{Key, Version};
+use crate::id::Key;
 use crate::record::key_hash;
 
 /// Buckets that one call of [`Table::sort_some`] sorts. That takes a few milliseconds.
 const BUCKETS_PER_STEP: usize = 256;
-/// Records that an iterator copies while it holds the lock.
-const COPIES_PER_STEP: usize = 32;
+
+/// A key in the tree. A short one is inside its node, so a search misses the cache once for each node, not for each key.
+type SortedKey = SmallVec<[u8; 36]>;
 
 /// Consecutive keys, compared by their bytes.
 #[derive(Clone, Debug)]
@@ -61,12 +63,12 @@ impl KeyRange {
         self.start.as_ref().map(String::as_str)
     }
 
-    fn select<'a>(&'a self, keys: &'a BTreeSet<Key>) -> impl Iterator<Item = &'a Key> {
+    fn select<'a>(&'a self, keys: &'a BTreeSet<SortedKey>) -> impl Iterator<Item = &'a str> {
         let up_to_end = (Bound::Unbounded, self.end.as_ref().map(String::as_str));
-        let later = keys.range::<str, _>((self.start(), Bound::Unbounded));
+        let later = keys.range::<[u8], _>((self.start().map(str::as_bytes), Bound::Unbounded));
+        let later = later.map(|key| str::from_utf8(key).expect("copied from a key"));
         later.take_while(move |key| {
-            key.as_str().starts_with(&self.prefix)
-                && RangeBounds::<str>::contains(&up_to_end, key.as_str())
+            key.starts_with(&self.prefix) && RangeBounds::<str>::contains(&up_to_end, *key)
         })
     }
 }
@@ -75,9 +77,9 @@ impl KeyRange {
 #[derive(Debug)]
 pub(super) struct Order {
     /// Keys of the records that have a value.
-    values: BTreeSet<Key>,
+    values: BTreeSet<SortedKey>,
     /// Keys of tombstones and stubs. They are apart, so that a read does not pass over deleted entries.
-    others: BTreeSet<Key>,
+    others: BTreeSet<SortedKey>,
     /// Position of the first bucket whose keys may be missing.
     unsorted: Option<u64>,
 }
@@ -92,15 +94,15 @@ impl Order {
     }
 
     pub(super) fn insert(&mut self, slot: &Slot) {
-        let key = Key::new(slot.key()).expect("written from a key");
+        let key = SortedKey::from_slice(slot.key_as_bytes());
         self.set_of(slot).insert(key);
     }
 
     pub(super) fn remove(&mut self, slot: &Slot) {
-        self.set_of(slot).remove(slot.key());
+        self.set_of(slot).remove(slot.key_as_bytes());
     }
 
-    fn set_of(&mut self, slot: &Slot) -> &mut BTreeSet<Key> {
+    fn set_of(&mut self, slot: &Slot) -> &mut BTreeSet<SortedKey> {
         match slot.has_value() {
             true => &mut self.values,
             false => &mut self.others,
@@ -125,8 +127,8 @@ impl Slots {
         self.order.insert(order).unsorted.is_none()
     }
 
-    fn record(&self, key: &Key) -> RecordRef<'_> {
-        let slot = self.find(key_hash(key.as_str()), key.as_str());
+    fn record(&self, key: &str) -> RecordRef<'_> {
+        let slot = self.find(key_hash(key), key);
         let slot = slot.expect("each sorted key has a record");
         RecordRef { slot }
     }
@@ -153,7 +155,13 @@ impl Table {
 
     /// Returns the first `limit` keys of a range whose records have a value, visible or not.
     pub(crate) fn keys_in(&self, range: &KeyRange, limit: usize) -> Vec<Key> {
-        self.in_order(|_, order| range.select(&order.values).take(limit).cloned().collect())
+        self.in_order(|_, order| {
+            range
+                .select(&order.values)
+                .take(limit)
+                .map(to_key)
+                .collect()
+        })
     }
 
     /// Calls `each` for every record whose key begins with `prefix`, in no particular order.
@@ -164,42 +172,37 @@ impl Table {
         let range = KeyRange::prefix(prefix);
         let keys: Vec<Key> = self.in_order(|_, order| {
             let others = range.select(&order.others);
-            range.select(&order.values).chain(others).cloned().collect()
+            range
+                .select(&order.values)
+                .chain(others)
+                .map(to_key)
+                .collect()
         });
         for key in keys {
             self.inspect(key.as_str(), &mut each);
         }
     }
 
-    /// Works like [`Table::copies`] for the keys of a range, and returns them in order.
-    pub(crate) fn copies_in<F: Fn(&RecordRef<'_>) -> Option<Vec<u8>>>(
-        self: Arc<Self>,
-        range: KeyRange,
-        select: F,
-    ) -> impl Iterator<Item = (Key, Vec<u8>, Version)> + use<F> {
-        let mut rest = Some(range);
-        let mut copied = VecDeque::new();
-        std::iter::from_fn(move || {
-            while copied.is_empty() {
-                let mut range = rest.take()?;
-                let last = self.in_order(|slots, order| {
-                    let keys = range.select(&order.values).take(COPIES_PER_STEP);
-                    // Separate loops let the processor wait for the memory of several records at once.
-                    let keys = Vec::from_iter(keys);
-                    let records = Vec::from_iter(keys.iter().map(|key| slots.record(key)));
-                    copied.reserve(keys.len());
-                    for (key, record) in keys.iter().zip(records) {
-                        let copy = |value| ((*key).clone(), value, record.version());
-                        copied.extend(select(&record).map(copy));
-                    }
-                    keys.get(COPIES_PER_STEP - 1).copied().cloned()
-                });
-                if let Some(last) = last {
-                    range.skip_through(last.as_str());
-                    rest = Some(range);
-                }
-            }
-            copied.pop_front()
-        })
+    /// Calls `each` for the first `limit` records of a range that have a value. Returns the rest of the range, `None` at its end.
+    pub(super) fn walk_in(
+        &self,
+        mut range: KeyRange,
+        limit: usize,
+        each: impl FnMut(&RecordRef<'_>),
+    ) -> Option<KeyRange> {
+        let last = self.in_order(|slots, order| {
+            // With separate loops, the processor waits for the memory of several records at once.
+            let mut records = Vec::with_capacity(limit);
+            let keys = range.select(&order.values).take(limit);
+            records.extend(keys.map(|key| slots.record(key)));
+            records.iter().for_each(each);
+            records.get(limit - 1).map(|last| last.key().to_owned())
+        })?;
+        range.start = Bound::Excluded(last);
+        Some(range)
     }
+}
+
+fn to_key(key: &str) -> Key {
+    Key::new(key).expect("copied from a key")
 }

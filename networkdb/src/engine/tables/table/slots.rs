@@ -77,7 +77,7 @@ impl Slot {
         u64::from(self.leading) << 32
     }
 
-    fn key_as_bytes(&self) -> &[u8] {
+    pub(super) fn key_as_bytes(&self) -> &[u8] {
         &self.data[..usize::from(self.key_bytes)]
     }
 

@@ -53,8 +53,8 @@ fn walked(table: &Table, is_selected: impl Fn(&RecordRef<'_>) -> bool) -> Vec<St
 }
 
 fn copied(table: &Arc<Table>, range: KeyRange) -> Vec<String> {
-    let copies = Arc::clone(table).copies_in(range, |it| it.value().map(<[u8]>::to_vec));
-    copies.map(|(key, ..)| key.into()).collect()
+    let copies = Arc::clone(table).copies(Some(range), |it| it.value(), |key, _, _| key.into());
+    copies.collect()
 }
 
 fn bound() -> impl Strategy<Value = Bound<String>> {
@@ -99,7 +99,9 @@ proptest! {
 fn only_a_read_in_order_sorts_the_keys_and_it_uses_none_of_the_memory_limit() {
     let table = table_after(vec![Step::Write(0, 10_000, false, value("v"))]);
     assert_eq!(
-        Arc::clone(&table).copies(|_| Some(Vec::new())).count(),
+        Arc::clone(&table)
+            .copies(None, |it| it.value(), |_, _, _| ())
+            .count(),
         10_000
     );
     assert_eq!(table.stats().entries, 10_000);
