@@ -7,7 +7,7 @@ use networkdb::{Key, VersionTag};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{PartialSchema, ToSchema};
 
-use super::extract::{Base64, JsonBody, PathParams, QueryParams, TablePath};
+use super::extract::{Base64, Condition, JsonBody, PathParams, QueryParams, TablePath};
 use super::seen::{SeenQuery, Wait};
 use super::span::Ttl;
 use super::writes::{self, Lifetime, TableOption};
@@ -190,8 +190,10 @@ pub(crate) async fn write(
     State(api): State<Api>,
     PathParams(names): PathParams<TablePath>,
     QueryParams(query): QueryParams<SeenQuery>,
+    condition: Condition,
     JsonBody(batch): JsonBody<Batch>,
 ) -> Result<Json<Results>, Problem> {
+    condition.check_absent()?;
     if batch.writes.len() > WRITES_MAX {
         let count = batch.writes.len();
         return Err(Problem::shape(format!(

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Collected};
 use networkdb::internal::NAME_BYTES_MAX;
 use networkdb::{Key, NetworkId, TableName, VersionTag};
+use percent_encoding::percent_decode_str;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::error::Category;
@@ -106,6 +107,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for QueryParams<T>
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        // `Query` would replace such bytes, and so name another key.
+        let query = percent_decode_str(parts.uri.query().unwrap_or_default());
+        let invalid = |_| Problem::bad_request("the query is not UTF-8");
+        query.decode_utf8().map_err(invalid)?;
         let Query(params) = Query::<T>::try_from_uri(&parts.uri)
             .map_err(|error| Problem::bad_request(error.body_text()))?;
         Ok(Self(params))
@@ -258,6 +263,18 @@ pub(crate) enum Condition {
     Present,
     /// `If-Match`: the entry has one of these versions.
     Versions(Vec<VersionTag>),
+}
+
+impl Condition {
+    /// Refuses a condition in a request about several entries.
+    pub(crate) fn check_absent(&self) -> Result<(), Problem> {
+        match self {
+            Self::Always => Ok(()),
+            Self::Absent | Self::Present | Self::Versions(_) => Err(Problem::bad_request(
+                "If-Match and If-None-Match apply only to a single entry",
+            )),
+        }
+    }
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Condition {

@@ -1,13 +1,13 @@
 //! Endpoint that deletes the entries whose keys begin with a prefix.
 
 use axum::extract::State;
-use networkdb::internal::engine::{KeyRange, Write, WriteAction};
-use networkdb::{Key, WriteError};
+use networkdb::internal::engine::{KeyRange, NetworkTables, Write, WriteAction};
+use networkdb::{Key, TableName, WriteError};
 use serde::{Deserialize, Serialize};
 use tokio::task::yield_now;
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Flag, PathParams, QueryParams, TablePath, check_prefix};
+use super::extract::{Condition, Flag, PathParams, QueryParams, TablePath, check_prefix};
 use super::seen::{SeenBy, Wait};
 use super::span::Timeout;
 use super::writes::{self, Lifetime};
@@ -42,7 +42,7 @@ pub(crate) struct PrefixQuery {
 pub struct Deleted {
     /// Number of deleted entries.
     pub deleted: usize,
-    /// With `seen_by`: the number of other nodes that have confirmed. Absent if nothing was deleted.
+    /// With `seen_by`: the number of other nodes that have confirmed. Absent if this node knows no delete of such a key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub seen_by: Option<usize>,
@@ -52,14 +52,12 @@ pub struct Deleted {
 #[derive(Debug, Default)]
 struct Progress {
     deleted: usize,
-    /// The deleted keys, if the client waits for other nodes.
-    awaited: Vec<Key>,
     /// The first failure. It does not stop the later steps.
     problem: Option<Problem>,
 }
 
 impl Progress {
-    async fn delete(&mut self, api: &Api, names: &TablePath, keys: Vec<Key>, wait: &Wait<'_>) {
+    async fn delete(&mut self, api: &Api, names: &TablePath, keys: &[Key]) {
         let write = |key: &Key| Write {
             network: names.network.clone(),
             table: names.table.clone(),
@@ -75,10 +73,9 @@ impl Progress {
             Ok(results) => results,
             Err(problem) => return self.fail(problem),
         };
-        for (key, result) in keys.into_iter().zip(results) {
+        for result in results {
             if matches!(result, Ok(_) | Err(WriteError::NotStored { .. })) {
                 self.deleted += 1;
-                self.awaited.extend(wait.is_wanted().then_some(key));
             }
             match result {
                 Ok(_) | Err(WriteError::Missing { .. }) => {}
@@ -90,6 +87,22 @@ impl Progress {
     fn fail(&mut self, problem: impl Into<Problem>) {
         self.problem.get_or_insert_with(|| problem.into());
     }
+}
+
+/// Returns the keys with a prefix that have a tombstone. Those of earlier requests are included, so that a repeated
+/// request waits again.
+fn deleted_keys(tables: &NetworkTables, name: &TableName, prefix: &str) -> Vec<Key> {
+    let mut keys = Vec::new();
+    let mut twins = tables.tables();
+    twins.retain(|twin| twin.name().merged().as_ref() == Some(name));
+    for twin in twins {
+        twin.walk_prefix(prefix, |record| {
+            let key = || Key::new(record.key()).expect("written from a key");
+            // A tombstone that all nodes have long had is no longer sent, so no node could confirm it.
+            keys.extend((record.version().tombstone && record.is_exchanged()).then(key));
+        });
+    }
+    keys
 }
 
 /// Deletes the entries whose keys begin with `prefix`, or with `all` every entry of the table. Includes hidden entries.
@@ -106,7 +119,9 @@ pub(crate) async fn delete(
     State(api): State<Api>,
     PathParams(names): PathParams<TablePath>,
     QueryParams(query): QueryParams<PrefixQuery>,
+    condition: Condition,
 ) -> Result<Json<Deleted>, Problem> {
+    condition.check_absent()?;
     // An empty prefix is refused, so that an unset variable cannot empty the table.
     let prefix = match (query.prefix.as_deref(), query.all.is_on()) {
         (Some(prefix), false) if !prefix.is_empty() => check_prefix(prefix)?,
@@ -127,9 +142,8 @@ pub(crate) async fn delete(
             yield_now().await;
         }
         let keys = table.keys_in(&range, STEP_KEYS);
-        let last = keys.get(STEP_KEYS - 1).cloned();
-        progress.delete(&api, &names, keys, &wait).await;
-        match last {
+        progress.delete(&api, &names, &keys).await;
+        match keys.get(STEP_KEYS - 1) {
             Some(last) => range.skip_through(last.as_str()),
             None => break,
         }
@@ -137,7 +151,11 @@ pub(crate) async fn delete(
     let deleted = progress.deleted;
     let place = (&names.network, &names.table);
     let seen_by = match progress.problem {
-        None => wait.until_seen(place, &progress.awaited).await,
+        None if wait.is_wanted() => {
+            let keys = deleted_keys(&tables, &names.table, prefix);
+            wait.until_seen(place, &keys).await
+        }
+        None => Ok(None),
         Some(problem) => Err(problem),
     };
     let seen_by = seen_by.map_err(|it| it.with_made(|made| made.deleted = Some(deleted)))?;

@@ -155,7 +155,9 @@ impl<'a> Wait<'a> {
             false => format!("{} did not confirm it", missing.join(", ")),
         };
         let time = humantime::format_duration(self.timeout);
-        let detail = format!("{MADE}, but after {time}, {lack}; other nodes that have it: {seen}");
+        let detail = format!(
+            "{MADE}, but after {time}, {lack}; other nodes that have confirmed all of it: {seen}"
+        );
         Problem::not_seen(detail).with_made(|made| {
             made.seen_by = Some(seen);
             made.missing = Some(missing);

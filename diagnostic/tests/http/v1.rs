@@ -123,6 +123,20 @@ async fn conditional_write_requires_the_current_version() {
 }
 
 #[tokio::test]
+async fn condition_for_several_entries_is_refused() {
+    let rig = Rig::start().await;
+    rig.put("k", "", "v").await;
+    let headers = "If-Match: *\r\nContent-Type: application/json\r\n";
+    let batch = r#"{"writes":[{"op":"delete","key":"k"}]}"#;
+    for (method, path, body) in [("DELETE", "entries?all", ""), ("POST", "batch", batch)] {
+        let target = ENTRIES.replace("entries", path);
+        let reply = rig.request(method, &target, headers, body).await;
+        assert_eq!(reply.status, 400, "{path}");
+    }
+    assert_eq!(rig.get(&format!("{ENTRIES}/k")).await["key"], "k");
+}
+
+#[tokio::test]
 async fn raw_write_stores_the_body_of_any_media_type() {
     let rig = Rig::start().await;
     let target = format!("{ENTRIES}/k?raw");

@@ -111,7 +111,14 @@ async fn invalid_options_change_nothing() {
     ] {
         assert_eq!(rig.put(&format!("new?{query}")).await.0, 400, "{query}");
     }
-    for query in ["", "?prefix=", "?all=false", "?prefix=k&all", "/k?prefix"] {
+    for query in [
+        "",
+        "?prefix=",
+        "?all=false",
+        "?prefix=k&all",
+        "/k?prefix",
+        "?prefix=%E9",
+    ] {
         let status = rig.delete(&format!("entries{query}")).await.0;
         assert_eq!(status, 400, "{query}");
     }
@@ -259,6 +266,8 @@ async fn timeout_says_that_the_change_is_made_and_who_lacks_it() {
 
     let (status, problem) = rig.delete(&format!("entries?prefix=k&{wait}")).await;
     assert_eq!((status, &problem["made"]["deleted"]), (504, &json!(2)));
+    let (status, problem) = rig.delete(&format!("entries?prefix=k&{wait}")).await;
+    assert_eq!(status, 504, "a repeated request waits again: {problem}");
     for (key, status) in [("k", 504), ("never", 404)] {
         let path = format!("seen/{key}?{wait}");
         assert_eq!(rig.ask("GET", &path, &Value::Null).await.0, status);

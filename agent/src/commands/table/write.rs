@@ -69,7 +69,7 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
     let written = client
         .call(&call.with_body(&json!({"value": value})))
         .await?;
-    if let Some(before) = before.filter(|_| lasting.is_some()) {
+    if let Some(before) = before.filter(|_| args.table_option.is_none()) {
         report_takeover(client, &before, (&me, written.is_lasting), args).await;
     }
     if is_of_agent && !args.owned {
@@ -118,7 +118,11 @@ async fn report_takeover(
         true => "it is deleted",
         false => "this host leaves the network",
     };
-    let expiry = args.ttl.map_or("", |_| "it expires or ");
+    let expiry = match (args.ttl, args.if_version) {
+        (Some(_), _) => "it expires or ",
+        (None, Some(_)) => "its time to live is over, if it had one, or ",
+        (None, None) => "",
+    };
     print_error(&format!(
         "the entry belonged to {owner}; now it exists until {expiry}{end}"
     ));

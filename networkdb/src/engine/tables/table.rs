@@ -227,7 +227,8 @@ impl RecordRef<'_> {
     }
 
     /// Returns true if the record is part of digests and syncs.
-    pub(crate) fn is_exchanged(&self) -> bool {
+    #[must_use]
+    pub fn is_exchanged(&self) -> bool {
         self.slot.is_exchanged
     }
 
