@@ -146,6 +146,8 @@ pub(crate) enum Request {
     DefineServices(DefinedServices),
     /// Sets the nodes that answer neither gossip nor probes.
     SetUnreachable(NetworkId, BTreeSet<NodeId>),
+    /// Sets the nodes whose tunnels lose many packets.
+    SetLossy(NetworkId, BTreeSet<NodeId>),
     IncompleteServices(oneshot::Sender<Vec<ServicesReport>>),
     FastPath(oneshot::Sender<FastPathReport>),
     RetryLayouts,

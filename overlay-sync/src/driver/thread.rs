@@ -199,6 +199,7 @@ impl<K: Kernel> Driver<K> {
             Request::SetUnreachable(network, nodes) => {
                 self.reconciler.set_unreachable(&network, nodes)
             }
+            Request::SetLossy(network, nodes) => self.reconciler.set_lossy(&network, nodes),
             Request::IncompleteServices(to) => drop(to.send(self.reconciler.incomplete_services())),
             Request::FastPath(to) => drop(to.send(self.reconciler.fast_path_report())),
             Request::RetryLayouts => {

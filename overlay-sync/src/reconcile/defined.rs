@@ -89,6 +89,15 @@ impl<K: Kernel> Reconciler<K> {
         }
     }
 
+    /// Sets the nodes whose tunnels lose many packets.
+    pub(crate) fn set_lossy(&mut self, network: &NetworkId, nodes: BTreeSet<NodeId>) {
+        let now = self.clock.now();
+        let network = self.running_network(network);
+        if let Some(sync) = network.and_then(|it| it.service_sync.as_mut()) {
+            sync.change(now, |services| services.set_lossy(nodes, now));
+        }
+    }
+
     /// Returns the reports of all networks, with only the services that lack a frontend or a backend.
     pub(crate) fn incomplete_services(&self) -> Vec<ServicesReport> {
         let now = self.clock.now();

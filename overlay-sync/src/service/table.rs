@@ -101,6 +101,7 @@ pub struct Services {
     by_vip: BTreeMap<IpAddr, BTreeSet<String>>,
     defined: BTreeMap<String, DefinedService>,
     unreachable: BTreeSet<NodeId>,
+    lossy: BTreeSet<NodeId>,
     contenders: BTreeMap<Frontend, BTreeMap<Standing, String>>,
     /// Addresses of the balancer by subnet.
     sources: BTreeMap<IpNet, IpAddr>,
@@ -125,6 +126,7 @@ impl Services {
             by_vip: BTreeMap::new(),
             defined: BTreeMap::new(),
             unreachable: BTreeSet::new(),
+            lossy: BTreeSet::new(),
             changed: BTreeSet::new(),
             contenders: BTreeMap::new(),
             sources: BTreeMap::new(),
@@ -145,6 +147,7 @@ impl Services {
         new.sources.retain(|subnet, _| subnets.contains(subnet));
         new.removed_targets = std::mem::take(&mut self.removed_targets);
         new.unreachable = std::mem::take(&mut self.unreachable);
+        new.lossy = std::mem::take(&mut self.lossy);
         new.set_all(std::mem::take(&mut self.records.claims), now);
         new.define(std::mem::take(&mut self.defined), now);
         for (frontend, service) in &self.desired.services {

@@ -58,9 +58,22 @@ impl Services {
     /// Sets the unreachable nodes. A backend on such a node gets new connections only if its service has no other
     /// backends. Returns true if the desired state changed.
     pub fn set_unreachable(&mut self, nodes: BTreeSet<NodeId>, now: Instant) -> bool {
-        let before = std::mem::replace(&mut self.unreachable, nodes);
-        let changed = before.symmetric_difference(&self.unreachable);
-        let keys = changed
+        let changed = &self.unreachable ^ &nodes;
+        self.unreachable = nodes;
+        self.update_services_on(&changed, now)
+    }
+
+    /// Sets the nodes whose tunnels lose many packets. A backend on such a node gets new connections only if its
+    /// service has no other backend that answers. Returns true if the desired state changed.
+    pub(crate) fn set_lossy(&mut self, nodes: BTreeSet<NodeId>, now: Instant) -> bool {
+        let changed = &self.lossy ^ &nodes;
+        self.lossy = nodes;
+        self.update_services_on(&changed, now)
+    }
+
+    fn update_services_on(&mut self, nodes: &BTreeSet<NodeId>, now: Instant) -> bool {
+        let keys = nodes
+            .iter()
             .filter_map(|node| self.records.by_owner.get(node))
             .flatten();
         let touched = keys.filter_map(|key| Some(self.records.get(key)?.service_id.clone()));

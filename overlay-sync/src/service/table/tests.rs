@@ -150,6 +150,13 @@ fn near_service_uses_the_nearest_backends_that_work() {
         assert_eq!(used(&services), expected);
     }
     assert_eq!(services.take_removed_targets(), BTreeSet::new());
+
+    // A tunnel that loses packets ranks below a far one, and above a broken one.
+    services.set_lossy([node(2), node(3)].into(), now);
+    services.set_unreachable([node(5)].into(), now);
+    assert_eq!(used(&services), [14]);
+    services.set_unreachable([node(4), node(5)].into(), now);
+    assert_eq!(used(&services), [12, 13]);
 }
 
 #[test]

@@ -118,10 +118,16 @@ impl Services {
                 .unwrap_or(service.scheduler);
             let is_failing =
                 |target: &Target| self.is_failing((defined, &view.backends), frontend, target);
-            if avoid(service, is_failing)
-                && let Some(near) = defined.and_then(|it| it.near.as_ref())
-            {
-                let claim = |it: &Target| self.records.claims.get(&view.backends.get(&it.ip)?.key);
+            if !avoid(service, is_failing) {
+                continue;
+            }
+            let claim = |it: &Target| self.records.claims.get(&view.backends.get(&it.ip)?.key);
+            if !self.lossy.is_empty() {
+                avoid(service, |target| {
+                    claim(target).is_some_and(|it| self.lossy.contains(&it.owner))
+                });
+            }
+            if let Some(near) = defined.and_then(|it| it.near.as_ref()) {
                 let far = prefer_near(service, |target| {
                     claim(target).map_or(Distance::Unknown, |it| near.of(&it.owner))
                 });
