@@ -180,6 +180,7 @@ fn tunnels(families: &mut Families, reports: &[NetworkReport]) {
         ("mtu-mismatch", TunnelState::MtuMismatch),
         ("silent", TunnelState::Silent),
         ("unreachable", TunnelState::Unreachable),
+        ("lossy", TunnelState::Lossy),
     ];
     let [mut hosts, mut times] = [Vec::new(), Vec::new()];
     let mut probes = Vec::new();

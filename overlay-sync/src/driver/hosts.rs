@@ -27,6 +27,7 @@ use crate::model::mac::BridgeMacs;
 use crate::model::vni::Vni;
 use crate::pace::{Pace, Turn, is_large};
 use crate::probe::packet::{PAYLOAD_MIN, PacketKind, subject};
+use crate::probe::report::TunnelState;
 use crate::probe::solicitation::{ADVERTISEMENT_BYTES, advertiser, solicitation};
 
 /// Interval at which the database is asked for the hosts to probe. Each of these hosts is probed twice a second.
@@ -366,21 +367,11 @@ impl Prober {
     /// Reports to the data path which nodes have a broken tunnel, even if gossip considers them alive. Without this
     /// report, the containers of these nodes would remain backends of services.
     pub(super) fn report_unreachable(&mut self) {
-        let mut lost = self.reports.unreachable();
-        let mut found = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut lost = self.reports.in_state(TunnelState::Unreachable);
         for (network, tunnel) in &self.tunnels {
             lost.extend(tunnel.hosts.one_way().map(|it| (network.clone(), it)));
         }
-        for (network, host) in lost {
-            let owners = self
-                .tunnels
-                .get(&network)
-                .and_then(|it| it.owners.get(&host));
-            found
-                .entry(network)
-                .or_default()
-                .extend(owners.into_iter().flat_map(|it| it.iter()).cloned());
-        }
+        let mut found = self.nodes_behind(lost);
         let mut broken = BrokenTunnels::new();
         for (network, tunnel) in &mut self.tunnels {
             let nodes = found.remove(network).unwrap_or_default();
@@ -399,6 +390,34 @@ impl Prober {
         self.reports
             .1
             .send_if_modified(|held| std::mem::replace(held, broken) != *held);
+    }
+
+    /// Reports to the data path which nodes have a tunnel that loses many packets, so that balancers prefer others.
+    pub(super) fn report_lossy(&mut self) {
+        let mut found = self.nodes_behind(self.reports.in_state(TunnelState::Lossy));
+        for (network, tunnel) in &mut self.tunnels {
+            let nodes = found.remove(network).unwrap_or_default();
+            let request = || Request::SetLossy(network.clone(), nodes.clone());
+            // If the queue is full, the next call tries again.
+            if nodes != tunnel.lossy && self.requests.try_send(request()).is_ok() {
+                tunnel.lossy = nodes;
+            }
+        }
+    }
+
+    /// Returns the nodes at the other ends of some tunnels, by network.
+    fn nodes_behind(
+        &self,
+        tunnels: Vec<(NetworkId, IpAddr)>,
+    ) -> BTreeMap<NetworkId, BTreeSet<NodeId>> {
+        let mut found = BTreeMap::<_, BTreeSet<_>>::new();
+        for (network, host) in tunnels {
+            let tunnel = self.tunnels.get(&network);
+            let owners = tunnel.and_then(|it| it.owners.get(&host));
+            let nodes = owners.into_iter().flat_map(|it| it.iter()).cloned();
+            found.entry(network).or_default().extend(nodes);
+        }
+        found
     }
 
     /// Passes the answers in a network to the database.

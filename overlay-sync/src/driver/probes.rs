@@ -111,14 +111,12 @@ impl TunnelReports {
         self.0.lock().coverage
     }
 
-    /// Returns the pairs of network and host in which the host answers no probe.
-    pub(super) fn unreachable(&self) -> Vec<(NetworkId, IpAddr)> {
+    /// Returns the network and the host of each tunnel that has a state.
+    pub(super) fn in_state(&self, state: TunnelState) -> Vec<(NetworkId, IpAddr)> {
         let mut found = Vec::new();
         for (network, (tunnels, _)) in &self.0.lock().networks {
-            let lost = tunnels
-                .iter()
-                .filter(|(_, it)| it.state == TunnelState::Unreachable);
-            found.extend(lost.map(|(host, _)| (network.clone(), *host)));
+            let same = tunnels.iter().filter(|(_, it)| it.state == state);
+            found.extend(same.map(|(host, _)| (network.clone(), *host)));
         }
         found
     }
@@ -140,6 +138,8 @@ pub(super) struct Tunnel {
     pub(super) has_earlier_rows: bool,
     /// The nodes that the data path knows to be unreachable.
     pub(super) unreachable: BTreeSet<NodeId>,
+    /// The nodes whose tunnels the data path knows to lose many packets.
+    pub(super) lossy: BTreeSet<NodeId>,
     tcp_limit: TcpLimit,
     pub(super) traffic: Option<TrafficReader>,
     pub(super) has_traffic_warned: bool,
@@ -226,6 +226,7 @@ impl Prober {
                     self.publish_reports(network, &hosts, now);
                 }
                 self.report_unreachable();
+                self.report_lossy();
                 targets_at = now + self.until_next_check(now);
             }
             if now >= hosts_at {
@@ -283,6 +284,7 @@ impl Prober {
                 owners: Arc::default(),
                 has_earlier_rows: false,
                 unreachable: BTreeSet::new(),
+                lossy: BTreeSet::new(),
                 tcp_limit: TcpLimit::default(),
                 traffic: None,
                 has_traffic_warned: false,

@@ -9,7 +9,7 @@
 //! Each host gets small probes and probes of a network's MTU alternately. All networks share the probes to one host. If
 //! only small probes are answered, a binary search finds the largest size that passes. A reply counts only if it has
 //! the random number of the outstanding probe. A host replies only to hosts with endpoints in the network, and a reply
-//! is never larger than the request.
+//! is never larger than the request. After a lost probe, further small ones show whether the tunnel has a heavy `loss`.
 //!
 //! These probes are answered by agents. If an agent does not answer, a neighbour solicitation shows whether its host still
 //! forwards packets, because the kernel answers it.
@@ -17,6 +17,7 @@
 //! Tests: `system tunnels`.
 
 mod budget;
+mod loss;
 pub(crate) mod packet;
 pub mod report;
 pub(crate) mod solicitation;

@@ -19,6 +19,8 @@ pub enum TunnelState {
     Silent,
     /// Several probes in a row were not answered.
     Unreachable,
+    /// The host replies, but a quarter or more of the probes were lost.
+    Lossy,
 }
 
 /// Age and completeness of the results.
@@ -46,6 +48,9 @@ pub struct TunnelReport {
     pub sent: u64,
     /// Number of small probes without a reply.
     pub lost: u64,
+    /// Share of the last 32 small probes without a reply; present only in the state `lossy`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub loss_percent: Option<u32>,
     /// MTU of the network, in bytes.
     pub mtu: u32,
     /// Largest packet that has passed, in bytes.

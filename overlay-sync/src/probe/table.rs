@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use super::loss::Loss;
 use super::report::{TunnelReport, TunnelState};
 
 /// Shortest timeout of a probe. The timeout is twice the round-trip time of the last reply, within the two limits.
@@ -16,6 +17,9 @@ const REPLY_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 
 /// Interval between probes of a host whose state or MTU is being determined.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Pause before the probes that follow an outage. The other tunnels that have just been repaired come first.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Delay before this host first probes a peer with a lower address, so that the peer's own probe arrives first.
 const HEAD_START: Duration = Duration::from_millis(300);
@@ -88,6 +92,7 @@ struct Host {
     lost: u64,
     /// Small probes in a row without a reply.
     unanswered: u32,
+    loss: Loss,
     /// Largest size that has passed.
     largest_passed: u32,
     /// Smallest size that has not passed.
@@ -243,15 +248,16 @@ impl ProbeTable {
             }
         }
         let Some(probe) = host.in_flight.take_if(|probe| probe.number == number) else {
-            let is_late_trial = |it: &mut InFlight| it.number == number && it.bytes > SMALL_BYTES;
-            if let Some(probe) = host.expired.take_if(is_late_trial) {
-                host.record_size(probe.bytes, self.mtu);
+            if let Some(probe) = host.expired.take_if(|it| it.number == number) {
+                match probe.bytes {
+                    SMALL_BYTES => host.loss.retract(),
+                    bytes => host.record_size(bytes, self.mtu),
+                }
                 self.changed.insert(ip);
             }
             return false;
         };
         host.mtu = Some(mtu);
-        host.unanswered = 0;
         self.silenced = 0;
         host.record_passed(probe, self.mtu, now);
         self.note_result(ip);
@@ -301,7 +307,7 @@ impl ProbeTable {
     /// Returns the largest packet that passes to every reachable host, in bytes; `None` while it is not known.
     pub(crate) fn path_mtu(&self) -> Option<u32> {
         let hosts = self.hosts.values();
-        let reachable = hosts.filter(|host| host.unanswered < LOST_MAX);
+        let reachable = hosts.filter(|host| !host.is_unreachable());
         let passing = reachable.map(|host| host.path_mtu(self.mtu));
         passing.collect::<Option<Vec<u32>>>()?.into_iter().min()
     }
@@ -329,6 +335,7 @@ impl Host {
             sent: 0,
             lost: 0,
             unanswered: 0,
+            loss: Loss::default(),
             largest_passed: 0,
             smallest_lost: None,
             trial_bytes: SMALL_BYTES,
@@ -345,6 +352,11 @@ impl Host {
     /// Returns the size of the next probe. Without replies, all are small.
     fn choose_size(&mut self, mtu: u32) -> u32 {
         if self.size == Size::Small || self.unanswered > 0 || self.round_trip.is_none() {
+            return SMALL_BYTES;
+        }
+        // A large probe that is lost among small ones says nothing about its size. Only the first one does not wait.
+        let is_first = self.largest_passed <= SMALL_BYTES && self.trial_bytes == SMALL_BYTES;
+        if self.loss.is_heavy || self.loss.is_in_doubt() && !is_first {
             return SMALL_BYTES;
         }
         if self.trial_losses == 0 {
@@ -375,9 +387,13 @@ impl Host {
     /// Returns true if no further probe is needed to know the state.
     fn is_known(&self, mtu: u32) -> bool {
         match self.unanswered {
-            0 => self.path_mtu(mtu).is_some(),
-            lost => lost >= LOST_MAX,
+            0 => !self.loss.is_in_doubt() && (self.loss.is_heavy || self.path_mtu(mtu).is_some()),
+            _ => self.loss.is_heavy || self.is_unreachable(),
         }
+    }
+
+    fn is_unreachable(&self) -> bool {
+        self.unanswered >= LOST_MAX && !self.loss.explains_silence()
     }
 
     fn record_size(&mut self, bytes: u32, mtu: u32) {
@@ -391,14 +407,23 @@ impl Host {
     }
 
     fn record_passed(&mut self, probe: InFlight, mtu: u32, now: Instant) {
+        let ends_outage = self.is_unreachable() && self.path_mtu(mtu).is_some();
+        self.unanswered = 0;
         self.record_size(probe.bytes, mtu);
         if probe.bytes == SMALL_BYTES {
             let measured = now.saturating_duration_since(probe.sent);
             let known = self.round_trip.unwrap_or(measured);
             self.round_trip = Some((known * OLD_RTT_WEIGHT + measured) / (OLD_RTT_WEIGHT + 1));
+            self.loss.record(false);
+        }
+        if self.loss.is_heavy && self.is_searching() {
+            // The large probes were lost by chance.
+            self.smallest_lost = None;
+            self.trial_losses = 0;
         }
         self.size = Size::Large;
         let pause = match self.trial_losses {
+            _ if ends_outage => OUTAGE_PAUSE,
             0 => SEARCH_INTERVAL,
             _ => Duration::ZERO,
         };
@@ -414,6 +439,7 @@ impl Host {
         self.expired = Some(probe);
         if probe.bytes == SMALL_BYTES {
             self.lost += 1;
+            self.loss.record(true);
             self.unanswered = self.unanswered.saturating_add(1);
         } else {
             self.trial_losses += 1;
@@ -426,6 +452,9 @@ impl Host {
             // A lossy link can lose several probes by chance. So if no size was lost before, keep `trial_losses` just
             // below its limit. This size then gets one more probe before the search for a smaller size begins.
             self.trial_losses = self.smallest_lost.map_or(LOST_MAX - 1, |_| 0);
+            if self.smallest_lost.is_none() {
+                self.loss.require_proof();
+            }
             self.smallest_lost = Some(
                 self.smallest_lost
                     .map_or(probe.bytes, |known| known.min(probe.bytes)),
@@ -443,8 +472,10 @@ impl Host {
     fn state(&self, mtu: u32) -> TunnelState {
         let is_other = self.mtu.is_some_and(|other| other != mtu);
         match self.round_trip {
-            _ if self.unanswered >= LOST_MAX => TunnelState::Unreachable,
+            _ if self.is_unreachable() => TunnelState::Unreachable,
             None => TunnelState::Unknown,
+            Some(_) if self.loss.is_heavy => TunnelState::Lossy,
+            Some(_) if self.loss.proof > 0 => TunnelState::Unknown,
             Some(_) if self.smallest_lost.is_some() || is_other => TunnelState::MtuMismatch,
             Some(_) if self.largest_passed < mtu => TunnelState::Unknown,
             Some(_) => TunnelState::Passing,
@@ -458,6 +489,7 @@ impl Host {
             round_trip_ms: self.round_trip.map(|time| time.as_secs_f64() * 1e3),
             sent: self.sent,
             lost: self.lost,
+            loss_percent: self.loss.percent(),
             mtu,
             mtu_passes: (self.largest_passed > 0).then_some(self.largest_passed),
             mtu_lost: self.smallest_lost,

@@ -251,9 +251,10 @@ impl Probes {
             let size = match state {
                 TunnelState::Passing => Size::Full,
                 TunnelState::MtuMismatch => Size::Large,
-                TunnelState::Unknown | TunnelState::Silent | TunnelState::Unreachable => {
-                    Size::Small
-                }
+                TunnelState::Unknown
+                | TunnelState::Silent
+                | TunnelState::Unreachable
+                | TunnelState::Lossy => Size::Small,
             };
             for table in self.tables.values_mut() {
                 if table

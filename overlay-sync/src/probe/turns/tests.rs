@@ -1,5 +1,10 @@
 mod hosts;
 
+use std::cell::RefCell;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
 use super::*;
 use crate::probe::report::TunnelReport;
 
@@ -79,11 +84,56 @@ fn lost_probe_is_repeated_at_once_and_wakes_no_other_network() {
         rig.bytes = 0;
         rig.step(|_, bytes| bytes > lost);
     }
-    for _ in 0..30 {
+    for _ in 0..21 {
         rig.step(|_, _| true);
     }
     assert_eq!(rig.bytes, 2 * lost);
+    let tables = rig.probes.tables.values();
+    assert_eq!(tables.filter(|it| it.deadline().is_some()).count(), 1);
     assert_eq!(rig.count(TunnelState::Passing), 100);
+}
+
+/// Plays for some seconds in which a share of the probes is lost. Returns the state of the first tunnel in each second.
+fn lose(rig: &mut Rig, seconds: u32, (share, seed): (f64, u64)) -> Vec<TunnelState> {
+    let rng = RefCell::new(StdRng::seed_from_u64(seed));
+    let second = |_| {
+        rig.play(1, |_, _| !rng.borrow_mut().random_bool(share));
+        rig.reports()[0].state
+    };
+    (0..seconds).map(second).collect()
+}
+
+#[test]
+fn heavy_loss_is_a_state_of_its_own_that_lasts_as_long_as_its_cause() {
+    // 0.64 is a loss of 40 % in each direction.
+    for (share, seed) in [0.4, 0.64].into_iter().cycle().zip(0..100) {
+        let mut rig = Rig::new(1, &[HOST]);
+        rig.play(10, |_, _| true);
+        let states = lose(&mut rig, 180, (share, seed));
+        let lossy = states[60..].iter().filter(|it| **it == TunnelState::Lossy);
+        assert!(lossy.count() >= 100, "{share} {seed}: {states:?}");
+        // A mismatch becomes a finding after 2 s.
+        let is_blamed = |it: &[TunnelState]| it == [TunnelState::MtuMismatch; 3];
+        assert!(!states.windows(3).any(is_blamed), "{seed}: {states:?}");
+        assert!(rig.until(TunnelState::Passing, |_, _| true) <= 20);
+    }
+}
+
+#[test]
+fn slight_loss_and_repeated_outages_are_no_heavy_loss() {
+    let mut rig = Rig::new(1, &[HOST]);
+    assert!(!lose(&mut rig, 3_600, (0.04, 1)).contains(&TunnelState::Lossy));
+    for seconds in 1..20 {
+        let states = [(seconds, 1.0), (4, 0.0)].map(|it| lose(&mut rig, it.0, (it.1, 0)));
+        assert!(!states.concat().contains(&TunnelState::Lossy));
+    }
+}
+
+#[test]
+fn lossy_tunnel_that_fails_is_unreachable() {
+    let mut rig = Rig::new(1, &[HOST]);
+    assert!(lose(&mut rig, 60, (0.4, 1)).contains(&TunnelState::Lossy));
+    assert!(rig.until(TunnelState::Unreachable, |_, _| false) <= 35);
 }
 
 #[test]

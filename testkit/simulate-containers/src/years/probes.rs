@@ -72,6 +72,7 @@ impl Probes {
             round_trip_ms: None,
             sent: lost,
             lost,
+            loss_percent: None,
             mtu: 1_280,
             mtu_passes: None,
             mtu_lost: None,
