@@ -242,3 +242,12 @@ stays_good() {
     follow 'bridge-overlaps' at 2 'network later of docker'
     eventually prints_no overlaps at 2 networkdb status
 }
+
+@test "a test packet that differs from real traffic blames nothing" {
+    at 1 docker network create --subnet 192.0.2.0/24 --gateway 192.0.2.254 examples
+    at 1 nft 'add table bridge usual; add chain bridge usual in { type filter hook input priority 0; }
+        add rule bridge usual in ip protocol != { tcp, udp, icmp } drop'
+    works
+    stays_good
+    at 1 nft delete table bridge usual
+}

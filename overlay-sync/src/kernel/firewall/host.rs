@@ -18,6 +18,18 @@ pub(in crate::kernel) const OUTSIDE: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
+/// Two further addresses of each IP version, from other ranges for documentation (RFC 5737, RFC 9637).
+const ALSO_OUTSIDE: [[IpAddr; 2]; 2] = [
+    [
+        IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)),
+        IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
+    ],
+    [
+        IpAddr::V6(Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1)),
+        IpAddr::V6(Ipv6Addr::new(0x3fff, 0xfff, 0, 0, 0, 0, 0, 1)),
+    ],
+];
+
 /// Interface alias that marks our bridges, because their names look like those of Docker's bridges.
 const MARK: &str = "networkdb";
 
@@ -33,6 +45,20 @@ pub(super) struct OwnLink {
     pub(super) is_internal: bool,
     pub(super) has_outbound_path: bool,
     pub(super) has_ports: bool,
+}
+
+/// Returns an address that takes the route of real traffic to the outside. An operator can give a range for
+/// documentation to a bridge, so [`OUTSIDE`] is passed over if two other addresses agree on another route.
+pub(super) fn outside(socket: &mut Socket, is_v6: bool) -> IpAddr {
+    let usual = OUTSIDE[usize::from(is_v6)];
+    let [second, third] = ALSO_OUTSIDE[usize::from(is_v6)];
+    // The kernel reports a missing route as an error.
+    let links =
+        [usual, second, third].map(|it| addresses::outgoing_link(socket, it).ok().flatten());
+    match links[0] != links[1] && links[1] == links[2] {
+        true => second,
+        false => usual,
+    }
 }
 
 /// Returns the attribute that marks a bridge as ours.

@@ -14,10 +14,10 @@ use std::{fs, io, thread};
 use ipnet::IpNet;
 use networkdb::NetworkId;
 use rustix::io::Errno;
-use socket2::{Domain, Type};
+use socket2::{Domain, Socket as IpSocket, Type};
 
 use super::forwarding::closing_setting;
-use super::host::{OUTSIDE, is_own_bridge};
+use super::host::{is_own_bridge, outside};
 pub use super::others::Dropping;
 use super::others::{OtherRules, Passage};
 use super::paths::without_route;
@@ -32,12 +32,17 @@ use crate::kernel::sys::netns::Namespaces;
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::model::record::Protocol;
 
-/// IP protocol of the test packet, reserved for experiments (RFC 3692). TCP and UDP are unsuitable, because a
+/// IP protocol of the test packet, reserved for experiments (RFC 3692). TCP and UDP come second, because a
 /// transparent proxy would forward them.
 const EXPERIMENT: i32 = 253;
 
 /// Pauses before each check of the counter, in milliseconds. The packet usually arrives before the send call returns.
-const PAUSES: [u64; 6] = [0, 1, 4, 15, 80, 400];
+const PAUSES: [u64; 5] = [0, 1, 4, 15, 80];
+/// The same for the packets that look like real traffic.
+const LAST_PAUSES: [u64; 3] = [0, 20, 380];
+
+/// Destination port of the packets that look like real traffic.
+const WEB: u16 = 443;
 
 /// The ways that a container needs.
 #[derive(Clone, Debug, Default)]
@@ -135,9 +140,10 @@ impl<'a> Tester<'a> {
         let open = || {
             let mut host = Socket::open()?;
             let mut targets = Vec::new();
+            let outside = [false, true].map(|is_v6| outside(&mut host, is_v6));
             add_targets(
                 &mut host,
-                OUTSIDE.iter().chain(members).copied(),
+                outside.iter().chain(members).copied(),
                 &mut targets,
             )?;
             // If only one IP version has a route, neighbours on that link can still connect with the other version.
@@ -409,26 +415,41 @@ fn is_self_managed(container: &mut Namespace) -> Result<bool, RequestError> {
 
 /// Sends a test packet, and returns true if the host counts it. Also returns true if the container's own firewall
 /// refuses the packet.
+///
+/// A filter that admits only the usual protocols drops the packet, although the container works. So TCP and UDP get a
+/// try before the way counts as closed.
 fn arrives(container: &Namespace, target: IpAddr) -> io::Result<bool> {
-    let to = SocketAddr::new(target, 0);
-    let open = || socket2::Socket::new(Domain::for_address(to), Type::RAW, Some(EXPERIMENT.into()));
-    let socket = container.inside(open)?;
-    match target {
-        IpAddr::V4(_) => socket.set_ttl_v4(1)?,
-        IpAddr::V6(_) => socket.set_unicast_hops_v6(1)?,
-    }
-    socket.set_nonblocking(true)?;
+    let to = |port| SocketAddr::new(target, port).into();
+    let open = |kind, protocol| {
+        let domain = Domain::for_address(SocketAddr::new(target, 0));
+        let socket = container.inside(|| IpSocket::new(domain, kind, protocol))?;
+        match target {
+            IpAddr::V4(_) => socket.set_ttl_v4(1)?,
+            IpAddr::V6(_) => socket.set_unicast_hops_v6(1)?,
+        }
+        socket.set_nonblocking(true).map(|()| socket)
+    };
     let before = expired(target.is_ipv6())?;
-    if let Err(error) = socket.send_to(b"networkdb", &to.into()) {
+    let is_counted = |pauses: &[u64]| {
+        for pause in pauses {
+            thread::sleep(Duration::from_millis(*pause));
+            if expired(target.is_ipv6())? != before {
+                return Ok(true);
+            }
+        }
+        io::Result::Ok(false)
+    };
+    let raw = open(Type::RAW, Some(EXPERIMENT.into()))?;
+    if let Err(error) = raw.send_to(b"networkdb", &to(0)) {
         return Ok(Errno::from_io_error(&error) == Some(Errno::PERM));
     }
-    for pause in PAUSES {
-        thread::sleep(Duration::from_millis(pause));
-        if expired(target.is_ipv6())? != before {
-            return Ok(true);
-        }
+    if is_counted(&PAUSES)? {
+        return Ok(true);
     }
-    Ok(false)
+    let [tcp, udp] = [open(Type::STREAM, None)?, open(Type::DGRAM, None)?];
+    // Only the counter decides. The connection is never established.
+    drop((tcp.connect(&to(WEB)), udp.send_to(b"networkdb", &to(WEB))));
+    is_counted(&LAST_PAUSES)
 }
 
 /// Returns the host's counter of packets with a wrong header, among them the expired ones. Same as `nstat -az IpInHdrErrors`.

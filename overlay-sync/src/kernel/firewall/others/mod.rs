@@ -26,7 +26,7 @@ pub use self::passage::Dropping;
 pub(super) use self::passage::Passage;
 pub use self::ruleset::Hook;
 use self::ruleset::{Chains, Packet, Value};
-use super::host::{OUTSIDE, OwnLink, own_links};
+use super::host::{OUTSIDE, OwnLink, outside, own_links};
 use super::iptables::Iptables;
 use crate::kernel::KernelError;
 use crate::kernel::host::uplink::{UPLINK_RANGES, UplinkNumber};
@@ -355,6 +355,11 @@ impl Routes {
         self.name(index)
     }
 
+    fn outer_link(&mut self, is_v6: bool) -> Option<String> {
+        let outside = outside(&mut self.socket, is_v6);
+        self.link_to(outside)
+    }
+
     fn between_hosts(
         &mut self,
         local: IpAddr,
@@ -368,8 +373,8 @@ impl Routes {
             .map(|ip| (Some(*ip), self.link_to(*ip)))
             .collect();
         if paths.is_empty() {
-            let outside = OUTSIDE[usize::from(local.is_ipv6())];
-            paths.push((None, own.clone().or_else(|| self.link_to(outside))));
+            let link = own.clone();
+            paths.push((None, link.or_else(|| self.outer_link(local.is_ipv6()))));
         }
         let mut packets = Vec::new();
         for (peer, link) in paths {
@@ -417,7 +422,7 @@ impl Routes {
                 subnet: None,
                 protocol: Protocol::Tcp,
                 port: None,
-                from_link: self.link_to(OUTSIDE[usize::from(is_v6)]),
+                from_link: self.outer_link(is_v6),
                 to_link: name.clone(),
                 state: &["new", "dnat"],
             };
@@ -442,7 +447,7 @@ impl Routes {
         let mut packets = Vec::new();
         for net in link.subnets.iter().filter(|_| !link.is_internal) {
             let is_v6 = net.addr().is_ipv6();
-            let to_link = self.link_to(OUTSIDE[usize::from(is_v6)]);
+            let to_link = self.outer_link(is_v6);
             let to_link =
                 to_link.or_else(|| self.link_with(local).filter(|_| local.is_ipv6() == is_v6));
             if is_v6 && to_link.is_none() {
