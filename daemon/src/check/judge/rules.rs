@@ -2,7 +2,7 @@
 
 use base::quote::shell_word;
 use libnetwork::fault::{foreign, shown};
-use overlay_sync::model::isolation::{Isolation, no_label_reason, port_text};
+use overlay_sync::model::isolation::{Access, Isolation, Port, no_label_reason, port_text};
 
 use super::{Judged, Observed, Path, ok, skipped};
 use crate::api::check::Step;
@@ -36,8 +36,16 @@ impl<'a> Observed<'a> {
         let (need, remedy) = match label {
             Some(label) => {
                 let label = shell_word(&format!("networkdb.allow={label}"));
-                let remedy =
-                    format!("if it should, give {who} the label {label}, and deploy it again");
+                let other = identity_for(&server, &client, path.port).map(|it| {
+                    let label = shell_word(&format!("networkdb.identity={it}"));
+                    format!(
+                        "; to leave {who} running, deploy the client instead with the label {label}, or in Compose with that project and service name"
+                    )
+                });
+                let other = other.unwrap_or_default();
+                let remedy = format!(
+                    "if it should, give {who} the label {label}, and deploy it again{other}"
+                );
                 (format!("it will need the label {label}"), remedy)
             }
             None => {
@@ -75,5 +83,35 @@ impl<'a> Observed<'a> {
 
     pub(super) fn isolation(&self) -> Isolation {
         self.cluster.isolation(&self.flow.from.network)
+    }
+}
+
+/// Returns an identity that a label can give to a client, and that the server admits.
+fn identity_for(server: &Access, client: &Access, port: Option<Port>) -> Option<String> {
+    let (_, own) = client.identity.split_once('/')?;
+    let groups = server.grants().into_iter().map(|(group, _)| group);
+    let mut identities = groups.map(|it| it.replace('*', own));
+    identities.find(|it| {
+        let access = Access::new(it, None);
+        !access.project().is_empty() && server.admits(&access, port)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_sync::model::record::Protocol;
+
+    use super::*;
+
+    #[test]
+    fn offered_identity_is_admitted_at_the_port() {
+        let offered = |allow| {
+            let server = Access::new("data/db", Some(allow));
+            let client = Access::new("shop/app", None);
+            identity_for(&server, &client, Some((Protocol::Tcp, 5_432)))
+        };
+        assert_eq!(offered("a/b:80,shop/web:5432").unwrap(), "shop/web");
+        assert_eq!(offered("wiki/*").unwrap(), "wiki/app");
+        assert_eq!(offered("/backup,shop/web:80"), None);
     }
 }
