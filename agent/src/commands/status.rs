@@ -1,5 +1,6 @@
 //! `networkdb status`: queries the agent of this host, and says whether all is well.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -29,6 +30,9 @@ const RESTART: Duration = Duration::from_secs(3);
 /// Largest number of hosts that a line names.
 const NAMED_MAX: usize = 5;
 
+/// Largest number of notes of one kind that each get a line.
+const NOTES_MAX: usize = 3;
+
 /// Runs the command.
 pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
@@ -44,12 +48,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
             false => (status.findings.is_empty(), lines(&status), json!(status)),
         };
         if !status.notes.is_empty() {
-            lines.extend(
-                status
-                    .notes
-                    .iter()
-                    .flat_map(|it| note(it, status.node.as_str())),
-            );
+            lines.extend(notes(&status.notes, status.node.as_str()));
             json["notes"] = json!(status.notes);
         }
         Ok((is_well, lines, json))
@@ -115,7 +114,7 @@ fn finding(start: &str, found: &Finding, steps: &[RemedyStep]) -> Vec<String> {
 }
 
 /// Formats a note like a finding, and names its hosts unless this host is among them.
-fn note(note: &Note, me: &str) -> Vec<String> {
+fn note(note: &Note, me: &str, more: &str) -> Vec<String> {
     let directory = directory::current();
     let start = match note.nodes.is_empty() || note.nodes.iter().any(|it| it == me) {
         true => "note: ".to_owned(),
@@ -126,10 +125,26 @@ fn note(note: &Note, me: &str) -> Vec<String> {
     };
     let rest = note.text.strip_prefix(&note.summary).unwrap_or_default();
     with_remedy(
-        start + &phrase(&note.summary),
+        start + &phrase(&note.summary) + more,
         rest.trim_start_matches("; "),
         &note.steps,
     )
+}
+
+/// Formats the notes. Of many with one code, the first stands for all.
+fn notes(all: &[Note], me: &str) -> Vec<String> {
+    let mut by_code: BTreeMap<&str, Vec<&Note>> = BTreeMap::new();
+    for note in all {
+        by_code.entry(&note.code).or_default().push(note);
+    }
+    let lines = by_code.into_values().flat_map(|same| match same.len() {
+        ..=NOTES_MAX => same.iter().flat_map(|it| note(it, me, "")).collect(),
+        count => {
+            let more = format!(" (one of {count} such notes, which -o json lists)");
+            note(same[0], me, &more)
+        }
+    });
+    lines.collect()
 }
 
 fn with_remedy(head: String, remedy: &str, steps: &[RemedyStep]) -> Vec<String> {

@@ -105,6 +105,10 @@ pub struct ClusterHost {
     /// The parts of the host's fast path that do not work, each with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fast_path_problems: Vec<String>,
+    /// True if the host's agent is down, but its containers answer this node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_forwarding: bool,
     /// The tunnels that the host reports as broken.
     pub broken_tunnels: Vec<BrokenTunnel>,
 }
@@ -131,7 +135,7 @@ pub struct BrokenTunnel {
     pub to: String,
     /// Id of the network.
     pub network: String,
-    /// The state of the tunnel: `unreachable`, or `mtu-mismatch` if only large packets are lost.
+    /// The state of the tunnel: `unreachable`, `lossy`, or `mtu-mismatch` if only large packets are lost.
     pub state: String,
 }
 

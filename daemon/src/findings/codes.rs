@@ -92,6 +92,11 @@ libnetwork::codes! {
         INVITE.when("unless that host is lost or stolen").unless("is_stranger"),
         PASTE.unless("is_stranger"),
         tell("do not invite it: no member has that address, so it may be a host that was locked out. If the machine is yours, follow the advice that it gives there").only("is_stranger");
+    member_key_changed(host: Phrase) in "refused":
+        "messages of {host} are refused: it had the gossip key that most hosts use, and now has another one",
+        tell("restore the key file from a backup or from another host").when("unless the key was rotated there").on("{host}").run("networkdb down && networkdb up"),
+        INVITE.when("if the key was rotated there").on("{host}"),
+        PASTE.on("each other host");
     not_joined(members: Phrase, request: Command) in "alone" after 10:
         "this host is alone: no host answers at {members}",
         tell("open its gossip port for TCP and UDP in its firewall and its security group").when("if an agent runs there"),
@@ -381,6 +386,10 @@ libnetwork::codes! {
         OPEN,
         ASK_OTHER,
         SHOW_RULES;
+    tunnel_lossy(network: Id, host: Phrase, percent: Number) in "tunnel" after 4 unless starved:
+        "network {network}: the tunnel to {host} loses many packets, {percent} % of the last probes, so services prefer other containers",
+        run("ip -s link; nstat -asz 'Udp*Errors'").when("to see the packets that this host drops"),
+        tell("check the same on the other host, and look for a faulty or overloaded link between the two");
     tunnel_port_differs(host: Phrase, port: Number, usual: Number) in "tunnel":
         "host {host} has the VXLAN port {port} and the cluster {usual}, so their containers do not reach each other",
         run("networkdb up --data-path-port {usual}").on("that host");

@@ -190,6 +190,8 @@ pub struct MachineFacts {
 #[derive(Clone, Debug, Default)]
 pub(super) struct FirewallFacts {
     pub(super) obstacles: BTreeSet<Obstacle>,
+    /// The time at which the rules were read, if they may have changed since then.
+    pub(super) outdated: Option<Instant>,
     pub(super) files: Files,
     /// Errors that have kept the agent from writing its own rules.
     pub(super) errors: Vec<String>,
@@ -205,6 +207,8 @@ pub(super) struct FirewallFacts {
 #[derive(Clone, Debug, Default)]
 pub(super) struct WayFacts {
     pub(super) closed: Vec<ClosedWay>,
+    /// The time at which the rules were read, if they may have changed between then and the test.
+    pub(super) outdated: Option<Instant>,
     /// True if Docker is configured to write firewall rules for its bridges.
     pub(super) has_docker_rules: bool,
     /// The reason why the ways could not be tested.

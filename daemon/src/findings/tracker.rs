@@ -27,6 +27,8 @@ pub(super) struct Cause {
     /// they can change while a finding lasts.
     subject: String,
     after: Duration,
+    /// The time of the reading that shows the cause, if the host has changed since then.
+    read_at: Option<Instant>,
     pub(super) place: Place,
 }
 
@@ -54,6 +56,7 @@ impl Cause {
         Self {
             subject: subject.to_string(),
             after: Duration::from_secs(coded.code.after),
+            read_at: None,
             place: Place::default(),
             value: None,
             coded,
@@ -96,6 +99,12 @@ impl Cause {
         Self { after, ..self }
     }
 
+    /// Marks a cause that rests on an outdated reading. It keeps a finding, but only a reading from the end of its delay
+    /// can begin one.
+    pub(super) fn read_at(self, read_at: Option<Instant>) -> Self {
+        Self { read_at, ..self }
+    }
+
     /// Sets the host that the cause is about, and the ports that are closed.
     pub(super) fn about(mut self, host: Option<IpAddr>, ports: &[u16]) -> Self {
         self.place.host = host;
@@ -134,7 +143,7 @@ impl Tracker {
             });
             tracked.last = now;
             if tracked.found.is_some()
-                || now.saturating_duration_since(tracked.since) >= cause.after
+                || cause.read_at.unwrap_or(now) >= tracked.since + cause.after
             {
                 let located = cause.located(named);
                 if tracked.found.replace(located.clone()).is_none() {
@@ -200,5 +209,11 @@ mod tests {
         assert_eq!(update(24, &[cause("c")]), (vec![], 1));
         let ended = Change::Ended(cause("c").located(&str::to_owned));
         assert_eq!(update(27, &[]), (vec![ended], 0));
+
+        let read_at = |seconds| [cause("d").read_at(Some(start + Duration::from_secs(seconds)))];
+        assert_eq!(update(40, &read_at(30)).1, 0);
+        assert_eq!(update(70, &read_at(30)).1, 0, "an outdated reading");
+        assert_eq!(update(80, &read_at(50)).1, 1, "a later one agrees");
+        assert_eq!(update(90, &read_at(50)).1, 1);
     }
 }

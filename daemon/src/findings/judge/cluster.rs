@@ -36,10 +36,14 @@ const RETURNS: usize = 3;
 /// Largest number of down hosts that get a finding each. More hosts share one finding.
 const DOWN_MAX: usize = 5;
 
-/// Returns the finding of a host whose gossip key is outdated.
+/// Returns the finding of a host whose gossip key is outdated. A host that still reaches most others is not cut off, and
+/// a damaged key file of the other host is the more likely cause.
 pub(super) fn own_key(facts: &Facts) -> Option<Cause> {
     let (ip, _) = facts.mismatches.iter().find(|it| *it.1 == Mismatch::Ours)?;
-    Some(Cause::new("key", codes::own_key_outdated(facts.host(*ip))))
+    let silent = facts.others().filter(|it| is_silent(it)).count();
+    let reached = facts.others().count() - silent;
+    (reached == 0 || reached < silent)
+        .then(|| Cause::new("key", codes::own_key_outdated(facts.host(*ip))))
 }
 
 /// Finds causes in the state of the members.
@@ -192,7 +196,11 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
         let cause = match facts.mismatches.contains_key(&node.addr) {
             true => {
                 let is_stranger = !is_member(node.addr) && !revoked.is_empty();
-                let cause = codes::member_key_outdated(facts.host(node.addr), is_stranger);
+                let host = facts.host(node.addr);
+                let cause = match facts.mismatches[&node.addr] {
+                    Mismatch::Theirs => codes::member_key_outdated(host, is_stranger),
+                    Mismatch::Ours => codes::member_key_changed(host),
+                };
                 causes.push(Cause::new(node.addr, cause).about(Some(node.addr), &[]));
                 count += 1;
                 continue;

@@ -204,6 +204,10 @@ fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: 
                 codes::tunnel_blocked(id, host, port, action, command),
             );
             causes.push(cause.about(Some(ip), &[port]).in_network(id));
+        } else if tunnel.state == TunnelState::Lossy && !is_down {
+            let cause = codes::tunnel_lossy(id, host, tunnel.loss_percent.unwrap_or_default());
+            let cause = Cause::new(subject, cause);
+            causes.push(cause.about(Some(ip), &[]).in_network(id));
         } else if tunnel.state == TunnelState::MtuMismatch {
             let cause = mtu_mismatch(id, tunnel, &host, underlay.networks.get(id), path.pid);
             causes.push(

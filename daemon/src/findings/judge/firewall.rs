@@ -45,7 +45,8 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         |it: &Obstacle| is_udp_optional && it.traffic == Traffic::Port(Protocol::Udp, port);
     for obstacle in certain().filter(|it| has_direct || !is_optional(it)) {
         if let Traffic::Translated(range) = obstacle.traffic {
-            causes.push(closed_range(range, obstacle, &firewall.files));
+            let cause = closed_range(range, obstacle, &firewall.files);
+            causes.push(cause.read_at(firewall.outdated));
             continue;
         }
         let is_link = matches!(obstacle.traffic, Traffic::Link(_));
@@ -66,7 +67,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
             Traffic::Link(_) | _ => None,
         });
         let own = (!is_link).then(|| facts.address.advertised.ip());
-        let cause = Cause::new(format!("firewall/{owner:?}"), cause);
+        let cause = Cause::new(format!("firewall/{owner:?}"), cause).read_at(firewall.outdated);
         let cause = cause.about(own, &ports.collect::<Vec<_>>());
         let may_end = obstacles.iter().all(|it| is_optional(it));
         causes.push(cause.after(match (is_repaired, may_end) {

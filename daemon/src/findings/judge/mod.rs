@@ -88,10 +88,14 @@ fn of_cluster(facts: &Facts) -> Vec<Cause> {
     cluster::database(facts, &mut causes);
     datapath::causes(facts, &mut causes);
     // If a member has an outdated key, drop the other causes about that member, because they follow from the key.
+    let of_key = [
+        codes::Name::member_key_outdated,
+        codes::Name::member_key_changed,
+    ];
+    let of_key = of_key.map(|it| &codes::ALL[it as usize]);
     causes.retain(|it| {
         let has_other_key = |ip| facts.mismatches.contains_key(&ip);
-        *it.coded.code == codes::ALL[codes::Name::member_key_outdated as usize]
-            || !it.place.host.is_some_and(has_other_key)
+        of_key.contains(&it.coded.code) || !it.place.host.is_some_and(has_other_key)
     });
     causes
 }

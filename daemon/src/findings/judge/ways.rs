@@ -35,7 +35,13 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         let mut faults = facts.machine.faults.iter();
         let has_own = faults.any(|it| it.subject == subject && it.cause().code.kind == "endpoint");
         if !(has_own || has_firewall && matches!(way.closed.block, Block::Rule(_))) {
-            causes.push(Cause::new(format!("way/{}", way.name), describe(way)));
+            // The rules also decide whether the test packet is sent.
+            let is_of_rules = matches!(
+                way.closed.block,
+                Block::Rule(_) | Block::Masquerade | Block::Port(..) | Block::Unknown
+            );
+            let cause = Cause::new(format!("way/{}", way.name), describe(way));
+            causes.push(cause.read_at(ways.outdated.filter(|_| is_of_rules)));
         }
     }
 }
@@ -46,7 +52,7 @@ pub(super) fn notes(facts: &Facts) -> impl Iterator<Item = Coded> {
     let lacks_rules = ways
         .closed
         .iter()
-        .any(|it| it.closed.block == Block::Masquerade);
+        .any(|it| it.closed.block == Block::Masquerade && ways.outdated.is_none());
     let untested = ways.error.as_ref().map(codes::ways_untested);
     lacks_rules
         .then(codes::docker_rules_missing)

@@ -61,6 +61,10 @@ pub(crate) struct Inspector {
     rules: Option<Arc<OtherRules>>,
     /// The generation number of the rules, and the needed ports, at the last reading.
     read: (Option<u32>, Vec<Ports>),
+    /// The generation number of `rules`, and the time at which their reading began.
+    held: Option<(Option<u32>, Instant)>,
+    /// True while the test of the ways finds a closed one.
+    is_doubted: bool,
     due: Option<Instant>,
     running: Option<(Instant, JoinHandle<Result<Reading, KernelError>>)>,
     refused_due: Option<Instant>,
@@ -142,7 +146,23 @@ impl Inspector {
             self.facts.cannot_rewrite_headers = !can_rewrite_headers();
             self.read_refused(source, facts, is_full).await;
         }
+        self.facts.outdated = self.outdated();
         self.facts.clone()
+    }
+
+    /// Notes whether a way is closed. The rules that it was judged by can be old, so they are read again at once.
+    pub(super) fn set_doubted(&mut self, is_doubted: bool) {
+        if is_doubted && !self.is_doubted {
+            self.due = None;
+        }
+        self.is_doubted = is_doubted;
+    }
+
+    /// Returns the time of the last reading, unless the kernel still has those rules or the reading has just ended.
+    fn outdated(&self) -> Option<Instant> {
+        let (number, began) = self.held?;
+        let is_same = || number.is_some() && number == generation();
+        (now() > began + READ_TIMEOUT && !is_same()).then_some(began)
     }
 
     /// Returns the rules of the last reading; `None` if that reading has failed.
@@ -184,6 +204,7 @@ impl Inspector {
         };
         let start = *start;
         self.running = None;
+        self.held = Some((self.read.0, start));
         match tasks::joined(done).await {
             Ok((rules, obstacles, files)) => {
                 self.rules = Some(rules);
@@ -199,7 +220,7 @@ impl Inspector {
                 }
             }
         }
-        let is_well = self.facts.obstacles.iter().all(|it| !it.is_certain);
+        let is_well = !self.is_doubted && self.facts.obstacles.iter().all(|it| !it.is_certain);
         let unreported = (is_well && self.read.0.is_none()).then(|| now() + PERIOD);
         // Child processes have done the work, so use the elapsed time as the cost of this reading.
         let turn = Turn::among(0, is_well).with_cost(now() - start);

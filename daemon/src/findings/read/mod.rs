@@ -175,6 +175,8 @@ impl Reader {
         let data_path = self.machine.read_data_path(members.len(), is_full).await;
         self.walk_tables(&map, &members, data_path.as_ref(), is_full)
             .await;
+        let late_timers = self.db.stats().await?.timers_late;
+        self.returns.note_late_timers(late_timers, now());
         let mut facts = Facts {
             syncs: self.read_syncs(is_full).await,
             machine: MachineFacts::default(),

@@ -5,7 +5,8 @@
 //! A return alone does not show who was at fault. After a partition, the members on both sides return, because each
 //! side has declared the other side down. So a return counts against a member only if that member had stopped answering
 //! this node. If most members stopped answering at once, this node was probably the one cut off, and only its own
-//! return is counted.
+//! return is counted. Otherwise its own return counts only if it has stalled: a member with a bad link declares healthy
+//! ones down, and these need not even notice that the member was away.
 //!
 //! A host behind a NAT that has just started may declare healthy members down, because its tunnels are not ready.
 //! Returns during that time are ignored.
@@ -42,9 +43,21 @@ pub(crate) struct Returns {
     returns: VecDeque<(Instant, NodeId)>,
     /// The time at which a member behind a NAT last started.
     started: Option<Instant>,
+    /// The number of this node's timers that have fired late, and the recent times at which that number has risen.
+    late_timers: u64,
+    stalls: VecDeque<Instant>,
 }
 
 impl Returns {
+    /// Records the number of this node's timers that have fired late.
+    pub(crate) fn note_late_timers(&mut self, count: u64, now: Instant) {
+        if std::mem::replace(&mut self.late_timers, count) < count {
+            self.stalls.push_back(now);
+        }
+        self.stalls
+            .retain(|at| now.saturating_duration_since(*at) < RETURN_TIME + OUTAGE);
+    }
+
     /// Records the state of the members, which must be sorted by id. Returns how many outages each member has caused
     /// within the last five minutes.
     pub(crate) fn update(
@@ -89,8 +102,12 @@ impl Returns {
         }
         self.returns
             .retain(|(at, _)| now.saturating_duration_since(*at) < RETURN_TIME);
-        let up = members.iter().filter(|it| !is_silent(it));
-        self.count(me, up.count().saturating_sub(1))
+        // A member that flaps counts also while it is down, or a few of them would pass for a majority.
+        let has_returned = |id: &NodeId| self.returns.iter().any(|it| it.1 == *id);
+        let active = members
+            .iter()
+            .filter(|it| !is_silent(it) || has_returned(&it.id));
+        self.count(me, active.count().saturating_sub(1))
     }
 
     fn starts_behind_nat(&self, member: &MemberStatus) -> bool {
@@ -111,7 +128,8 @@ impl Returns {
                 .iter()
                 .filter(|(at, id)| is_near(at) && id != me);
             let missed = near.map(|(_, id)| id).collect::<BTreeSet<_>>().len();
-            let is_own = missed == 0 || (missed > 1 && missed * 2 > others);
+            let has_stalled = missed == 0 && self.stalls.iter().any(is_near);
+            let is_own = has_stalled || (missed > 1 && missed * 2 > others);
             if is_own == (node == me) {
                 *counts.entry(node.clone()).or_default() += 1;
             }
@@ -129,12 +147,18 @@ mod tests {
 
     /// Returns the counts of `n1` for three members, after three outages in which it misses some, and the epochs of some rise.
     fn counts(missed: &[usize], risen: &[usize], rise: u64) -> [usize; 3] {
+        counts_with(1, missed, risen, rise)
+    }
+
+    /// The same with a number of timers that fire late in each outage.
+    fn counts_with(late: u64, missed: &[usize], risen: &[usize], rise: u64) -> [usize; 3] {
         let mut members = [1, 2, 3].map(|tag| member(&format!("n{tag}"), tag));
         let me = members[0].id.clone();
         let mut now = tasks::now();
         let mut returns = Returns::default();
         let mut counts = BTreeMap::new();
-        for _ in 0..3 {
+        for outage in 1..=3 {
+            returns.note_late_timers(late * outage, now);
             missed
                 .iter()
                 .for_each(|at| members[*at].state = MemberState::Down);
@@ -161,12 +185,34 @@ mod tests {
             members[0].epoch.0 += 1;
             members[1].epoch.0 += rise;
             let now = start + Duration::from_secs(seconds);
+            returns.note_late_timers(seconds, now);
             returns.update(&me, &members, now).get(&me).copied()
         };
         assert_eq!([return_at(30, 0), return_at(45, 0)], [None; 2], "it joins");
         assert_eq!(return_at(60, 0), Some(1), "it has its paths");
         assert_eq!(return_at(90, Epoch::RESTART), Some(1), "it restarts");
         assert_eq!(return_at(120, 1), Some(2), "it returns");
+    }
+
+    #[test]
+    fn host_that_runs_on_time_does_not_count_the_verdicts_of_others_against_itself() {
+        assert_eq!(counts_with(0, &[], &[0], 1), [0; 3], "it misses nobody");
+        assert_eq!(counts_with(0, &[2], &[0], 1), [0; 3], "n3 does not rise");
+        assert_eq!(counts_with(0, &[1, 2], &[0, 1, 2], 1), [3, 0, 0]);
+    }
+
+    #[test]
+    fn two_flapping_hosts_of_five_are_no_majority_while_they_are_down() {
+        let mut members = [1, 2, 3, 4, 5].map(|tag| member(&format!("n{tag}"), tag));
+        let me = members[0].id.clone();
+        let now = tasks::now();
+        let mut returns = Returns::default();
+        for state in [MemberState::Down, MemberState::Alive, MemberState::Down] {
+            members[3..].iter_mut().for_each(|it| it.state = state);
+            let rise = u64::from(state == MemberState::Alive);
+            members.iter_mut().for_each(|it| it.epoch.0 += rise);
+            assert_eq!(returns.update(&me, &members, now).get(&me), None);
+        }
     }
 
     #[test]

@@ -67,18 +67,20 @@ impl Machine for System {
         if self.heap.should_release(facts.node.memory) {
             tokio::task::spawn_blocking(diagnostic::release_memory);
         }
+        let source = self.parts.data_path.as_ref();
+        let firewall = self.firewall.read(source, facts).await;
+        let ways = match source {
+            Some(source) => {
+                let place = (&self.parts, source.dir.clone());
+                let rules = (self.firewall.rules(), firewall.outdated);
+                self.ways.read(place, rules, facts).await
+            }
+            None => WayFacts::default(),
+        };
+        self.firewall.set_doubted(ways.is_pending());
         MachineFacts {
-            firewall: self
-                .firewall
-                .read(self.parts.data_path.as_ref(), facts)
-                .await,
-            ways: match &self.parts.data_path {
-                Some(source) => {
-                    let place = (&self.parts, source.dir.clone());
-                    self.ways.read(place, self.firewall.rules(), facts).await
-                }
-                None => WayFacts::default(),
-            },
+            firewall,
+            ways,
             settings: match &mut self.config {
                 Some(config) => config.read().await,
                 None => None,

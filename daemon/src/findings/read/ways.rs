@@ -55,11 +55,12 @@ struct Test {
 }
 
 impl Inspector {
-    /// Tests the ways if that is due. `dir` has the namespaces of the networks.
+    /// Tests the ways if that is due. `dir` has the namespaces of the networks. `outdated` is the time at which the
+    /// `rules` were read, if they may have changed since then.
     pub(super) async fn read(
         &mut self,
         (parts, dir): (&Parts, PathBuf),
-        rules: Option<Arc<OtherRules>>,
+        (rules, outdated): (Option<Arc<OtherRules>>, Option<Instant>),
         facts: &Facts,
     ) -> WayFacts {
         if !facts.is_full && self.due.is_some_and(|due| now() < due) {
@@ -95,6 +96,7 @@ impl Inspector {
         self.facts = WayFacts {
             error: tested.as_ref().err().map(ToString::to_string),
             closed: tested.unwrap_or_default(),
+            outdated,
             has_docker_rules: docker.is_some_and(|it| it.writes_rules()),
         };
         self.due = Some(match self.facts.is_pending() {

@@ -95,6 +95,7 @@ const EXAMPLES: &[Entry] = &[
     ("services_differ", "first", "FIRST_CHANGE"),
     ("services_lost_with_host", "hosts", "HOST"),
     ("swarm_name_in_use", "local", "OTHER_NETWORK"),
+    ("tunnel_lossy", "percent", "40"),
     ("tunnel_source_unknown", "first", "SOURCE"),
     ("tunnel_source_unknown", "packets", "COUNT"),
     ("udp_blocked", "endpoints", "ADDRESS:PORT"),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::quote::one_line;
+use libnetwork::fault::shown;
 use libnetwork::hosts::inventory::Inventory;
 use libnetwork::hosts::list::Host;
 use libnetwork::model::networks::Networks;
@@ -34,6 +35,8 @@ pub(super) struct Answer {
     pub(super) round_trip: Option<Duration>,
     /// The path that this host has chosen to the other host.
     pub(super) path: Option<Path>,
+    /// True if the host's agent is down, but its containers answer.
+    pub(super) is_forwarding: bool,
     pub(super) report: Result<Arc<Report>, String>,
     /// The Unix time since which the host has been down, and the seconds since then.
     pub(super) outage: Option<(u64, u64)>,
@@ -107,7 +110,17 @@ pub(super) fn cluster(
     cluster.services = services.iter().map(service).collect();
     cluster.services.sort_by_cached_key(|it| natural(&it.name));
     cluster.networks = all_networks(&cluster, &answers, networks, (directory, held));
-    let unanswered = unanswered(&cluster, &answers, &located);
+    // Agents on one machine share an address. Then the name in the text shows which one a finding means.
+    let about = |found: &Located| {
+        let ip = found.place.host?;
+        let is_named = |at: &usize| {
+            let name = || shown(&cluster.hosts[*at].name);
+            answers[*at].host.addresses.contains(&Some(ip)) && found.finding.text.contains(&name())
+        };
+        let named = (0..answers.len()).find(is_named);
+        named.or(located.get(&ip).copied())
+    };
+    let unanswered = unanswered(&cluster, &answers, about);
     let asker = answers
         .iter()
         .position(|it| it.host.node == me)
@@ -118,7 +131,7 @@ pub(super) fn cluster(
     });
     let all = of_hosts.chain(unanswered.iter().map(|found| (asker, found)));
     let all = all.map(|(by, found)| Reported {
-        about: found.place.host.and_then(|ip| located.get(&ip).copied()),
+        about: about(found),
         found,
         by,
     });
@@ -166,24 +179,27 @@ fn host(
             host.uptime_seconds = report.uptime;
             host.fast_path = Some(report.fast_path.is_some());
             host.fast_path_problems = report.fast_path.clone().unwrap_or_default();
-            let broken = report
-                .findings
-                .iter()
-                .filter_map(|Located { finding, place, .. }| {
-                    let state = match finding.kind == Kind::Mtu {
-                        true => "mtu-mismatch",
-                        false => "unreachable",
-                    };
-                    Some(BrokenTunnel {
-                        to: node_at(place.host?)?,
-                        network: place.network.clone()?,
-                        state: state.to_owned(),
-                    })
-                });
+            let broken =
+                report
+                    .findings
+                    .iter()
+                    .filter_map(|found @ Located { finding, place, .. }| {
+                        let state = match finding.kind == Kind::Mtu {
+                            true => "mtu-mismatch",
+                            false if found.is(codes::Name::tunnel_lossy) => "lossy",
+                            false => "unreachable",
+                        };
+                        Some(BrokenTunnel {
+                            to: node_at(place.host?)?,
+                            network: place.network.clone()?,
+                            state: state.to_owned(),
+                        })
+                    });
             host.broken_tunnels = broken.collect();
         }
         Err(reason) => {
             host.state = asked.state;
+            host.is_forwarding = answer.is_forwarding;
             (host.down_since, host.down_seconds) = answer.outage.unzip();
             if let Some(last) = &answer.last {
                 host.last_containers = Some(last_containers(last, &asked.node));
@@ -287,7 +303,7 @@ fn all_networks(
 fn unanswered(
     cluster: &Cluster,
     answers: &[Answer],
-    located: &BTreeMap<IpAddr, usize>,
+    about: impl Fn(&Located) -> Option<usize>,
 ) -> Vec<Located> {
     let reports = answers.iter().flat_map(|it| &it.report);
     let explaining = reports.flat_map(|it| &it.findings).filter(|it| {
@@ -296,9 +312,7 @@ fn unanswered(
             Kind::Down | Kind::Port | Kind::Refused | Kind::Silent
         )
     });
-    let explained: BTreeSet<&usize> = explaining
-        .filter_map(|it| located.get(&it.place.host?))
-        .collect();
+    let explained: BTreeSet<usize> = explaining.filter_map(about).collect();
     let hosts = cluster
         .hosts
         .iter()
@@ -348,6 +362,7 @@ mod tests {
             host,
             round_trip: None,
             path: None,
+            is_forwarding: false,
             report,
         }
     }

@@ -102,6 +102,7 @@ impl Survey {
                 host: host.into(),
                 round_trip: measured.and(member.and_then(|it| it.round_trip).or(measured)),
                 path: entry.and_then(|it| it.path),
+                is_forwarding: entry.is_some_and(|it| it.is_forwarding),
                 outage: outages
                     .get(&host.id)
                     .map(|it| (*it, now.saturating_sub(*it))),

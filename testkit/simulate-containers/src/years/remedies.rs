@@ -48,7 +48,9 @@ impl Remedy {
         let map = agent.definitions.membership.map();
         let down = map.lives().down().map(|(id, _)| id.clone());
         match (cause.code.function, address_in(cause)) {
-            ("own_key_outdated", Some(other)) => vec![Self::TakeToken(other)],
+            ("own_key_outdated" | "member_key_changed", Some(other)) => {
+                vec![Self::TakeToken(other)]
+            }
             ("member_key_outdated", Some(other)) => vec![Self::GiveToken(other)],
             ("messages_refused", Some(other)) => vec![Self::EitherToken(
                 other,

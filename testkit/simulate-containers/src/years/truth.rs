@@ -160,7 +160,7 @@ impl World {
                     is_unsure || own.network_store.known().find(APP).is_none()
                 })
             }
-            "own_key_outdated" => has_other_key(),
+            "own_key_outdated" | "member_key_changed" => has_other_key(),
             "messages_refused" => has_other_key() || self.calls_revoked(place, address),
             "member_key_outdated" => {
                 has_other_key() && !self.machines[place].file.ring.lock().former.is_empty()
