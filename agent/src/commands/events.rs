@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Result;
 use base::quote::one_line;
 use daemon::api::cluster::HostState;
-use daemon::api::events::{Event, EventKind, EventSource, Events};
+use daemon::api::events::{Event, EventKind, EventSource, Events, Selection};
 use daemon::process::print_error;
 use diagnostic::{Client, ClientError};
 use libnetwork::fault::{foreign, shown};
@@ -47,8 +47,23 @@ async fn list(client: &Client, args: &EventsArgs) -> Result<()> {
     let now_ms = now.as_millis().try_into()?;
     let offset = |ms| local(ms).offset().whole_seconds();
     let start_ms = args.since.unix_ms(now_ms, offset);
-    let mut answer = read(client, start_ms).await?;
+    let selection = Selection {
+        since_ms: Some(start_ms),
+        until_ms: args.until.map(|it| it.unix_ms(now_ms, offset)),
+        host: args.host.clone(),
+        service: args.service.clone(),
+        // A printed line cannot become a part of a summary.
+        summarize: args.follow.then_some(false),
+    };
+    if selection.until_ms.is_some_and(|it| it < start_ms) {
+        let reason = "--until is before the start of the list; give an earlier --since";
+        return Err(Refused(reason.to_owned()).into());
+    }
+    let mut answer = read(client, &selection).await?;
     warn_of_hosts(&answer.hosts, &[]);
+    if answer.events.is_empty() && (args.host.is_some() || args.service.is_some()) {
+        print_error("no event of this period has that host or service");
+    }
     let is_json = args.list.output == OutputFormat::Json;
     if is_json && !args.follow {
         return print(&[serde_json::to_string_pretty(&answer.events)?]).map(drop);
@@ -65,10 +80,11 @@ async fn list(client: &Client, args: &EventsArgs) -> Result<()> {
             false => row(&stamp(it.time_ms), &host(it), width, &describe(it, stamp)),
         };
         lines.extend(printed.add(&answer.events).into_iter().map(format));
-        if !print(&take(&mut lines))? || !args.follow {
+        let is_over = selection.until_ms.is_some_and(|it| it <= answer.now_ms);
+        if !print(&take(&mut lines))? || !args.follow || is_over {
             return Ok(());
         }
-        let next = read_next(client, &answer, start_ms).await?;
+        let next = read_next(client, &answer, &selection).await?;
         warn_of_hosts(&next.hosts, &answer.hosts);
         answer = next;
     }
@@ -83,37 +99,40 @@ fn print(lines: &[String]) -> Result<bool> {
     }
 }
 
-async fn read(client: &Client, since_ms: u64) -> Result<Events> {
-    let call = Events::get(since_ms);
+async fn read(client: &Client, selection: &Selection) -> Result<Events> {
+    let call = Events::get(selection);
     Ok(daemon::call(client, &call).await?)
 }
 
-/// Returns the answer that follows the `last` one. It has all events since `start_ms` that the last one can lack.
-async fn read_next(client: &Client, last: &Events, start_ms: u64) -> Result<Events> {
-    let since_ms = start_ms.max(last.now_ms.saturating_sub(OVERLAP_MS));
+/// Returns the answer that follows the `last` one. It has all selected events that the last one can lack.
+async fn read_next(client: &Client, last: &Events, all: &Selection) -> Result<Events> {
+    let recent = &Selection {
+        since_ms: all.since_ms.max(last.now_ms.checked_sub(OVERLAP_MS)),
+        ..all.clone()
+    };
     sleep(PAUSE).await;
-    let mut next = read_patiently(client, since_ms).await?;
+    let mut next = read_patiently(client, recent).await?;
     // Until all hosts have noticed the return of one, its view of the others would pass for their outages.
     let mut waited = Duration::ZERO;
     while is_settling(&next) && !is_settling(last) && waited < SETTLING_MAX {
         sleep(PAUSE).await;
         waited += PAUSE;
-        next = read_patiently(client, since_ms).await?;
+        next = read_patiently(client, recent).await?;
     }
     // A host that answers again brings the events of its whole absence.
     let absent = last.hosts.iter().filter(|it| it.state != HostState::Up);
     let absent = BTreeSet::from_iter(absent.map(|it| it.node.as_str()));
     match answering(&next).is_disjoint(&absent) {
         true => Ok(next),
-        false => read_patiently(client, start_ms).await,
+        false => read_patiently(client, all).await,
     }
 }
 
 /// Repeats the request while the agent does not answer, for example during an upgrade.
-async fn read_patiently(client: &Client, since_ms: u64) -> Result<Events> {
+async fn read_patiently(client: &Client, selection: &Selection) -> Result<Events> {
     let mut has_warned = false;
     loop {
-        let error = match read(client, since_ms).await {
+        let error = match read(client, selection).await {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
@@ -156,11 +175,10 @@ struct Printed(BTreeMap<(EventKind, String), Vec<Mark>>);
 struct Mark {
     earliest_ms: u64,
     time_ms: u64,
-    count: u64,
 }
 
 impl Printed {
-    /// Adds the events of an answer, and returns the new ones. A summary that has grown is new.
+    /// Adds the events of an answer, and returns the new ones.
     fn add<'a>(&mut self, events: &'a [Event]) -> Vec<&'a Event> {
         let mut matched = Vec::new();
         let mut new = Vec::new();
@@ -175,15 +193,12 @@ impl Printed {
             let distances = marks.iter().map(|it| it.distance_ms(event.time_ms));
             let nearest = distances.zip(0..).min().filter(|it| it.0 <= SHIFT_MAX_MS);
             let earlier = nearest.map(|(_, at)| marks.swap_remove(at));
-            // The count falls while the best witness does not answer.
-            let count = earlier.map_or(0, |it| it.count);
-            if count < event.count() {
+            if earlier.is_none() {
                 new.push(event);
             }
             let mark = Mark {
                 earliest_ms: event.earliest_ms.unwrap_or(event.time_ms),
                 time_ms: event.time_ms,
-                count: count.max(event.count()),
             };
             matched.push((key, mark));
         }

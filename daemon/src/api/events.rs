@@ -2,7 +2,7 @@
 
 use diagnostic::Call;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 /// The events of the whole cluster. All times are Unix times in milliseconds, by the clock of the node that has asked.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
@@ -18,6 +18,24 @@ pub struct Events {
     pub events: Vec<Event>,
     /// The beginnings of the outages and findings that still last, however old they are.
     pub ongoing: Vec<Event>,
+}
+
+/// The query of `/v1/events`.
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Selection {
+    /// Unix time in milliseconds from which the events are wanted. By default, 24 hours ago.
+    pub since_ms: Option<u64>,
+    /// Unix time in milliseconds until which the events are wanted.
+    pub until_ms: Option<u64>,
+    /// Selects the events of the host with this name or id, which can be a former host.
+    pub host: Option<String>,
+    /// Selects the events that name this service.
+    pub service: Option<String>,
+    /// If false, repetitions are listed one by one.
+    #[param(default = true)]
+    pub summarize: Option<bool>,
 }
 
 /// A host that was asked for its events.
@@ -54,6 +72,10 @@ pub struct Event {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub host: Option<String>,
+    /// In `host-removed`, the name of the removed host. `host` can be the one that has run the command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub removed_host: Option<String>,
     /// One line that continues the name of the host. Foreign texts are quoted, and control characters are escaped.
     pub text: String,
     /// The code of a finding.
@@ -68,10 +90,14 @@ pub struct Event {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub began_ms: Option<u64>,
-    /// Present if this event stands for a flood.
+    /// Present if this event stands for several that are alike.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub repeats: Option<Repeats>,
+    /// If this event stands for the beginnings of several outages or findings, the beginning and the end of each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<Vec<u64>>, required = false)]
+    pub spans_ms: Vec<[u64; 2]>,
     /// True if the host has recorded it while it ran the command.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
@@ -103,6 +129,8 @@ pub enum EventKind {
     HostJoined,
     /// A host has failed, or its agent has stopped.
     HostDown,
+    /// The containers of a host that is down have stopped answering, or answer again.
+    HostContainers,
     /// A host is up again.
     HostReturned,
     /// A host has left the cluster.
@@ -121,6 +149,10 @@ pub enum EventKind {
     ServiceUnready,
     /// A service has a container again.
     ServiceReady,
+    /// A container has become ready in a service.
+    ContainerReady,
+    /// A container is no longer ready in a service, or has stopped.
+    ContainerUnready,
     /// A network was created.
     NetworkCreated,
     /// Settings of a network were changed.
@@ -150,10 +182,54 @@ pub enum EventKind {
 }
 
 impl Events {
-    /// Returns the request for the events since a Unix time in milliseconds.
+    /// Returns the request for some events.
     #[must_use]
-    pub fn get(since_ms: u64) -> Call<Self> {
-        Call::get(&["events"]).with_query("since_ms", since_ms)
+    pub fn get(selection: &Selection) -> Call<Self> {
+        let parameters = [
+            ("since_ms", selection.since_ms.map(|it| it.to_string())),
+            ("until_ms", selection.until_ms.map(|it| it.to_string())),
+            ("host", selection.host.clone()),
+            ("service", selection.service.clone()),
+            ("summarize", selection.summarize.map(|it| it.to_string())),
+        ];
+        let given = parameters.into_iter().filter_map(|it| Some((it.0, it.1?)));
+        given.fold(Call::get(&["events"]), |call, (name, value)| {
+            call.with_query(name, value)
+        })
+    }
+}
+
+impl Selection {
+    /// Selects the events since a Unix time in milliseconds.
+    #[must_use]
+    pub fn since(ms: u64) -> Self {
+        Self {
+            since_ms: Some(ms),
+            ..Self::default()
+        }
+    }
+}
+
+impl EventKind {
+    /// The kinds that begin a state, each with the kind that ends it.
+    const PAIRS: [(Self, Self); 6] = [
+        (Self::HostDown, Self::HostReturned),
+        (Self::FindingBegan, Self::FindingEnded),
+        (Self::ServiceUnready, Self::ServiceReady),
+        (Self::ContainerReady, Self::ContainerUnready),
+        (Self::NetworkCreated, Self::NetworkRemoved),
+        (Self::ServiceCreated, Self::ServiceRemoved),
+    ];
+
+    /// Returns the kind that ends the state which this kind begins.
+    pub(crate) fn end(self) -> Option<Self> {
+        Some(Self::PAIRS.iter().find(|it| it.0 == self)?.1)
+    }
+
+    /// Returns the kind that ends or begins the same state.
+    pub(crate) fn opposite(self) -> Option<Self> {
+        let beginning = || Some(Self::PAIRS.iter().find(|it| it.1 == self)?.0);
+        self.end().or_else(beginning)
     }
 }
 
@@ -162,12 +238,6 @@ impl Event {
     #[must_use]
     pub(crate) fn last_ms(&self) -> u64 {
         self.repeats.map_or(self.time_ms, |it| it.last_ms)
-    }
-
-    /// Returns the number of events that this one stands for.
-    #[must_use]
-    pub fn count(&self) -> u64 {
-        self.repeats.map_or(1, |it| it.count)
     }
 }
 

@@ -5,7 +5,12 @@ use base::secret::hide_secrets;
 use libnetwork::fault::{foreign, mask_quoted};
 use sha2::{Digest as _, Sha256};
 
+use super::clock::Correction;
 use crate::api::events::{Event, EventKind};
+use crate::text::names::span;
+
+/// The start of a duration. It reaches to the first colon, or to the end of the text.
+const AFTER: &str = " after ";
 
 /// Largest number of characters of a text. It suffices for the names of about 100 containers.
 const TEXT_MAX: usize = 2_000;
@@ -36,12 +41,35 @@ impl Event {
     }
 
     /// Converts the times to a clock that is ahead by `ms`.
-    pub(crate) fn shift(&mut self, ms: i64) {
+    pub(super) fn shifted(mut self, ms: i64) -> Self {
+        self.correct(&Correction(0..=u64::MAX, ms));
+        self
+    }
+
+    /// Corrects the times that were recorded with a wrong clock.
+    pub(super) fn correct(&mut self, Correction(wrong, ms): &Correction) {
         let last = self.repeats.as_mut().map(|it| &mut it.last_ms);
         let others = [self.earliest_ms.as_mut(), self.began_ms.as_mut(), last];
-        for time in others.into_iter().flatten().chain([&mut self.time_ms]) {
-            *time = time.saturating_add_signed(ms);
+        let all = others.into_iter().flatten().chain([&mut self.time_ms]);
+        for time in all.filter(|it| wrong.contains(it)) {
+            *time = time.saturating_add_signed(*ms);
         }
+    }
+}
+
+/// Returns the words for the length of an outage or a finding.
+pub(super) fn after(seconds: u64) -> String {
+    format!("{AFTER}{}", span(seconds))
+}
+
+/// Replaces the words of [`after`] in a text, if it has them.
+pub(super) fn replace_duration(text: &str, words: &str) -> String {
+    let masked = mask_quoted(text);
+    let head = masked.split(": ").next().unwrap_or_default();
+    let has_number = |(_, rest): &(_, &str)| rest.starts_with(|it: char| it.is_ascii_digit());
+    match head.split_once(AFTER).filter(has_number) {
+        Some((start, _)) => [&text[..start.len()], words, &text[head.len()..]].concat(),
+        None => text.to_owned(),
     }
 }
 

@@ -18,11 +18,11 @@ use super::recorder::Known;
 use crate::api::events::Event;
 
 /// Largest size of the file: the budgets of all kinds, the facts, and the appended lines.
-pub(super) const BYTES_MAX: usize = 2_000_000;
+pub(super) const BYTES_MAX: usize = 3_000_000;
 /// Bytes that may be appended before the file is rewritten.
 pub(super) const APPENDED_MAX: usize = 190_000;
 /// Largest size of the facts. A larger cluster starts from a new baseline after each restart.
-pub(super) const FACTS_MAX: usize = 400_000;
+pub(super) const FACTS_MAX: usize = 800_000;
 
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]

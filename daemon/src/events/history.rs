@@ -1,21 +1,12 @@
 //! The events that one host keeps. Does no I/O.
 //!
-//! Each kind has a budget of its own, so a flood displaces no other kind. Within an hour, the repetitions of an event
-//! become one summary. All hosts use the hours of the clock, so that their summaries cover the same events.
+//! Each kind has a budget of its own, so a flood displaces no other kind. Repetitions are stored one by one, because only the
+//! merged list shows which of them are alike and over.
 
 use std::collections::BTreeMap;
 
-use crate::api::events::{Event, EventKind as Kind, Repeats};
-
-const HOUR_MS: u64 = 3_600_000;
-
-/// Number of events of one kind about one subject in an hour. From the last one on, each also counts its direct repetitions.
-const PER_SUBJECT_MAX: usize = 6;
-/// Number of events of one kind in an hour. One more summarizes all further ones.
-const PER_KIND_MAX: usize = 300;
-
-/// The subject of a summary of many subjects.
-const MANY: &str = "*";
+use super::clock::Correction;
+use crate::api::events::{Event, EventKind as Kind};
 
 /// Bytes that the line of an event takes in the file besides the event itself.
 const LINE_BYTES: usize = 24;
@@ -25,6 +16,8 @@ const LINE_BYTES: usize = 24;
 pub(super) struct History {
     kinds: BTreeMap<Kind, OfKind>,
     next: u64,
+    /// The number of the first event that was added, and not read from the file.
+    first_of_run: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -34,36 +27,10 @@ struct OfKind {
 }
 
 impl History {
-    /// Adds an event, or counts it in a summary. Returns the event to store, with its number.
-    pub(super) fn add(&mut self, mut event: Event) -> (u64, Event) {
-        let of_kind = &self.kinds.entry(event.kind).or_default().events;
-        let hour = event.time_ms / HOUR_MS;
-        let recent = of_kind.iter().rev().take(PER_KIND_MAX + 1);
-        let recent = Vec::from_iter(recent.filter(|(_, it)| it.time_ms / HOUR_MS == hour));
-        let about = |subject: &str| {
-            let same = recent.iter().filter(|(_, it)| it.subject == subject);
-            Vec::from_iter(same.copied())
-        };
-        let mut summary = Some(about(&event.subject))
-            .filter(|it| it.len() >= PER_SUBJECT_MAX && is_repetition(it[0].1, &event));
-        if summary.is_none() && recent.len() >= PER_KIND_MAX {
-            summary = Some(about(MANY));
-            event = Event {
-                subject: MANY.to_owned(),
-                text: format!("further events like this one: {}", event.text),
-                ..event
-            };
-        }
-        let mut number = self.next;
-        if let Some((at, first)) = summary.and_then(|it| it.first().copied()) {
-            let repeats = Repeats {
-                count: first.count() + 1,
-                last_ms: first.last_ms().max(event.time_ms),
-            };
-            number = *at;
-            event = first.clone();
-            event.repeats = Some(repeats);
-        }
+    /// Adds an event. Returns it with its number.
+    pub(super) fn add(&mut self, event: Event) -> (u64, Event) {
+        let number = self.next;
+        self.first_of_run.get_or_insert(number);
         self.put(number, event.clone());
         (number, event)
     }
@@ -71,15 +38,26 @@ impl History {
     /// Stores an event under a number, and drops events of its kind until they fit their budget.
     pub(super) fn put(&mut self, number: u64, event: Event) {
         self.next = self.next.max(number.saturating_add(1));
-        let budget = budget(event.kind);
-        let of_kind = self.kinds.entry(event.kind).or_default();
+        let kind = event.kind;
+        let of_kind = self.kinds.entry(kind).or_default();
+        of_kind.remove(number);
         of_kind.bytes += size(&event);
-        let replaced = of_kind.events.insert(number, event);
-        of_kind.bytes -= replaced.as_ref().map_or(0, size);
-        while of_kind.bytes > budget
-            && let Some(dropped) = of_kind.drop_one()
+        of_kind.events.insert(number, event);
+        let mut dropped = Vec::new();
+        while of_kind.bytes > budget(kind)
+            && let Some(number) = of_kind.least_needed()
         {
-            of_kind.bytes -= size(&dropped);
+            dropped.extend(of_kind.remove(number).map(|it| (number, it.subject)));
+        }
+        // Otherwise the newest line about a subject could be an outage that is long over.
+        if let Some(opposite) = kind.opposite().and_then(|it| self.kinds.get_mut(&it)) {
+            for (number, subject) in dropped {
+                let earlier = opposite.events.range(..number);
+                let earlier = earlier.filter(|(_, it)| it.subject == subject);
+                for at in Vec::from_iter(earlier.map(|(at, _)| *at)) {
+                    opposite.remove(at);
+                }
+            }
         }
     }
 
@@ -87,46 +65,56 @@ impl History {
     pub(super) fn iter(&self) -> impl Iterator<Item = (&u64, &Event)> {
         self.kinds.values().flat_map(|it| &it.events)
     }
+
+    /// Returns true if this run of the agent has recorded the event with a number.
+    pub(super) fn is_of_run(&self, number: u64) -> bool {
+        self.first_of_run.is_some_and(|first| first <= number)
+    }
+
+    /// Corrects the times of the events of this run.
+    pub(super) fn correct(&mut self, correction: &Correction) {
+        let first = self.first_of_run.unwrap_or(self.next);
+        for of_kind in self.kinds.values_mut() {
+            let events = of_kind.events.range_mut(first..);
+            events.for_each(|(_, it)| it.correct(correction));
+        }
+    }
 }
 
 impl OfKind {
-    /// Drops the oldest event. If one subject has a quarter of all events, drops the oldest of those instead, so that a finding that
-    /// flaps for weeks does not displace the other findings.
-    fn drop_one(&mut self) -> Option<Event> {
+    fn remove(&mut self, number: u64) -> Option<Event> {
+        let event = self.events.remove(&number)?;
+        // A corrected time can have more digits than the stored one.
+        self.bytes = self.bytes.saturating_sub(size(&event));
+        Some(event)
+    }
+
+    /// Returns the number of the oldest event. If one subject has a quarter of all events, returns the oldest of those instead, so
+    /// that a finding that flaps for weeks does not displace the other findings.
+    fn least_needed(&self) -> Option<u64> {
         let mut subjects: BTreeMap<&str, (usize, u64)> = BTreeMap::new();
         for (number, event) in &self.events {
             subjects.entry(&event.subject).or_insert((0, *number)).0 += 1;
         }
         let (count, first) = subjects.into_values().max()?;
         match count > 1 && count * 4 >= self.events.len() {
-            true => self.events.remove(&first),
-            false => self.events.pop_first().map(|(_, it)| it),
+            true => Some(first),
+            false => self.events.keys().next().copied(),
         }
     }
 }
 
-/// Returns true if an event says nothing new after one of the same kind and subject.
-///
-/// Another author, setting or list of containers must not vanish in a summary.
-fn is_repetition(earlier: &Event, event: &Event) -> bool {
-    // These texts have durations and other figures, which differ each time.
-    let has_figures = matches!(
-        event.kind,
-        Kind::FindingBegan | Kind::FindingEnded | Kind::HostReturned | Kind::ServiceReady
-    );
-    has_figures || (&earlier.node, &earlier.text) == (&event.node, &event.text)
-}
-
-/// Returns the bytes that the events of a kind may take. All kinds together take 1,400,000.
+/// Returns the bytes that the events of a kind may take. A test checks that all kinds together fit into the file.
 pub(super) fn budget(kind: Kind) -> usize {
     let kilobytes = match kind {
         Kind::FindingBegan | Kind::FindingEnded => 190,
-        Kind::HostDown => 150,
-        Kind::ServiceUnready | Kind::ServiceReady | Kind::HostReturned => 100,
+        Kind::HostDown | Kind::ServiceReady => 150,
+        Kind::ServiceUnready | Kind::HostReturned => 100,
+        Kind::ContainerReady | Kind::ContainerUnready => 100,
         Kind::ServiceCreated | Kind::ServiceRemoved => 80,
         Kind::ServiceChanged | Kind::HostRelease => 50,
         Kind::HostJoined => 40,
-        Kind::HostLeft | Kind::HostRemoved | Kind::HostAddress => 30,
+        Kind::HostLeft | Kind::HostRemoved | Kind::HostAddress | Kind::HostContainers => 30,
         Kind::InvitationIssued | Kind::InvitationUsed => 30,
         Kind::NetworkCreated | Kind::NetworkChanged | Kind::NetworkRemoved => 25,
         Kind::GrantGiven | Kind::GrantEnded => 15,

@@ -2,27 +2,27 @@
 //!
 //! Events have no common id, because hosts do not talk about them. Two hosts have seen the same event if kind and subject are
 //! equal and the times are close. One host never sees an event twice, which keeps repetitions apart.
+//!
+//! A host that is cut off sees all others go down. A first merge finds such hosts, and a second one lacks what they have seen.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use super::event::clean;
+use super::event::{clean, replace_duration};
 use crate::api::events::{Event, EventKind as Kind};
 
 /// Time within which all hosts notice an event.
-const SPREAD_MS: u64 = 30_000;
+pub(super) const SPREAD_MS: u64 = 30_000;
 /// The same for the readiness of a service. Hosts outside its network learn of a stopped container two minutes later.
 pub(crate) const SPREAD_MAX_MS: u64 = 180_000;
 
-/// An event with the hosts that have seen it.
+/// An event, with the id of the node that has seen it.
+type Sighting<'a> = (&'a str, Event);
+
+/// The sightings of one event, the earliest observed one first.
 #[derive(Debug)]
-struct Merged<'a> {
-    event: Event,
-    /// The number of sightings of each host. Each node id comes with `is_command`, because a host records its own command and then
-    /// sees the effect.
-    witnesses: BTreeMap<(&'a str, bool), u64>,
-}
+struct Merged<'a>(Vec<&'a Sighting<'a>>);
 
 /// An outage that is over.
 #[derive(Debug)]
@@ -34,159 +34,209 @@ struct Outage {
     losses: Ordering,
 }
 
-/// Returns the milliseconds by which the cluster's time is ahead of this host's clock. `ahead` has that figure for the other clocks.
-///
-/// The cluster's time is the median of its clocks. Hosts store events in that time, so one wrong clock misdates nothing.
-/// Between two clocks the later one counts: a host without a battery starts in the past, and `--since` would hide its events.
-pub(super) fn cluster_ahead_ms(ahead: impl Iterator<Item = i64>) -> i64 {
-    /// A smaller difference can be an error of the measurement.
-    const NOISE_MS: i64 = 500;
-    let mut all = Vec::from_iter(ahead.chain([0]));
-    all.sort_unstable();
-    let median = all[all.len() / 2];
-    median * i64::from(median.unsigned_abs() >= NOISE_MS.unsigned_abs())
-}
+/// The outages of each node.
+#[derive(Debug)]
+struct Outages<'a>(BTreeMap<&'a str, Vec<Outage>>);
 
 /// Merges the events of some nodes, and sorts them by time.
-pub(crate) fn merge<'a>(seen: impl IntoIterator<Item = (&'a str, &'a Event)>) -> Vec<Event> {
-    let mut groups: BTreeMap<(Kind, &str), Vec<(&str, &Event)>> = BTreeMap::new();
-    for (node, event) in seen {
+pub(super) fn merge<'a>(seen: impl IntoIterator<Item = (&'a str, &'a Event)>) -> Vec<Event> {
+    let seen = seen.into_iter();
+    let seen = seen.flat_map(|(node, it)| unfold(it).map(move |it| (node, it)));
+    let seen = Vec::from_iter(seen);
+    let all = group(&seen);
+    let outages = Outages::of(&all);
+    let trusted = Vec::from_iter(all.iter().flat_map(|it| outages.trusted(it)));
+    let mut events = Vec::from_iter(group(&trusted).iter().map(Merged::event));
+    events.sort_by_key(|it| (it.time_ms, it.kind));
+    events
+}
+
+/// Returns an event. Of a summary that release 0.1.6 has stored, returns the first and the last event. Only their times are
+/// known, because that release has joined outages of any length.
+fn unfold(event: &Event) -> impl Iterator<Item = Event> {
+    let mut first = event.clone();
+    let last = first.repeats.take().map(|it| Event {
+        time_ms: it.last_ms,
+        text: replace_duration(&first.text, "") + &format!(" (the last of {} times)", it.count),
+        began_ms: None,
+        earliest_ms: None,
+        ..first.clone()
+    });
+    [first].into_iter().chain(last)
+}
+
+/// Groups the sightings of each event.
+fn group<'a>(seen: &'a [Sighting<'a>]) -> Vec<Merged<'a>> {
+    let mut groups: BTreeMap<(Kind, &str), Vec<&Sighting<'_>>> = BTreeMap::new();
+    for sighting @ (_, event) in seen {
         // A host that has missed the outage cannot tell these two apart.
         let kind = match event.kind == Kind::HostLeft {
             true => Kind::HostRemoved,
             false => event.kind,
         };
         let group = groups.entry((kind, &event.subject)).or_default();
-        group.push((node, event));
+        group.push(sighting);
     }
-    let all = Vec::from_iter(groups.into_values().flat_map(merge_group));
-    let outages = outages(&all);
-    let mut events = Vec::from_iter(all.iter().filter_map(|it| it.finish(&outages)));
-    events.sort_by_key(|it| (it.time_ms, it.kind));
-    events
+    let merged = groups.iter().flat_map(|((kind, subject), group)| {
+        let ends = kind.end().and_then(|end| groups.get(&(end, subject)));
+        let ends = ends.into_iter().flatten().map(|(_, it)| it);
+        let observed = ends.filter(|it| it.earliest_ms.is_none());
+        group_alike(group.clone(), &observed.map(|it| it.time_ms).collect())
+    });
+    merged.collect()
 }
 
-/// Returns the outages of each node that are over.
-fn outages<'a>(all: &'a [Merged<'_>]) -> BTreeMap<&'a str, Vec<Outage>> {
-    let returns = all.iter().filter(|it| it.event.kind == Kind::HostReturned);
-    let returns =
-        returns.filter_map(|it| Some((it.event.node.as_deref()?, it.event.began_ms?, it)));
-    let returns = Vec::from_iter(returns);
-    let mut outages: BTreeMap<&str, Vec<Outage>> = BTreeMap::new();
-    for (node, from, returned) in &returns {
-        let to = returned.event.last_ms();
-        let lost_by = |witness: &str| {
-            let seen = returns.iter().filter(|(_, began, it)| {
-                let overlaps = *began <= to && *from <= it.event.last_ms();
-                overlaps && it.witnesses.contains_key(&(witness, false))
-            });
-            BTreeSet::from_iter(seen.map(|(node, ..)| node)).len()
-        };
-        let witnesses = returned.nodes();
-        let losses = match (lost_by(node), witnesses.iter().find(|it| *it != node)) {
-            (0, _) | (_, None) => Ordering::Equal,
-            (lost, Some(witness)) => lost.cmp(&lost_by(witness)),
-        };
-        outages.entry(node).or_default().push(Outage {
-            time_ms: from.saturating_sub(SPREAD_MS)..=to.saturating_add(SPREAD_MS),
-            witnesses: witnesses.len(),
-            losses,
-        });
-    }
-    outages
-}
-
-/// Merges the events of one kind about one subject.
-fn merge_group<'a>(mut group: Vec<(&'a str, &Event)>) -> Vec<Merged<'a>> {
+/// Groups the sightings of one kind about one subject. `ends` has the times of the events that end them.
+fn group_alike<'a>(mut group: Vec<&'a Sighting<'a>>, ends: &BTreeSet<u64>) -> Vec<Merged<'a>> {
     // Observed events come first, so that an unobserved one finds them.
     group.sort_by_key(|(_, it)| (it.earliest_ms.is_some(), it.time_ms));
     let mut all: Vec<Merged<'_>> = Vec::new();
-    for (node, event) in group {
-        let witness = (node, event.is_command);
-        let spread = spread_ms(event.kind);
-        let from = event.earliest_ms.unwrap_or(event.time_ms);
-        let is_same = |it: &&mut Merged<'_>| {
-            let first = it.event.earliest_ms.unwrap_or(it.event.time_ms);
-            let is_close = from <= it.event.last_ms().saturating_add(spread)
-                && first <= event.time_ms.saturating_add(spread);
-            let is_summarized = (it.event.time_ms..it.event.last_ms()).contains(&event.time_ms);
-            // The end of an outage is not the same as an event before that outage.
-            let is_in_order = event
-                .began_ms
-                .is_none_or(|began| began <= it.event.last_ms());
-            // Hosts begin their summaries at different events, so one host's summary can cover several events of another.
-            let sightings = it.witnesses.get(&witness);
-            let has_room = sightings.is_none_or(|seen| seen + event.count() <= it.event.count());
-            is_close && is_in_order && has_room || is_summarized
+    for sighting @ (node, event) in group {
+        let spread = match matches!(event.kind, Kind::ServiceUnready | Kind::ServiceReady) {
+            true => SPREAD_MAX_MS,
+            false => SPREAD_MS,
         };
-        match all.iter_mut().rev().find(is_same) {
-            Some(same) => same.add(witness, event),
-            None => all.push(Merged {
-                event: event.clone(),
-                witnesses: [(witness, event.count())].into(),
-            }),
+        let from = event.earliest_ms.unwrap_or(event.time_ms);
+        let is_same = |it: &Merged<'_>| {
+            let first = &it.0[0].1;
+            let is_close = from <= first.time_ms.saturating_add(spread)
+                && first.earliest_ms.unwrap_or(first.time_ms)
+                    <= event.time_ms.saturating_add(spread);
+            // The end of an outage is not the same as an event before that outage.
+            let is_in_order = event.began_ms.is_none_or(|began| began <= first.time_ms);
+            // Nor is a beginning the same as one that was over by then.
+            let is_over = || {
+                let mut later = ends.range(first.time_ms.saturating_add(1)..);
+                later.next().is_some_and(|end| *end < from)
+            };
+            // A host records its own command, and then sees the effect.
+            let is_own = |it: &&Sighting<'_>| (it.0, it.1.is_command) == (node, event.is_command);
+            is_close && is_in_order && !it.0.iter().any(is_own) && !is_over()
+        };
+        // Changes can follow each other faster than they spread, so one with the same details comes first.
+        let has_same_details = |it: &&mut Merged<'_>| details(&it.0[0].1) == details(event);
+        let candidates = all.iter_mut().filter(|it| is_same(it));
+        match candidates.max_by_key(has_same_details) {
+            Some(same) => same.0.push(sighting),
+            None => all.push(Merged(vec![sighting])),
         }
     }
     all
 }
 
-fn spread_ms(kind: Kind) -> u64 {
-    match matches!(kind, Kind::ServiceUnready | Kind::ServiceReady) {
-        true => SPREAD_MAX_MS,
-        false => SPREAD_MS,
+/// Returns the settings that an event has changed.
+fn details(event: &Event) -> Option<&str> {
+    let is_change = matches!(event.kind, Kind::NetworkChanged | Kind::ServiceChanged);
+    Some(event.text.split_once(": ").filter(|_| is_change)?.1)
+}
+
+impl Merged<'_> {
+    fn nodes(&self) -> BTreeSet<&str> {
+        self.0.iter().map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the event for the list. It has the time of the first witness, and the words of the one that knows most.
+    fn event(&self) -> Event {
+        let all = || self.0.iter().map(|(_, it)| it);
+        let first = &self.0[0].1;
+        let rank = |it: &&Event| {
+            let is_observed = it.earliest_ms.is_none();
+            let has_duration = replace_duration(&it.text, "") != it.text;
+            // A longer text has more details, except that "running" says less than "ready".
+            let length = it.text.replace("running", "").len();
+            let extent = (
+                it.node.is_some(),
+                has_duration,
+                it.began_ms.is_some(),
+                length,
+            );
+            (
+                is_observed,
+                it.is_command,
+                details(it) == details(first),
+                extent,
+            )
+        };
+        let best = all().rev().max_by_key(rank).unwrap_or(first);
+        let removed = all().find(|it| best.kind == Kind::HostRemoved && !it.is_command);
+        Event {
+            time_ms: first.time_ms,
+            earliest_ms: first.earliest_ms,
+            began_ms: best.began_ms.or_else(|| all().find_map(|it| it.began_ms)),
+            witnesses: self.nodes().len(),
+            // Another host has written these texts.
+            text: clean(&best.text),
+            host: best.host.as_deref().map(clean),
+            removed_host: removed.and_then(|it| it.host.as_deref()).map(clean),
+            spans_ms: Vec::new(),
+            ..best.clone()
+        }
     }
 }
 
-impl<'a> Merged<'a> {
-    /// Adds a later sighting. The event keeps its time, and takes the words of the witness that knows most.
-    fn add(&mut self, witness: (&'a str, bool), other: &Event) {
-        *self.witnesses.entry(witness).or_default() += other.count();
-        let rank = |it: &Event| {
-            let is_observed = it.earliest_ms.is_none();
-            // A longer text has more details, except that "running" says less than "ready".
-            let length = it.text.replace("running", "").len();
-            let details = (it.node.is_some(), it.began_ms.is_some(), length);
-            (is_observed, it.count(), it.is_command, details)
-        };
-        if rank(other) > rank(&self.event) {
-            self.event = Event {
-                time_ms: self.event.time_ms,
-                began_ms: other.began_ms.or(self.event.began_ms),
-                ..other.clone()
+impl<'a> Outages<'a> {
+    fn of(all: &'a [Merged<'_>]) -> Self {
+        let returns = all.iter().filter_map(|merged| {
+            let first = &merged.0[0].1;
+            let node = first.node.as_deref()?;
+            let began = merged.0.iter().filter_map(|it| it.1.began_ms).max()?;
+            (first.kind == Kind::HostReturned).then(|| (node, began, first.time_ms, merged.nodes()))
+        });
+        let returns = Vec::from_iter(returns);
+        let mut outages: BTreeMap<&str, Vec<Outage>> = BTreeMap::new();
+        for (node, from, to, witnesses) in &returns {
+            let lost_by = |witness: &str| {
+                let seen = returns.iter().filter(|(_, began, ended, nodes)| {
+                    began <= to && from <= ended && nodes.contains(witness)
+                });
+                BTreeSet::from_iter(seen.map(|(node, ..)| node)).len()
             };
+            let losses = match (lost_by(node), witnesses.iter().find(|it| *it != node)) {
+                (0, _) | (_, None) => Ordering::Equal,
+                (lost, Some(witness)) => lost.cmp(&lost_by(witness)),
+            };
+            outages.entry(node).or_default().push(Outage {
+                time_ms: from.saturating_sub(SPREAD_MS)..=to.saturating_add(SPREAD_MS),
+                witnesses: witnesses.len(),
+                losses,
+            });
         }
-        self.event.began_ms = self.event.began_ms.or(other.began_ms);
+        Self(outages)
     }
 
-    fn nodes(&self) -> BTreeSet<&str> {
-        self.witnesses.keys().map(|(node, _)| *node).collect()
-    }
-
-    /// Returns the event for the list.
+    /// Returns the sightings of an event without what their hosts cannot have known.
     ///
-    /// A host that is cut off sees all others go down. That is left out if it was on the smaller side, which loses more hosts.
-    /// The number of witnesses only breaks a tie, because it falls when hosts are removed or do not answer.
-    fn finish(&self, outages: &BTreeMap<&str, Vec<Outage>>) -> Option<Event> {
-        let nodes = self.nodes();
-        let mut event = self.event.clone();
-        let was_cut_off = |node: &&str| {
-            outages.get(node).into_iter().flatten().any(|it| {
-                let is_smaller_side = it.losses.then(it.witnesses.cmp(&nodes.len())).is_gt();
-                is_smaller_side && it.time_ms.contains(&event.time_ms)
+    /// A host was cut off if it was on the smaller side, which loses more hosts. The number of witnesses only breaks a tie,
+    /// because it falls when hosts are removed or do not answer.
+    fn trusted<'b>(&self, merged: &Merged<'b>) -> Vec<Sighting<'b>> {
+        let witnesses = merged.nodes().len();
+        let was_cut_off = |node: &str, from: u64, to: u64| {
+            self.0.get(node).into_iter().flatten().any(|it| {
+                let is_smaller_side = it.losses.then(it.witnesses.cmp(&witnesses)).is_gt();
+                is_smaller_side && *it.time_ms.start() <= to && from <= *it.time_ms.end()
             })
         };
-        let is_doubtful = nodes.iter().all(was_cut_off);
-        if matches!(event.kind, Kind::HostDown | Kind::HostReturned) && is_doubtful {
+        let is_doubtful = |(node, it): &Sighting<'_>| was_cut_off(node, it.time_ms, it.time_ms);
+        let are_all_doubtful = merged.0.iter().all(|it| is_doubtful(it));
+        let trusted = merged.0.iter().filter_map(|sighting @ (node, event)| {
+            let mut event = event.clone();
+            let is_of_host = matches!(
+                event.kind,
+                Kind::HostDown | Kind::HostReturned | Kind::HostContainers
+            );
             // A host knows of its own reboot.
-            event.node.as_deref().filter(|it| nodes.contains(it))?;
-        }
-        if event.kind == Kind::ServiceUnready && is_doubtful {
-            event.text += ", as seen by hosts that were cut off";
-        }
-        event.witnesses = nodes.len();
-        // Another host has written these texts.
-        event.text = clean(&event.text);
-        event.host = event.host.as_deref().map(clean);
-        Some(event)
+            if is_of_host && event.node.as_deref() != Some(node) && is_doubtful(sighting) {
+                return None;
+            }
+            let has_gap = |began: &mut u64| is_of_host && was_cut_off(node, *began, event.time_ms);
+            if event.began_ms.take_if(has_gap).is_some() {
+                event.text = replace_duration(&event.text, "");
+            }
+            if event.kind == Kind::ServiceUnready && are_all_doubtful {
+                event.text += ", as seen by hosts that were cut off";
+            }
+            Some((*node, event))
+        });
+        trusted.collect()
     }
 }

@@ -2,31 +2,35 @@
 //!
 //! ```text
 //! map, tables, findings ─▶ read ─▶ recorder ─▶ history ─▶ file
-//!                                                 └─▶ requests of all hosts ─▶ merge
+//!                                                 └─▶ requests of all hosts ─▶ list (merge, summary)
 //! ```
 //!
-//! Each host records what it sees, and tells no other host unless that asks. `recorder`, `history` and `merge` decide, and do no
-//! I/O. The `Journal` runs them after each reading of the findings, so it has no timer. It writes only when something has changed.
+//! Each host records what it sees, and tells no other host unless that asks. Only `read`, `file` and the `Journal` do
+//! I/O. The `Journal` runs the recorder after each reading of the findings, so it has no timer. It writes only when something has changed.
 //!
 //! 1. If the map of the hosts or the digest of a table has changed, `read` makes a new `View`.
 //! 2. `recorder` compares the view with the facts that it knows, and returns events. The facts outlive the agent, so a
 //!    restart repeats nothing, and a change that the host has missed gets an interval as its time. A command that
 //!    leaves no trace in the view calls `Journal::record`.
-//! 3. `history` summarizes repetitions, and keeps each kind within its budget. `file` appends the events and the
-//!    changed facts.
-//! 4. For `networkdb events`, `rpc/survey/events.rs` asks each host. `merge` takes two sightings for one event if kind
-//!    and subject are equal, the times are close, and the hosts differ.
+//! 3. `history` keeps each kind within its budget. `file` appends the events and the changed facts. Their times come
+//!    from `clock`.
+//! 4. For `networkdb events`, `rpc/survey/events.rs` asks each host, and `list` selects from the answers. `merge` takes
+//!    two sightings for one event if kind and subject are equal, the times are close, and the hosts differ. `summary`
+//!    joins repetitions.
 //!
 //! `diagnostic/ui/timeline.js` shows the events on the page.
 //!
 //! Tests: `hosts/events.bats`, `everything/run`.
 
+mod clock;
 mod event;
 mod file;
 mod history;
+mod list;
 mod merge;
 mod read;
 mod recorder;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -42,13 +46,15 @@ use libnetwork::keys::invitations::Activity;
 use libnetwork::store::CLUSTER;
 use networkdb::Closed;
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
-use serde::{Deserialize, Serialize};
+use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
+use self::clock::{Clock, Reading};
 use self::history::History;
-pub(crate) use self::merge::{SPREAD_MAX_MS, merge};
+pub(crate) use self::list::{Excerpt, list};
+pub(crate) use self::merge::SPREAD_MAX_MS;
 use self::read::Inputs;
 use self::recorder::{Now, Outcome, Recorder};
 use self::view::View;
@@ -71,17 +77,6 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Number of recorded commands that wait for the next turn. Further ones are dropped.
 const COMMANDS_MAX: usize = 1_000;
 
-/// The answer of a host. Its times are those of the cluster.
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Excerpt {
-    pub(crate) events: Vec<Event>,
-    /// The beginnings of the outages and findings that last.
-    pub(crate) ongoing: Vec<Event>,
-    /// The reason why the host has lost events, or can lose them.
-    pub(crate) problem: Option<String>,
-}
-
 /// Records the events that this host sees. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Journal(Arc<Shared>);
@@ -91,6 +86,7 @@ struct Shared {
     parts: Parts,
     monitor: Monitor,
     started: Instant,
+    clock: parking_lot::Mutex<Clock>,
     commands: parking_lot::Mutex<Vec<Event>>,
     wake: Notify,
     state: Mutex<State>,
@@ -150,6 +146,7 @@ impl Journal {
             parts: parts.clone(),
             monitor: monitor.clone(),
             started: now(),
+            clock: Clock::new(state.recorder.ahead_ms()).into(),
             commands: parking_lot::Mutex::default(),
             wake: Notify::new(),
             state: Mutex::new(state),
@@ -195,16 +192,21 @@ impl Journal {
         }
     }
 
-    /// Returns the events since a time of the cluster.
-    pub(crate) async fn excerpt(&self, since_ms: u64) -> Result<Excerpt, String> {
+    /// Returns the events since a time of the caller. `now_ms` is the caller's present time, unless it is that of this host.
+    pub(crate) async fn excerpt(
+        &self,
+        since_ms: u64,
+        now_ms: Option<u64>,
+    ) -> Result<Excerpt, String> {
+        let ahead_ms = now_ms.map_or(0, |it| it.wrapping_sub(self.time_ms()).cast_signed());
         let mut state = self.0.state.lock().await;
         self.turn(&mut state).await.map_err(|it| it.to_string())?;
-        let all = state.history.iter().map(|(_, it)| it);
         let failure = state.failure.as_ref().map(|(error, _)| error.clone());
+        let doubtful_from = self.0.clock.lock().doubtful_from();
+        let recorded = (&state.history, &state.recorder);
         Ok(Excerpt {
-            events: all.filter(|it| it.last_ms() >= since_ms).cloned().collect(),
-            ongoing: state.recorder.ongoing().cloned().collect(),
             problem: failure.or_else(|| state.loss.clone()),
+            ..Excerpt::new(recorded, since_ms, ahead_ms, doubtful_from)
         })
     }
 
@@ -219,15 +221,39 @@ impl Journal {
         }
     }
 
-    /// Returns the milliseconds by which the time of the cluster is ahead of this host's clock.
+    /// Returns the milliseconds by which the time of the events is ahead of this host's clock.
     pub(crate) fn ahead_ms(&self) -> i64 {
-        let map = self.0.parts.definitions.membership.map();
-        let members = map.others().filter(|it| it.is_up());
-        merge::cluster_ahead_ms(members.filter_map(|it| it.member.as_ref()?.clock_ahead_ms))
+        self.time_ms();
+        self.0.clock.lock().ahead_ms
     }
 
-    fn time_ms(&self) -> u64 {
-        millis(self.0.parts.db.unix_time()).saturating_add_signed(self.ahead_ms())
+    /// Returns the time that an event gets now.
+    pub(crate) fn time_ms(&self) -> u64 {
+        let map = self.0.parts.definitions.membership.map();
+        let members = map.others().filter(|it| !it.has_left());
+        let members = members.filter_map(|it| it.member.as_ref());
+        let others = members.map(|it| it.clock_ahead_ms).collect();
+        let mut clock = self.0.clock.lock();
+        // This clock also counts while the machine is suspended.
+        let elapsed = clock_gettime(ClockId::Boottime).try_into();
+        clock.read(&Reading {
+            local_ms: millis(self.0.parts.db.unix_time()),
+            elapsed: elapsed.unwrap_or_default(),
+            others,
+        })
+    }
+
+    /// Returns the time, after it has corrected the events that were recorded with a wrong clock.
+    fn corrected_time_ms(&self, state: &mut State) -> u64 {
+        let time_ms = self.time_ms();
+        let mut clock = self.0.clock.lock();
+        for correction in std::mem::take(&mut clock.corrections) {
+            state.history.correct(&correction);
+            state.recorder.correct(&correction);
+            state.appended = None;
+        }
+        state.view.ahead_ms = clock.confirmed_ms().or(state.recorder.ahead_ms());
+        time_ms
     }
 
     fn own_event(&self, time_ms: u64, kind: EventKind, subject: &str, text: &str) -> Event {
@@ -263,13 +289,16 @@ impl Journal {
             cost = Some(stopwatch.cost());
         }
         let findings = read::findings(self.0.monitor.latest());
-        let has_changed = cost.is_some() || findings != state.view.findings;
+        let unix_ms = self.corrected_time_ms(state);
+        let has_changed = cost.is_some()
+            || findings != state.view.findings
+            || state.view.ahead_ms != state.recorder.ahead_ms();
         state.view.findings = findings;
         let mut outcome = Outcome::default();
         let view = &state.view;
         if (has_changed || state.recorder.is_waiting()) && view.hosts.contains_key(&view.me) {
             let now = Now {
-                unix_ms: self.time_ms(),
+                unix_ms,
                 uptime: now() - self.0.started,
             };
             let author = |key: &str, of: &_| read::author(definitions, key, of);

@@ -9,16 +9,19 @@ use libnetwork::hosts::life::Life;
 use libnetwork::hosts::membership::HostMap;
 use libnetwork::model::services::ServiceDefinition;
 use libnetwork::store::{CLUSTER, Definitions};
-use networkdb::internal::Node;
 use networkdb::internal::engine::Digest;
+use networkdb::internal::{Node, NodeTag};
 use networkdb::{Closed, NetworkId, NodeId, TableName};
 use overlay_sync::model::record::ENDPOINT_TABLE;
 
-use super::event::fingerprint;
-use super::view::{Definition, End, FindingView, Host, HostView, Outage, Readiness, View};
+use super::event::{clean, fingerprint};
+use super::view::{
+    Container, Definition, End, FindingView, Host, HostView, Outage, Readiness, View, is_label,
+};
 use crate::api::Kind;
 use crate::findings::Located;
 use crate::text::directory::{self, Directory};
+use crate::text::names::without_down_for;
 
 /// Prefix of the keys of networks and services in a view.
 const DEFINITION: &str = "definition/";
@@ -78,8 +81,7 @@ pub(super) async fn view(
     for network in networks.iter() {
         let definition = Definition {
             name: network.name.to_string(),
-            settings: fingerprints(network.setting_texts()),
-            ..Definition::default()
+            ..with_settings(network.setting_texts())
         };
         let key = format!("{DEFINITION}{}", network.id());
         view.definitions.insert(key, definition);
@@ -90,7 +92,7 @@ pub(super) async fn view(
             name: service.name.to_string(),
             network: Some(directory.network(service.network.as_str()).to_owned()),
             is_from_labels: service.is_from_labels,
-            settings: fingerprints(service.setting_texts()),
+            ..with_settings(service.setting_texts())
         };
         view.definitions.insert(service_key(&service), definition);
         let of_network = services.entry(service.network.clone()).or_default();
@@ -100,13 +102,11 @@ pub(super) async fn view(
     let mut inventories = BTreeMap::new();
     for (network, services) in &services {
         if db.is_attached(network) {
-            let ready = definitions.backends.ready_services(network).await?;
+            let ready = definitions.backends.ready_containers(network).await?;
             is_complete &= ready.is_some();
-            let of = |it: &ServiceDefinition| match ready.as_ref()?.contains(&it.key()) {
-                true => Some((service_key(it), Readiness::Ready)),
-                false => Some((service_key(it), Readiness::Unready)),
-            };
-            view.readiness.extend(services.iter().filter_map(of));
+            if let Some(ready) = ready {
+                read_ready(services, ready, &mut view);
+            }
             continue;
         }
         let mut hosts = db.attached_nodes(network).await?;
@@ -132,13 +132,41 @@ pub(super) async fn view(
     Ok((view, is_complete))
 }
 
+/// Adds the readiness of the services of a network that this host is in.
+fn read_ready(
+    services: &[ServiceDefinition],
+    mut ready: BTreeMap<String, BTreeSet<(String, NodeTag)>>,
+    view: &mut View,
+) {
+    for service in services {
+        let containers = ready.remove(&service.key()).unwrap_or_default();
+        let readiness = match containers.is_empty() {
+            true => Readiness::Unready,
+            false => Readiness::Ready,
+        };
+        let containers = containers.into_iter().map(|(name, tag)| Container {
+            name,
+            host: format!("host/{tag}"),
+        });
+        view.readiness.insert(service_key(service), readiness);
+        view.ready
+            .insert(service_key(service), containers.collect());
+    }
+}
+
 fn read_hosts(db: &Node, map: &HostMap, directory: &Directory, view: &mut View) {
     let outages = BTreeMap::from_iter(map.lives().outages());
     for host in map.hosts().iter() {
-        let outage = (map.lives().of(&host.id) == Some(Life::Down)).then(|| Outage {
-            since_ms: outages.get(&host.id).map(|it| it.saturating_mul(1_000)),
-            is_forwarding: map.get(&host.id).is_some_and(|it| it.is_forwarding),
-            containers: container_names(&Inventory::of(db, &host.id).unwrap_or_default()),
+        let outage = (map.lives().of(&host.id) == Some(Life::Down)).then(|| {
+            let inventory = Inventory::of(db, &host.id).unwrap_or_default();
+            let is_forwarding = map.get(&host.id).is_some_and(|it| it.is_forwarding);
+            let mut networks = inventory.containers.iter().map(|it| &it.network);
+            let is_known = is_forwarding || networks.any(|it| db.is_attached(it));
+            Outage {
+                since_ms: outages.get(&host.id).map(|it| it.saturating_mul(1_000)),
+                is_forwarding: is_known.then_some(is_forwarding),
+                containers: container_names(&inventory),
+            }
         });
         let release = host.name.as_ref().map(|_| host.version.clone());
         let seen = HostView {
@@ -182,7 +210,8 @@ pub(super) fn findings(all: Vec<Located>) -> BTreeMap<String, FindingView> {
             // Events store the subject, and hosts compare it, so its text must not change.
             subject: (it.place.host).map(|_| format!("Some({:?}) {:?}", it.code, it.place)),
             code: Some(it.code),
-            text: it.finding.text,
+            about: it.place.host,
+            text: without_down_for(&it.finding.text).to_owned(),
         };
         (format!("finding/{key}"), view)
     });
@@ -198,10 +227,16 @@ pub(super) fn author(definitions: &Definitions, key: &str, of: &Definition) -> O
     }
 }
 
-fn fingerprints(settings: BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let all = settings.into_iter();
-    all.map(|(name, it)| (super::event::clean(&name), fingerprint(&it)))
-        .collect()
+fn with_settings(settings: BTreeMap<String, String>) -> Definition {
+    let mut definition = Definition::default();
+    for (name, value) in settings {
+        let name = clean(&name);
+        if !is_label(&name) {
+            definition.values.insert(name.clone(), clean(&value));
+        }
+        definition.settings.insert(name, fingerprint(&value));
+    }
+    definition
 }
 
 fn host_key(node: &NodeId) -> String {

@@ -4,25 +4,26 @@
 //! changed meanwhile. Such a change is *unobserved*: its event has the interval in which it happened. The same holds for
 //! changes that arrive with a host that returns, because they can come from the other side of a partition.
 
+mod services;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::time::Duration;
 
 use base::quote::abridged;
-use libnetwork::fault::foreign;
+use libnetwork::fault::{foreign, mask_quoted, shown};
 use serde::{Deserialize, Serialize};
 
-use super::event::with_name;
-use super::view::{
-    Definition, End, FindingView, Host, HostView, Outage, Readiness, View, differences,
-};
+use super::clock::Correction;
+use super::event::{after, clean, with_name};
+use super::view::{Definition, End, FindingView, Host, HostView, Outage, View, differences};
 use crate::api::events::{Event, EventKind as Kind};
-use crate::text::names::span;
 
 /// Time for which a host must be down. A restart of its agent takes less.
 const DOWN_HOLD: Duration = Duration::from_secs(5);
-/// Time for which a service must lack a ready container. A handover between two containers takes less.
-const UNREADY_HOLD: Duration = Duration::from_secs(2);
+/// Time for which the containers of a host that is down must be silent, or answer again. If this host is cut off for so long, the
+/// others record its outage, and the merge discards what it has seen.
+const FORWARDING_HOLD: Duration = Duration::from_secs(15);
 /// Longest wait for the name of a new host, or for the author of a change. A refused proposal vanishes in that time.
 const DETAIL_HOLD: Duration = Duration::from_secs(3);
 /// Time in which an agent that has started finds its members and their containers.
@@ -32,8 +33,14 @@ const FINDINGS_STARTUP: Duration = Duration::from_secs(60);
 /// Time in which the tables of a host that has returned arrive.
 const SYNC: Duration = Duration::from_secs(10);
 
-/// Largest number of settings that an event names.
+/// Largest number of settings or containers that an event names.
 const NAMED_MAX: usize = 8;
+
+/// The words in the beginning of an outage while only the agent is down.
+const FORWARDING: &str = "went down, but its containers still answer";
+
+/// The key of the fact with the difference between the time of the events and this host's clock.
+const CLOCK: &str = "clock";
 
 /// One fact that the recorder remembers.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -76,6 +83,8 @@ pub(super) struct Recorder {
     gap: Option<(u64, Duration)>,
     /// The keys of the hosts, services and findings whose state this run has seen for itself.
     confirmed: BTreeSet<String>,
+    /// The keys of the outages that have begun in this run. The others can have had a break while the agent was stopped.
+    watched: BTreeSet<String>,
     /// The events that wait for their hold time, each with the uptime of its first view.
     held: BTreeMap<String, (Duration, Event)>,
     /// The held events of the last view that the current one has not repeated yet.
@@ -106,6 +115,29 @@ impl Recorder {
             Known::Open(event) => Some(event),
             Known::Host(_) | Known::Definition(_) | Known::Value(_) | Known::Ready => None,
         })
+    }
+
+    /// Returns the difference to this host's clock that was last confirmed.
+    pub(super) fn ahead_ms(&self) -> Option<i64> {
+        match self.known.get(CLOCK) {
+            Some(Known::Value(text)) => text.parse().ok(),
+            Some(_) | None => None,
+        }
+    }
+
+    /// Corrects the times of the events that last or wait. The caller must store all facts again.
+    pub(super) fn correct(&mut self, correction: &Correction) {
+        for known in self.known.values_mut() {
+            if let Known::Open(event) = known {
+                event.correct(correction);
+            }
+        }
+        for (_, event) in self.held.values_mut() {
+            event.correct(correction);
+        }
+        if let Some((from, _)) = self.gap.as_mut().filter(|it| correction.0.contains(&it.0)) {
+            *from = from.saturating_add_signed(correction.1);
+        }
     }
 
     /// Compares a view with the known facts, and adopts it.
@@ -141,11 +173,9 @@ impl Recorder {
                 Some(_) | None => self.define(view, key, (None, Some(new)), author),
             }
         }
-        for (key, readiness) in &view.readiness {
-            self.observe_service(key, &view.definitions[key], *readiness);
-        }
+        self.observe_services(view, me);
         for (key, finding) in &view.findings {
-            self.begin_finding(key, finding, me);
+            self.begin_finding(view, key, finding, me);
         }
         if self.replace_value("key", &view.key) {
             let event = self.event(Kind::KeyRotated, "key", "the gossip key was rotated");
@@ -154,6 +184,9 @@ impl Recorder {
         // If all hosts lose power at once, none sees another one go down.
         if self.replace_value("boot", &view.boot) {
             self.emit(self.of_host(Kind::HostReturned, me, "returned after a reboot"));
+        }
+        if let Some(ms) = view.ahead_ms {
+            self.replace_value(CLOCK, &ms.to_string());
         }
         take(&mut self.outcome)
     }
@@ -204,24 +237,47 @@ impl Recorder {
             return;
         };
         if let Some(outage) = &seen.outage {
-            if !self.known.contains_key(&open(key)) {
-                self.begin_outage(key, self.went_down(host, outage), DOWN_HOLD);
+            match self.known.contains_key(&open(key)) {
+                true => self.observe_forwarding(key, &host.clone(), outage),
+                false => drop(self.begin_outage(key, self.went_down(host, outage), DOWN_HOLD)),
             }
             return;
         }
         let returned = self.of_host(Kind::HostReturned, host, "returned");
-        if let Some(began) = self.end_outage(key, returned) {
+        if let Some(began) = self.end_outage(key, returned, "") {
             let from = began.earliest_ms.unwrap_or(began.time_ms);
             let earlier = self.gap.unwrap_or((from, Duration::ZERO));
             self.gap = Some((earlier.0.min(from), earlier.1.max(self.now.uptime + SYNC)));
         }
     }
 
-    fn went_down(&self, host: &Host, outage: &Outage) -> Event {
-        let mut text = "went down".to_owned();
-        if outage.is_forwarding {
-            text += ", but its containers still answer";
+    /// Records that the containers of a host that is down have stopped answering, or answer again.
+    fn observe_forwarding(&mut self, key: &str, host: &Host, outage: &Outage) {
+        let Some(Known::Open(mut began)) = self.known.get(&open(key)).cloned() else {
+            return;
+        };
+        let text = match (began.text.starts_with(FORWARDING), outage.is_forwarding) {
+            (true, Some(false)) => "is still down, and its containers no longer answer",
+            (false, Some(true)) => "is still down, but its containers answer",
+            _ => return,
+        };
+        // After a start, the containers of all hosts are missing until they answer.
+        let stopped_ms = self.stopped_ms.filter(|_| self.now.uptime < STARTUP);
+        let event = self.of_host(Kind::HostContainers, host, text);
+        let hold = stopped_ms.map_or(FORWARDING_HOLD, |_| STARTUP);
+        if let Some(mut event) = self.hold(&open(key), event.not_before(stopped_ms), hold) {
+            event.began_ms = Some(began.time_ms);
+            began.text = self.went_down(host, outage).text;
+            self.set(&open(key), Some(Known::Open(began)));
+            self.emit(event);
         }
+    }
+
+    fn went_down(&self, host: &Host, outage: &Outage) -> Event {
+        let mut text = match outage.is_forwarding {
+            Some(true) => FORWARDING.to_owned(),
+            Some(false) | None => "went down".to_owned(),
+        };
         if !outage.containers.is_empty() {
             text += &format!("; it ran {}", outage.containers);
         }
@@ -336,52 +392,23 @@ impl Recorder {
         }
     }
 
-    fn observe_service(&mut self, key: &str, service: &Definition, readiness: Readiness) {
-        let state = match readiness {
-            Readiness::Ready => "has a ready container again",
-            Readiness::Running => "has a running container again",
-            Readiness::Unwatched => return self.forget_readiness(key),
-            Readiness::Unready => {
-                return self.lose_service(key, service, "has no ready container", UNREADY_HOLD);
-            }
-            Readiness::Abandoned => {
-                let state = "has no container on a host that is up";
-                return self.lose_service(key, service, state, DOWN_HOLD);
-            }
-        };
-        if self.known.contains_key(key) {
-            let text = format!("{} {state}", service.title());
-            self.end_outage(key, self.event(Kind::ServiceReady, key, &text));
-            self.set(&ready(key), Some(Known::Ready));
-        }
-    }
-
-    fn lose_service(&mut self, key: &str, service: &Definition, state: &str, hold: Duration) {
-        // A service that never had a ready container has lost none.
-        if self.known.contains_key(&ready(key)) {
-            let text = format!("{} {state}", service.title());
-            if self.begin_outage(key, self.event(Kind::ServiceUnready, key, &text), hold) {
-                self.set(&ready(key), None);
-            }
-        }
-    }
-
-    fn forget_readiness(&mut self, key: &str) {
-        self.set(&ready(key), None);
-        self.set(&open(key), None);
-        self.confirmed.remove(key);
-    }
-
-    fn begin_finding(&mut self, key: &str, finding: &FindingView, me: &Host) {
+    fn begin_finding(&mut self, view: &View, key: &str, finding: &FindingView, me: &Host) {
         self.confirmed.insert(key.to_owned());
         if self.known.contains_key(key) {
             return;
         }
-        let text = format!("found: {}", with_name(&finding.text, &me.name));
+        // Agents on one machine share an address. Then the name in the text shows which one it means.
+        let hosts = view.hosts.iter().map(|(key, it)| self.described(key, it));
+        let there = hosts.filter(|it| it.address.is_some() && it.address == finding.about);
+        let about = there.max_by_key(|it| (finding.text.contains(&shown(&it.name)), *it == me));
+        let about = about.unwrap_or(me).clone();
+        let by = (about.node != me.node).then(|| format!(" by {}", foreign(&me.name)));
+        let words = with_name(&finding.text, &me.name);
+        let text = format!("found{}: {words}", by.unwrap_or_default());
         let subject = finding.subject.as_ref().unwrap_or(&text);
         let mut event = self.event(Kind::FindingBegan, subject, &text);
         event.code.clone_from(&finding.code);
-        let event = event.on(&me.node, &me.name);
+        let event = event.on(&about.node, &about.name);
         self.set(key, Some(Known::Open(event.clone())));
         self.emit(event);
     }
@@ -396,8 +423,8 @@ impl Recorder {
         event.time_ms = self.now.unix_ms;
         event.began_ms = Some(began.time_ms);
         event = event.not_before(self.stopped_ms.filter(|_| !is_observed));
-        let ended = format!("ended{}", duration(began, &event));
-        event.text = began.text.replacen("found", &ended, 1);
+        let colon = mask_quoted(&began.text).find(": ").unwrap_or_default();
+        event.text = format!("ended{}{}", duration(began, &event), &began.text[colon..]);
         self.set(key, None);
         self.emit(event);
     }
@@ -412,18 +439,24 @@ impl Recorder {
         let Some(event) = lasted else {
             return false;
         };
+        self.watched.insert(key.to_owned());
         self.set(&open(key), Some(Known::Open(event.clone())));
         self.emit(event);
         true
     }
 
-    /// Notes that a host or a service works. If that ends an outage, records `event` and returns the beginning.
-    fn end_outage(&mut self, key: &str, event: Event) -> Option<Event> {
+    /// Notes that a host or a service works. If that ends an outage, records `event` with its duration and
+    /// `details`, and returns the beginning.
+    fn end_outage(&mut self, key: &str, event: Event, details: &str) -> Option<Event> {
         let is_first = self.confirmed.insert(key.to_owned()) && self.now.uptime < STARTUP;
+        let is_watched = self.watched.contains(key);
         let began = self.take_open(key)?;
         let mut event = event.not_before(self.stopped_ms.filter(|_| is_first));
         event.began_ms = Some(began.time_ms);
-        event.text += &duration(&began, &event);
+        if is_watched {
+            event.text += &duration(&began, &event);
+        }
+        event.text = clean(&(event.text + details));
         self.emit(event);
         Some(began)
     }
@@ -432,6 +465,7 @@ impl Recorder {
         let Some(Known::Open(began)) = self.known.get(&open(key)).cloned() else {
             return None;
         };
+        self.watched.remove(key);
         self.set(&open(key), None);
         Some(began)
     }
@@ -491,15 +525,11 @@ fn duration(began: &Event, ended: &Event) -> String {
     let seconds = ended.time_ms.saturating_sub(began.time_ms) / 1_000;
     match began.earliest_ms.or(ended.earliest_ms) {
         Some(_) => String::new(),
-        None => format!(" after {}", span(seconds)),
+        None => after(seconds),
     }
 }
 
 /// Returns the key of the outage of a host or a service.
 fn open(key: &str) -> String {
     format!("outage/{key}")
-}
-
-fn ready(key: &str) -> String {
-    format!("ready/{key}")
 }

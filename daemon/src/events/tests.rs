@@ -1,17 +1,24 @@
 //! Tests of the parts that decide: the recorder, the history, the file format and the merge.
 
+mod truth;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use proptest::prelude::*;
 
+use super::clock::{Clock, Correction, Reading};
 use super::event::with_name;
 use super::file::{self, APPENDED_MAX, BYTES_MAX};
 use super::history::History;
-use super::merge::{cluster_ahead_ms, merge};
+use super::merge::merge;
 use super::recorder::{Now, Recorder};
-use super::view::{Definition, End, FindingView, Host, HostView, Outage, Readiness, View};
-use crate::api::events::{Event, EventKind as Kind};
+use super::summary::summarize;
+use super::view::{
+    Container, Definition, End, FindingView, Host, HostView, Outage, Readiness, View,
+};
+use super::{Excerpt, list};
+use crate::api::events::{Event, EventKind as Kind, Repeats, Selection};
 
 const START_MS: u64 = 1_799_020_800_000;
 const HOUR_MS: u64 = 3_600_000;
@@ -20,7 +27,8 @@ const TOKEN: &str = include_str!("../../../testkit/released/tests/9dcd6c27/token
 
 const KINDS: &str = "host-joined host-down host-returned host-left host-removed host-address host-release finding-began \
     finding-ended service-unready service-ready network-created network-changed network-removed service-created service-changed \
-    service-removed key-rotated invitation-issued invitation-used grant-given grant-ended other";
+    service-removed key-rotated invitation-issued invitation-used grant-given grant-ended other host-containers \
+    container-ready container-unready";
 
 #[test]
 fn dead_host_keeps_its_containers_although_it_is_replaced_at_once() {
@@ -107,8 +115,11 @@ fn changes_during_a_stop_have_an_interval_and_no_duration() {
     agent.view = cluster();
     agent.take_down("host2");
     agent.view.hosts.get_mut("host3").unwrap().host.release = "2".to_owned();
-    agent.view.definitions.get_mut("web").unwrap().settings =
-        [("check".to_owned(), "1".to_owned())].into();
+    let web = agent.view.definitions.get_mut("web").unwrap();
+    web.values = [("check".to_owned(), "tcp:80".to_owned())].into();
+    web.settings = [("check", "1"), ("label a", "2")]
+        .map(|it| (it.0.to_owned(), it.1.to_owned()))
+        .into();
     // The new agent has not published its record yet.
     let own = agent.view.hosts.get_mut("host1").unwrap();
     own.is_described = false;
@@ -117,7 +128,7 @@ fn changes_during_a_stop_have_an_interval_and_no_duration() {
     agent.view.boot = "new".to_owned();
     let story = [
         "110..1000 host3 changed from release 1 to 2",
-        "110..1000 host3 changed service web in app: check",
+        "110..1000 host3 changed service web in app: check (not set) -> tcp:80, label a",
         "110..1000 - the gossip key was rotated",
         "1000 host1 returned after a reboot",
         "110..1000 host2 went down; it ran db",
@@ -156,16 +167,140 @@ fn texts_have_no_secret_no_control_character_and_no_this_host() {
 }
 
 #[test]
-fn one_wrong_clock_does_not_move_the_time_of_the_cluster() {
-    assert_eq!(cluster_ahead_ms([3, 3_600_000].into_iter()), 0);
+fn only_a_majority_moves_the_time_of_a_host() {
+    const WRONG: i64 = 7_200_000;
+    let ahead = |readings: &[&[Option<i64>]]| {
+        let mut clock = Clock::default();
+        for others in readings {
+            let others = others.to_vec();
+            clock.read(&Reading {
+                local_ms: START_MS,
+                elapsed: Duration::ZERO,
+                others,
+            });
+        }
+        (clock.ahead_ms, clock.corrections)
+    };
     assert_eq!(
-        cluster_ahead_ms([-3_600_000, -3_600_002].into_iter()),
-        -3_600_000
+        ahead(&[&[Some(3), Some(WRONG)], &[None, Some(WRONG)]]),
+        (0, vec![])
     );
-    assert_eq!(cluster_ahead_ms([60_000, 60_001].into_iter()), 60_000);
-    // Of two hosts, one has started in the past.
-    assert_eq!(cluster_ahead_ms([-60_000].into_iter()), 0);
-    assert_eq!(cluster_ahead_ms([60_000].into_iter()), 60_000);
+    assert_eq!(ahead(&[&[Some(WRONG)]]), (0, vec![]), "two hosts");
+    assert_eq!(
+        ahead(&[&[Some(WRONG), Some(WRONG), None, None]]),
+        (0, vec![])
+    );
+    let correction = Correction(START_MS..=START_MS, -WRONG);
+    let own = ahead(&[&[None; 2], &[Some(-WRONG); 2], &[None, Some(-WRONG)]]);
+    assert_eq!(own, (-WRONG, vec![correction]));
+}
+
+#[test]
+fn switchover_names_both_containers() {
+    let mut agent = Agent::new();
+    let mut switch = |names: &[&str]| {
+        let containers = names.iter().map(|it| Container {
+            name: (*it).to_owned(),
+            host: "host1".to_owned(),
+        });
+        agent.view.ready = [("web".to_owned(), containers.collect())].into();
+        agent.run(10)
+    };
+    assert_eq!(
+        switch(&["pg1"]),
+        ["100 host1 container pg1 in service web in app became ready"]
+    );
+    let story = [
+        "110 host1 container pg1 in service web in app is no longer ready",
+        "110 host1 container pg2 in service web in app became ready",
+    ];
+    assert_eq!(switch(&["pg2"]), story);
+    agent.restart(5);
+    assert_eq!(agent.run(100), [""; 0]);
+    // The file of the last release has no containers.
+    agent
+        .recorder
+        .known
+        .retain(|key, _| !key.starts_with("container"));
+    agent.restart(5);
+    assert_eq!(agent.run(100), [""; 0]);
+}
+
+#[test]
+fn finding_about_another_host_is_an_event_of_that_host() {
+    let mut agent = Agent::new();
+    let about = Some([192, 0, 2, 2].into());
+    agent.view.hosts.get_mut("host2").unwrap().host.address = about;
+    let text = "host2 flaps".to_owned();
+    agent.view.findings = [(
+        "a".to_owned(),
+        FindingView {
+            about,
+            text,
+            ..finding()
+        },
+    )]
+    .into();
+    assert_eq!(agent.run(9), ["100 host2 found by host1: host2 flaps"]);
+    agent.view.findings.clear();
+    assert_eq!(agent.run(9), ["109 host2 ended after 9 s: host2 flaps"]);
+}
+
+#[test]
+fn finding_ends_with_its_last_reporter() {
+    let began = Event::new(START_MS, Kind::FindingBegan, "port", "found");
+    let mut ended = Event::new(START_MS + HOUR_MS, Kind::FindingEnded, "port", "ended");
+    ended.began_ms = Some(START_MS);
+    let excerpt = |events: &[&Event], ongoing: &[&Event]| Excerpt {
+        events: events.iter().copied().cloned().collect(),
+        ongoing: ongoing.iter().copied().cloned().collect(),
+        problem: None,
+    };
+    let [over, lasts] = [
+        excerpt(&[&began, &ended], &[]),
+        excerpt(&[&began], &[&began]),
+    ];
+    let count = |other| {
+        list(&[("a", &over), ("b", other)], &Selection::default(), (0, 0))
+            .0
+            .len()
+    };
+    assert_eq!([count(&over), count(&lasts)], [2, 1]);
+}
+
+#[test]
+fn selection_has_a_period_a_host_and_a_service() {
+    let at = |second: u64, kind, text: &str| Event::new(START_MS + second * 1_000, kind, "s", text);
+    let mut command = at(3, Kind::HostRemoved, "removed b").on("1", "a");
+    command.is_command = true;
+    let events = vec![
+        at(0, Kind::ServiceCreated, "created service web in app").on("2", "b"),
+        at(
+            1,
+            Kind::FindingBegan,
+            r#"found: service web2 has the label "service web ""#,
+        ),
+        at(
+            2,
+            Kind::ServiceUnready,
+            "service web in app has no ready container",
+        ),
+        at(3, Kind::HostRemoved, "was removed").on("2", "b"),
+        command,
+    ];
+    let excerpt = Excerpt {
+        events,
+        ..Excerpt::default()
+    };
+    let seconds = |change: &dyn Fn(&mut Selection)| {
+        let mut selection = Selection::default();
+        change(&mut selection);
+        let (events, _) = list(&[("1", &excerpt)], &selection, (0, 0));
+        Vec::from_iter(events.iter().map(|it| (it.time_ms - START_MS) / 1_000))
+    };
+    assert_eq!(seconds(&|it| it.until_ms = Some(START_MS + 1_000)), [0, 1]);
+    assert_eq!(seconds(&|it| it.host = Some("b".to_owned())), [0, 3]);
+    assert_eq!(seconds(&|it| it.service = Some("web".to_owned())), [0, 2]);
 }
 
 #[test]
@@ -187,25 +322,68 @@ fn host_that_was_cut_off_does_not_report_the_others_as_down() {
 }
 
 #[test]
-fn summary_hides_no_other_text_and_covers_the_events_of_a_host_that_began_it_later() {
-    let mut histories = [History::default(), History::default()];
-    let down = |second: u64, text| Event::new(START_MS + second * 1_000, Kind::HostDown, "c", text);
-    histories[0].add(down(0, "ran db"));
-    for (second, text) in (100..)
-        .step_by(20)
-        .zip(["ran db"; 6].into_iter().chain(["ran web"]))
-    {
-        histories[0].add(down(second, text));
-        histories[1].add(down(second + 1, text));
+fn summary_joins_only_outages_that_are_alike_and_over() {
+    let mut agent = Agent::new();
+    for seconds in [11, 12, 14, 11, 11, 12, 13, 11, 150, 11] {
+        agent.view = cluster();
+        agent.run(20);
+        agent.take_down("host2");
+        agent.run(seconds);
     }
-    let seen = ["a", "b"].into_iter().zip(&histories);
-    let merged = merge(seen.flat_map(|(by, all)| all.iter().map(move |(_, it)| (by, it))));
-    let story = Vec::from_iter(merged[5..].iter().map(|it| (told(it), it.count())));
-    let expected = [("180 - ran db", 2), ("220 - ran web", 1)];
+    let lines = summarize(agent.events[1..].to_vec());
+    let story = [
+        ("120 host2 went down; it ran db", Some(7)),
+        ("131 host2 returned after 11 s to 14 s", Some(7)),
+        ("344 host2 went down; it ran db", None),
+        ("355 host2 returned after 11 s", None),
+        ("375 host2 went down; it ran db", None),
+        ("525 host2 returned after 2 min", None),
+        ("545 host2 went down; it ran db", None),
+    ];
+    let told = lines
+        .iter()
+        .map(|it| (told(it), it.repeats.map(|it| it.count)));
     assert_eq!(
-        story,
-        expected.map(|(text, count)| (text.to_owned(), count))
+        Vec::from_iter(told),
+        story.map(|it| (it.0.to_owned(), it.1))
     );
+    assert_eq!(
+        lines[0].spans_ms[1],
+        [START_MS + 151_000, START_MS + 163_000]
+    );
+}
+
+#[test]
+fn summary_of_the_last_release_claims_no_duration_for_its_last_event() {
+    let mut summary = Event::new(START_MS, Kind::HostReturned, "b", "returned after 11 s");
+    summary.repeats = Some(Repeats {
+        count: 4,
+        last_ms: START_MS + 400_000,
+    });
+    let story = [
+        "0 - returned after 11 s",
+        "400 - returned (the last of 4 times)",
+    ];
+    assert_eq!(
+        Vec::from_iter(merge([("a", &summary)]).iter().map(told)),
+        story
+    );
+}
+
+#[test]
+fn outage_is_not_kept_longer_than_its_end() {
+    let mut history = History::default();
+    history.add(Event::new(START_MS, Kind::HostDown, "old", "went down"));
+    history.add(Event::new(START_MS, Kind::HostReturned, "old", "returned"));
+    for at in 0..200 {
+        history.add(Event::new(
+            START_MS,
+            Kind::HostReturned,
+            &at.to_string(),
+            &"x".repeat(900),
+        ));
+    }
+    assert!(history.iter().all(|(_, it)| it.text.starts_with('x')));
 }
 
 #[test]
@@ -219,11 +397,11 @@ fn return_is_not_merged_with_a_reboot_before_its_outage() {
 }
 
 #[test]
-fn flapping_finding_is_summarized_and_displaces_no_other_finding() {
+fn flapping_finding_displaces_no_other_finding() {
     let mut history = History::default();
     let text = "x".repeat(400);
     history.add(Event::new(START_MS, Kind::FindingBegan, "rare", &text));
-    for minute in 0..5 * 24 * 60 {
+    for minute in 0..24 * 60 {
         history.add(Event::new(
             START_MS + minute * 60_000,
             Kind::FindingBegan,
@@ -232,10 +410,8 @@ fn flapping_finding_is_summarized_and_displaces_no_other_finding() {
         ));
     }
     let kept = Vec::from_iter(history.iter().map(|(_, it)| it));
-    assert!(kept.len() < 5 * 24 * 6, "the budget is reached");
+    assert!(kept.len() < 24 * 60, "the budget is reached");
     assert_eq!(kept[0].time_ms, START_MS);
-    let last_hour = kept[kept.len() - 6..].iter().map(|it| it.count());
-    assert_eq!(Vec::from_iter(last_hour), [1, 1, 1, 1, 1, 55]);
 }
 
 #[test]
@@ -271,8 +447,8 @@ proptest! {
         events.iter().for_each(|it| drop(history.add(it.clone())));
         let (text, _) = file::whole("tag", &history, &Agent::new().recorder.known, START_MS);
         prop_assert!(text.len() + APPENDED_MAX <= BYTES_MAX);
-        let kept: u64 = file::parse(text.as_bytes(), "tag").history.iter().map(|(_, it)| it.count()).sum();
-        prop_assert_eq!(kept, events.len() as u64);
+        let kept = file::parse(text.as_bytes(), "tag").history.iter().count();
+        prop_assert_eq!(kept, events.len());
     }
 
     #[test]
@@ -285,6 +461,8 @@ proptest! {
             history.add(Event::new(START_MS + at * step_ms, flooded, &(at % subjects).to_string(), &text));
         }
         let kept = history.iter().map(|(_, it)| it.clone()).filter(|it| it.kind != flooded);
+        let mut others = others;
+        others.sort_by_key(|it| it.kind);
         prop_assert_eq!(Vec::from_iter(kept), others);
         let bytes = file::whole("tag", &history, &BTreeMap::new(), 0).0.len();
         prop_assert!(bytes <= super::history::budget(flooded) + 3_000);
@@ -341,6 +519,8 @@ struct Agent {
     recorder: Recorder,
     view: View,
     now: Now,
+    /// All that it has recorded.
+    events: Vec<Event>,
 }
 
 impl Agent {
@@ -349,6 +529,7 @@ impl Agent {
         let mut agent = Self {
             recorder: Recorder::new(BTreeMap::new(), None),
             view: cluster(),
+            events: Vec::new(),
             now: Now {
                 unix_ms: START_MS,
                 uptime: Duration::ZERO,
@@ -371,6 +552,7 @@ impl Agent {
                 let changed = keys.filter(|it| before.get(*it) != after.get(*it));
                 assert_eq!(outcome.changed, BTreeSet::from_iter(changed.cloned()));
                 story.extend(outcome.events.iter().map(told));
+                self.events.extend(outcome.events);
             }
             self.now.unix_ms += 1_000;
             self.now.uptime += Duration::from_secs(1);
@@ -446,7 +628,7 @@ fn kinds() -> Vec<Kind> {
 
 /// Returns the seconds since the start, the host and the text of an event.
 fn told(event: &Event) -> String {
-    let seconds = |ms: u64| (ms - START_MS) / 1_000;
+    let seconds = |ms: u64| ms.wrapping_sub(START_MS).cast_signed() / 1_000;
     let earliest = event.earliest_ms.map(|it| format!("{}..", seconds(it)));
     let host = event.host.as_deref().unwrap_or("-");
     format!(

@@ -19,6 +19,10 @@ pub(super) struct View {
     pub(super) definitions: BTreeMap<String, Definition>,
     /// The readiness of the services, by their keys in `definitions`. It is missing while this host cannot know it.
     pub(super) readiness: BTreeMap<String, Readiness>,
+    /// The ready containers of each service in a network of this host, by its key in `definitions`.
+    pub(super) ready: BTreeMap<String, Vec<Container>>,
+    /// Milliseconds by which the time of the events is ahead of this host's clock, if a majority has confirmed that.
+    pub(super) ahead_ms: Option<i64>,
     /// A fingerprint of the id of the primary gossip key.
     pub(super) key: String,
     /// The id that the kernel has chosen at its boot.
@@ -48,8 +52,8 @@ pub(super) struct Host {
 pub(super) struct Outage {
     /// The time that a member has stored for it.
     pub(super) since_ms: Option<u64>,
-    /// True if only the agent is down.
-    pub(super) is_forwarding: bool,
+    /// True if only the agent is down. `None` if this host cannot know, because it is in no network of the containers.
+    pub(super) is_forwarding: Option<bool>,
     /// The names of its containers, as a part of a sentence; empty if it has listed none.
     pub(super) containers: String,
 }
@@ -70,8 +74,18 @@ pub(super) struct Definition {
     /// The name of its network if it is a service.
     pub(super) network: Option<String>,
     pub(super) is_from_labels: bool,
-    /// Fingerprints of its settings by their names. The values are left out, because a label can hold a secret.
+    /// Fingerprints of its settings by their names.
     pub(super) settings: BTreeMap<String, String>,
+    /// The values of its settings. Labels are left out, because they can hold secrets. Release 0.1.6 has stored none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) values: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Container {
+    pub(super) name: String,
+    /// The key of its host in `hosts`.
+    pub(super) host: String,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -91,6 +105,8 @@ pub(super) struct FindingView {
     /// Equal on all hosts that report the same fault about one host. Without it, the text decides.
     pub(super) subject: Option<String>,
     pub(super) code: Option<String>,
+    /// The address of the host that it is about.
+    pub(super) about: Option<IpAddr>,
     pub(super) text: String,
 }
 
@@ -104,10 +120,23 @@ impl Definition {
     }
 }
 
-/// Returns the names of the settings that differ.
+/// Returns true for the name of a setting that is a label.
+pub(super) fn is_label(setting: &str) -> bool {
+    setting.starts_with("label ")
+}
+
+/// Describes the settings that differ, each with its old and its new value if those are known.
 pub(super) fn differences(old: &Definition, new: &Definition) -> BTreeSet<String> {
     let names = old.settings.keys().chain(new.settings.keys());
     let changed = names.filter(|it| old.settings.get(*it) != new.settings.get(*it));
-    let quoted = |name: &String| Vec::from_iter(name.splitn(2, ' ').map(foreign)).join(" ");
-    changed.map(quoted).collect()
+    let describe = |name: &String| {
+        let value = |of: &Definition| match of.settings.contains_key(name) {
+            true => of.values.get(name).map(|it| foreign(it)),
+            false => Some("(not set)".to_owned()),
+        };
+        let values = value(old).zip(value(new)).filter(|_| !is_label(name));
+        let values = values.map(|(old, new)| format!(" {old} -> {new}"));
+        Vec::from_iter(name.splitn(2, ' ').map(foreign)).join(" ") + &values.unwrap_or_default()
+    };
+    changed.map(describe).collect()
 }

@@ -11,7 +11,7 @@ use utoipa_axum::routes;
 
 use crate::api::check::{CheckReport, CheckRequest, PortCheckRequest};
 use crate::api::cluster::Cluster;
-use crate::api::events::Events;
+use crate::api::events::{Events, Selection};
 use crate::rpc::survey::{Depth, Survey};
 
 /// Query of `/v1/cluster`.
@@ -26,15 +26,6 @@ pub(crate) struct ClusterQuery {
     /// effect with `full`.
     #[param(maximum = 65_535)]
     wait: Option<u16>,
-}
-
-/// Query of `/v1/events`.
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct EventsQuery {
-    /// Unix time in milliseconds from which the events are wanted. By default, 24 hours ago.
-    since_ms: Option<u64>,
 }
 
 /// Returns the routes of this module with their OpenAPI description.
@@ -72,15 +63,15 @@ async fn cluster(
 /// Asks all hosts for the events that they have seen.
 ///
 /// A host that does not answer within 3 s has a state other than `up`.
-#[utoipa::path(get, path = "/v1/events", tag = "node", operation_id = "getEvents", params(EventsQuery), responses(
+#[utoipa::path(get, path = "/v1/events", tag = "node", operation_id = "getEvents", params(Selection), responses(
     (status = 200, description = "The events.", body = Events),
     (status = 400, description = "The query is invalid.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn events(
     State(survey): State<Survey>,
-    QueryParams(query): QueryParams<EventsQuery>,
+    QueryParams(selection): QueryParams<Selection>,
 ) -> Result<Json<Events>, Problem> {
-    Ok(Json(survey.events(query.since_ms).await?))
+    Ok(Json(survey.events(selection).await?))
 }
 
 /// Checks the path from a container to another container or to a service, with real packets.

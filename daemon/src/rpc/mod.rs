@@ -91,9 +91,11 @@ pub(crate) enum Request {
     Invitations,
     /// Revokes the invitation with this number, if the host has it.
     Revoke(u64),
-    /// Returns the events that the host has seen since a time of the cluster.
+    /// Returns the events that the host has seen since a time of the caller.
     Events {
         since_ms: u64,
+        /// The present time of the caller. Release 0.1.6 does not send it.
+        now_ms: Option<u64>,
     },
     /// Succeeds when the host has stored a write. The host attaches to the network if necessary.
     Keep(LastingWrite),
@@ -180,7 +182,9 @@ impl Rpc {
             Request::EngineWarnings(it) => encode(&Ok(self.engine_warnings(&[*it]).await)),
             Request::Invitations => encode(&self.parts.invitations.list().await),
             Request::Revoke(number) => encode(&self.parts.invitations.revoke(number).await),
-            Request::Events { since_ms } => encode(&self.journal.excerpt(since_ms).await),
+            Request::Events { since_ms, now_ms } => {
+                encode(&self.journal.excerpt(since_ms, now_ms).await)
+            }
             Request::Keep(write) => {
                 let kept = self.parts.definitions.network_store.keep(&write).await;
                 encode(&kept.map_err(|it| it.to_string()))

@@ -197,21 +197,24 @@ impl Backends {
         }
     }
 
-    /// Returns the keys of the services of a network that have a ready container. Returns `None` until this host knows all
-    /// containers of the network.
-    pub async fn ready_services(
+    /// Returns the names and the hosts of the ready containers of a network, by the key of their service. Returns `None`
+    /// until this host knows all containers of the network.
+    pub async fn ready_containers(
         &self,
         network: &NetworkId,
-    ) -> Result<Option<BTreeSet<String>>, Closed> {
+    ) -> Result<Option<BTreeMap<String, BTreeSet<(String, NodeTag)>>>, Closed> {
         let is_known = self.knows_containers(network).await?;
         let Some(services) = self.records(network).filter(|_| is_known) else {
             return Ok(None);
         };
         let troubles = self.troubles();
-        let ready = services.into_iter().filter_map(|(key, records)| {
-            let replicas = Vec::from_iter(records.into_iter().map(Replica::from));
-            let is_running = replicas.iter().any(|it| it.is_visible);
-            (is_running && obstacle(&key, None, &replicas, &troubles).is_none()).then_some(key)
+        let ready = services.into_iter().map(|(key, records)| {
+            let is_ready = |it: &Replica| {
+                it.is_visible && obstacle(&key, None, std::slice::from_ref(it), &troubles).is_none()
+            };
+            let replicas = records.into_iter().map(Replica::from).filter(is_ready);
+            let named = replicas.map(|it| (it.name, it.host)).collect();
+            (key, named)
         });
         Ok(Some(ready.collect()))
     }

@@ -83,6 +83,27 @@ crash() {
     tar -xzOf "$BATS_TEST_TMPDIR/support.tar.gz" --wildcards '*/agent/events.json' | grep 'it ran db, wiki-web-1'
 }
 
+@test "containers of a stopped agent answer until their host fails, and a service names its ready container" {
+    plain named_cluster 3
+    on 1 networkdb network create app
+    on 1 networkdb service create --network app wiki
+    container 1 app c1
+    container 2 app old --service wiki
+    serve old
+    eventually tells 1 'host2 container old in service wiki in app became ready'
+    # The other hosts get the list of its containers after 2 s.
+    sleep 4
+    on 2 networkdb down
+    eventually --within 60 tells 1 'host2 went down, but its containers still answer; it ran old'
+    on_switch 'ip link set p2 down'
+    eventually --within 90 tells 1 'host2 is still down, and its containers no longer answer' '- service wiki in app has no ready container'
+    container 1 app new --service wiki
+    serve new
+    eventually tells 1 '- service wiki in app has a ready container again after .*: new on host1'
+    story 1 --service wiki | grep 'container new in service wiki in app became ready'
+    prints_no 'went down|created network' story 1 --service wiki
+}
+
 @test "a restart invents nothing, a missed change keeps its interval, and a quiet cluster writes nothing" {
     plain named_cluster 2
     on 1 networkdb network create app
@@ -102,9 +123,9 @@ crash() {
     eventually --within 60 tells 1 'host2 went down'
     on 1 networkdb network update app --mtu 1300
     as_named 2 networkdb up
-    eventually tells 2 'host1 changed network app: MTU' 'host2 returned after [0-9]+ s'
+    eventually tells 2 'host1 changed network app: MTU .* -> 1300' 'host2 returned after [0-9]+ s'
     on 1 networkdb down
-    tells 2 'host1 changed network app: MTU \(at some time since .*\)'
+    tells 2 'host1 changed network app: MTU .* -> 1300 \(at some time since .*\)'
     as_named 1 networkdb up
 
     # All that a start can cause is recorded within a minute.
@@ -171,6 +192,9 @@ crash() {
     prints_no 'network' story 1 --since 500ms
     on 1 networkdb events --since "$middle" | grep -E "^($(date -d "@$middle" '+%b %e %H')|$(date '+%b %e %H')):.*removed network late"
     run -2 on 1 networkdb events --since yesterday
+    [ "$(story 1 --until "$middle" --follow | grep -o 'network [a-z]*')" = 'network early' ]
+    fails_with 'before the start' on 1 networkdb events --until 2d
+    [ "$(story 1 --host host2 | cut -d ' ' -f 1 | sort -u)" = host2 ]
 }
 
 @test "--follow exits with its reader, reports a full disk, and outlasts a restart of the agent" {
@@ -215,14 +239,12 @@ crash() {
 @test "a summary of repetitions hides no other change" {
     plain named_cluster 2
     on 1 networkdb network create app
-    # Summaries begin anew with each hour of the clock.
-    ((EPOCHSECONDS % 3600 < 3540)) || sleep 60
     for number in $(seq 7); do
         on 1 networkdb network update app --label "build=$number"
         sleep 1
     done
     on 2 networkdb network update app --isolated
-    eventually tells 1 'host1 changed network app: label build \(2 times until .*\)' 'host2 changed network app: isolated'
+    eventually tells 1 'host1 changed network app: label build \(6 times until .*\)' 'host2 changed network app: isolated \(not set\) -> true'
 }
 
 @test "foreign text stays text, and no event has a secret" {

@@ -78,6 +78,15 @@ pub(crate) struct EventsArgs {
     /// Start of the list: a duration such as 90m or 7d, a date or time such as 2027-01-04 or 2027-01-04T03:00, or a Unix time
     #[arg(long, value_name = "TIME", default_value = "24h", allow_hyphen_values = true, value_parser = Since::parse)]
     pub(crate) since: Since,
+    /// End of the list, written like its start
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = Since::parse)]
+    pub(crate) until: Option<Since>,
+    /// List only the events of this host, which can be a former one
+    #[arg(long, value_name = "NAME")]
+    pub(crate) host: Option<String>,
+    /// List only the events of this service and its containers
+    #[arg(long, value_name = "NAME")]
+    pub(crate) service: Option<String>,
     /// Keep printing new events. With `-o json`, print one object per line
     #[arg(short, long)]
     pub(crate) follow: bool,

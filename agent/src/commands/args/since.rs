@@ -1,6 +1,6 @@
-//! The value of `--since`, in the forms that `docker events` takes.
+//! The values of `--since` and `--until`, in the forms that `docker events` takes.
 //!
-//! The value names the time at which a list of events starts. It is a duration before now (`1h30m`), a Unix time in
+//! The value names the time at which a list of events starts or ends. It is a duration before now (`1h30m`), a Unix time in
 //! seconds (`1799020800.25`), or a date and time of RFC 3339. A *zone* is the offset from UTC at the end of such a
 //! time. A time without one is local, so it becomes a Unix time only when the local offset at that date is known.
 
@@ -10,7 +10,7 @@ use time::format_description::well_known::Rfc3339;
 /// Limit on the length of a duration. A Unix time with nanoseconds and a unit fits.
 const DURATION_BYTES_MAX: usize = 21;
 
-/// The start of a list of events.
+/// The start or the end of a list of events.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Since {
     /// Milliseconds before now. A negative number is in the future.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use daemon::api::events::Events;
+use daemon::api::events::{Events, Selection};
 use daemon::api::networks::NetworkList;
 use daemon::api::services::ServiceList;
 use daemon::api::{self, CodedStatus, Report, Services};
@@ -99,7 +99,8 @@ impl<'a> Collector<'a> {
             let services = ServiceList::get();
             self.optional("definitions/networks", &networks).await?;
             self.optional("definitions/services", &services).await?;
-            self.optional("events", &Events::get(0)).await?;
+            self.optional("events", &Events::get(&Selection::since(0)))
+                .await?;
         }
         if let Some(networks) = self.resource("networks", &Networks::get()).await? {
             for network in networks.networks {

@@ -17,8 +17,8 @@ use super::merge::natural;
 use super::peers::KEEP;
 use super::{ANSWER_MAX, Survey, UNLIKELY_MAX, with_round_trips};
 use crate::api::cluster::HostState;
-use crate::api::events::{Event, EventSource, Events};
-use crate::events::{Excerpt, SPREAD_MAX_MS, merge, millis};
+use crate::api::events::{EventSource, Events, Selection};
+use crate::events::{Excerpt, SPREAD_MAX_MS, list, millis};
 use crate::rpc::{FULL_MAX, Request, no_answer, peer, request};
 use crate::text::directory;
 
@@ -28,15 +28,15 @@ const DAY_MS: u64 = 86_400_000;
 pub(super) type Channels = Arc<Mutex<BTreeMap<Peer, (Instant, Channel)>>>;
 
 impl Survey {
-    /// Returns the events since a time of this host's clock, by default those of the last day.
-    pub(crate) async fn events(&self, since_ms: Option<u64>) -> Result<Events, Closed> {
+    /// Returns the selected events, by default those of the last day. All times follow this host's clock.
+    pub(crate) async fn events(&self, mut selection: Selection) -> Result<Events, Closed> {
         let db = &self.rpc.parts.db;
         let definitions = &self.rpc.parts.definitions;
         let map = definitions.membership.refresh().await?;
         let hosts = map.hosts();
         let now_ms = millis(db.unix_time());
         let ahead_ms = self.rpc.journal.ahead_ms();
-        let since_ms = since_ms.unwrap_or(now_ms.saturating_sub(DAY_MS));
+        let since_ms = *(selection.since_ms).get_or_insert(now_ms.saturating_sub(DAY_MS));
         let since_ms = since_ms.saturating_add_signed(ahead_ms);
         // An event just before the start must hide the sightings of slower hosts.
         let from_ms = since_ms.saturating_sub(SPREAD_MAX_MS);
@@ -57,18 +57,10 @@ impl Survey {
         }
         self.close_idle_channels();
 
-        let merged = |part: fn(&Excerpt) -> &Vec<Event>, since_ms: u64| {
-            let seen = hosts.iter().zip(&answers).flat_map(|(host, answer)| {
-                let events = answer.iter().flat_map(part);
-                events.map(|it| (host.id.as_str(), it))
-            });
-            let mut events = merge(seen);
-            events.retain(|it| it.last_ms() >= since_ms);
-            events
-                .iter_mut()
-                .for_each(|it| it.shift(ahead_ms.saturating_neg()));
-            events
-        };
+        let answered = hosts.iter().zip(&answers);
+        let answered =
+            answered.filter_map(|(host, it)| Some((host.id.as_str(), it.as_ref().ok()?)));
+        let (events, ongoing) = list(&Vec::from_iter(answered), &selection, (now_ms, ahead_ms));
         let directory = directory::update(&hosts, &definitions.network_store.known());
         let sources = hosts.iter().zip(&answers);
         let sources =
@@ -79,8 +71,8 @@ impl Survey {
             node: db.id().to_string(),
             now_ms,
             hosts: sources,
-            events: merged(|it| &it.events, since_ms),
-            ongoing: merged(|it| &it.ongoing, 0),
+            events,
+            ongoing,
         })
     }
 
@@ -89,7 +81,7 @@ impl Survey {
         if host.id == *db.id() {
             // A task finishes the write to the file also if the client gives up.
             let journal = self.rpc.journal.clone();
-            let read = tasks::spawn_request(async move { journal.excerpt(since_ms).await });
+            let read = tasks::spawn_request(async move { journal.excerpt(since_ms, None).await });
             let read = timeout(FULL_MAX, read)
                 .await
                 .map_err(|_| no_answer(FULL_MAX))?;
@@ -101,7 +93,8 @@ impl Survey {
         let limit = if host.is_up { ANSWER_MAX } else { UNLIKELY_MAX };
         let limit = with_round_trips(limit, member.and_then(|it| it.round_trip));
         let open = self.channels.lock().remove(&peer).map(|(_, it)| it);
-        let asked = Request::Events { since_ms };
+        let now_ms = Some(self.rpc.journal.time_ms());
+        let asked = Request::Events { since_ms, now_ms };
         let (excerpt, _, channel) = request(db, &peer, open, &asked, limit).await?;
         self.channels.lock().insert(peer, (now(), channel));
         Ok(excerpt)
