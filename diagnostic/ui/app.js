@@ -3,14 +3,14 @@
 import { hooks, isAccepted, Poller, Stream, token } from "./api.js";
 import { selectNetwork, readMembers, readNetworks, readNode, readStats } from "./cluster.js";
 import { byId, clock, plain, announce, setText, span } from "./dom.js";
-import { go, place, readEntry, readPage, readTables } from "./entries.js";
+import { clearEntry, go, place, readEntry, readPage, readTables } from "./entries.js";
 import * as live from "./live.js";
 import { hostNames, networkNames } from "./names.js";
 import { followSelection, readCluster } from "./overview.js";
 import { toHash } from "./route.js";
 import { readStatus } from "./status.js";
 import { currentTab, showTab } from "./tabs.js";
-import { readEvents } from "./timeline.js";
+import { followPeriod, readEvents } from "./timeline.js";
 
 const THEMES = ["auto", "light", "dark"];
 
@@ -27,7 +27,9 @@ const pollers = {
   status: new Poller(2000, readStatus),
   stats: new Poller(1000, readStats),
   members: new Poller(1000, async () => {
-    for (const [id, state] of (await readMembers()).slice(0, 3)) announce(`${plain(hostNames.label(id))} is ${state}`);
+    const changed = await readMembers();
+    for (const [id, state] of changed.slice(0, 3)) announce(`${plain(hostNames.label(id))} is ${state}`);
+    if (changed.length > 0) pollers.entry.now();
   }),
   networks: new Poller(1000, async () => {
     networks = await readNetworks(place.network);
@@ -73,6 +75,7 @@ function follow() {
 window.addEventListener("hashchange", () => {
   const isOtherTab = showTab();
   followSelection();
+  followPeriod();
   if (follow() || place.table === null) pollers.networks.now();
   if (isOtherTab && !isAsked && !document.hidden) start();
 });
@@ -139,6 +142,7 @@ hooks.unauthorized = () => {
   if (isAsked) return;
   isAsked = true;
   stop();
+  clearEntry();
   byId("content").hidden = true;
   byId("ask").hidden = false;
   setText(byId("ask-error"), token.get() === null ? "" : "The agent no longer accepts the token.");
@@ -256,5 +260,6 @@ themeButton.addEventListener("click", () => {
 showTheme(document.documentElement.dataset.theme ?? "auto");
 showTab();
 followSelection();
+followPeriod();
 follow();
 if (!document.hidden) start();

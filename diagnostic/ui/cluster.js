@@ -121,6 +121,8 @@ export async function readMembers() {
   const found = (await get("/v1/members")).members;
   const before = new Map(members.map((member) => [keyOf(member), member.state]));
   const changed = found.filter((it) => (before.get(keyOf(it)) ?? it.state) !== it.state).map((it) => [it.id, it.state]);
+  // A verdict was about other members than there are now. Only its words and its time stay true.
+  if (changed.length > 0) for (const verdict of checks.values()) verdict.state = null;
   members = found.sort((a, b) => ORDER.indexOf(a.state) - ORDER.indexOf(b.state));
   states = new Map(members.map((member) => [member.id, member.state]));
   showMembers();
@@ -282,7 +284,8 @@ async function check(network) {
   const place = byId("check");
   try {
     const found = await get(`${path("networks", network)}/consistency`, CHECK_MS);
-    checks.set(network, verdictOf(found));
+    const verdict = verdictOf(found);
+    checks.set(network, { ...verdict, text: `${verdict.text} at ${clock(new Date())}` });
     place.replaceChildren(...report(network, found));
   } catch (error) {
     checks.set(network, { isRunning: false, text: "failed", state: "warn" });

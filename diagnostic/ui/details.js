@@ -3,7 +3,7 @@
 
 import { number } from "./dom.js";
 import { endpointsOf } from "./model.js";
-import { emptyNote, enumerate, lastRan, limitedList, link, memberRow, networkTag, readiness, stateOf, statePill, tunnelLabel } from "./parts.js";
+import { emptyNote, enumerate, lastRan, limitedList, link, memberRow, networkTag, readiness, reasonOf, stateOf, statePill, tunnelLabel } from "./parts.js";
 import { view } from "./patch.js";
 import { toHash } from "./route.js";
 import { findingRow } from "./verdict.js";
@@ -49,11 +49,11 @@ function body(scene, item) {
  * @param {Host} host
  */
 function hostBody(scene, host) {
-  const { reason, address, version, path, relay, round_trip_ms: roundTrip, wireguard, node } = host.json;
+  const { address, version, path, relay, round_trip_ms: roundTrip, wireguard, node } = host.json;
   return [
     facts({
       State: stateOf(host),
-      Reason: reason,
+      Reason: reasonOf(host),
       "Last ran": lastRan(host, Infinity),
       Address: address,
       Path: relay === undefined ? path : `via ${relay}`,

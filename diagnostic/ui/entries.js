@@ -18,6 +18,8 @@ export const place = { network: null, table: null, key: null, prefix: "", cursor
 let tables = null;
 let tablesOf = null;
 let page = { entries: null, next: null };
+/** For the cursor of each next page, the cursor of the page before it and the number of entries up to it. The API pages only forwards. */
+const previous = new Map();
 
 /* ---- Tables ---- */
 
@@ -146,8 +148,12 @@ export async function readPage() {
   if (!isStill(asked)) return;
   showError("page", null);
   page = found;
+  if (found.next !== null) previous.set(found.next, { cursor: asked.cursor, passed: passed() + found.entries.length });
   showPage();
 }
+
+/** Returns the number of entries before the selected page; NaN if its address was opened directly. */
+const passed = () => (place.cursor ? previous.get(place.cursor)?.passed ?? NaN : 0);
 
 const isStill = (asked) => ["network", "table", "prefix", "cursor"].every((it) => asked[it] === place[it]);
 
@@ -168,6 +174,9 @@ function showPage() {
   const first = byId("page-first");
   first.hidden = !place.cursor;
   first.href = toHash({ ...place, key: null, cursor: null });
+  const back = byId("page-previous");
+  back.hidden = !previous.has(place.cursor);
+  back.href = toHash({ ...place, key: null, cursor: previous.get(place.cursor)?.cursor });
   const next = byId("page-next");
   next.hidden = page.next === null;
   next.href = toHash({ ...place, key: null, cursor: page.next });
@@ -179,7 +188,10 @@ function showCount() {
   const all = tables?.find((it) => it.table === place.table)?.entries;
   const shown = page.entries?.length ?? 0;
   const of = all === undefined ? "" : ` of ${number(all)}`;
-  setText(byId("entries-count"), `${number(shown)}${shown === all ? "" : of}`);
+  // The node does not count the matches of a prefix, so their number is known only on the last page.
+  const least = page.next !== null || Number.isNaN(passed()) ? "more than " : "";
+  const matches = `${least}${number(shown + (passed() || 0))} matching${of}`;
+  setText(byId("entries-count"), place.prefix ? matches : `${number(shown)}${shown === all ? "" : of}`);
   setText(byId("page-note"), shown === 0 ? "" : `${place.prefix ? "matching, " : ""}${shown} at a time`);
 }
 
@@ -206,6 +218,8 @@ export function go(networks) {
     tablesOf = network;
   }
   if (document.activeElement !== search && search.value !== place.prefix) search.value = place.prefix;
+  if (isOther || place.table !== before.table || place.prefix !== before.prefix) previous.clear();
+  else if (place.cursor !== before.cursor) byId("entries").scrollIntoView();
   if (isOther || place.table !== before.table) {
     page = { entries: null, next: null };
     showError("page", null);
@@ -250,6 +264,12 @@ export async function readEntry() {
   }
 }
 
+/** Removes the open entry from the screen, until it is read again. */
+export function clearEntry() {
+  shown = null;
+  byId("entry-body")?.replaceChildren();
+}
+
 function openEntry(keyBefore) {
   shown = null;
   if (place.key === null) {
@@ -291,6 +311,8 @@ function showEntry({ network, table, key }, entry, owner) {
 function showNoEntry(error) {
   const note = byId("entry-note");
   note.hidden = false;
-  setText(note, `${plain(error.title ?? "")}: ${plain(error.message)}`);
+  const [title, detail] = [error.title ?? "", error.message].map(plain);
+  const isSame = detail.toLowerCase().startsWith(title.toLowerCase());
+  setText(note, isSame ? title + detail.slice(title.length) : `${title}: ${detail}`);
   drawer.setAttribute("data-gone", "");
 }

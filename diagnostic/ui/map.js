@@ -2,7 +2,7 @@
 // The map: a card for each host with its containers. In a large cluster, the cards only count the containers of each network.
 
 import { number } from "./dom.js";
-import { count, emptyNote, exampleNetwork, excerpt, heading, healthOf, lastRan, limitedList, linkTo, stateOf, statePill, toneOf } from "./parts.js";
+import { count, emptyNote, exampleNetwork, excerpt, heading, healthOf, lastRan, limitedList, linkTo, reasonOf, stateOf, statePill, toneOf } from "./parts.js";
 import { view } from "./patch.js";
 import { wires } from "./wires.js";
 
@@ -66,7 +66,8 @@ function urgency(host) {
  * @param {boolean} isDense
  */
 function hostCard(scene, host, isDense) {
-  const { state, address, reason } = host.json;
+  const { state, address } = host.json;
+  const reason = reasonOf(host);
   const containers = host.containers.filter((container) => container.endpoints.some((it) => scene.found.endpoints.has(it)));
   const [findings, unwell] = [ownFindings(host), isDense ? unwellContainers(host) : 0];
   const alerts = [

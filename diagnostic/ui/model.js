@@ -7,7 +7,7 @@
  * @typedef {{ to: string, network: string, state: string }} TunnelJson
  * @typedef {{ node: string, name: string, address?: string, version?: string, state: string, reason?: string,
  *   path?: string, relay?: string, round_trip_ms?: number, containers?: number, wireguard?: string, broken_tunnels: TunnelJson[],
- *   down_seconds?: number, last_containers?: ContainerJson[], last_containers_omitted?: number }} HostJson
+ *   down_seconds?: number, is_forwarding?: boolean, last_containers?: ContainerJson[], last_containers_omitted?: number }} HostJson
  * @typedef {{ id: string, name: string, subnets: string[], encrypted?: boolean, node?: string, isolated?: true | "watch",
  *   refused?: { client: string, server: string, protocol: string, port: number }[], suggested_labels?: Record<string, string> }} NetworkJson
  * @typedef {{ name: string, network: string, vip?: string, ports: string[] }} ServiceJson
@@ -26,7 +26,8 @@
  * @typedef {{ kind: "network", href: string, name: string, json: NetworkJson, colour: number, host?: Host,
  *   endpoints: Endpoint[], services: Service[] }} Network
  * @typedef {{ kind: "service", href: string, name: string, json: ServiceJson, network: Network, endpoints: Endpoint[],
- *   lost: number }} Service `lost` counts the containers that it last had on hosts which do not answer.
+ *   lost: number, unattended: number }} Service `lost` counts the containers that it last had on hosts which do not answer, and
+ *   `unattended` those that still answer although their agent is down.
  * @typedef {{ kind: "container", href: string, name: string, host: Host, endpoints: Endpoint[] }} Container
  * @typedef {Host | Network | Service | Container} Item
  * @typedef {{ json: ContainerJson, container: Container, network: Network, service?: Service }} Endpoint A container in one network.
@@ -73,9 +74,11 @@ export function buildCluster(json) {
   for (const host of hosts) for (const it of host.json.broken_tunnels) index.addTunnel(host, it);
   const findings = json.findings.map((it) => index.addFinding(it));
   const notes = (json.notes ?? []).map((it) => ({ json: it, hosts: hosts.filter((host) => it.nodes?.includes(host.json.node)) }));
-  for (const { network, service } of hosts.flatMap((it) => it.json.last_containers ?? [])) {
-    const found = service === undefined ? undefined : index.items.get(toHref("service", network, service));
-    if (found?.kind === "service") found.lost += 1;
+  for (const { json: host } of hosts) {
+    for (const { network, service } of host.last_containers ?? []) {
+      const found = service === undefined ? undefined : index.items.get(toHref("service", network, service));
+      if (found?.kind === "service") found[host.is_forwarding ? "unattended" : "lost"] += 1;
+    }
   }
   const containers = [...index.items.values()].filter((it) => it.kind === "container");
   return { hosts, networks, services, containers, tunnels: [...index.tunnels.values()], findings, notes, items: index.items };
@@ -148,7 +151,7 @@ class Index {
   addService(json) {
     const [href, network] = [toHref("service", json.network, json.name), this.#network(json.network, this.#localNode)];
     /** @type {Service} */
-    const service = { kind: "service", href, name: json.name, json, network, endpoints: [], lost: 0 };
+    const service = { kind: "service", href, name: json.name, json, network, endpoints: [], lost: 0, unattended: 0 };
     network.services.push(service);
     this.items.set(href, service);
     return service;

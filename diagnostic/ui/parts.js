@@ -138,15 +138,17 @@ export const memberRow = (scene, { container, network, json }, place) =>
  * Describes the number of containers that get the requests of a service.
  * @param {Service} service
  */
-export function readiness({ endpoints, network, lost }) {
+export function readiness({ endpoints, network, lost, unattended }) {
   const ready = endpoints.filter((it) => it.json.health === "ready");
   const cut = ready.filter((it) => it.container.host.tunnels.some((tunnel) => tunnel.networks.includes(network))).length;
   const text = [
-    endpoints.length === 0 ? "no containers" : `${number(ready.length)} of ${number(endpoints.length)} ready`,
+    endpoints.length + lost + unattended === 0 && "no containers",
+    endpoints.length > 0 && `${number(ready.length)} of ${number(endpoints.length)} ready`,
+    unattended > 0 && `${number(unattended)} running on a host whose agent is down`,
     cut > 0 && `${number(cut)} behind a broken tunnel`,
-    lost > 0 && `${number(lost)} on a host that does not answer`,
+    lost > 0 && `${number(lost)} on a host whose agent does not answer`,
   ].filter(Boolean).join(", ");
-  const isWell = ready.length > 0 && ready.length === endpoints.length && cut + lost === 0;
+  const isWell = ready.length > 0 && ready.length === endpoints.length && cut + lost + unattended === 0;
   return view("span", { class: "pill", "data-state": isWell ? "good" : "warn" }, text);
 }
 
@@ -156,6 +158,15 @@ export function readiness({ endpoints, network, lost }) {
  */
 export const stateOf = ({ json }) =>
   view("span", { class: "pill", "data-state": toneOf(json.state) }, json.state, json.down_seconds !== undefined && ` for ${span(json.down_seconds)}`);
+
+/**
+ * Returns why a host does not answer. The error of a refused connection has a plain meaning.
+ * @param {Host} host
+ */
+export function reasonOf({ json: { state, reason, is_forwarding: isForwarding } }) {
+  if (isForwarding) return "Its agent is down, but its containers still answer.";
+  return state === "down" && reason?.includes("Connection refused") ? "The host answers, but its agent does not." : reason;
+}
 
 /**
  * Lists the containers that a host which does not answer has last had, if that is known.

@@ -6,6 +6,8 @@ import { view } from "./patch.js";
 
 /** @typedef {{ situation?: string, host?: string, action?: string, command?: string, sudo_command?: string }} StepJson */
 
+const CONFIRMATION_MS = 3000;
+
 /**
  * Describes a remedy.
  * @param {{ steps?: StepJson[] }} json
@@ -33,10 +35,14 @@ function words({ situation, host, action, command }) {
 }
 
 document.addEventListener("click", async ({ target }) => {
-  const code = target instanceof HTMLElement && target.dataset.copy !== undefined ? target.previousElementSibling : null;
+  if (!(target instanceof HTMLElement) || target.dataset.copy === undefined) return;
+  const code = target.previousElementSibling;
   if (code === null) return;
   // The selection shows what was copied. Only a page from localhost or with TLS has the clipboard.
   getSelection()?.selectAllChildren(code);
   const written = navigator.clipboard?.writeText(code.textContent ?? "").then(() => true, () => false);
-  announce((await written) || document.execCommand("copy") ? "Copied" : "The command is selected. Copy it with the keyboard.");
+  const isCopied = (await written) || document.execCommand("copy");
+  announce(isCopied ? "Copied" : "The command is selected. Copy it with the keyboard.");
+  // Updates of the page would reset an attribute or the text of the button, so the confirmation is an animation.
+  if (isCopied) target.animate({ opacity: [1, 1, 0] }, { duration: CONFIRMATION_MS, pseudoElement: "::after" });
 });

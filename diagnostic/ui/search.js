@@ -62,7 +62,8 @@ export function search(cluster, query) {
  */
 function wordsOf(item) {
   switch (item.kind) {
-    case "host": return [item.name, item.json.address];
+    // The containers of a host that is down are no items, so they lead to that host.
+    case "host": return [item.name, item.json.address, ...(item.json.last_containers ?? []).flatMap((it) => [it.name, ...it.addresses])];
     case "network": return [item.name, ...item.json.subnets];
     case "service": return [item.name, item.json.vip, ...item.json.ports];
     case "container": return [item.name, ...item.endpoints.flatMap(({ json }) => [...json.addresses, ...json.aliases, ...json.ports])];

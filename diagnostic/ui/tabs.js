@@ -1,5 +1,5 @@
 // @ts-check
-// The tabs. The fragment of the address selects one: `#/tables` and `#/n/…` the tables, `#/events` the timeline, any other the cluster.
+// The tabs. The fragment of the address selects one: `#/tables` and `#/n/…` the tables, `#/events…` the timeline, any other the cluster.
 
 import { byId } from "./dom.js";
 
@@ -10,7 +10,7 @@ let hasCluster = true;
 /** Returns the tab that the address selects. */
 export function currentTab() {
   if (!hasCluster || /^#\/(n\/|tables($|[/?]))/.test(location.hash)) return "tables";
-  return location.hash === "#/events" ? "timeline" : "cluster";
+  return /^#\/events($|\/)/.test(location.hash) ? "timeline" : "cluster";
 }
 
 /** Shows the current tab. Returns true if another one was shown before. */
@@ -20,8 +20,8 @@ export function showTab() {
     element(`${tab}-view`).hidden = tab !== current;
     element(`${tab}-tab`).ariaCurrent = tab === current ? "page" : null;
   }
-  // The link of the tables leads back to the last place there.
-  if (current === "tables") element("tables-tab").setAttribute("href", location.hash);
+  // The links of these tabs lead back to the last place there.
+  if (current !== "cluster") element(`${current}-tab`).setAttribute("href", location.hash);
   const isOther = document.body.dataset.tab !== current;
   document.body.dataset.tab = current;
   return isOther;

@@ -137,8 +137,8 @@ export function preview(table, base64) {
   for (let cut = 1; decoded === null && cut < 4 && base64.length > PREVIEW_CHARS * 4; cut += 1) {
     decoded = text(value.subarray(0, value.length - cut));
   }
-  if (!isPrintable(decoded)) return hexOf(value.subarray(0, 40));
-  return [...decoded].slice(0, PREVIEW_CHARS).join("");
+  if (!isPrintable(decoded)) return `‹hex› ${hexOf(value.subarray(0, 40))}`;
+  return [...decoded].slice(0, PREVIEW_CHARS).join("").replace(/\r?\n/g, "↵").replaceAll("\t", "⇥");
 }
 
 /** Returns the size in bytes of a base64 value. */

@@ -9,7 +9,7 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { test } from "node:test";
 import { Agent, PROGRAM, untilLive, useAgentPages } from "./agents.js";
-import { assertFewElements, until, untilShown, untilTexts } from "./browser.js";
+import { assertFewElements, assertOnScreen, until, untilShown, untilTexts } from "./browser.js";
 
 const withPage = useAgentPages();
 
@@ -154,5 +154,39 @@ test("a table of 100,000 entries is paged and searched", async (t) => {
     await untilKeys(50, 50);
     await page.goBack();
     await untilKeys(0, 50);
+    await page.fill("#search", "key-077");
+    await untilShown(page, "#entries-count", "more than 50 matching");
+    await page.click("#page-next");
+    await untilTexts(page, "#entries-count", ["100 matching of 100,000"]);
+    await assertOnScreen(page, "#entries tbody tr");
+    await page.click("#page-previous");
+    await untilKeys(7700, 50);
   });
+});
+
+test("each table of the agents themselves lists the entries that it counts", async (t) => {
+  const [agent] = await Agent.startChain(t, 2);
+  await withPage(agent, "/ui#/n/_cluster", async (page) => {
+    const rows = page.locator("#tables-table tbody tr");
+    await until(async () => (await rows.count()) > 1);
+    for (const row of await rows.all()) {
+      await row.locator("a").click();
+      await untilTexts(page, "#entries-of", [await row.locator("a").textContent()]);
+      await until(async () => String(await page.locator("#entries tbody tr").count()) === await row.locator("td").nth(1).textContent());
+    }
+  });
+});
+
+test("the outage of one of two agents on one machine is one finding, and the states of its entry follow it", async (t) => {
+  const [first, second] = await Agent.startChain(t, 2, ["--preset", "fast"]);
+  await second.put("net1", "table1", [["key1", "value1"]]);
+  await withPage(first, "/ui", (cluster) => withPage(first, "/ui#/n/net1/t/table1/e/key1", async (tables) => {
+    await untilShown(tables, "#entry .pill", "alive");
+    await second.kill();
+    await untilShown(tables, "#status-count", "1 finding");
+    await untilShown(tables, "#entry-note", "owner");
+    assert.ok(await tables.isHidden("#entry .pill"));
+    await untilShown(cluster, "#cluster-findings", "no agent runs");
+    await untilTexts(cluster, "#verdict h2", ["1 finding"]);
+  }, { mayFail: true }));
 });

@@ -245,3 +245,19 @@ test("an isolated network shows its refusals as text, and the clients that each 
     "<b>shop/api → shop/db:5432/tcp", "shop/db: networkdb.allow=web:5432,api:5432", "shop/api admits nobody", "shop/db admits shop/web:5432",
   ]);
 });
+
+test("a service on a host whose agent is down still has its container, and the search finds it", async (t) => {
+  const cluster = small();
+  const last = cluster.containers.filter((it) => it.name === "web2");
+  cluster.containers = cluster.containers.filter((it) => it.name === "postgres");
+  const down = { state: "down", reason: "Connection refused (os error 111)", containers: undefined, last_containers: last };
+  Object.assign(cluster.hosts[1], down, { is_forwarding: true });
+  const { page } = await open(t, cluster);
+  await untilTexts(page, "#cluster-services .pill", ["1 running on a host whose agent is down"]);
+  await untilShown(page, ".host", "its containers still answer");
+  cluster.hosts[1].is_forwarding = false;
+  await untilTexts(page, "#cluster-services .pill", ["1 on a host whose agent does not answer"]);
+  assert.doesNotMatch(await page.locator("#cluster-hosts").textContent(), /os error/);
+  await page.fill("#cluster-search", "web2");
+  await untilTexts(page, ".host .head strong", ["host2"]);
+});

@@ -25,7 +25,7 @@ test("a write on another node appears, and all nodes agree", async (t) => {
     t.diagnostic(`milliseconds from a write on another node to the page: ${took.join(", ")}`);
     const check = page.locator("#networks-table button").first();
     await check.click();
-    await until(() => check.textContent(), "all agree");
+    await until(async () => /^all agree at \d\d:/.test(await check.textContent()));
     await until(() => page.locator("#check [data-state=good]").count(), 2);
   });
 });

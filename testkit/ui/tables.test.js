@@ -44,7 +44,7 @@ test("a consistency check shows each outcome, or the error of the node", async (
   await untilShown(page, "#check", "not attached to network net1");
   await button.click();
   for (const part of ["agrees", "differs", "t1 / <k>", "it <b>sleeps</b>", "there nothing", "More keys differ"]) await untilShown(page, "#check", part);
-  await until(() => button.textContent(), "1 of 3 differ");
+  await until(async () => /^1 of 3 differ at \d\d:/.test(await button.textContent()));
 });
 
 test("records, text and other bytes are decoded, and no bytes cause an error", async (t) => {
@@ -73,7 +73,7 @@ test("records, text and other bytes are decoded, and no bytes cause an error", a
       peer: preview("overlay_peer_table", base64(peer)),
       endpoint: read("endpoint_table", endpoint),
       unread: [read("endpoint_table", endpoint.slice(0, -1)), read("overlay_peer_table", [8, 1]), read("table1", peer)],
-      previews: [preview("table1", btoa("plain")), preview("table1", base64([0, 255]))],
+      previews: [preview("table1", btoa("two\nlines")), preview("table1", base64([0, 255]))],
       sizes: ["", "YQ==", "YWI=", "YWJj"].map(sizeOf),
       long: preview("table1", btoa("x".repeat(100_000))).length,
       errors,
@@ -88,7 +88,7 @@ test("records, text and other bytes are decoded, and no bytes cause an error", a
       ["service disabled", "yes"],
     ],
     unread: [null, null, null],
-    previews: ["plain", "00 ff"],
+    previews: ["two↵lines", "‹hex› 00 ff"],
     sizes: [0, 1, 2, 3],
     long: 120,
     errors: [],
@@ -105,4 +105,16 @@ test("events are read from a stream that arrives letter by letter", async (t) =>
     return all;
   }, ": hi\r\n\nevent: a\ndata: {}\nid: 7\n\ndata:1\ndata: 2\r\n\nid:\nevent: b\ndata: x\n\n");
   assert.deepEqual(events, [["a", "{}", "7"], ["", "1\n2", undefined], ["b", "x", ""]]);
+});
+
+test("the form for the token is not covered by an entry, and a withdrawn token takes the entry from the screen", async (t) => {
+  const prepare = ({ mock }) => Object.assign(mock, { token: "secret" });
+  const { page, mock } = await open(t, small(), { hash: `#/n/${small().networks[0].id}/t/table1/e/key1`, width: 375, prepare });
+  await page.locator("#token:focus").fill("secret");
+  await page.click("#ask-form button");
+  await untilShown(page, "#entry", "value1");
+  mock.token = "other";
+  await page.locator("#token:focus").waitFor();
+  assert.ok(await page.isHidden("#entry"));
+  assert.doesNotMatch(await page.locator("#entry").textContent(), /key1|value1/);
 });
