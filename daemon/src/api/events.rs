@@ -113,6 +113,10 @@ pub enum EventKind {
     HostAddress,
     /// A host runs another release.
     HostRelease,
+    /// A host was drained.
+    HostDrained,
+    /// A host was resumed.
+    HostResumed,
     /// A finding has begun.
     FindingBegan,
     /// A finding has ended.

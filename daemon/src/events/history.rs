@@ -121,7 +121,7 @@ fn is_repetition(earlier: &Event, event: &Event) -> bool {
 pub(super) fn budget(kind: Kind) -> usize {
     let kilobytes = match kind {
         Kind::FindingBegan | Kind::FindingEnded => 190,
-        Kind::HostDown => 150,
+        Kind::HostDown => 140,
         Kind::ServiceUnready | Kind::ServiceReady | Kind::HostReturned => 100,
         Kind::ServiceCreated | Kind::ServiceRemoved => 80,
         Kind::ServiceChanged | Kind::HostRelease => 50,
@@ -131,7 +131,7 @@ pub(super) fn budget(kind: Kind) -> usize {
         Kind::NetworkCreated | Kind::NetworkChanged | Kind::NetworkRemoved => 25,
         Kind::GrantGiven | Kind::GrantEnded => 15,
         Kind::KeyRotated => 10,
-        Kind::Other => 5,
+        Kind::HostDrained | Kind::HostResumed | Kind::Other => 5,
     };
     kilobytes * 1_000
 }
