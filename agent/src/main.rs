@@ -22,7 +22,7 @@ use daemon::{engines, shim, supervisor};
 
 use crate::commands::args::{Args, Command, NodeAction};
 use crate::commands::{
-    attach, cluster, demo, engine, host, leave, network, service, status, support,
+    attach, cluster, demo, drain, engine, host, leave, network, service, status, support,
 };
 
 fn main() -> ExitCode {
@@ -90,6 +90,8 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Node(args)) => {
             return match args.action {
                 NodeAction::Ls(args) => block_on(cluster::nodes(&args)),
+                NodeAction::Drain(args) => block_on(drain::drain(&args)),
+                NodeAction::Resume(args) => block_on(drain::resume(&args)),
                 NodeAction::Rm(args) => block_on(leave::remove(&args)),
                 NodeAction::Prune(args) => block_on(leave::prune(&args)),
             };

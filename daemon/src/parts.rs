@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use diagnostic::api::Problem;
 use libnetwork::Controller;
-use libnetwork::controller::Endpoint;
-use libnetwork::engine::{Health, Rights};
+use libnetwork::engine::Reconciler;
 use libnetwork::fault::Fault;
 use libnetwork::keys::invitations::Invitations;
 use libnetwork::keys::rotation::Keys;
@@ -124,19 +123,14 @@ impl Parts {
         plugged.ok_or_else(|| Problem::starting("this host has just started"))
     }
 
-    /// Returns the health of an endpoint's container, as its engine reports it.
-    pub(crate) fn health(&self, endpoint: &Endpoint) -> Option<Health> {
+    /// Returns the reconcilers of this host's engines, by the names of the engines.
+    pub(crate) fn engines(&self) -> BTreeMap<String, Reconciler> {
         let started = self.started.borrow().clone();
-        let name = endpoint.name.as_str();
-        match endpoint.engine()? {
-            "docker" => started.docker?.health(name),
-            "podman" => started.plugged?.podman.health(name),
-            other => started
-                .plugged?
-                .users
-                .podman(Rights::user_of(other)?)?
-                .health(name),
-        }
+        let plugged = started.plugged.into_iter();
+        let podmans = plugged.flat_map(|it| it.users.podmans().into_iter().chain([it.podman]));
+        let docker = started.docker.map(|it| it.reconciler());
+        let all = podmans.map(|it| it.reconciler()).chain(docker);
+        all.map(|it| (it.engine_name().to_owned(), it)).collect()
     }
 
     /// Returns the faults that affect the containers of this host.

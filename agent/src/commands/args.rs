@@ -18,7 +18,8 @@ use diagnostic::flags::ServerArgs;
 use networkdb::{NetworkId, NodeName};
 
 pub(crate) use self::cluster::{
-    CheckArgs, EventsArgs, ListArgs, NodeAction, NodeArgs, PruneArgs, PsArgs, RemoveArgs,
+    CheckArgs, DrainArgs, EventsArgs, ListArgs, NodeAction, NodeArgs, PruneArgs, PsArgs,
+    RemoveArgs, ResumeArgs,
 };
 pub(crate) use self::containers::{
     AttachArgs, CniArgs, DetachArgs, EndpointArgs, EngineAction, EngineArgs, RemoveEngineArgs,
@@ -206,7 +207,7 @@ pub(crate) enum Command {
     /// Prints one line for each further finding. Queries only this host's agent, which also monitors the other
     /// hosts. Exit codes: 0 all is well; 1 something is not; 2 wrong usage; 3 the agent does not answer.
     Status(StatusArgs),
-    /// List the hosts of the cluster, or remove dead ones
+    /// List the hosts of the cluster, drain one, or remove dead ones
     ///
     /// `ls` asks all hosts. Exit codes: 0 listed, also if some do not answer; 2 wrong usage; 3 agent not reachable.
     Node(NodeArgs),

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::args::{ListArgs, OutputFormat, PsArgs};
 use super::remedy::is_read;
-use super::report::{Refused, exit_code, print_json, print_table};
+use super::report::{Refused, exit_code, print_columns, print_json, print_table};
 
 /// A container with the names of its host and network.
 #[derive(Debug, Serialize)]
@@ -37,12 +37,17 @@ pub(crate) async fn nodes(args: &ListArgs) -> Result<ExitCode> {
         }
         let row = |host: &ClusterHost| {
             let mark = if host.node == cluster.node { " *" } else { "" };
+            let state = format!(
+                "{}{}",
+                host.state,
+                if host.drained { ",drained" } else { "" }
+            );
             [
                 format!("{}{mark}", host.name),
                 or_dash(host.address),
                 match host.down_seconds.filter(|_| is_read()) {
-                    Some(seconds) => format!("{} for {}", host.state, span(seconds)),
-                    None => host.state.to_string(),
+                    Some(seconds) => format!("{state} for {}", span(seconds)),
+                    None => state,
                 },
                 host.version.clone(),
                 or_dash(host.round_trip_ms.map(|it| format!("{it:.1} ms"))),
@@ -147,45 +152,65 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
     if args.list.output == OutputFormat::Json {
         return print_json(&all);
     }
-    // Show the last known containers only at a terminal, because a script would take each row for a running container.
+    // Show the last known and the crashed containers only at a terminal, because a script would take each row for a
+    // running container.
     let last = cluster
         .hosts
         .iter()
         .filter(|_| is_read())
         .flat_map(|it| it.last_containers.iter().flatten());
-    let mut last = with_names(&cluster, last);
-    last.retain(is_wanted);
-    print_containers(&all, &last);
+    let is_down = |it: &&ClusterContainer| !cluster.containers.iter().any(|own| own.is_same(it));
+    let crashing = cluster
+        .crashing
+        .iter()
+        .filter(|it| is_read() && is_down(it));
+    all.extend(with_names(&cluster, crashing.chain(last)));
+    all.retain(is_wanted);
+    print_containers(&cluster, &all, args.wide);
     Ok(())
 }
 
-/// Prints the `running` containers, and the `last` known containers of hosts that do not answer.
-fn print_containers(running: &[Listed<'_>], last: &[Listed<'_>]) {
-    let running = running.iter().map(|it| (it, or_dash(it.container.health)));
-    let last = last.iter().map(|it| (it, "last known".to_owned()));
-    let rows = running.chain(last).map(|(it, health)| {
+/// Prints containers. The words of the column `HEALTH` belong to the services in `SERVICE`, in the same order.
+fn print_containers(cluster: &Cluster, all: &[Listed<'_>], is_wide: bool) {
+    let rows = all.iter().map(|it| {
+        let container = it.container;
+        let services = container.services.iter();
+        let words = joined(services.clone().filter_map(|it| it.health));
+        let health = match cluster.crashing.iter().find(|it| it.is_same(container)) {
+            Some(crash) => or_dash(crash.health),
+            None if cluster
+                .hosts
+                .iter()
+                .any(|it| it.node == container.node && it.reason.is_some()) =>
+            {
+                "last known".to_owned()
+            }
+            None => words.unwrap_or_else(|| or_dash(container.health)),
+        };
         [
-            it.container.name.clone(),
+            container.name.clone(),
             it.host.to_owned(),
             it.network_name.to_owned(),
             it.addresses(),
-            or_dash(it.container.service.as_ref()),
+            or_dash(joined(services.map(|it| &it.name))),
             health,
-            or_dash(it.container.engine.as_ref()),
+            or_dash(container.engine.as_ref()),
+            or_dash(container.uptime_seconds.map(span)),
+            or_dash(container.image.as_ref()),
         ]
     });
-    print_table(
-        [
-            "CONTAINER",
-            "HOST",
-            "NETWORK",
-            "ADDRESS",
-            "SERVICE",
-            "HEALTH",
-            "ENGINE",
-        ],
-        rows,
-    );
+    let head = [
+        "CONTAINER",
+        "HOST",
+        "NETWORK",
+        "ADDRESS",
+        "SERVICE",
+        "HEALTH",
+        "ENGINE",
+        "UPTIME",
+        "IMAGE",
+    ];
+    print_columns(head.len() - 2 * usize::from(!is_wide), head, rows);
 }
 
 /// Requests the cluster from the agent.
@@ -267,16 +292,16 @@ fn last_ran(host: &ClusterHost) -> String {
 
 impl Listed<'_> {
     pub(super) fn addresses(&self) -> String {
-        let all: Vec<String> = self
-            .container
-            .addresses
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        or_dash(Some(all.join(",")).filter(|it| !it.is_empty()))
+        or_dash(joined(self.container.addresses.iter()))
     }
 }
 
 fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |it| it.to_string())
+}
+
+/// Joins items with commas. Returns `None` if there are none.
+fn joined(items: impl Iterator<Item = impl ToString>) -> Option<String> {
+    let all = Vec::from_iter(items.map(|it| it.to_string()));
+    (!all.is_empty()).then(|| all.join(","))
 }

@@ -9,6 +9,7 @@ pub(crate) mod cluster;
 pub(crate) mod datapath;
 pub(crate) mod definitions;
 pub(crate) mod demo;
+pub(crate) mod drain;
 pub(crate) mod engine;
 pub(crate) mod events;
 pub(crate) mod expose;

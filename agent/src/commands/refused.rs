@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
 use base::quote::one_line;
+use daemon::api::cluster::ClusterNetwork;
 use daemon::api::networks::NetworkDetails;
 use daemon::process::{print_error, print_line};
 use daemon::text::names::span;
@@ -64,7 +65,19 @@ pub(super) async fn run(client: &Client, args: &ExposeArgs) -> Result<()> {
         [one_line(&it.client), one_line(&it.server), port]
     });
     print_table(["CLIENT", "SERVER", "PORT"], rows);
-    let mut unlabelled = BTreeSet::from_iter(refused.iter().map(|it| &it.server));
+    print_remedies(network);
+    if details.isolated == Isolation::Watch {
+        print_error(&format!(
+            "network {name} is in watch mode, so it still allows these connections. To refuse these connections, run: networkdb network update {name} --isolated"
+        ));
+    }
+    Ok(())
+}
+
+/// Prints the labels that would admit the refused connections.
+fn print_remedies(network: &ClusterNetwork) {
+    let labels = &network.suggested_labels;
+    let mut unlabelled = BTreeSet::from_iter(network.refused.iter().map(|it| &it.server));
     unlabelled.retain(|it| !labels.contains_key(*it));
     if !labels.is_empty() {
         let which = if unlabelled.is_empty() { "all" } else { "some" };
@@ -75,13 +88,12 @@ pub(super) async fn run(client: &Client, args: &ExposeArgs) -> Result<()> {
     for (server, label) in labels {
         print_line(&one_line(&format!("{server}: networkdb.allow={label}")));
     }
+    if !labels.is_empty() {
+        print_error(
+            "To keep a server running, give the client an identity that it admits instead, with the label networkdb.identity",
+        );
+    }
     for server in unlabelled {
         print_error(&one_line(&format!("{server}: {}", no_label_reason(server))));
     }
-    if details.isolated == Isolation::Watch {
-        print_error(&format!(
-            "network {name} is in watch mode, so it still allows these connections. To refuse these connections, run: networkdb network update {name} --isolated"
-        ));
-    }
-    Ok(())
 }

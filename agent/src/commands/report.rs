@@ -75,12 +75,21 @@ pub(super) fn print_table<const N: usize>(
     head: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) {
+    print_columns(N, head, rows);
+}
+
+/// Prints the first `count` columns of a table.
+pub(super) fn print_columns<const N: usize>(
+    count: usize,
+    head: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) {
     let rows = rows.map(|row| row.map(|cell| one_line(&cell)));
     let rows: Vec<[String; N]> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: [usize; N] = std::array::from_fn(|column| width(column).unwrap_or_default());
     for row in &rows {
-        let cells = row.iter().zip(widths);
+        let cells = row.iter().zip(widths).take(count);
         let cells = cells.map(|(cell, width)| format!("{cell:width$}  "));
         print_line(cells.collect::<String>().trim_end());
     }

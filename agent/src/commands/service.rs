@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use anyhow::Result;
-use base::quote::{one_line, shell_word};
-use daemon::api::cluster::{Cluster, Health};
+use base::quote::{abridged, one_line, shell_word};
+use daemon::api::cluster::{Cluster, ClusterContainer, Health};
 use daemon::api::definitions::EndpointMode;
 use daemon::api::networks::{NetworkDetails, NetworkList};
 use daemon::api::services::{
@@ -19,8 +19,11 @@ use libnetwork::model::services::{Port, Ports, Selection};
 use networkdb::NetworkId;
 
 use super::args::{CreateServiceArgs, Mode, OutputFormat, Scope, ServiceAction, UpdateServiceArgs};
-use super::report::{Refused, exit_code, print_json, print_table};
+use super::report::{Refused, exit_code, print_columns, print_json};
 use super::{closing, cluster};
+
+/// Largest number of crashing containers that a row of `service ls` names.
+const CRASHING_MAX: usize = 3;
 
 /// The services that a command operates on: all of them, or those of the network that `--network` selects.
 struct Found {
@@ -74,10 +77,10 @@ impl Found {
         })
     }
 
-    /// Works like [`Found::read`], and also asks the other hosts for the containers that this host does not know.
+    /// Works like [`Found::read`], and also asks all hosts for the containers that the records of this host lack.
     async fn read_all(client: &Client, scope: &Scope) -> Result<Self> {
         let mut found = Self::read(client, scope).await?;
-        if found.services.iter().any(|it| it.containers.is_none()) {
+        if !found.services.is_empty() {
             add_containers(&mut found.services, &cluster::read(client, false).await?);
         }
         Ok(found)
@@ -112,24 +115,71 @@ impl Found {
     }
 }
 
-/// Fills in the containers of the services whose networks this host is not attached to.
+/// Adds the containers that keep crashing, and all containers of the networks that this host is not attached to.
 fn add_containers(services: &mut [ServiceDetails], cluster: &Cluster) {
-    cluster::warn_of_silent(cluster.hosts.iter());
-    for service in services.iter_mut().filter(|it| it.containers.is_none()) {
+    if services.iter().any(|it| it.containers.is_none()) {
+        cluster::warn_of_silent(cluster.hosts.iter());
+    }
+    for service in services {
         let ServiceDetails { name, network, .. } = service;
-        let own = cluster.containers.iter().filter(|it| {
-            it.network == network.as_str() && it.service.as_deref() == Some(name.as_str())
-        });
-        let own = own.map(|it| {
+        let member = |it: &ClusterContainer| {
+            let own = it
+                .in_service(name.as_str())
+                .filter(|_| it.network == network.as_str())?;
             let mut container = ServiceContainer::default();
             container.name = it.name.clone();
             container.node = it.node.clone();
             container.addresses.clone_from(&it.addresses);
-            container.ready = it.health == Some(Health::Ready);
-            container
-        });
-        service.containers = Some(own.collect());
+            container.ready = matches!(own.health, Some(Health::Ready | Health::Failing));
+            container.health = own.health;
+            container.trouble.clone_from(&own.trouble);
+            container.exit_code = it.exit_code;
+            container.other_services = it
+                .services
+                .iter()
+                .filter(|it| *it != own)
+                .cloned()
+                .collect();
+            Some(container)
+        };
+        let running = || cluster.containers.iter().filter_map(member).collect();
+        let all = service.containers.get_or_insert_with(running);
+        for crash in cluster.crashing.iter().filter_map(member) {
+            match all
+                .iter_mut()
+                .find(|it| (&it.name, &it.node) == (&crash.name, &crash.node))
+            {
+                Some(running) => {
+                    (running.health, running.exit_code) = (crash.health, crash.exit_code)
+                }
+                None => all.push(crash),
+            }
+        }
     }
+}
+
+/// Returns the words about the exit of a container that keeps crashing.
+fn exit_of(container: &ServiceContainer) -> String {
+    let code = container.exit_code.map(|it| it.to_string());
+    format!("exit code {}", code.as_deref().unwrap_or("unknown"))
+}
+
+/// Describes the health of a container in a service, and in its other services.
+fn state_of(container: &ServiceContainer) -> String {
+    let word = |health: Option<Health>| health.unwrap_or(Health::NotReady);
+    let mut state = word(container.health).to_string();
+    match (container.health, &container.trouble) {
+        (Some(Health::Crashing), _) => state += &format!(" with {}", exit_of(container)),
+        (_, Some(cause)) => state += &format!(": it {cause}"),
+        (Some(Health::Ready), None) if container.used == Some(true) => {
+            state += ", used by this host"
+        }
+        _ => {}
+    }
+    for other in &container.other_services {
+        state += &format!("; {} in {}", word(other.health), other.name);
+    }
+    one_line(&state)
 }
 
 fn checked(ports: impl IntoIterator<Item = Port>) -> Result<Ports, Refused> {
@@ -266,13 +316,9 @@ async fn list(client: &Client, scope: &Scope) -> Result<()> {
     let rows = found.services.iter().map(|service| {
         let ServiceDetails { name, vip, .. } = service;
         let all = service.containers.as_deref().unwrap_or_default();
-        let ready = format!(
-            "{}/{}",
-            all.iter()
-                .filter(|it| it.ready && it.trouble.is_none())
-                .count(),
-            all.len()
-        );
+        let with = |health| all.iter().filter(move |it| it.health == Some(health));
+        let ready = format!("{}/{}", with(Health::Ready).count(), all.len());
+        let crashing = with(Health::Crashing).map(|it| format!("{} ({})", it.name, exit_of(it)));
         let vip = vip.map_or("-".to_owned(), |vip| vip.to_string());
         [
             name.to_string(),
@@ -280,14 +326,14 @@ async fn list(client: &Client, scope: &Scope) -> Result<()> {
             vip,
             ready,
             service.all_ports().to_string(),
+            abridged(crashing, CRASHING_MAX),
         ]
     });
     let mut rows: Vec<_> = rows.collect();
     rows.sort();
-    print_table(
-        ["NAME", "NETWORK", "VIP", "READY", "PORTS"],
-        rows.into_iter(),
-    );
+    let head = ["NAME", "NETWORK", "VIP", "READY", "PORTS", "CRASHING"];
+    let is_calm = rows.iter().all(|[.., crashing]| crashing.is_empty());
+    print_columns(head.len() - usize::from(is_calm), head, rows.into_iter());
     Ok(())
 }
 
@@ -328,14 +374,7 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
             let name = one_line(&container.name);
             let node = one_line(directory.host(&container.node));
             let addresses = container.addresses.iter().map(|ip| format!("{ip}, "));
-            let state = match (container.ready, &container.trouble) {
-                (true, None) if container.used == Some(true) => {
-                    "ready, used by this host".to_owned()
-                }
-                (true, None) => "ready".to_owned(),
-                (false, None) => "not ready".to_owned(),
-                (_, Some(cause)) => format!("not ready: it {}", one_line(cause)),
-            };
+            let state = state_of(container);
             print(
                 "container:",
                 &format!("{name} on {node}, {}{state}", addresses.collect::<String>()),

@@ -155,7 +155,14 @@ fn of_cluster(cluster: &Cluster) -> (bool, Vec<String>, Value) {
         .is_empty()
         .then(|| match &cluster.hosts[..] {
             [only] => format!("good: {} is well, and is the only host", only.name),
-            all => format!("good: all {} hosts are well", all.len()),
+            all => match all.iter().filter(|it| it.state == HostState::Down).count() {
+                0 => format!("good: all {} hosts are well", all.len()),
+                down => format!(
+                    "good: {} of {} hosts are well, and the rest is drained and down",
+                    all.len() - down,
+                    all.len()
+                ),
+            },
         });
     let up = cluster
         .hosts

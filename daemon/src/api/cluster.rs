@@ -27,6 +27,10 @@ pub struct Cluster {
     /// One element for each container and network, sorted by name and host. The containers of hosts that did not answer
     /// are missing.
     pub containers: Vec<ClusterContainer>,
+    /// The containers that keep crashing, once for each network, without addresses; absent if there are none. While one
+    /// runs, it is in `containers` too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub crashing: Vec<ClusterContainer>,
     /// The problems of all hosts, the most important first. A cause that several hosts share appears once. Empty if the
     /// cluster is healthy.
     pub findings: Vec<ClusterFinding>,
@@ -49,6 +53,10 @@ pub struct ClusterHost {
     pub address: Option<IpAddr>,
     /// The state of the host.
     pub state: HostState,
+    /// True if the host is drained; otherwise absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub drained: bool,
     /// The reason why the host did not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
@@ -215,11 +223,27 @@ pub struct ClusterContainer {
     pub aliases: Vec<String>,
     /// Ports of the host that are forwarded to the container, such as `8080:80/tcp`.
     pub ports: Vec<String>,
-    /// Name of the service that the container belongs to.
+    /// Name of the container's first service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub service: Option<String>,
-    /// The health of the container; absent if the container runs and has no health check.
+    /// All services of the container, each with the container's health in it; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<ContainerService>,
+    /// The name of the container's image; absent if no engine reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub image: Option<String>,
+    /// Seconds since the container started; absent if no engine reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub uptime_seconds: Option<u64>,
+    /// For a container that keeps crashing, the exit code of its last run, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub exit_code: Option<i64>,
+    /// The health of the container, which is `ready` if it is ready in any of its services; absent if the container
+    /// runs and has no health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub health: Option<Health>,
@@ -245,9 +269,27 @@ pub struct ClusterContainer {
     pub withheld: Vec<String>,
 }
 
+/// A container in one of its services.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct ContainerService {
+    /// The name of the service.
+    pub name: String,
+    /// The health of the container in this service; absent if its host did not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub health: Option<Health>,
+    /// True if the container gets new connections of this service, and is known to answer on one of its ports.
+    pub serves: bool,
+    /// The reason why the container fails its check, or does not answer on a port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub trouble: Option<String>,
+}
+
 /// Health of a container.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Health {
     /// The container gets the requests of its service.
@@ -258,8 +300,14 @@ pub enum Health {
     Starting,
     /// The container fails the health check of its engine.
     Unhealthy,
-    /// The container fails the check of its service.
+    /// The container does not pass the check of its service.
+    NotReady,
+    /// The container would be ready, but does not answer on a port of its service.
     Failing,
+    /// The host of the container is drained.
+    Drained,
+    /// The engine restarts the container again and again.
+    Crashing,
     /// The processes of the container are frozen.
     Paused,
     /// The container has received the signal to stop.
@@ -309,7 +357,34 @@ impl Cluster {
     }
 }
 
+impl Health {
+    /// Returns the health of a container in a service, as far as the service's records show it.
+    #[must_use]
+    pub fn in_service(is_ready: bool, has_trouble: bool, is_drained: bool) -> Self {
+        match (is_ready, has_trouble) {
+            (true, false) => Self::Ready,
+            (true, true) => Self::Failing,
+            (false, _) if is_drained => Self::Drained,
+            (false, _) => Self::NotReady,
+        }
+    }
+}
+
 impl ClusterContainer {
+    /// Returns the container's membership in a service. Names are equal regardless of case.
+    #[must_use]
+    pub fn in_service(&self, name: &str) -> Option<&ContainerService> {
+        let mut services = self.services.iter();
+        services.find(|it| it.name.eq_ignore_ascii_case(name))
+    }
+
+    /// Returns true if both are the same container in the same network.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        (&self.name, &self.node, &self.network, &self.engine)
+            == (&other.name, &other.node, &other.network, &other.engine)
+    }
+
     /// Returns the container's identity and allow label in an isolated network; `None` if the identity is unknown.
     pub(crate) fn access(&self) -> Option<Access> {
         Some(Access::new(self.identity.as_ref()?, self.allow.as_deref()))

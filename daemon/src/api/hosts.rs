@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use diagnostic::Call;
+use diagnostic::{Call, Method};
 use ipnet::IpNet;
 use libnetwork::hosts::list;
 use networkdb::NodeName;
@@ -35,10 +35,14 @@ pub struct Host {
     pub address: Option<IpAddr>,
     /// True if the agent of the host answers.
     pub up: bool,
+    /// True if the host is drained; otherwise absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub drained: bool,
     /// Version of the host's agent. The value is `unknown` while the host has published no record about itself.
     pub version: String,
     /// The capabilities of the host's agent. Encryption, isolation and key rotation are refused until every host has
-    /// all capabilities. The list is empty while the version is unknown.
+    /// all capabilities except `drain`. The list is empty while the version is unknown.
     #[schema(value_type = Vec<String>)]
     pub capabilities: BTreeSet<String>,
     /// Largest container MTU that the interfaces of the host allow; absent if the host has not published it.
@@ -59,6 +63,31 @@ pub struct Host {
     pub sole_networks: Vec<String>,
 }
 
+/// The result of draining or resuming a host.
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Drain {
+    /// The name of the host.
+    pub host: String,
+    /// Warnings about the containers that still get connections, the services that have lost their last ready container,
+    /// and the hosts that have not confirmed the change.
+    pub warnings: Vec<String>,
+}
+
+impl Drain {
+    /// Requests to drain a host. With `force`, a service may lose its last ready container.
+    #[must_use]
+    pub fn begin(host: &NodeName, force: bool) -> Call<Self> {
+        Call::new(Method::PUT, &["hosts", host.as_str(), "drain"]).with_query("force", force)
+    }
+
+    /// Requests to resume a host.
+    #[must_use]
+    pub fn end(host: &NodeName) -> Call<Self> {
+        Call::new(Method::DELETE, &["hosts", host.as_str(), "drain"])
+    }
+}
+
 impl Hosts {
     /// Requests all hosts.
     #[must_use]
@@ -74,6 +103,7 @@ impl From<list::Hosts> for Hosts {
             name: host.name,
             address: host.address,
             up: host.is_up,
+            drained: false,
             version: host.version,
             capabilities: host.capabilities,
             mtu: host.underlay.as_ref().and_then(|it| it.mtu),

@@ -13,6 +13,7 @@ use overlay_sync::service::Scheduler;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
+use super::cluster::{ContainerService, Health};
 use super::definitions::EndpointMode;
 
 /// The services of the cluster.
@@ -87,6 +88,18 @@ pub struct ServiceContainer {
     pub addresses: Vec<IpAddr>,
     /// True if the container gets new connections.
     pub ready: bool,
+    /// The health of the container in this service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub health: Option<Health>,
+    /// The exit code of a container that keeps crashing. Only `networkdb service ls` and `inspect` list such containers.
+    /// They take them from `/v1/cluster`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub exit_code: Option<i64>,
+    /// The other services of the container in this network; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_services: Vec<ContainerService>,
     /// The reason why the container does not answer on some or all ports; absent if it answers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]

@@ -14,7 +14,7 @@ use overlay_sync::model::record::Protocol;
 use super::judge::remedy::by_engine;
 use super::judge::{failed, listed};
 use crate::api::check::{CheckRequest, CheckStep, Outcome, Step};
-use crate::api::cluster::{Cluster, ClusterContainer, ClusterService, Health, HostState};
+use crate::api::cluster::{Cluster, ClusterContainer, ClusterService, ContainerService, HostState};
 use crate::rpc::probe::Side;
 use crate::text::directory;
 
@@ -224,7 +224,7 @@ fn sources<'a>(
         .iter()
         .filter(|it| named.host.is_none() && it.name == named.name);
     if found.is_empty() {
-        let is_member = |it: &ClusterContainer| it.service.as_ref() == Some(&named.name);
+        let is_member = |it: &ClusterContainer| it.in_service(&named.name).is_some();
         found = all
             .filter(|it| is_called(it, &named.name) || is_member(it))
             .collect();
@@ -300,7 +300,7 @@ fn targets<'a>(
     let members = |service: &ClusterService| {
         let members = containers
             .clone()
-            .filter(|it| it.service.as_ref() == Some(&service.name));
+            .filter(|it| it.in_service(&service.name).is_some());
         members.collect::<Vec<_>>()
     };
     let mut forms = [text.as_str(), short_name(&text, &suffix)].into_iter();
@@ -466,8 +466,22 @@ impl<'a> Flow<'a> {
 
     /// Returns the containers that get the requests of a service.
     pub(super) fn ready(&self) -> Vec<&'a ClusterContainer> {
-        let ready = self.to.iter().filter(|it| it.health == Some(Health::Ready));
-        ready.copied().collect()
+        let serves = |it: &&'a ClusterContainer| self.membership(it).is_some_and(|it| it.serves);
+        self.to.iter().copied().filter(serves).collect()
+    }
+
+    /// Returns the membership of a container in the service that this flow leads to, or else in its first service.
+    pub(super) fn membership(
+        &self,
+        container: &'a ClusterContainer,
+    ) -> Option<&'a ContainerService> {
+        let tasks = self
+            .query
+            .as_deref()
+            .and_then(|it| it.strip_prefix("tasks."));
+        let name = self.service.map(|it| it.name.as_str()).or(tasks);
+        let named = name.and_then(|it| container.in_service(it));
+        named.or(container.services.first())
     }
 
     /// Returns at most `count` target containers to check, spread over as many hosts as possible. If a service has

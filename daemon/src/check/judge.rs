@@ -10,6 +10,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use base::quote::shell_word;
 use base::quote::{abridged, one_line};
 use libnetwork::fault::{foreign, shown};
 use overlay_sync::model::record::Protocol;
@@ -413,7 +414,7 @@ impl<'a> Observed<'a> {
             .flow
             .to
             .first()
-            .and_then(|it| it.service.as_ref()));
+            .and_then(|it| Some(&self.flow.membership(it)?.name)));
         let name = name.map_or("", String::as_str);
         let network = self.network_name();
         let Some(path) = self.paths.first() else {
@@ -440,21 +441,40 @@ impl<'a> Observed<'a> {
                 &remedy,
             )));
         };
+        let (state, remedy) = self.why_not_ready(path, name);
+        let text = format!("no container of service {name} is ready: {state}");
+        self.fail(step, path.to, text, &remedy)
+    }
+
+    /// Returns why a container is not ready in the service `name`, and the remedy.
+    fn why_not_ready(&self, path: &Path<'a>, name: &str) -> (String, String) {
+        let network = self.network_name();
         let to = &path.to.name;
         let host = shown(self.host(path.to));
-        let (state, remedy) = match (path.to.health, self.port(path)) {
-            (Some(Health::Starting | Health::Failing | Health::Paused), Err(cause))
-                if cause.result == Outcome::Failed =>
-            {
-                (cause.text, cause.remedy.unwrap_or_default())
-            }
-            (Some(Health::Failing), _) if let Some(target) = self.closed_target(path) => (
-                format!("{to} does not listen on {target}, the target of its published port"),
+        let health = self.flow.membership(path.to).and_then(|it| it.health);
+        match (health, self.port(path)) {
+            (Some(Health::Drained), _) => (
+                format!("{to} is on a drained host"),
                 format!(
-                    "correct the server or the target; for the ports, run: networkdb service inspect --network {network} {name}"
+                    "after the maintenance, run: networkdb node resume {}",
+                    shell_word(&path.to.node)
                 ),
             ),
-            (Some(Health::Failing), _) => (
+            (
+                Some(Health::Starting | Health::NotReady | Health::Failing | Health::Paused),
+                Err(cause),
+            ) if cause.result == Outcome::Failed => (cause.text, cause.remedy.unwrap_or_default()),
+            (Some(Health::NotReady | Health::Failing), _)
+                if let Some(target) = self.closed_target(path) =>
+            {
+                (
+                    format!("{to} does not listen on {target}, the target of its published port"),
+                    format!(
+                        "correct the server or the target; for the ports, run: networkdb service inspect --network {network} {name}"
+                    ),
+                )
+            }
+            (Some(Health::NotReady | Health::Failing), _) => (
                 format!("{to} does not pass the check of the service"),
                 format!(
                     "correct the server or the check; for the check, run: networkdb service inspect --network {network} {name}"
@@ -469,8 +489,6 @@ impl<'a> Observed<'a> {
                     &format!("inspect --format '{{{{json .State.Health}}}}' {to}"),
                 ),
             ),
-        };
-        let text = format!("no container of service {name} is ready: {state}");
-        self.fail(step, path.to, text, &remedy)
+        }
     }
 }

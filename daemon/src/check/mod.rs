@@ -68,7 +68,13 @@ pub(crate) async fn run_published(
 fn with_quotes(mut cluster: Cluster) -> Cluster {
     let containers = cluster.containers.iter_mut();
     let names = containers
-        .flat_map(|it| [&mut it.name].into_iter().chain(&mut it.service))
+        .flat_map(|it| {
+            let services = it.services.iter_mut().map(|it| &mut it.name);
+            [&mut it.name]
+                .into_iter()
+                .chain(&mut it.service)
+                .chain(services)
+        })
         .chain(cluster.services.iter_mut().map(|it| &mut it.name))
         .chain(cluster.networks.iter_mut().map(|it| &mut it.name));
     names.for_each(|it| *it = shell_word(it));

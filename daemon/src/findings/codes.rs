@@ -431,6 +431,13 @@ libnetwork::codes! {
         tell("nothing is needed if that is an old address, because no host is missing"),
         INVITE.when("if that host should be in this cluster"),
         PASTE.on("that host");
+    host_drained(host: Id, id: Word) in "note":
+        "{host} is drained, so its containers get no new connections of their services",
+        run("networkdb node resume {id}").when("after the maintenance");
+    drained_host_down(host: Id, id: Word) in "note":
+        "{host} is drained and down",
+        tell("start it after the maintenance"),
+        run("networkdb node resume {id}").when(THEN);
     host_hidden() in "note":
         "direct connections between this host and another one fail, so its gossip takes WireGuard as a detour. Unencrypted networks may not work here",
         tell("nothing is needed for encrypted networks; the cause is a firewall or a VPN between the hosts");

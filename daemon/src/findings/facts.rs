@@ -9,6 +9,7 @@ use libnetwork::fault::{Fault, shown};
 use libnetwork::hosts::list::is_up;
 use libnetwork::hosts::membership::address::AddressState;
 use libnetwork::keys::rotation::Mismatch;
+use networkdb::internal::NodeTag;
 use networkdb::internal::engine::{JoinProgress, MemberState, MemberStatus};
 use networkdb::internal::node::NodeStatus;
 use networkdb::{NetworkId, NodeId};
@@ -45,6 +46,8 @@ pub struct Facts {
     pub(super) members: Vec<MemberStatus>,
     /// The Unix time from which each host has been down, if that is known.
     pub(super) down_since: BTreeMap<NodeId, u64>,
+    /// The hosts that are drained.
+    pub(super) drained: BTreeSet<NodeTag>,
     /// Hosts of the cluster that have no gossip key in common with this one.
     pub(super) mismatches: BTreeMap<IpAddr, Mismatch>,
     /// Number of times that each node was declared down and came back within the last minutes.

@@ -70,6 +70,7 @@ pub(super) fn facts() -> Facts {
         },
         members,
         down_since: BTreeMap::new(),
+        drained: [].into(),
         mismatches: BTreeMap::new(),
         returns: BTreeMap::new(),
         is_cut_off: false,
@@ -117,6 +118,25 @@ fn check(causes: &[String], expected: &[&str]) {
     let is_expected = |(cause, start): (&String, &&str)| cause.starts_with(*start);
     let is_right = causes.len() == expected.len() && causes.iter().zip(expected).all(is_expected);
     assert!(is_right, "{causes:#?} instead of {expected:#?}");
+}
+
+#[test]
+fn outage_of_a_drained_host_is_a_note_and_hides_no_other_host() {
+    let verdict = |drained: &[usize]| {
+        let mut facts = facts();
+        facts.members[1].state = MemberState::Down;
+        facts.members[2].state = MemberState::Down;
+        facts.drained = drained
+            .iter()
+            .map(|at| facts.members[*at].id.tag())
+            .collect();
+        let verdict = judge(&facts);
+        let notes = verdict.notes.iter().map(|it| it.code.function);
+        (verdict.causes.len(), Vec::from_iter(notes))
+    };
+    assert_eq!(verdict(&[1, 2]), (0, vec!["drained_host_down"; 2]));
+    assert_eq!(verdict(&[1]), (1, vec!["drained_host_down"]));
+    assert_eq!(verdict(&[0]), (2, vec!["host_drained"]));
 }
 
 #[test]

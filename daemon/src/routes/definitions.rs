@@ -63,8 +63,11 @@ async fn list_hosts(State(parts): State<Parts>) -> Result<Json<Hosts>, Problem> 
     let known = parts.definitions.hosts().await?;
     let ids = Vec::from_iter(known.iter().map(|it| it.id.clone()));
     let mut hosts = Hosts::from(known);
-    for (host, id) in hosts.hosts.iter_mut().zip(ids).filter(|it| !it.0.up) {
-        host.sole_networks = crate::routes::last_copies::held_only_by(&parts, &[id]);
+    for (host, id) in hosts.hosts.iter_mut().zip(ids) {
+        host.drained = parts.definitions.membership.is_drained(&id);
+        if !host.up {
+            host.sole_networks = crate::routes::last_copies::held_only_by(&parts, &[id]);
+        }
     }
     Ok(Json(hosts))
 }

@@ -209,6 +209,10 @@ async fn remove(
         RemoveError::Write(error) => error.into(),
         RemoveError::Closed(error) => error.into(),
     })?;
+    // A host that joins again after its removal begins undrained.
+    for host in hosts.iter().filter(|it| *it.id.name() == member) {
+        definitions.membership.set_drained(&host.id, false).await?;
+    }
     // The request also succeeds for a host that was removed before.
     if is_down(&member.as_str()) {
         let text = format!("removed {}", foreign(directory.host(member.as_str())));

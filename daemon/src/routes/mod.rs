@@ -10,6 +10,7 @@ mod cluster;
 mod copies;
 mod datapath;
 mod definitions;
+mod drain;
 mod encryption;
 mod endpoints;
 mod engines;
@@ -53,6 +54,8 @@ pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &S
     let membership = parts.definitions.membership.clone();
     let definitions = parts.definitions.clone();
     let of_networks = definitions.clone();
+    let db = parts.db.clone();
+    let of_hosts = membership.clone();
     let without_query = isolation::endpoints()
         .merge(preview::endpoints())
         .merge(closed_ports::endpoints())
@@ -79,6 +82,7 @@ pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &S
         .merge(engines::endpoints(survey))
         .merge(grants::endpoints())
         .merge(leave::endpoints())
+        .merge(drain::endpoints(survey))
         .route_layer(map_response(problems::with_names))
         .with_state(survey.rpc.clone());
     let of_node = status::endpoints(monitor).merge(cluster::endpoints(survey));
@@ -87,6 +91,7 @@ pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &S
         .with_body_limit(BODY_BYTES_MAX)
         .with_endpoints(with_body_problems(of_node))
         .with_metrics(move || std::future::ready(of_findings.families()))
+        .with_metrics(move || std::future::ready(prometheus::host_states(&of_hosts)))
         .with_endpoints(with_body_problems(named))
         .with_ended_nodes(move || membership.map().lives().ended())
         .with_network_names(move |name| of_names.network_id(name));
@@ -95,7 +100,9 @@ pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &S
             .with_metrics(move || std::future::ready(shim.borrow().families()))
             .with_endpoints(with_body_problems(datapath::endpoints(&path)))
             .with_endpoints(services::endpoints(&path))
-            .with_metrics(move || std::future::ready(service_definitions::families(&definitions)))
+            .with_metrics(move || {
+                std::future::ready(service_definitions::families(&db, &definitions))
+            })
             .with_metrics(move || std::future::ready(prometheus::families(&of_networks)))
             .with_metrics(move || metrics::families(path.clone())),
         None => extras,

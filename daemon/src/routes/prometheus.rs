@@ -1,7 +1,7 @@
 //! `/v1/prometheus/targets`: the agents of the cluster, for the service discovery of Prometheus. Also provides the
-//! metric with the names of networks.
+//! metrics with the names of networks and the states of hosts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
@@ -11,6 +11,7 @@ use axum::http::header::HOST;
 use axum::http::uri::Authority;
 use diagnostic::Families;
 use diagnostic::api::{Json, OpenApiRouter, Problem, QueryParams};
+use libnetwork::hosts::membership::Membership;
 use libnetwork::store::Definitions;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -97,6 +98,34 @@ pub(super) fn families(definitions: &Definitions) -> Families {
     families.labelled_gauges(
         "network_info",
         help,
+        rows.iter().map(|labels| (&labels[..], 1.0)),
+    );
+    families
+}
+
+/// Returns the metric that names the hosts which are down or drained, as their scrape targets do.
+pub(super) fn host_states(membership: &Membership) -> Families {
+    let drained = membership.drained();
+    let mut rows = BTreeSet::new();
+    for host in membership.map().hosts().iter() {
+        let name = host.name.as_deref().unwrap_or(host.id.as_str());
+        let address = host.address.map(|it| it.to_string()).unwrap_or_default();
+        let states = [
+            ("down", !host.is_up),
+            ("drained", drained.contains(&host.id.tag())),
+        ];
+        for (state, _) in states.into_iter().filter(|it| it.1) {
+            rows.insert((name.to_owned(), address.clone(), state));
+        }
+    }
+    let rows = rows
+        .iter()
+        .map(|(name, address, state)| [("name", &**name), ("address", address), ("state", state)]);
+    let rows = Vec::from_iter(rows);
+    let mut families = Families::default();
+    families.labelled_gauges(
+        "host_state",
+        "1 for each host that is down, and for each that is drained.",
         rows.iter().map(|labels| (&labels[..], 1.0)),
     );
     families

@@ -12,6 +12,7 @@ use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryP
 use futures_util::future::join_all;
 use libnetwork::model::services::ServiceDefinition;
 use libnetwork::store::{Definitions, ServiceRecord, VipRequest};
+use networkdb::internal::Node;
 use overlay_sync::model::record::Protocol;
 use serde::Deserialize;
 use tokio::time::timeout;
@@ -20,6 +21,7 @@ use utoipa_axum::routes;
 
 use super::definitions::{change_problem, create_problem, status_of};
 use super::encryption::DryRunQuery;
+use crate::api::cluster::{ContainerService, Health};
 use crate::api::definitions::EndpointMode;
 use crate::api::services::{
     ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
@@ -122,14 +124,9 @@ async fn get_service(
         .get(&path.network, &path.service)
         .await;
     let service = service.map_err(change_problem)?;
-    let records = definitions.service_records(&service.network);
-    let mut details = with_containers(
-        service,
-        records.as_ref(),
-        &definitions.backends.trouble_causes(),
-    );
-    mark_used(&rpc, std::slice::from_mut(&mut details)).await;
-    Ok(Json(details))
+    let mut details = describe_all(definitions, vec![service]);
+    mark_used(&rpc, &mut details).await;
+    Ok(Json(details.remove(0)))
 }
 
 /// Replaces the changeable settings of a service.
@@ -172,28 +169,50 @@ async fn remove_service(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Returns a service with its containers. `records` holds the records of its network, if this host knows them.
-fn with_containers(
-    service: ServiceDefinition,
-    records: Option<&BTreeMap<String, Vec<ServiceRecord>>>,
+/// Returns the containers in the records of a network, by the keys of their services.
+fn containers(
+    records: &BTreeMap<String, Vec<ServiceRecord>>,
     troubles: &BTreeMap<(String, IpAddr), String>,
-) -> ServiceDetails {
-    let containers = records.map(|records| {
-        let mut all: BTreeMap<_, ServiceContainer> = BTreeMap::new();
-        let own = records.get(&service.key()).into_iter().flatten();
-        for ServiceRecord { record, host, .. } in own.filter(|it| it.is_visible) {
-            let container = all.entry((host, &record.name)).or_default();
-            container.name = record.name.clone();
-            container.node = host.name().to_string();
-            container.addresses.push(record.endpoint_ip);
-            container.ready = !record.is_service_disabled;
-            container.trouble = troubles.get(&(service.key(), record.endpoint_ip)).cloned();
+) -> BTreeMap<String, Vec<ServiceContainer>> {
+    type Membership = (ContainerService, bool, Vec<IpAddr>);
+    let mut all: BTreeMap<_, BTreeMap<&String, Membership>> = BTreeMap::new();
+    for found in records.values().flatten().filter(|it| it.is_visible) {
+        let record = &found.record;
+        let services = all.entry((&found.host, &record.name)).or_default();
+        let (service, is_ready, addresses) = services.entry(&record.service_id).or_default();
+        addresses.push(record.endpoint_ip);
+        *is_ready = !record.is_service_disabled;
+        service.name.clone_from(&record.service_name);
+        service.trouble = troubles
+            .get(&(record.service_id.clone(), record.endpoint_ip))
+            .cloned();
+        service.health = Some(Health::in_service(
+            *is_ready,
+            service.trouble.is_some(),
+            found.is_drained,
+        ));
+        service.serves = service.health == Some(Health::Ready);
+    }
+    let mut by_service: BTreeMap<String, Vec<_>> = BTreeMap::new();
+    for ((host, name), services) in &all {
+        for (&key, (service, is_ready, addresses)) in services {
+            let others = services.iter().filter(|it| *it.0 != key);
+            by_service
+                .entry(key.clone())
+                .or_default()
+                .push(ServiceContainer {
+                    name: String::clone(name),
+                    node: host.name().to_string(),
+                    addresses: addresses.clone(),
+                    ready: *is_ready,
+                    health: service.health,
+                    other_services: others.map(|(_, it)| it.0.clone()).collect(),
+                    trouble: service.trouble.clone(),
+                    ..ServiceContainer::default()
+                });
         }
-        all.into_values().collect()
-    });
-    let mut details = ServiceDetails::from(service);
-    details.containers = containers;
-    details
+    }
+    by_service
 }
 
 /// Sets `used` on the containers of the services with `near`: true if the data path of this host sends new connections
@@ -292,26 +311,29 @@ pub(super) async fn warnings_of(
     Ok(join_all(asked).await.into_iter().flatten().collect())
 }
 
-/// Returns the metrics that count the containers of each service, for the networks that this host is in.
-pub(super) fn families(definitions: &Definitions) -> Families {
+/// Returns the metrics that count the containers of each service. They cover the networks that this host is in, and
+/// those that no running host is in, because no other host would report that these have no container.
+pub(super) fn families(db: &Node, definitions: &Definitions) -> Families {
+    let states = [
+        Health::Ready,
+        Health::Failing,
+        Health::NotReady,
+        Health::Drained,
+    ];
+    let states = states.map(|it| (it, it.to_string()));
     let mut families = Families::default();
     let mut rows = Vec::new();
     let services = describe_all(definitions, definitions.service_store.known());
     let networks = definitions.network_store.known();
-    for service in &services {
+    let is_known =
+        |it: &&ServiceDetails| it.containers.is_some() || db.peers(&it.network).is_empty();
+    for service in services.iter().filter(is_known) {
         let id = service.network.as_str();
         let name = service.name.as_str();
         let network = networks.find(id).map_or(id, |it| it.name.as_str());
-        let known = service.containers.iter();
-        for (all, state) in
-            known.flat_map(|all| ["ready", "failing", "not-ready"].map(|it| (all, it)))
-        {
-            let state_of = |it: &ServiceContainer| match (it.ready, &it.trouble) {
-                (true, None) => "ready",
-                (true, Some(_)) => "failing",
-                (false, _) => "not-ready",
-            };
-            let count = all.iter().filter(|it| state_of(it) == state).count();
+        for (health, state) in &states {
+            let all = service.containers.iter().flatten();
+            let count = all.filter(|it| it.health == Some(*health)).count();
             rows.push((
                 [("network", network), ("service", name), ("state", state)],
                 count as f64,
@@ -336,11 +358,13 @@ fn describe_all(
     services.sort_by_cached_key(ServiceDefinition::key);
     for services in services.chunk_by(|one, other| one.network == other.network) {
         let records = definitions.service_records(&services[0].network);
-        all.extend(
-            services
-                .iter()
-                .map(|it| with_containers(it.clone(), records.as_ref(), &troubles)),
-        );
+        let mut known = records.map(|it| containers(&it, &troubles));
+        for service in services {
+            let mut details = ServiceDetails::from(service.clone());
+            let own = known.as_mut().map(|it| it.remove(&service.key()));
+            details.containers = own.map(Option::unwrap_or_default);
+            all.push(details);
+        }
     }
     all
 }

@@ -1,9 +1,12 @@
 //! Requests between agents: JSON over channels of the database. Agents of the last release must understand every
 //! request and answer.
 //!
-//! `report` describes this host. `probe` makes the observations of a check, using real `packets`. `published` makes the
-//! observations for a published port of this host. `survey` asks all hosts for their reports, and combines them.
+//! `report` describes this host with its `containers`. `probe` makes the observations of a check, using real `packets`.
+//! `published` makes the observations for a published port of this host. `drain` confirms that a host is drained.
+//! `survey` asks all hosts for their reports, and combines them.
 
+pub(crate) mod containers;
+pub(crate) mod drain;
 pub(crate) mod packets;
 pub(crate) mod probe;
 pub(crate) mod published;
@@ -97,6 +100,8 @@ pub(crate) enum Request {
     },
     /// Succeeds when the host has stored a write. The host attaches to the network if necessary.
     Keep(LastingWrite),
+    /// Succeeds as soon as the host knows that the node with this id is drained (true) or resumed (false).
+    Drained(String, bool),
     #[serde(untagged)]
     Membership(membership::Request),
 }
@@ -184,6 +189,9 @@ impl Rpc {
             Request::Keep(write) => {
                 let kept = self.parts.definitions.network_store.keep(&write).await;
                 encode(&kept.map_err(|it| it.to_string()))
+            }
+            Request::Drained(node, is_drained) => {
+                encode(&drain::await_known(&self.parts, &node, is_drained).await)
             }
             Request::Membership(_) => encode::<()>(&Err("a host does not join itself".to_owned())),
             Request::Published(protocol, port) => {

@@ -1,21 +1,17 @@
 //! The report in which this host describes itself to the host that surveys the cluster.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use libnetwork::controller::Endpoint;
-use libnetwork::{engine, store};
-use overlay_sync::model::isolation::{Grant, RefusedConnection};
+use overlay_sync::model::isolation::RefusedConnection;
 use serde::{Deserialize, Serialize};
 
-use super::{Rpc, now};
+use super::{Rpc, containers, now};
 use crate::api::Note;
-use crate::api::cluster::{ClusterContainer, ClusterNetwork, Health};
+use crate::api::cluster::{ClusterContainer, ClusterNetwork};
 use crate::findings::Located;
-use crate::parts::Parts;
 
 /// Largest number of findings in a report.
 const FINDINGS_MAX: usize = 1_000;
@@ -25,6 +21,7 @@ const FINDINGS_MAX: usize = 1_000;
 #[serde(default)]
 pub(crate) struct Report {
     pub(crate) containers: Vec<ClusterContainer>,
+    pub(crate) crashing: Vec<ClusterContainer>,
     /// The host's local networks that have containers.
     pub(crate) networks: Vec<ClusterNetwork>,
     /// Addresses that the host holds for balancers, stopped containers and other programs, by network.
@@ -58,7 +55,7 @@ impl Rpc {
             // An agent without a controller has no containers.
             Err(_) => Vec::new(),
         };
-        let containers = containers(parts, &endpoints);
+        let containers = containers::running(parts, &endpoints);
         let used: BTreeSet<&str> = containers.iter().map(|it| it.network.as_str()).collect();
         let networks = parts.networks().into_iter();
         let networks = networks
@@ -103,60 +100,8 @@ impl Rpc {
             findings: monitor.latest().into_iter().take(FINDINGS_MAX).collect(),
             notes: monitor.notes().into_iter().take(FINDINGS_MAX).collect(),
             took: now() - start,
+            crashing: containers::crashing(parts),
             containers,
         })
     }
-}
-
-fn containers(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
-    let services = LazyCell::new(|| store::known_services(&parts.db));
-    let is_checked = |endpoint: &Endpoint| {
-        let mut own = services.iter().filter(|it| it.network == endpoint.network);
-        own.any(|it| Some(&it.name) == endpoint.service() && it.check.is_some())
-    };
-    let networks = parts.definitions.network_store.known();
-    let failing = parts.definitions.backends.failing_endpoints();
-    let describe = |endpoint: &Endpoint| {
-        let mut container = ClusterContainer::default();
-        if networks
-            .find(endpoint.network.as_str())
-            .is_some_and(|it| it.is_isolated())
-        {
-            let access = endpoint.access();
-            let text = |(group, ports): Grant| match ports {
-                Some(ports) => format!("{group}:{ports}"),
-                None => group,
-            };
-            container.admits = access.grants().into_iter().map(text).collect();
-            container.identity = Some(access.identity).filter(|it| !it.is_empty());
-            container.allow = access.allow;
-        }
-        container.name = endpoint.name.to_string();
-        container.network = endpoint.network.to_string();
-        container.addresses = endpoint.addresses.iter().map(|net| net.addr()).collect();
-        container.aliases = endpoint.further_names().map(str::to_owned).collect();
-        container.withheld = endpoint.withheld_names().map(str::to_owned).collect();
-        container.ports = endpoint.ports.iter().map(ToString::to_string).collect();
-        container.service = endpoint.service().map(ToString::to_string);
-        container.engine = endpoint.engine().map(str::to_owned);
-        container.health = match parts.health(endpoint) {
-            _ if endpoint.is_ready() && failing.contains(endpoint.id.as_str()) => {
-                Some(Health::Failing)
-            }
-            _ if endpoint.is_ready() => Some(Health::Ready),
-            Some(engine::Health::Starting) => Some(Health::Starting),
-            Some(engine::Health::Unhealthy) => Some(Health::Unhealthy),
-            Some(engine::Health::Paused) => Some(Health::Paused),
-            Some(engine::Health::Stopping) => Some(Health::Stopping),
-            of_engine if container.service.is_none() => of_engine.map(|_| Health::Healthy),
-            _ if endpoint.has_check() || is_checked(endpoint) => Some(Health::Failing),
-            _ => Some(Health::Starting),
-        };
-        container
-    };
-    endpoints
-        .iter()
-        .filter(|it| !it.is_starting)
-        .map(describe)
-        .collect()
 }

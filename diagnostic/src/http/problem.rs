@@ -109,6 +109,8 @@ impl Problem {
         pub(crate) read_only, CONFLICT, "read-only", "The table belongs to the agents";
         /// This node has the only copy of lasting entries.
         pub last_copy, CONFLICT, "last-copy", "Lasting entries would be lost";
+        /// A service would lose its last ready container.
+        pub last_ready, CONFLICT, "last-ready", "A service would lose its last ready container";
         /// Containers use the networks of this host.
         pub in_use, CONFLICT, "in-use", "Containers use the networks of this host";
         /// Another network or service of the cluster already uses the name, the VNI or the address.

@@ -24,7 +24,7 @@ pub(crate) struct EndpointChange {
     /// Network namespace of the container that holds the endpoint's interface.
     pub(crate) namespace: Option<PathBuf>,
     pub(crate) member: Option<Option<Member>>,
-    pub(crate) is_serving: Option<bool>,
+    pub(crate) served: Option<BTreeSet<Name>>,
     pub(crate) listed_ports: Option<BTreeSet<u16>>,
     pub(crate) claimed: Option<Claimed>,
     pub(crate) withheld: Option<Withheld>,
@@ -171,7 +171,9 @@ impl ControllerState {
         }
         endpoint.mac = change.mac.or(endpoint.mac);
         endpoint.member = change.member.unwrap_or(endpoint.member);
-        endpoint.is_serving = change.is_serving.unwrap_or(endpoint.is_serving);
+        if let Some(served) = &change.served {
+            endpoint.set_served(served);
+        }
         endpoint.listed_ports = change.listed_ports.unwrap_or(endpoint.listed_ports);
         endpoint.claimed = change.claimed.or(endpoint.claimed);
         endpoint.withheld = change.withheld.unwrap_or(endpoint.withheld);

@@ -142,6 +142,7 @@ impl ControllerState {
             uses_gateway: false,
             member: None,
             is_serving: false,
+            unserved: std::collections::BTreeSet::new(),
             is_starting: new.is_for_engine,
             is_of_engine: false,
             engine: None,

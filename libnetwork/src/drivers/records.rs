@@ -20,18 +20,17 @@ pub async fn publish_names(
     definitions: &Definitions,
     endpoint: &Endpoint,
 ) -> Result<(), WriteError> {
-    let mut services: Vec<_> = endpoint
-        .services()
-        .map(|(name, labels)| {
-            (
-                definitions
-                    .service_store
-                    .named_like(&endpoint.network, name),
-                labels,
-            )
-        })
-        .collect();
-    services.resize(services.len().max(1), (None, None));
+    let is_drained = definitions.membership.is_drained(definitions.node.id());
+    let mut services = Vec::from_iter(endpoint.services().map(|(name, labels)| {
+        let store = &definitions.service_store;
+        let is_enabled = !is_drained && endpoint.is_ready_in(name);
+        (
+            store.named_like(&endpoint.network, name),
+            labels,
+            is_enabled,
+        )
+    }));
+    services.resize(services.len().max(1), (None, None, false));
     let networks = definitions.network_store.known();
     let isolated = networks
         .get(&endpoint.network)
@@ -39,8 +38,9 @@ pub async fn publish_names(
     let access = isolated.map(|_| endpoint.access());
     for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
         let mut stale = further_keys(names, key);
-        for (number, (service, labels)) in services.iter().enumerate() {
+        for (number, (service, labels, is_enabled)) in services.iter().enumerate() {
             let mut record = record_of(endpoint, address.addr(), service.as_ref(), *labels);
+            record.is_service_disabled = service.is_some() && !is_enabled;
             let key = match number {
                 0 => key.to_string(),
                 _ if service.is_none() => continue,
@@ -124,7 +124,6 @@ fn record_of(
         record.service_id = service.key();
         record.virtual_ip = service.vip;
         record.aliases = service.aliases.iter().map(ToString::to_string).collect();
-        record.is_service_disabled = !member.is_ready || !endpoint.is_serving;
     }
     record
 }

@@ -26,6 +26,7 @@
 mod apply;
 mod asker;
 mod claims;
+mod crashes;
 mod notes;
 mod plan;
 mod reconciler;
@@ -46,7 +47,10 @@ pub use self::snapshot::{
     Attachment, Container, Health, Network, Role, Settings, Snapshot, Swarm, Task,
 };
 #[doc(hidden)]
-pub use self::snapshot::{Details, Placeholder, SwarmService};
+pub use self::{
+    crashes::Crash,
+    snapshot::{Details, Placeholder, Restarts, SwarmService},
+};
 use crate::NetworkDefinition;
 #[doc(hidden)]
 pub use crate::model::claims::Volume;

@@ -17,6 +17,7 @@ use tracing::{debug, warn};
 
 use super::apply::fault;
 use super::claims::ClaimTables;
+use super::crashes::{Crash, Crashes};
 use super::plan::{Facts, Memory, Plan, Pool, Requested, Step, plan};
 use super::{Container, Engine, Network, Rights, Snapshot, SwarmChange};
 use crate::controller::{Controller, Endpoint};
@@ -85,6 +86,7 @@ pub(super) struct State {
     /// time.
     pub(super) pools: Option<BTreeMap<IpNet, Pool>>,
     schedule: Schedule<Step>,
+    crashes: Crashes,
     /// Number of full readings that callers have asked for.
     asked: u64,
     /// Set while the engine does not answer: the start time of the first failed reading, and the last error.
@@ -165,7 +167,7 @@ impl Reconciler {
             if refresh {
                 next_refresh = began + PERIOD;
             }
-            let next = match self.round(refresh, &mut running).await {
+            let mut next = match self.round(refresh, &mut running).await {
                 true => self
                     .state()
                     .schedule
@@ -173,6 +175,10 @@ impl Reconciler {
                     .map_or(next_refresh, |due| due.min(next_refresh)),
                 false => self.now() + RETRY_PAUSE,
             };
+            // A crash loop ends without an event.
+            if !self.state().crashes.found.is_empty() {
+                next = next.min(self.now() + RETRY_PAUSE);
+            }
             self.report();
             let is_busy = self.state().schedule.is_busy();
             self.0.progress.send_modify(|progress| {
@@ -212,7 +218,10 @@ impl Reconciler {
         state.running.retain(|_| !refresh);
         match observed {
             Ok(Some(snapshot)) => self.start_steps(&mut state, snapshot, running),
-            Ok(None) => state.schedule.clear(),
+            Ok(None) => {
+                state.schedule.clear();
+                state.crashes = Crashes::default();
+            }
             Err(error) => {
                 state.silence = state
                     .silence
@@ -311,6 +320,7 @@ impl Reconciler {
             memory: &state.memory,
         });
         super::notes::add(engine, &snapshot, &definitions, &mut plan);
+        state.crashes.update(engine, &snapshot, &mut plan, now);
         if let Some(rights) = &rights {
             rights.restrict(&mut plan, ignored);
         }
@@ -519,6 +529,28 @@ impl Reconciler {
     #[must_use]
     pub fn health(&self, container: &str) -> Option<super::Health> {
         self.state().containers.get(container)?.health
+    }
+
+    /// Returns the name of the engine.
+    #[must_use]
+    pub fn engine_name(&self) -> &str {
+        self.0.engine.name()
+    }
+
+    /// Returns the containers that keep crashing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn crashes(&self) -> Vec<Crash> {
+        self.state().crashes.found.clone()
+    }
+
+    /// Returns the image of a container, and the time of its last start in RFC 3339 format.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn run_of(&self, container: &str) -> Option<(String, String)> {
+        let state = self.state();
+        let details = &state.containers.get(container)?.details;
+        Some((details.image.clone(), details.started.clone()))
     }
 
     /// Returns what `select` finds in the containers that ran when the engine was last read.

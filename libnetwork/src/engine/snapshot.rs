@@ -196,6 +196,9 @@ pub struct Container {
     /// The reason why a container with a restart policy is down, if its user may have wanted that. It is only reported.
     #[doc(hidden)]
     pub left_stopped: Option<String>,
+    /// The restarts by its restart policy.
+    #[doc(hidden)]
+    pub restarts: Restarts,
     /// The container's labels that begin with `networkdb.`.
     pub labels: BTreeMap<String, String>,
     /// The container's service in swarm.
@@ -243,6 +246,18 @@ pub struct Container {
     /// Further properties of the container.
     #[doc(hidden)]
     pub details: Details,
+}
+
+/// The restarts of a container by its restart policy.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Restarts {
+    /// Their number since a command has started the container.
+    pub count: u64,
+    /// True while the container waits for its next restart.
+    pub is_pending: bool,
+    /// The exit code of the last run that has ended, if it is known.
+    pub exit_code: Option<i64>,
 }
 
 /// Further properties of a container. Most of them are only needed to list the container for discovery.

@@ -196,6 +196,10 @@ crate::codes! {
     port_serves_nobody(port: Text, service: Text, network: Text, cause: Phrase) in "service":
         "port {port} of service {service} in network {network} serves nobody: {cause}",
         tell("repair the container, or correct the target of the port or the check");
+    replica_crashing(container: Text, services: Words, code: Word, engine: Word, target: Word) in "endpoint":
+        "container {container} of service {services} keeps crashing, with exit code {code}",
+        tell("correct the cause, or stop the container"),
+        run("{engine} logs --tail 20 {target}").when("to see why it exits");
     service_not_ready(service: Word, network: Word, cause: Phrase) in "service":
         "service {service} of network {network} has running containers, but none is ready: {cause}",
         tell("repair the container, or correct its check; if it is not a server, take it out of the service"),
@@ -316,6 +320,10 @@ crate::codes! {
         RETRIED,
         run("{engine} rm {target}").when("if it is no longer needed"),
         run("{engine} update --restart no {target}").when("if it should stay stopped");
+    container_crashing(container: Text, code: Word, engine: Word, target: Word) in "note":
+        "container {container} keeps crashing, with exit code {code}",
+        tell("correct the cause, or stop the container"),
+        run("{engine} logs --tail 20 {target}").when("to see why it exits");
     container_left_stopped(container: Text, reason: Text, engine: Word, target: Word) in "note":
         "container {container} has a restart policy, but stays stopped, because a user may have stopped it: {reason}",
         run("{engine} start {target}").when("if it should run"),

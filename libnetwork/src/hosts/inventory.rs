@@ -31,7 +31,7 @@ pub struct Inventory {
     pub containers: Vec<Item>,
     /// Number of elements that were omitted because of the limit.
     pub omitted: usize,
-    /// The services that `containers` does not show, each with its network. They belong to omitted containers, or to
+    /// The services that are not the first one of a listed container, each with its network. They belong to omitted containers, or to
     /// containers with several services.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     further_services: BTreeSet<(NetworkId, String)>,
@@ -46,9 +46,12 @@ pub struct Item {
     pub network: NetworkId,
     /// The container's addresses in that network.
     pub addresses: Vec<IpAddr>,
-    /// Name of its service.
+    /// Name of its first service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
+    /// Names of its other services.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_services: Vec<String>,
 }
 
 impl Inventory {
@@ -81,7 +84,11 @@ impl Inventory {
     }
 
     fn new(endpoints: &[&Endpoint]) -> Self {
+        let mut room = 0..FURTHER_MAX;
         let listed = endpoints.iter().take(LISTED_MAX).map(|it| Item {
+            other_services: Vec::from_iter(
+                (it.service_names().skip(1).zip(&mut room)).map(|it| it.0.to_string()),
+            ),
             name: it.name.to_string(),
             network: it.network.clone(),
             addresses: it.addresses.iter().map(|net| net.addr()).collect(),
@@ -177,6 +184,7 @@ mod tests {
                 network: cluster(),
                 addresses: Vec::new(),
                 service: None,
+                other_services: Vec::new(),
             })),
             ..Inventory::default()
         };

@@ -38,6 +38,9 @@ const CAPABILITIES: [&str; 9] = [
     "swarm",
 ];
 
+/// A further capability that this host publishes. Only draining needs it.
+const DRAIN: &str = "drain";
+
 /// Limit on the hosts that an error names.
 const NAMED_MAX: usize = 10;
 
@@ -132,8 +135,10 @@ pub struct UnfitHosts {
 impl Capabilities {
     /// Returns the capabilities of this version.
     pub(crate) fn own() -> Self {
-        static OWN: LazyLock<Capabilities> =
-            LazyLock::new(|| Capabilities(Arc::new(CAPABILITIES.map(str::to_owned).into())));
+        static OWN: LazyLock<Capabilities> = LazyLock::new(|| {
+            let names = CAPABILITIES.into_iter().chain([DRAIN]);
+            Capabilities(Arc::new(names.map(str::to_owned).collect()))
+        });
         OWN.clone()
     }
 }
@@ -211,6 +216,12 @@ impl Host {
         CAPABILITIES
             .iter()
             .all(|it| self.capabilities.contains(*it))
+    }
+
+    /// Returns true if the host is known to support `node drain`.
+    #[must_use]
+    pub fn knows_drain(&self) -> bool {
+        self.capabilities.contains(DRAIN)
     }
 
     /// Returns true if the host has a record that lacks a capability. Only an upgrade makes such a host fit.
@@ -379,7 +390,7 @@ mod tests {
     #[test]
     fn own_record_has_the_names_that_other_hosts_require() {
         let record = json!(HostRecord::new("h".into(), "2".into(), Epoch(1)));
-        let names = "addresses encryption invitations isolation near network-features service-options services swarm";
+        let names = "addresses drain encryption invitations isolation near network-features service-options services swarm";
         assert_eq!(
             record["capabilities"],
             json!(Vec::from_iter(names.split(' ')))

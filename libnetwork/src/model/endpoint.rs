@@ -131,9 +131,12 @@ pub struct Endpoint {
     /// The endpoint's membership in services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) member: Option<Member>,
-    /// The container has passed the check of its service, or has opened its port.
+    /// The container has passed the check of one of its services, or has opened its port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_serving: bool,
+    /// The services for which `is_serving` does not hold.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) unserved: BTreeSet<Name>,
     /// The TCP ports to which the clients of discovery connect. The host checks them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) listed_ports: BTreeSet<u16>,
@@ -227,18 +230,41 @@ impl Endpoint {
         self.member.as_ref().map(|member| &member.service)
     }
 
-    /// Returns true if the endpoint gets the requests of its service.
-    #[must_use]
-    pub fn is_ready(&self) -> bool {
-        self.is_serving && self.member.as_ref().is_some_and(|member| member.is_ready)
+    /// Returns the names of all its services.
+    pub fn service_names(&self) -> impl Iterator<Item = &Name> {
+        self.services().map(|(name, _)| name)
     }
 
-    /// Returns true if the endpoint's container has a label with a check.
+    /// Returns true if the endpoint is ready for the requests of its first service.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.service().is_some_and(|it| self.is_ready_in(it))
+    }
+
+    /// Returns true if the endpoint is ready for the requests of a service.
+    #[must_use]
+    pub fn is_ready_in(&self, service: &Name) -> bool {
+        self.member.as_ref().is_some_and(|it| it.is_ready) && self.served().contains(service)
+    }
+
+    /// Returns the services whose checks the container has passed.
+    pub(crate) fn served(&self) -> BTreeSet<Name> {
+        let is_served = |it: &&Name| self.is_serving && !self.unserved.contains(*it);
+        self.service_names().filter(is_served).cloned().collect()
+    }
+
+    pub(crate) fn set_served(&mut self, served: &BTreeSet<Name>) {
+        self.is_serving = !served.is_empty();
+        let is_exception = |it: &&Name| self.is_serving && !served.contains(*it);
+        self.unserved = self.service_names().filter(is_exception).cloned().collect();
+    }
+
+    /// Returns true if the endpoint's container has a label with a check for a service.
     #[doc(hidden)]
     #[must_use]
-    pub fn has_check(&self) -> bool {
+    pub fn has_check(&self, service: &Name) -> bool {
         self.services()
-            .any(|(_, labels)| labels.is_some_and(|it| it.check.is_some()))
+            .any(|(name, labels)| name == service && labels.is_some_and(|it| it.check.is_some()))
     }
 
     /// Returns true if the endpoint belongs to a container, not to the host, and that container has started.

@@ -1,6 +1,6 @@
 //! Information that hosts share about the containers of services, in addition to their endpoint records.
 //!
-//! A host publishes a [`Trouble`] for each of its containers that fails to answer. A host also *holds* each service
+//! A host publishes a [`Trouble`] for each of its containers that fails in a service. A host also *holds* each service
 //! that is named in the labels of one of its containers, even a stopped container. A held service is not removed
 //! automatically.
 
@@ -20,7 +20,7 @@ use crate::hosts::membership::Membership;
 use crate::model::services::{Labels, Port, ServiceDefinition};
 use crate::model::tables::{cluster, delete};
 
-/// Table with the troubles, under the ids of the endpoints.
+/// Table with the troubles. Each key begins with the id of an endpoint.
 const TROUBLES: &str = "service-troubles";
 
 /// Table that lists which engine on which host holds a service. Its keys are `NETWORK/SERVICE/ENGINE/HOST`, with the
@@ -40,7 +40,7 @@ pub struct Backends {
 /// The failure of a running container to answer on the ports of its services.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Trouble {
-    /// The keys of the container's services. If the container is listed for discovery, the discovery key is included
+    /// The keys of the affected services. If the container is listed for discovery, the discovery key is included
     /// too.
     pub(crate) services: Vec<String>,
     pub(crate) addresses: Vec<IpAddr>,
@@ -62,6 +62,8 @@ pub(crate) struct Replica {
     /// False if its host has failed.
     pub(crate) is_visible: bool,
     pub(crate) is_ready: bool,
+    /// True if its host is drained.
+    pub(crate) is_drained: bool,
     /// The service settings that the container's labels request.
     pub(crate) labels: Labels,
     /// The limits for the published ports that lead to the container.
@@ -79,6 +81,7 @@ impl From<ServiceRecord> for Replica {
             address: record.endpoint_ip,
             is_visible: found.is_visible,
             is_ready: !record.is_service_disabled,
+            is_drained: found.is_drained,
             limits: PortLimits::of_record(&record.ingress_ports),
             labels: Labels::of_record(record.ingress_ports),
             user: found.user,
@@ -109,6 +112,7 @@ pub(crate) fn obstacle(
         let narrower = port.zip(replica.limits.as_ref()).is_some_and(is_narrower);
         let narrower = narrower.then_some("has a label networkdb.publish that excludes this port");
         let cause = narrower
+            .or(replica.is_drained.then_some("is on a drained host"))
             .or(trouble.map(|it| it.cause.as_str()))
             .or(unready)?;
         Some(format!("container {} {cause}", replica.name))
@@ -154,15 +158,16 @@ impl Backends {
             .collect()
     }
 
-    /// Returns the ids of this host's endpoints that answer on no port of their services.
+    /// Returns the causes of this host's troubles, by the key of their service and their address. The flag is true if
+    /// the container answers on no port of that service.
     #[must_use]
-    pub fn failing_endpoints(&self) -> BTreeSet<String> {
-        let own = self.own_troubles().into_iter();
-        let failing = own.filter_map(|(id, it)| it?.ports.is_none().then_some(id));
-        failing.collect()
+    pub fn own_trouble_causes(&self) -> BTreeMap<(String, IpAddr), (String, bool)> {
+        let all = by_address(self.own_troubles().into_values().flatten()).into_iter();
+        all.map(|(at, it)| (at, (it.cause, it.ports.is_none())))
+            .collect()
     }
 
-    /// Returns the troubles that this host has reported, by endpoint.
+    /// Returns the troubles that this host has reported, by their keys.
     pub(crate) fn own_troubles(&self) -> BTreeMap<String, Option<Trouble>> {
         let own = self
             .trouble_table()
@@ -172,16 +177,16 @@ impl Backends {
             .collect()
     }
 
-    /// Publishes the trouble of an endpoint. `None` withdraws it.
+    /// Publishes a trouble. `None` withdraws it.
     pub(crate) async fn set_trouble(
         &self,
-        endpoint: &str,
+        key: &str,
         trouble: Option<&Trouble>,
     ) -> Result<(), WriteError> {
         let table = self.trouble_table();
         match trouble.map(|it| serde_json::to_vec(it).expect("texts and numbers are JSON")) {
-            Some(value) => table.put(endpoint, &value).await.map(drop),
-            None => delete(&table, endpoint).await,
+            Some(value) => table.put(key, &value).await.map(drop),
+            None => delete(&table, key).await,
         }
     }
 

@@ -7,6 +7,7 @@ use networkdb::{Closed, NetworkId, NodeId, TableName};
 use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, Rootless};
 
 use super::Backends;
+use crate::hosts::membership::drain;
 
 /// The record of a container in a service.
 #[derive(Clone, Debug)]
@@ -18,6 +19,8 @@ pub struct ServiceRecord {
     pub host: NodeId,
     /// False if the container's host is down.
     pub is_visible: bool,
+    /// True if the container's host is drained.
+    pub is_drained: bool,
     /// The user who runs the container without root.
     pub(crate) user: Option<String>,
 }
@@ -41,6 +44,14 @@ impl Backends {
         self.node.is_attached(network).then_some(found)
     }
 
+    /// Returns true if a host still offers a container to new connections, in a network that this host is in.
+    #[must_use]
+    pub fn has_enabled_records(&self, host: &NodeId) -> bool {
+        let networks = self.node.networks().into_iter();
+        let mut all = networks.flat_map(|it| read(&self.node, &it));
+        all.any(|it| it.host == *host && it.is_visible && !it.record.is_service_disabled)
+    }
+
     /// Returns true if this host knows all containers of a network. That is the case if this host has synced the
     /// network, or if no host is attached to the network.
     pub(crate) async fn knows_containers(&self, network: &NetworkId) -> Result<bool, Closed> {
@@ -58,6 +69,7 @@ impl Backends {
 pub(super) fn read(db: &Node, network: &NetworkId) -> Vec<ServiceRecord> {
     let name = TableName::new(ENDPOINT_TABLE).expect("a short name");
     let mut found = Vec::new();
+    let drained = drain::drained(db);
     let tables = db.store().network(network);
     if let Some(table) = tables.and_then(|tables| tables.table(&name)) {
         table.walk(|held| {
@@ -67,6 +79,7 @@ pub(super) fn read(db: &Node, network: &NetworkId) -> Vec<ServiceRecord> {
                 found.push(ServiceRecord {
                     host: held.owner().node.clone(),
                     is_visible: held.value().is_some(),
+                    is_drained: drained.contains(&held.owner().node.tag()),
                     user: value.and_then(Rootless::user_in),
                     record,
                 });

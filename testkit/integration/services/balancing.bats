@@ -90,7 +90,7 @@ all_are_good() {
     eventually served_by a,b 10.77.0.4 8080 on 1
     touch "$BATS_TEST_TMPDIR/b.sick"
     eventually served_by a 10.77.0.4 8080 on 1
-    on 3 networkdb service inspect web | grep 'b on .*not ready'
+    on 3 networkdb service inspect web | grep 'b on .*not-ready'
     touch "$BATS_TEST_TMPDIR/a.sick"
     eventually served_by ConnectionRefusedError "$vip" 80 inside a
     resolves "$vip" web "$(pid_in a)"

@@ -91,6 +91,26 @@ END
     eventually at 3 networkdb status
 }
 
+@test "each service judges a container by its own check" {
+    for host in 1 2; do
+        launch $host db$host --label networkdb.service=web,read --label networkdb.check=http:80/web --label networkdb.check.read=http:80/read \
+            --label networkdb.publish=8080:80 --label networkdb.publish.read=8081:80
+    done
+    eventually at 1 docker exec db1 sh -c ': >/www/web'
+    eventually at 2 docker exec db2 sh -c ': >/www/read'
+    eventually served_by db1 10.77.0.4 8080 at 3
+    eventually served_by db2 10.77.0.4 8081 at 3
+    at 3 networkdb ps | grep -E '^db2 .* web,read +not-ready,ready '
+    at 3 networkdb check db1 read:80 | grep db2
+    eventually at 3 sh -c 'networkdb service inspect read | grep "db1 .*not-ready: it fails its check http:80/read.*; ready in web$"'
+
+    at 1 sh -c 'networkdb down; networkdb up' 3>&-
+    throughout 3 served_by db2 10.77.0.4 8081 at 3
+    at 1 docker exec db1 sh -c ': >/www/read'
+    eventually is_listed read 2/2 at 3
+    is_listed web 1/2 at 3
+}
+
 @test "no request fails while a Compose service scales, its containers are replaced, and agents restart" {
     local replicas=${REPLICAS:-4} host container
     compose 1 up -d

@@ -18,9 +18,16 @@ pub(crate) enum NodeAction {
     /// List the hosts with address, state, version, round-trip time and the number of containers
     ///
     /// States: up; down, if the host has failed or its agent is stopped; silent, if its agent runs but does not answer.
-    /// An asterisk marks this host.
+    /// A host can also be drained. An asterisk marks this host.
     #[command(alias = "list")]
     Ls(ListArgs),
+    /// Stop sending new connections of services to the containers of a host, for maintenance
+    ///
+    /// Open connections continue, and the containers keep running. The host stays drained across reboots, and while it is
+    /// down, `networkdb status` only has a note. Exit codes: 0 drained, 1 refused, 2 wrong usage, 3 agent not reachable.
+    Drain(DrainArgs),
+    /// Send new connections to the containers of a drained host again
+    Resume(ResumeArgs),
     /// Remove hosts that are down and will not return, and free their addresses
     ///
     /// Run it on any other host. A removed host stays out until it joins with a new invitation, unless it is ephemeral. Exit
@@ -29,6 +36,25 @@ pub(crate) enum NodeAction {
     Rm(RemoveArgs),
     /// Remove all hosts that are down, except those whose containers still answer
     Prune(PruneArgs),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct DrainArgs {
+    /// Name, id or address of the host
+    pub(crate) host: NodeName,
+    /// Drain the host although a service loses its last ready container
+    #[arg(short, long)]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ResumeArgs {
+    /// Name, id or address of the host
+    pub(crate) host: NodeName,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -69,6 +95,9 @@ pub(crate) struct PsArgs {
     /// Only the containers of this host; can be repeated
     #[arg(long = "node", value_name = "HOST")]
     pub(crate) nodes: Vec<String>,
+    /// Also show the uptime and the image
+    #[arg(short, long)]
+    pub(crate) wide: bool,
     #[command(flatten)]
     pub(crate) list: ListArgs,
 }

@@ -1,4 +1,5 @@
 use super::*;
+use crate::api::cluster::Health;
 use crate::api::cluster::{ClusterHost, ClusterNetwork, HostState};
 
 /// Returns a cluster with the networks `app` and `db`, and the service `web`.
@@ -18,6 +19,7 @@ pub(in crate::check) fn cluster() -> Cluster {
         it.engine = Some("podman".to_owned());
         it.service = words.get(3).cloned();
         it.health = it.service.as_ref().map(|_| Health::Ready);
+        let it = crate::rpc::containers::complete(&it, &it.node);
         cluster.containers.push(it);
     }
     for (node, id) in [("h1", "app"), ("h2", "db")] {

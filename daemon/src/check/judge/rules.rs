@@ -2,7 +2,8 @@
 
 use base::quote::shell_word;
 use libnetwork::fault::{foreign, shown};
-use overlay_sync::model::isolation::{Isolation, no_label_reason, port_text};
+use libnetwork::model::services::access::USER_PROJECT;
+use overlay_sync::model::isolation::{Access, Isolation, Port, no_label_reason, port_text};
 
 use super::{Judged, Observed, Path, ok, skipped};
 use crate::api::check::Step;
@@ -36,8 +37,14 @@ impl<'a> Observed<'a> {
         let (need, remedy) = match label {
             Some(label) => {
                 let label = shell_word(&format!("networkdb.allow={label}"));
-                let remedy =
+                let mut remedy =
                     format!("if it should, give {who} the label {label}, and deploy it again");
+                if let Some(identity) = admitted_identity(&server, &client, path.port) {
+                    let label = shell_word(&format!("networkdb.identity={identity}"));
+                    remedy += &format!(
+                        "; or, to keep {who} running, deploy the client with the label {label}"
+                    );
+                }
                 (format!("it will need the label {label}"), remedy)
             }
             None => {
@@ -75,5 +82,41 @@ impl<'a> Observed<'a> {
 
     pub(super) fn isolation(&self) -> Isolation {
         self.cluster.isolation(&self.flow.from.network)
+    }
+}
+
+/// Returns an identity with which a server would admit a client, preferably one of the client's own project.
+fn admitted_identity(server: &Access, client: &Access, port: Option<Port>) -> Option<String> {
+    let name = client.identity.rsplit('/').next()?;
+    let groups = server.grants().into_iter().map(|(group, _)| group);
+    let all = groups.map(|it| Access::new(&it.replace('*', name), None));
+    // A rootless container cannot choose its project, and no other container should pose as one of a user.
+    let is_free = |it: &Access| !it.project().is_empty() && !it.project().starts_with(USER_PROJECT);
+    let possible = all.filter(|it| {
+        (is_free(it) && !client.project().starts_with(USER_PROJECT)) && server.admits(it, port)
+    });
+    let best = possible.min_by_key(|it| it.project() != client.project());
+    best.map(|it| it.identity)
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_sync::model::record::Protocol;
+
+    use super::*;
+
+    #[test]
+    fn offered_identity_is_one_that_the_server_admits_at_the_port() {
+        for (allow, client, expected) in [
+            (Some("edge/proxy,shop/web"), "shop/app", Some("shop/web")),
+            (Some("shop/web:80,wiki/web"), "shop/app", Some("wiki/web")),
+            (None, "/backup", Some("shop/backup")),
+            (Some("user.deploy/web"), "shop/app", None),
+            (None, "user.deploy/web", None),
+        ] {
+            let ends = (Access::new("shop/db", allow), Access::new(client, None));
+            let found = admitted_identity(&ends.0, &ends.1, Some((Protocol::Tcp, 5432)));
+            assert_eq!(found.as_deref(), expected, "{allow:?} {client}");
+        }
     }
 }

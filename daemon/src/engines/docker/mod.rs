@@ -379,8 +379,8 @@ impl Docker {
         process::process().is_some_and(|it| process::writes_rules(&it))
     }
 
-    pub(crate) fn health(&self, container: &str) -> Option<libnetwork::engine::Health> {
-        self.reconciler.health(container)
+    pub(crate) fn reconciler(&self) -> Reconciler {
+        self.reconciler.clone()
     }
 
     /// Returns the cluster network for a Docker network id, which may be shortened as in `docker network ls`.

@@ -124,6 +124,8 @@ struct Known {
     stop_signal: Option<String>,
     /// Unix time of an event `die` in nanoseconds, until a later inspection has succeeded.
     died: Option<i64>,
+    /// The exit code in the last event `die`. An inspection lacks it once the container runs again.
+    exit_code: Option<i64>,
     /// Logical time at which an inspection of the container was last requested.
     changed: u64,
     /// Logical time at which the last inspection of the container finished.
@@ -289,7 +291,10 @@ impl Observer {
         if event.typ != Some(EventMessageTypeEnum::NETWORK) {
             let mut state = self.state.lock();
             if event.action.as_deref() == Some("die") {
-                state.containers.entry(id.clone()).or_default().died = event.time_nano;
+                let known = state.containers.entry(id.clone()).or_default();
+                known.died = event.time_nano;
+                known.exit_code =
+                    (actor.attributes).and_then(|it| it.get("exitCode")?.parse().ok());
                 self.changed.notify_one();
             }
             return self.inspect(&mut state, id);
@@ -487,6 +492,7 @@ impl Observer {
         snapshot.perhaps_pruned = state.removed_by(Remover::Unknown);
         let containers = state.containers.iter().filter_map(|(id, known)| {
             let mut container = known.container.clone()?;
+            container.restarts.exit_code = known.exit_code.or(container.restarts.exit_code);
             let started = &container.details.started;
             let has_died = known
                 .died

@@ -23,6 +23,9 @@ use super::service::{API, Api, SETTINGS, SOCKET, Store};
 /// Pause after the stream of events has ended.
 const PAUSE: Duration = Duration::from_secs(5);
 
+/// Largest size of an event that is read. A user's Podman can send anything.
+const EVENT_MAX: usize = 256 << 10;
+
 /// The files of Podman's networks and databases.
 #[derive(Debug)]
 pub(super) struct Files {
@@ -93,6 +96,21 @@ fn watched(settings: &Path, store: &Store) -> Vec<(PathBuf, WatchFlags)> {
     files
         .chain([(settings.join("networks"), entries)])
         .collect()
+}
+
+/// Returns the exit code in the last event `died` of a container since a Unix time. Returns `None` if Podman keeps no
+/// events, or does not answer.
+pub(super) async fn last_exit_code(api: &Api, container: &str, since: i64) -> Option<i64> {
+    // The filter is {"container":["ID"],"event":["died"]}.
+    let filter =
+        format!("%7B%22container%22:%5B%22{container}%22%5D,%22event%22:%5B%22died%22%5D%7D");
+    let path = format!("/events?stream=false&since={since}&filters={filter}");
+    let lines = api.require_body(&path).await.ok()?;
+    let last = lines.trim_ascii().rsplit(|it| *it == b'\n').next()?;
+    let event: serde_json::Value =
+        serde_json::from_slice(&last[..last.len().min(EVENT_MAX)]).ok()?;
+    let code = event.pointer("/Actor/Attributes/containerExitCode")?;
+    code.as_str()?.parse().ok()
 }
 
 /// Calls `changed` for each event. The open connection keeps Podman's API service running.

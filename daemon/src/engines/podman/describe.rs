@@ -59,11 +59,14 @@ pub(super) struct Listed {
     is_infra: bool,
     pub(super) pid: i64,
     /// Unix time of the container's last start.
-    started_at: i64,
+    pub(super) started_at: i64,
     /// Unix time of the container's last exit.
     exited_at: i64,
     /// Number of Podman's attempts to restart the container by its policy, including those that have failed.
-    restarts: u64,
+    pub(super) restarts: u64,
+    /// The exit code of the run before the last restart. The list has it only until the container runs again.
+    #[serde(skip)]
+    pub(super) restarted_after: Option<i64>,
     state: String,
     /// Result of the container's health check, such as `healthy`.
     pub(super) status: String,
@@ -341,6 +344,8 @@ fn container(listed: &Listed, inspected: &Inspected) -> Container {
     };
     container.is_running = listed.is_running();
     container.health = listed.health();
+    container.restarts.count = listed.restarts;
+    container.restarts.exit_code = listed.restarted_after;
     container.labels = listed.own_labels().collect();
     container.inherited.extend(listed.inherited.clone());
     container.claimed = Some(listed.claimed.clone());
@@ -455,6 +460,10 @@ fn add_members(pod: &mut Container, members: &[&Listed]) {
         .chain(of_members)
         .min_by_key(|it| *it == Health::Healthy);
     pod.health = health.or(serving.is_empty().then_some(Health::Starting));
+    if let Some(member) = members.iter().max_by_key(|it| it.restarts) {
+        pod.restarts.count = member.restarts;
+        pod.restarts.exit_code = member.restarted_after;
+    }
     pod.inherited
         .extend(members.iter().filter_map(|it| it.inherited.clone()));
     members

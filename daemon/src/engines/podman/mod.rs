@@ -33,7 +33,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use ipnet::IpNet;
 use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
-use libnetwork::engine::{Engine as _, Health, Reconciler, RequestError};
+use libnetwork::engine::{Engine as _, Reconciler, RequestError};
 use libnetwork::fault::{Coded, codes};
 use libnetwork::model::services::image::ImageLabels;
 use libnetwork::store::Definitions;
@@ -316,8 +316,8 @@ impl Podman {
             && !self.reconciler.endpoints().is_empty()
     }
 
-    pub(crate) fn health(&self, container: &str) -> Option<Health> {
-        self.reconciler.health(container)
+    pub(crate) fn reconciler(&self) -> Reconciler {
+        self.reconciler.clone()
     }
 }
 

@@ -11,6 +11,7 @@ use libnetwork::model::services::access::Claimed;
 use libnetwork::model::services::image::ImageLabels;
 use tokio::time::Instant;
 
+use super::changes::last_exit_code;
 use super::describe::{self, Image, Inspected, Listed};
 use super::markers::{self, Markers};
 use super::network::{DRIVER, Network};
@@ -96,6 +97,7 @@ impl Reading {
             .retain(|id, _| listed.iter().any(|it| it.image_id == *id));
         for container in &mut listed {
             self.separate_labels(api, container, setting).await?;
+            container.restarted_after = self.restarted_after(api, container).await;
         }
         let earlier = std::mem::replace(&mut self.listed, listed);
         self.note_ends(&earlier);
@@ -170,6 +172,18 @@ impl Reading {
         }
         self.refused = describe::refused(&self.listed, &self.inspected, &markers, &self.refused);
         Ok(())
+    }
+
+    /// Returns the exit code that has led to the last restart of a container. Asks Podman once for each restart.
+    async fn restarted_after(&self, api: &Api, container: &Listed) -> Option<i64> {
+        if container.restarts == 0 || !self.is_ours(container) && !container.is_member() {
+            return None;
+        }
+        let before = self.listed.iter().find(|it| it.id == container.id)?;
+        match before.restarts == container.restarts {
+            true => before.restarted_after,
+            false => last_exit_code(api, &container.id, before.started_at).await,
+        }
     }
 
     /// Records the containers that have stopped since the `earlier` list, and forgets those that run again.

@@ -120,13 +120,6 @@ impl Users {
         served.values().map(|it| it.user.podman.clone()).collect()
     }
 
-    /// Returns the Podman of a user.
-    pub(crate) fn podman(&self, user: &str) -> Option<Podman> {
-        let served = self.served.lock();
-        let (_, found) = served.iter().find(|(name, _)| name.as_str() == user)?;
-        Some(found.user.podman.clone())
-    }
-
     /// Adds networks to the grant of a user, and waits until a Podman that runs has them.
     pub(crate) async fn grant(
         &self,

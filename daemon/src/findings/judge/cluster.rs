@@ -11,6 +11,7 @@ use networkdb::internal::engine::{MemberState, MemberStatus};
 use overlay_sync::model::record::Protocol;
 use overlay_sync::relay::is_inner;
 
+use super::drain::is_drained;
 use super::firewall;
 use crate::findings::codes;
 use crate::findings::facts::{AddressFacts, Facts, TcpAnswer, is_silent};
@@ -77,11 +78,15 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     } else if others.is_empty() && !seeds.is_empty() && refused == 0 {
         let request = join_request(facts.seeds.first().copied());
         causes.push(Cause::new("", codes::not_joined(seeds.join(", "), request)));
-    } else if others.len() > 1 && others.iter().all(is_gone) {
+    } else if others.len() > 1
+        && others.iter().all(is_gone)
+        && !others.iter().all(|it| is_drained(it, facts))
+    {
         causes.push(no_member_reached(&others, facts));
     } else {
         let causes_of = others
             .iter()
+            .filter(|it| !(is_silent(it) && is_drained(it, facts)))
             .filter_map(|member| Some((*member, member_cause(member, facts)?)));
         let is_dead =
             |(_, it): &(_, Cause)| *it.coded.code == codes::ALL[codes::Name::host_down as usize];

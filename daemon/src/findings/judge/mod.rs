@@ -7,6 +7,7 @@
 mod address;
 mod cluster;
 mod datapath;
+mod drain;
 mod encryption;
 mod firewall;
 mod machine;
@@ -37,6 +38,7 @@ pub(super) fn judge(facts: &Facts) -> Verdict {
     ways::causes(facts, &mut causes);
     let new = || Cause::new("new", codes::only_new_members());
     causes.extend(facts.has_only_new_members.then(new));
+    drain::explain(facts, &mut causes);
     explain_by_starvation(facts, &mut causes);
     explain_by_users(facts, &mut causes);
 
@@ -78,7 +80,7 @@ fn of_cluster(facts: &Facts) -> Vec<Cause> {
         return causes;
     }
     firewall::causes(facts, &mut causes);
-    if facts.is_cut_off {
+    if facts.is_cut_off && !facts.others().all(|it| drain::is_drained(it, facts)) {
         causes.push(cluster::no_member_reached(&Vec::from_iter(facts.others()), facts).after(3));
         cluster::database(facts, &mut causes);
         return causes;

@@ -187,6 +187,7 @@ impl Reader {
             is_rotation_unfinished: self.keys.is_unfinished(),
             returns: self.returns.update(&me, &members, now()),
             down_since: map.lives().outages().collect(),
+            drained: self.membership.drained(),
             last_member: self.last_member,
             address: self.read_address(&map),
             tunnelled: map.tunnelled().cloned().collect(),

@@ -17,10 +17,11 @@ use overlay_sync::relay::paths::{Path, Route};
 use super::common::{self, Reported};
 use crate::api::Kind;
 use crate::api::cluster::{
-    BrokenTunnel, Cluster, ClusterContainer, ClusterHost, ClusterNetwork, ClusterService, HostState,
+    BrokenTunnel, Cluster, ClusterContainer, ClusterHost, ClusterNetwork, ClusterService,
+    ContainerService, HostState,
 };
 use crate::findings::{Located, codes};
-use crate::rpc::Report;
+use crate::rpc::{Report, containers};
 use crate::text::directory::Directory;
 use crate::text::names::down_for;
 
@@ -31,6 +32,7 @@ type Held<'a> = &'a dyn Fn(&NetworkId) -> BTreeSet<u32>;
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) host: Asked,
+    pub(super) is_drained: bool,
     pub(super) round_trip: Option<Duration>,
     /// The path that this host has chosen to the other host.
     pub(super) path: Option<Path>,
@@ -92,11 +94,15 @@ pub(super) fn cluster(
     for answer in &answers {
         let node_at = |ip| Some(answers[*located.get(&ip)?].host.node.clone());
         cluster.hosts.push(host(answer, directory, node_at));
-        let containers = answer.report.iter().flat_map(|it| &it.containers).cloned();
-        cluster.containers.extend(containers.map(|mut container| {
-            container.node.clone_from(&answer.host.node);
-            container
-        }));
+        if let Ok(report) = &answer.report {
+            let complete = |it| containers::complete(it, &answer.host.node);
+            cluster
+                .containers
+                .extend(report.containers.iter().map(complete));
+            cluster
+                .crashing
+                .extend(report.crashing.iter().map(complete));
+        }
     }
     let order = |it: &ClusterContainer| {
         let host = directory.host(&it.node);
@@ -104,6 +110,7 @@ pub(super) fn cluster(
         [&it.name, host, network].map(natural)
     };
     cluster.containers.sort_by_cached_key(order);
+    cluster.crashing.sort_by_cached_key(order);
     cluster.services = services.iter().map(service).collect();
     cluster.services.sort_by_cached_key(|it| natural(&it.name));
     cluster.networks = all_networks(&cluster, &answers, networks, (directory, held));
@@ -137,6 +144,7 @@ fn host(
     host.node.clone_from(&asked.node);
     host.name = directory.host(&asked.node).to_owned();
     host.address = asked.addresses[0];
+    host.drained = answer.is_drained;
     host.version = asked.version.clone();
     host.round_trip_ms = answer.round_trip.map(|it| it.as_micros() as f64 / 1e3);
     let path = match answer.path.map(|it| (it.route, it.works)) {
@@ -201,6 +209,12 @@ fn last_containers(inventory: &Inventory, node: &str) -> Vec<ClusterContainer> {
         .iter()
         .cloned()
         .map(|it| ClusterContainer {
+            services: Vec::from_iter(it.service.iter().chain(&it.other_services).map(|name| {
+                ContainerService {
+                    name: name.clone(),
+                    ..ContainerService::default()
+                }
+            })),
             name: it.name,
             node: node.to_owned(),
             network: it.network.to_string(),
@@ -283,7 +297,7 @@ fn all_networks(
     all
 }
 
-/// Returns a finding for each host that has not answered, unless another host reports why.
+/// Returns a finding for each host that has not answered, unless another host reports why, or it is drained and down.
 fn unanswered(
     cluster: &Cluster,
     answers: &[Answer],
@@ -299,11 +313,10 @@ fn unanswered(
     let explained: BTreeSet<&usize> = explaining
         .filter_map(|it| located.get(&it.place.host?))
         .collect();
-    let hosts = cluster
-        .hosts
-        .iter()
-        .enumerate()
-        .filter(|(at, _)| !explained.contains(at));
+    let hosts =
+        cluster.hosts.iter().enumerate().filter(|(at, it)| {
+            !(explained.contains(at) || it.drained && it.state == HostState::Down)
+        });
     let findings = hosts.filter_map(|(_, host)| {
         let name = &host.name;
         let reason = host.reason.as_ref()?;
@@ -343,6 +356,7 @@ mod tests {
         };
         let report = report.map(Arc::new).ok_or("timeout\n".to_owned());
         Answer {
+            is_drained: false,
             outage: None,
             last: None,
             host,

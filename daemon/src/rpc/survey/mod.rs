@@ -100,6 +100,7 @@ impl Survey {
             let measured = answered.as_ref().ok().and_then(|it| it.1);
             Answer {
                 host: host.into(),
+                is_drained: definitions.membership.is_drained(&host.id),
                 round_trip: measured.and(member.and_then(|it| it.round_trip).or(measured)),
                 path: entry.and_then(|it| it.path),
                 outage: outages

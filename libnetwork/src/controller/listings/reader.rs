@@ -163,6 +163,7 @@ impl<'a> Reader<'a> {
         let mut hosts = definitions.membership.watch();
         let mut observed = definitions.backends.observed.subscribe();
         let mut troubles = definitions.backends.trouble_table().mirror("").await?;
+        let mut drains = definitions.membership.watch_drains().await?;
         let mut keys = self.controller.node().keyring();
         for _ in 0..PAUSES_MAX {
             self.update().await?;
@@ -199,6 +200,7 @@ impl<'a> Reader<'a> {
                 changed = self.records.changed() => changed?,
                 changed = self.names.changed() => changed?,
                 changed = troubles.changed() => changed?,
+                changed = drains.changed() => changed?,
                 Ok(()) = observed.changed() => {}
                 Ok(()) = keys.changed() => {}
                 () = hosts.changed_in(|it| Some((it.is_up(), it.broken_tunnels.contains(network)))) => {}
@@ -327,10 +329,13 @@ impl<'a> Reader<'a> {
             map.get(host)
                 .is_some_and(|it: &HostEntry| it.broken_tunnels.contains(self.network))
         };
+        // A container of a drained host gets requests only if no other replica answers.
+        let drained = self.definitions.membership.drained();
+        let is_avoided = |host: &NodeId| is_cut_off(host) || drained.contains(&host.tag());
         let found = self.known.values().filter_map(|known| {
             let closed = match (&known.source, self.result(known)) {
                 (Source::Answers, Some(Closed::All)) => return None,
-                (Source::Record(host) | Source::Address(host), _) if is_cut_off(host) => {
+                (Source::Record(host) | Source::Address(host), _) if is_avoided(host) => {
                     Closed::All
                 }
                 (_, result) => result.cloned().unwrap_or_default(),

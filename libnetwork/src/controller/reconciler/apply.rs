@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tracing::info;
 
 use super::Executor;
-use super::plan::{Action, Prepared};
+use super::plan::{Action, Prepared, troubled};
 use crate::controller::services::{
     Backend, HOLDER, Step, Verdict, network_name, observe_unattended,
 };
@@ -51,21 +51,21 @@ impl Controller {
             }
             Action::Confine(endpoint) => executor.confine_again(&endpoint).await?,
             Action::FindGroup(sender) => executor.find_group(&sender).await?,
-            Action::Announce(id, service) => {
+            Action::Announce(id, announced) => {
                 if let Some((endpoint, _lock)) = state.lock_current(&id).await {
                     let driver = state.drivers.of(&endpoint.network).await?;
                     driver.announce(&endpoint).await?;
                 }
-                executor.memory.lock().announced.insert(id, service);
+                executor.memory.lock().announced.insert(id, announced);
             }
             Action::Isolate(id, is_isolated) => state.isolate(id, is_isolated).await?,
             Action::Prepare(backend) => {
                 let _permit = executor.repairs.acquire().await?;
                 executor.prepare(backend).await?;
             }
-            Action::SetServing(id, is_serving) => {
+            Action::SetServing(id, served) => {
                 let change = EndpointChange {
-                    is_serving: Some(is_serving),
+                    served: Some(served),
                     ..EndpointChange::default()
                 };
                 self.change_endpoint(&id, change).await?;
@@ -171,9 +171,8 @@ impl Executor {
             routed,
         };
         memory.backends.insert(id.clone(), prepared);
-        let is_serving = self
-            .endpoints
-            .any(|it| it.id == id && (it.is_serving || it.member.is_none()));
+        let served = self.endpoints.with_id(&id).map(|it| it.served());
+        let served = served.unwrap_or_default();
         let executor = Arc::downgrade(self);
         let own = backend.clone();
         let mut task = JoinSet::new();
@@ -192,7 +191,7 @@ impl Executor {
                     executor.wake.notify_one();
                 }
             };
-            own.watch((&*inside, &*driver), is_serving, report).await;
+            own.watch((&*inside, &*driver), &served, report).await;
         }));
         self.checks.lock().insert(id, (backend, task));
         Ok(())
@@ -215,7 +214,7 @@ impl Executor {
             | Action::Announce(id, _)
             | Action::Prepare(Backend { id, .. })
             | Action::SetServing(id, _) => self.endpoints.with_id(id)?,
-            Action::SetTrouble(id, _) => self.endpoints.with_id(&Key::new(id).ok()?)?,
+            Action::SetTrouble(key, _) => self.endpoints.with_id(&troubled(key)?)?,
             Action::Change(key, ..) => {
                 let members = self.endpoints.filter(|it| {
                     let has_key = |name| format!("{}/{name}", it.network).eq_ignore_ascii_case(key);
@@ -295,7 +294,7 @@ impl Executor {
                 codes::backend_not_prepared(&name, error).of(container(&name))
             }
             Action::SetTrouble(id, _) => {
-                codes::backend_not_announced(name_of(&Key::new(id).ok()?)?, error)
+                codes::backend_not_announced(name_of(&troubled(id)?)?, error)
                     .of(Subject::Service(id.clone()))
             }
             Action::Change(key, ..) => codes::labels_not_applied(key.rsplit('/').next()?, error)

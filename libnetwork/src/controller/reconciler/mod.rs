@@ -294,6 +294,7 @@ impl Reconciler {
                     .counter
                     .count((&state.db, definitions), known, &members)
                     .await?,
+                is_drained: definitions.membership.is_drained(state.db.id()),
                 held: controller.held(HOLDER),
                 attached: controller.attached(),
                 reported: definitions.backends.own_troubles(),
@@ -457,12 +458,14 @@ impl Controller {
         let executor = &self.0.executor;
         let mut networks = definitions.watch_networks().await?;
         let mut local = definitions.feed.local.subscribe();
+        let mut drains = definitions.membership.watch_drains().await?;
         *executor.definitions.lock() = Some(definitions.clone());
         loop {
             executor.wake.notify_one();
             tokio::select! {
                 biased;
                 changed = networks.changed() => changed?,
+                changed = drains.changed() => changed?,
                 _ = local.changed() => {}
             }
         }

@@ -14,7 +14,7 @@ use crate::controller::services::{self, Backend, Census, Known, Verdict};
 use crate::fault::{Fault, Subject, codes};
 use crate::hosts::inventory::Inventory;
 use crate::model::endpoint::Endpoint;
-use crate::model::networks::Networks;
+use crate::model::networks::{Name, Networks};
 use crate::model::services::ServiceDefinition;
 use crate::schedule::Step;
 use crate::store::Trouble;
@@ -57,12 +57,13 @@ pub(super) struct Facts<'a> {
 pub(super) struct Services<'a> {
     pub(super) known: &'a Known,
     pub(super) census: &'a Census,
+    pub(super) is_drained: bool,
     /// This host opens published ports.
     pub(super) balances: bool,
     /// Networks that this host stays in for their published ports.
     pub(super) held: BTreeSet<NetworkId>,
     pub(super) attached: BTreeSet<NetworkId>,
-    /// The troubles that this host has reported, by endpoint.
+    /// The troubles that this host has reported, by their keys.
     pub(super) reported: BTreeMap<String, Option<Trouble>>,
     /// The agent of a host does not answer, or did not at the last look.
     pub(super) has_absent_hosts: bool,
@@ -78,8 +79,8 @@ pub(super) struct Memory {
     /// Ids of the endpoints whose address now belongs to another host. Failures of these endpoints are not reported,
     /// because they would be attributed to the other host's container.
     pub(super) displaced: BTreeSet<Key>,
-    /// For each endpoint that belongs to a service, the service definitions with which its records were last written.
-    pub(super) announced: BTreeMap<Key, Vec<Option<ServiceDefinition>>>,
+    /// For each endpoint that belongs to a service, the state with which its records were last written.
+    pub(super) announced: BTreeMap<Key, Announced>,
     pub(super) backends: BTreeMap<Key, Prepared>,
     pub(super) mtus: BTreeMap<Interface, Fitted>,
     /// The time of the last look at the containers of hosts whose agents do not answer.
@@ -94,6 +95,9 @@ pub(super) struct Memory {
     /// Ids of the endpoints whose records and names are those of an isolated network.
     pub(super) isolated: BTreeSet<Key>,
 }
+
+/// The definitions of a container's services, and true if this host is drained.
+type Announced = (Vec<Option<ServiceDefinition>>, bool);
 
 /// A container that was prepared for the requests of its service.
 #[derive(Debug)]
@@ -123,12 +127,12 @@ pub(super) enum Action {
     /// Give an endpoint the records and names of an isolated network (true) or of an open network (false).
     Isolate(Key, bool),
     /// Write the records of an endpoint, which list the services that it belongs to.
-    Announce(Key, Vec<Option<ServiceDefinition>>),
+    Announce(Key, Announced),
     /// Set the routes for a backend's replies to clients, and start its health check.
     Prepare(Backend),
-    /// Store and announce the verdict of a check.
-    SetServing(Key, bool),
-    /// Tell the other hosts that the endpoint with this id fails, or with `None` that it has recovered.
+    /// Store and announce the services whose checks an endpoint passes.
+    SetServing(Key, BTreeSet<Name>),
+    /// Publish the trouble with this key, or withdraw it.
     SetTrouble(String, Option<Trouble>),
     /// Look at the containers of hosts whose agents do not answer.
     Observe,
@@ -223,7 +227,7 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
             .iter()
             .filter(|it| it.member.is_some() || !it.listed_ports.is_empty());
         let members: Vec<Endpoint> = members.cloned().collect();
-        plan_members(facts, services.known, &members, memory, &mut steps);
+        plan_members(facts, services, &members, memory, &mut steps);
         let plan = services::plan(services.known, facts.networks, &members, services.census);
         for (key, step) in plan.steps {
             let service = services.known.by_key.get(&key).cloned();
@@ -335,7 +339,9 @@ fn plan_groups(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
 /// lists are checked too.
 fn plan_members(
     facts: &Facts<'_>,
-    known: &Known,
+    &Services {
+        known, is_drained, ..
+    }: &Services<'_>,
     members: &[Endpoint],
     memory: &mut Memory,
     steps: &mut Steps,
@@ -346,14 +352,13 @@ fn plan_members(
         let id = &endpoint.id;
         ids.insert(id);
         let services = known.of(endpoint);
-        if endpoint.member.is_some()
-            && memory
-                .announced
-                .get(id)
-                .is_none_or(|it| !it.iter().map(Option::as_ref).eq(services.iter().copied()))
-        {
+        let is_current = |(before, was_drained): &Announced| {
+            let before = before.iter().map(Option::as_ref);
+            *was_drained == is_drained && before.eq(services.iter().copied())
+        };
+        if endpoint.member.is_some() && !memory.announced.get(id).is_some_and(is_current) {
             let services = services.iter().map(|it| it.cloned()).collect();
-            let action = Action::Announce(id.clone(), services);
+            let action = Action::Announce(id.clone(), (services, is_drained));
             steps.insert(format!("records/{id}"), action);
         }
         let network = facts.networks.get(&endpoint.network);
@@ -363,11 +368,9 @@ fn plan_members(
         };
         let prepared = memory.backends.get(id).filter(|it| it.backend == backend);
         backends.extend(prepared.map(|_| id));
-        let serves = prepared.and_then(|it| Some(it.verdict.as_ref()?.is_serving));
-        if let Some(verdict) =
-            serves.filter(|it| endpoint.member.is_some() && *it != endpoint.is_serving)
-        {
-            let action = Action::SetServing(id.clone(), verdict);
+        let served = prepared.and_then(|it| Some(&it.verdict.as_ref()?.served));
+        if let Some(served) = served.filter(|it| **it != endpoint.served()) {
+            let action = Action::SetServing(id.clone(), served.clone());
             steps.insert(format!("serving/{id}"), action);
         }
         let is_old = |time| backend.has_ports() && facts.now >= time + ROUTES_PERIOD;
@@ -387,20 +390,22 @@ fn plan_troubles(
     memory: &Memory,
     steps: &mut Steps,
 ) {
-    let mut ended: BTreeSet<&str> = services.reported.keys().map(String::as_str).collect();
+    let mut wanted = BTreeMap::new();
+    let mut unchecked = BTreeSet::new();
     let ids = members.iter().map(|it| &it.id);
     for id in ids.filter(|id| !memory.displaced.contains(*id)) {
-        ended.remove(id.as_str());
-        let verdict = memory.backends.get(id).and_then(|it| it.verdict.as_ref());
-        let reported = services.reported.get(id.as_str()).and_then(Option::as_ref);
-        if let Some(verdict) = verdict.filter(|it| it.trouble.as_ref() != reported) {
-            let action = Action::SetTrouble(id.to_string(), verdict.trouble.clone());
-            steps.insert(format!("trouble/{id}"), action);
+        match memory.backends.get(id).and_then(|it| it.verdict.as_ref()) {
+            Some(verdict) => wanted.extend(&verdict.troubles),
+            None => drop(unchecked.insert(id)),
         }
     }
-    for id in ended {
-        let action = Action::SetTrouble(id.to_owned(), None);
-        steps.insert(format!("trouble/{id}"), action);
+    for key in services.reported.keys().chain(wanted.keys().copied()) {
+        let trouble = wanted.get(key).map(|it| Trouble::clone(it));
+        let is_known = troubled(key).is_none_or(|id| !unchecked.contains(&id));
+        if is_known && services.reported.get(key) != trouble.is_some().then_some(&trouble) {
+            let action = Action::SetTrouble(key.clone(), trouble);
+            steps.insert(format!("trouble/{key}"), action);
+        }
     }
     if services.has_absent_hosts
         && memory
@@ -409,6 +414,11 @@ fn plan_troubles(
     {
         steps.insert("observe".to_owned(), Action::Observe);
     }
+}
+
+/// Returns the id of the endpoint whose trouble has this key.
+pub(super) fn troubled(key: &str) -> Option<Key> {
+    Key::new(key.split('/').next()?).ok()
 }
 
 /// Keeps this host in exactly the networks with published ports.

@@ -1,6 +1,8 @@
-//! Prepares a container to receive the requests of its service, and checks whether the container answers them.
+//! Prepares a container to receive the requests of its services, and checks whether the container answers them.
+//!
+//! Each service judges the container by its own check and its own ports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -54,27 +56,37 @@ pub(in crate::controller) struct Backend {
     /// The container's addresses, each with its gateway.
     addresses: Vec<(IpNet, IpAddr)>,
     pub(in crate::controller) network: NetworkId,
-    /// The keys of the container's services. If the container is listed for discovery, the discovery key is included
-    /// too.
-    services: Vec<String>,
-    /// The protocols of the published ports of these services.
+    /// The protocols of the published ports of the container's services.
     protocols: BTreeSet<Protocol>,
+    duties: Vec<Duty>,
+}
+
+/// The expectations of one service. The first duty of a container includes those of discovery.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+struct Duty {
+    /// The service, as the container spells it. `None` if the container is only listed for discovery.
+    service: Option<Name>,
+    /// The key under which a trouble is published.
+    trouble_id: String,
+    /// The key of the service, and that of discovery.
+    keys: Vec<String>,
     /// The ports on which the container should listen.
     targets: BTreeSet<(Protocol, u16)>,
     /// The TCP ports to which the clients of discovery connect.
     listed: BTreeSet<u16>,
-    checks: Vec<Check>,
+    check: Option<Check>,
 }
 
 /// The host's findings about a container.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(in crate::controller) struct Verdict {
-    /// The container may receive requests.
-    pub(in crate::controller) is_serving: bool,
-    pub(in crate::controller) trouble: Option<Trouble>,
+    /// The services whose requests the container may receive.
+    pub(in crate::controller) served: BTreeSet<Name>,
+    /// The troubles by their keys: the id of the endpoint for the first service, and `ID/SERVICE` for the others.
+    pub(in crate::controller) troubles: BTreeMap<String, Trouble>,
 }
 
-/// The state of a backend, in three parts: true if it passes its health checks; the cause, if a health check has been
+/// The state of a duty, in three parts: true if it passes its health check; the cause, if that check has been
 /// failing for a long time; and the ports that do not answer.
 type Observed = (bool, Option<String>, Option<Failure>);
 
@@ -92,38 +104,33 @@ impl Backend {
             let gateway = gateways.iter().find(|it| it.contains(&net.addr()))?;
             Some((*net, gateway.addr()))
         });
-        let mut checks = Vec::new();
-        for ((_, labels), service) in endpoint.services().zip(services) {
-            let check = labels
-                .and_then(|it| it.check.clone())
-                .or_else(|| service.and_then(|it| it.check.clone()));
-            checks.extend(check.filter(|it| !checks.contains(it)));
-        }
-        let is_only_listed = services.is_empty() && !endpoint.listed_ports.is_empty();
-        let list =
-            (!endpoint.listed_ports.is_empty()).then(|| discovery::trouble_key(&endpoint.network));
-        let services = services.iter().flatten().copied();
-        let is_there = !endpoint.is_starting && !endpoint.interface.is_empty();
-        (is_there && (is_only_listed || services.clone().next().is_some())).then(|| Self {
+        let defined = endpoint.services().zip(services);
+        let defined = defined.filter_map(|((name, labels), it)| Some((name, labels, (*it)?)));
+        let mut duties = Vec::from_iter(defined.map(|(name, labels, service)| Duty {
+            service: Some(name.clone()),
+            trouble_id: format!("{}/{name}", endpoint.id),
+            keys: vec![service.key()],
+            targets: targets(service).collect(),
+            listed: BTreeSet::new(),
+            check: (labels.and_then(|it| it.check.clone())).or_else(|| service.check.clone()),
+        }));
+        let is_listed = !endpoint.listed_ports.is_empty();
+        duties.extend((is_listed && services.is_empty()).then(Duty::default));
+        let first = duties.first_mut()?;
+        first.trouble_id = endpoint.id.to_string();
+        first.listed.clone_from(&endpoint.listed_ports);
+        let list = is_listed.then(|| discovery::trouble_key(&endpoint.network));
+        first.keys.extend(list);
+        let ports = services.iter().flatten().flat_map(|it| it.host_ports());
+        (!endpoint.is_starting && !endpoint.interface.is_empty()).then(|| Self {
             id: endpoint.id.clone(),
             name: endpoint.name.clone(),
             namespace: endpoint.namespace.clone(),
             interface: endpoint.interface.clone(),
             addresses: addresses.collect(),
             network: endpoint.network.clone(),
-            services: services
-                .clone()
-                .map(ServiceDefinition::key)
-                .chain(list)
-                .collect(),
-            listed: endpoint.listed_ports.clone(),
-            protocols: services
-                .clone()
-                .flat_map(ServiceDefinition::host_ports)
-                .map(|it| it.0)
-                .collect(),
-            targets: services.flat_map(targets).collect(),
-            checks,
+            protocols: ports.map(|it| it.0).collect(),
+            duties,
         })
     }
 
@@ -147,59 +154,92 @@ impl Backend {
         Ok(inside)
     }
 
-    /// Calls `report` with each new verdict. `is_serving` is the previous verdict.
+    /// Calls `report` with each new verdict. `served` are the services of the previous verdict.
     pub(in crate::controller) async fn watch(
         &self,
-        (inside, driver): (&dyn Inside, &dyn Driver),
-        is_serving: bool,
+        place: (&dyn Inside, &dyn Driver),
+        served: &BTreeSet<Name>,
         report: impl Fn(Verdict),
     ) {
-        let state = Mutex::new((is_serving, None, None));
-        let publish = |change: &dyn Fn(&mut Observed)| {
-            let mut state = state.lock();
-            change(&mut state);
+        let before = |it: &Duty| {
+            let is_serving = it.service.as_ref().is_none_or(|it| served.contains(it));
+            (is_serving, None, None)
+        };
+        let states = Mutex::new(Vec::from_iter(self.duties.iter().map(before)));
+        let each = self.duties.iter().enumerate().map(|(at, duty)| {
+            let (states, report) = (&states, &report);
+            self.watch_duty(duty, place, before(duty).0, move |change| {
+                let mut states = states.lock();
+                change(&mut states[at]);
+                report(self.verdict(&states));
+            })
+        });
+        join_all(Vec::from_iter(each)).await;
+    }
+
+    /// Returns the verdict for the states of the duties.
+    fn verdict(&self, states: &[Observed]) -> Verdict {
+        let mut verdict = Verdict::default();
+        for (duty, state) in self.duties.iter().zip(states) {
             let (is_serving, unhealthy, failure) = state.clone();
-            let trouble = unhealthy
-                .map(|it| (None, it))
-                .or(failure.filter(|_| is_serving))
-                .map(|(ports, cause)| Trouble {
-                    services: self.services.clone(),
+            let served = duty.service.clone().filter(|_| is_serving);
+            verdict.served.extend(served);
+            let unhealthy = unhealthy.map(|it| (None, it));
+            if let Some((ports, cause)) = unhealthy.or(failure.filter(|_| is_serving)) {
+                let trouble = Trouble {
+                    services: duty.keys.clone(),
                     addresses: self.addresses.iter().map(|(net, _)| net.addr()).collect(),
                     ports,
                     cause,
-                });
-            report(Verdict {
-                is_serving,
-                trouble,
-            });
-        };
+                };
+                verdict.troubles.insert(duty.trouble_id.clone(), trouble);
+            }
+        }
+        verdict
+    }
+
+    /// Calls `publish` with each change of a duty's state. `is_serving` is the previous result.
+    async fn watch_duty(
+        &self,
+        duty: &Duty,
+        (inside, driver): (&dyn Inside, &dyn Driver),
+        is_serving: bool,
+        publish: impl Fn(&dyn Fn(&mut Observed)),
+    ) {
         let observing = async {
-            if self.checks.is_empty() && !is_serving {
-                self.await_port(inside).await;
+            if duty.check.is_none() && !is_serving {
+                await_port(inside, &duty.targets).await;
             }
             let report = |failure: Option<Failure>| {
-                publish(&|it| (it.0, it.2) = (it.0 || self.checks.is_empty(), failure.clone()))
+                publish(&|it| (it.0, it.2) = (it.0 || duty.check.is_none(), failure.clone()))
             };
-            self.observe((inside, driver), !is_serving, report).await;
+            self.observe(duty, (inside, driver), !is_serving, report)
+                .await;
         };
-        let report = |is_serving, cause: Option<String>| {
-            publish(&|it| (it.0, it.1) = (is_serving, cause.clone()))
+        let checking = async {
+            let report = |is_serving, cause: Option<String>| {
+                publish(&|it| (it.0, it.1) = (is_serving, cause.clone()))
+            };
+            if let Some(check) = &duty.check {
+                self.run_check(check, inside, is_serving, report).await;
+            }
         };
-        join(observing, self.run_checks(inside, is_serving, report)).await;
+        join(observing, checking).await;
     }
 
     /// Probes the container's ports, and calls `report` with each result. A failure is reported only when it is seen
     /// twice in a row, or at once if the container `is_new`.
     async fn observe(
         &self,
+        duty: &Duty,
         (inside, driver): (&dyn Inside, &dyn Driver),
         is_new: bool,
         report: impl Fn(Option<Failure>),
     ) {
         let mut seen = Seen::default();
         let mut has_failed = is_new;
-        seen.targets.clone_from(&self.targets);
-        seen.listed.clone_from(&self.listed);
+        seen.targets.clone_from(&duty.targets);
+        seen.listed.clone_from(&duty.listed);
         let Some((net, _)) = self.addresses.first() else {
             return report(None);
         };
@@ -225,16 +265,14 @@ impl Backend {
         }
     }
 
-    /// Calls `report` after each round of checks: with true if the container serves, and with the cause of a lasting failure.
-    async fn run_checks(
+    /// Calls `report` after each check: with true if the container serves, and with the cause of a lasting failure.
+    async fn run_check(
         &self,
+        check: &Check,
         inside: &dyn Inside,
         mut is_serving: bool,
         report: impl Fn(bool, Option<String>),
     ) {
-        if self.checks.is_empty() {
-            return;
-        }
         // Report the initial state even though it is unchanged. A step that stores an earlier verdict may still be
         // running, and the next plan needs this verdict to correct it.
         report(is_serving, None);
@@ -242,14 +280,10 @@ impl Backend {
         let mut pause = START_PERIODS[1];
         let mut cause = None;
         loop {
-            let each = self.checks.iter().map(async |check| {
-                let checked = timeout(CHECK_MAX, self.check(check, inside)).await;
-                let error = checked
-                    .unwrap_or_else(|_| Err("no answer in time".into()))
-                    .err()?;
-                Some(format!("fails its check {check}: {error}"))
-            });
-            let failed = join_all(each).await.into_iter().flatten().next();
+            let checked = timeout(CHECK_MAX, self.check(check, inside)).await;
+            let checked = checked.unwrap_or_else(|_| Err("no answer in time".into()));
+            let failed = checked.err();
+            let failed = failed.map(|error| format!("fails its check {check}: {error}"));
             failures = failed.as_ref().map_or(0, |_| failures.saturating_add(1));
             if is_serving != (failures == 0 || is_serving && failures < FAILURES_MAX) {
                 if let Some(cause) = &failed {
@@ -267,33 +301,33 @@ impl Backend {
         }
     }
 
-    /// Waits until the container has opened a port. The wait has a timeout, because the container may itself be waiting
-    /// for its service name to resolve.
-    async fn await_port(&self, inside: &dyn Inside) {
-        let opened = async {
-            let mut pause = START_PERIODS[0];
-            loop {
-                let open = inside.open_ports().await;
-                let is_target = |port| self.targets.is_empty() || self.targets.contains(port);
-                if open.unwrap_or_default().iter().any(is_target) {
-                    return;
-                }
-                sleep(pause).await;
-                pause = (pause * 2).min(START_PERIODS[1]);
-            }
-        };
-        let limit = if self.targets.is_empty() {
-            ANY_WAIT
-        } else {
-            TARGET_WAIT
-        };
-        drop(timeout(limit, opened).await);
-    }
-
     /// Runs one check against the container's network address, so a server that listens only on loopback fails it.
     async fn check(&self, check: &Check, inside: &dyn Inside) -> Result<(), BoxError> {
         let (net, _) = self.addresses.first().ok_or("it has no address")?;
         let to = SocketAddr::new(net.addr(), check.port);
         inside.check(to, check.path.as_deref()).await
     }
+}
+
+/// Waits until a container has opened a port. The wait has a timeout, because the container may itself be waiting
+/// for its service name to resolve.
+async fn await_port(inside: &dyn Inside, targets: &BTreeSet<(Protocol, u16)>) {
+    let opened = async {
+        let mut pause = START_PERIODS[0];
+        loop {
+            let open = inside.open_ports().await;
+            let is_target = |port| targets.is_empty() || targets.contains(port);
+            if open.unwrap_or_default().iter().any(is_target) {
+                return;
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(START_PERIODS[1]);
+        }
+    };
+    let limit = if targets.is_empty() {
+        ANY_WAIT
+    } else {
+        TARGET_WAIT
+    };
+    drop(timeout(limit, opened).await);
 }

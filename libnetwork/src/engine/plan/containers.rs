@@ -310,7 +310,7 @@ impl Claim<'_> {
                 names: Some((name, further.into_iter().collect())),
                 namespace: Some(namespace.clone()),
                 member: Some(member),
-                is_serving: None,
+                served: None,
                 listed_ports: Some(listed),
                 withheld: Some(withheld),
                 claimed,

@@ -133,16 +133,20 @@ pub(super) fn has_service(container: &Container) -> bool {
     read(container).0.is_some()
 }
 
-/// Returns the lower-case keys of a container's services, for each of the given networks.
-fn keys<'a>(container: &Container, networks: impl Iterator<Item = &'a NetworkId>) -> Vec<String> {
+/// Returns the services that the labels of a container name.
+pub(in crate::engine) fn service_names(container: &Container) -> Vec<Name> {
     let Some((first, labels)) = read(container).0 else {
         return Vec::new();
     };
-    let names = [&first]
-        .into_iter()
-        .chain(labels.further.iter().map(|(name, _)| name));
+    let further = labels.further.into_iter().map(|(name, _)| name);
+    [first].into_iter().chain(further).collect()
+}
+
+/// Returns the lower-case keys of a container's services, for each of the given networks.
+fn keys<'a>(container: &Container, networks: impl Iterator<Item = &'a NetworkId>) -> Vec<String> {
+    let names = service_names(container);
     networks
-        .flat_map(|network| names.clone().map(|name| lower_key(network, name)))
+        .flat_map(|network| names.iter().map(|name| lower_key(network, name)))
         .collect()
 }
 

@@ -39,6 +39,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::claims::{Claims, network_in};
 pub(super) use self::groups::chain;
+pub(super) use self::labels::service_names;
 pub use self::moves::{Move, MoveFacts};
 pub use self::networks::copy_conflict;
 pub use self::rights::Rights;
@@ -290,7 +291,7 @@ impl crate::schedule::Step for Step {
 
 impl Plan {
     /// Returns a container together with those that share its namespace.
-    fn group<'a>(&'a self, container: &'a Container) -> &'a Container {
+    pub(super) fn group<'a>(&'a self, container: &'a Container) -> &'a Container {
         self.groups.get(&container.id).unwrap_or(container)
     }
 
@@ -303,7 +304,7 @@ impl Plan {
         });
     }
 
-    fn report(&mut self, key: String, fault: Fault, after: Duration) {
+    pub(super) fn report(&mut self, key: String, fault: Fault, after: Duration) {
         self.add(key, fault.subject.clone(), Action::Report(fault), after);
     }
 }

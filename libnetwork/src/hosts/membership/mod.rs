@@ -57,6 +57,7 @@ pub mod address;
 pub(crate) mod bootstrap;
 mod decoded;
 mod device;
+pub(crate) mod drain;
 mod introductions;
 mod join;
 mod keys;

@@ -18,7 +18,7 @@ pub(super) const ALLOW: &str = "networkdb.allow";
 pub(super) const IDENTITY: &str = "networkdb.identity";
 
 /// Start of the project of a rootless user. The name of the user follows.
-pub(crate) const USER_PROJECT: &str = "user.";
+pub const USER_PROJECT: &str = "user.";
 
 const PROJECT: &str = "com.docker.compose.project";
 const SERVICE: &str = "com.docker.compose.service";

@@ -52,6 +52,7 @@ fn census(records: Option<&[&str]>) -> Census {
         address: [10, 0, 0, last].into(),
         is_visible: true,
         is_ready: true,
+        is_drained: false,
         labels: Labels::of_record(ports(text)),
         limits: None,
         user: None,

@@ -1,0 +1,254 @@
+//! `/v1/hosts/{host}/drain`: takes the containers of a host out of their services, and puts them back.
+//!
+//! Tests: `hosts/drain.bats`, `hosts/maintenance.bats`.
+
+use std::collections::BTreeSet;
+
+use axum::extract::State;
+use axum::middleware::from_fn;
+use base::quote::abridged;
+use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
+use libnetwork::fault::{foreign, shown};
+use libnetwork::hosts::list::{Host, Hosts, host_list};
+use libnetwork::model::endpoint::EXPOSED_NAME;
+use networkdb::NodeName;
+use serde::Deserialize;
+use utoipa::IntoParams;
+use utoipa_axum::routes;
+
+use crate::api::cluster::{Cluster, ClusterContainer, HostState};
+use crate::api::events::EventKind;
+use crate::api::hosts::Drain;
+use crate::rpc::survey::{Depth, Survey};
+use crate::rpc::{Request, Rpc};
+use crate::text::directory;
+
+/// Largest number of services, containers or hosts that one sentence names.
+const NAMED_MAX: usize = 20;
+
+/// Path parameters of a host.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct HostPath {
+    /// Name or address of the host, or id of its node, percent-encoded, 1 to 255 bytes of UTF-8.
+    #[param(value_type = String, min_length = 1, max_length = 255)]
+    host: NodeName,
+}
+
+/// Query of the request to drain a host.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct DrainQuery {
+    /// If true, the host is drained even if a service loses its last ready container.
+    #[serde(default)]
+    #[param(required = false)]
+    force: bool,
+}
+
+/// Returns the routes of this module with their OpenAPI description.
+pub(super) fn endpoints(survey: &Survey) -> OpenApiRouter<Rpc> {
+    let router = OpenApiRouter::new().routes(routes!(resume));
+    let router = router.route_layer(from_fn(no_query));
+    router.routes(routes!(drain)).with_state(survey.clone())
+}
+
+/// Drains a host: its containers get no new connections of their services, and open ones continue.
+///
+/// The request returns when all running hosts have confirmed the change, or after a few seconds with a warning. The host
+/// stays drained across reboots. While it is down, that is a note and no finding.
+#[utoipa::path(put, path = "/v1/hosts/{host}/drain", tag = "node", operation_id = "drainHost", params(HostPath, DrainQuery), responses(
+    (status = 200, description = "The host is drained.", body = Drain),
+    (status = 400, description = "The query is invalid, or several hosts have the name.", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "There is no such host.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "A service would lose its last ready container, or hosts need an upgrade.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The change is made, but the disk has refused it.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn drain(
+    State(survey): State<Survey>,
+    PathParams(path): PathParams<HostPath>,
+    QueryParams(query): QueryParams<DrainQuery>,
+) -> Result<Json<Drain>, Problem> {
+    let rpc = &survey.rpc;
+    let (hosts, host, name) = find(rpc, &path.host).await?;
+    require_upgrade(&hosts)?;
+    let node = host.id.as_str();
+    let before = survey.cluster(Depth::default()).await?;
+    let lost = losses(&before, node, &before);
+    if let Some(reason) = obstacle(&before, node, &lost).filter(|_| !query.force) {
+        return Err(Problem::last_ready(reason));
+    }
+    let was_drained = rpc.parts.definitions.membership.is_drained(&host.id);
+    let mut warnings = set(rpc, &hosts, &host, true).await?;
+    if !query.force && !was_drained {
+        // Another host may have been drained at the same time.
+        let lost = losses(&before, node, &survey.cluster(Depth::default()).await?);
+        if let Some(reason) = obstacle(&before, node, &lost) {
+            set(rpc, &hosts, &host, false).await?;
+            return Err(Problem::last_ready(reason));
+        }
+    }
+    if !was_drained {
+        let text = format!("drained {}", foreign(&name));
+        rpc.journal.record(EventKind::HostDrained, node, &text);
+    }
+    let lost = abridged(lost, NAMED_MAX);
+    warnings.extend((!lost.is_empty()).then(|| format!("no ready container is left in {lost}")));
+    warnings.extend(unaffected(&before, node));
+    Ok(Json(Drain {
+        host: name,
+        warnings,
+    }))
+}
+
+/// Resumes a drained host: its ready containers get new connections again.
+#[utoipa::path(delete, path = "/v1/hosts/{host}/drain", tag = "node", operation_id = "resumeHost", params(HostPath), responses(
+    (status = 200, description = "The host is not drained.", body = Drain),
+    (status = 400, description = "Several hosts have the name.", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "There is no such host.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The change is made, but the disk has refused it.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn resume(
+    State(Survey { rpc, .. }): State<Survey>,
+    PathParams(path): PathParams<HostPath>,
+) -> Result<Json<Drain>, Problem> {
+    let (hosts, host, name) = find(&rpc, &path.host).await?;
+    let mut warnings = Vec::new();
+    if rpc.parts.definitions.membership.is_drained(&host.id) {
+        warnings = set(&rpc, &hosts, &host, false).await?;
+        let text = format!("resumed {}", foreign(&name));
+        rpc.journal
+            .record(EventKind::HostResumed, host.id.as_str(), &text);
+    }
+    Ok(Json(Drain {
+        host: name,
+        warnings,
+    }))
+}
+
+/// Returns all hosts, the one that a text names, and its name.
+async fn find(rpc: &Rpc, text: &NodeName) -> Result<(Hosts, Host, String), Problem> {
+    let definitions = &rpc.parts.definitions;
+    // This waits for the records of hosts that have just started.
+    drop(definitions.membership.require_fit().await?);
+    let hosts = definitions.hosts().await?;
+    let directory = directory::update(&hosts, &definitions.network_store.known());
+    let ids = directory.find_hosts(text.as_str());
+    let text = shown(text.as_str());
+    let found = hosts.iter().filter(|it| ids.contains(&it.id.as_str()));
+    match Vec::from_iter(found.cloned()).as_slice() {
+        [host] => Ok((
+            hosts,
+            host.clone(),
+            directory.host(host.id.as_str()).to_owned(),
+        )),
+        [] => Err(Problem::unknown_member(format!(
+            "no host {text} is known; `networkdb node ls` lists them"
+        ))),
+        _ => Err(Problem::bad_request(format!(
+            "several hosts have the name {text}; use an id of `networkdb node ls`"
+        ))),
+    }
+}
+
+/// Fails unless all hosts know the mark. An earlier release would keep its containers in their services, and report a
+/// drained host that is down.
+fn require_upgrade(hosts: &Hosts) -> Result<(), Problem> {
+    let unable = hosts.iter().filter(|it| !it.knows_drain()).cloned();
+    let (earlier, unknown): (Vec<_>, Vec<_>) = unable.partition(|it| it.name.is_some());
+    let step = match (earlier.is_empty(), unknown.is_empty()) {
+        (true, true) => return Ok(()),
+        (false, _) => format!("upgrade networkdb on {} first", host_list(&earlier)),
+        (true, false) => format!("the version of {} is not known yet", host_list(&unknown)),
+    };
+    let text = format!("every host must support draining; {step}");
+    Err(Problem::upgrade_needed(text))
+}
+
+/// Writes the mark of a host, and waits for the running hosts. Returns warnings about those that have not confirmed it.
+async fn set(
+    rpc: &Rpc,
+    hosts: &Hosts,
+    host: &Host,
+    is_drained: bool,
+) -> Result<Vec<String>, Problem> {
+    let membership = &rpc.parts.definitions.membership;
+    membership.set_drained(&host.id, is_drained).await?;
+    let up = hosts.iter().filter(|it| it.is_up && it.knows_drain());
+    let asked = up.map(|it| (&it.id, Request::Drained(host.id.to_string(), is_drained)));
+    let answers = rpc.ask_each::<()>(asked.collect()).await;
+    let directory = directory::current();
+    let warning = |node: &str, error| {
+        let name = foreign(directory.host(node));
+        format!("{name} has not confirmed the change: {error}")
+    };
+    let failed = answers
+        .into_iter()
+        .filter_map(|(node, it)| Some(warning(node.as_str(), it.err()?)));
+    let down = "it is down, so the change reaches its containers when its agent starts";
+    let down = (!host.is_up).then(|| warning(host.id.as_str(), down.to_owned()));
+    Ok(down.into_iter().chain(failed.take(NAMED_MAX)).collect())
+}
+
+/// Describes the services that have a ready container on the host `node` in `before`, and none on another host in `after`.
+fn losses(before: &Cluster, node: &str, after: &Cluster) -> Vec<String> {
+    let served = |cluster: &Cluster, is_own: bool| {
+        let containers = cluster
+            .containers
+            .iter()
+            .filter(|it| (it.node == node) == is_own);
+        // A container that keeps crashing cannot take over.
+        let is_steady = |it: &&ClusterContainer| {
+            is_own || !cluster.crashing.iter().any(|other| other.is_same(it))
+        };
+        let all = containers.filter(is_steady).flat_map(|container| {
+            let services = container.services.iter().filter(|it| it.serves);
+            services.map(|it| (container.network.clone(), it.name.to_ascii_lowercase()))
+        });
+        BTreeSet::from_iter(all)
+    };
+    let (own, others) = (served(before, true), served(after, false));
+    let lost = own.difference(&others).map(|(network, name)| {
+        let network = foreign(before.network_name(network));
+        format!("service {} of network {network}", foreign(name))
+    });
+    lost.collect()
+}
+
+/// Returns the reason why draining a host needs `force`.
+fn obstacle(cluster: &Cluster, node: &str, lost: &[String]) -> Option<String> {
+    let host = cluster.hosts.iter().find(|it| it.node == node)?;
+    let name = foreign(&host.name);
+    if host.state == HostState::Silent {
+        return Some(format!(
+            "{name} does not answer, so it is not known whether it has the last ready container of a service. Try again, or use --force"
+        ));
+    }
+    let lost = abridged(lost, NAMED_MAX);
+    (!lost.is_empty()).then(|| {
+        format!("{name} has the last ready container of {lost}. Make one ready on another host first, or use --force")
+    })
+}
+
+/// Returns a warning about the containers of a host that are in no service.
+fn unaffected(cluster: &Cluster, node: &str) -> Option<String> {
+    let own = cluster
+        .containers
+        .iter()
+        .filter(|it| it.node == node && it.name != EXPOSED_NAME);
+    let (members, others): (Vec<_>, Vec<_>) = own.partition(|it| !it.services.is_empty());
+    let is_local = |it: &&ClusterContainer| {
+        let mut networks = cluster.networks.iter();
+        networks.any(|network| network.id == it.network && network.gateways.is_empty())
+    };
+    let others = others
+        .into_iter()
+        .filter(|it| !is_local(it) && members.iter().all(|own| own.name != it.name));
+    let names = abridged(
+        BTreeSet::from_iter(others.map(|it| foreign(&it.name))),
+        NAMED_MAX,
+    );
+    (!names.is_empty()).then(|| {
+        format!("these containers are in no service, so their names still lead to them: {names}")
+    })
+}

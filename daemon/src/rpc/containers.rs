@@ -1,0 +1,168 @@
+//! Describes the containers of this host for its report.
+//!
+//! An agent of the last release refuses a report in which `health` has a word that it does not know. It ignores
+//! `services`. So the report has the new words only there, and [`complete`] derives `health` on the host that has asked.
+
+use std::cell::LazyCell;
+
+use libnetwork::controller::Endpoint;
+use libnetwork::{Name, engine, store};
+use overlay_sync::model::isolation::Grant;
+
+use crate::api::cluster::{ClusterContainer, ContainerService, Health};
+use crate::engines::parse_time;
+use crate::parts::Parts;
+use crate::process::unix_time;
+
+/// Largest number of characters of an image's name. A user's Podman can report any text.
+const IMAGE_MAX: usize = 300;
+
+/// Largest number of crashing containers of one engine in a report.
+const CRASHING_MAX: usize = 200;
+
+/// Describes the containers that have endpoints.
+pub(super) fn running(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
+    let definitions = &parts.definitions;
+    let services = LazyCell::new(|| store::known_services(&parts.db));
+    let networks = definitions.network_store.known();
+    let troubles = definitions.backends.own_trouble_causes();
+    let is_drained = definitions.membership.is_drained(parts.db.id());
+    let engines = parts.engines();
+    let in_service = |endpoint: &Endpoint, name: &Name, of_engine: Option<Health>| {
+        let mut inside = services.iter().filter(|it| it.network == endpoint.network);
+        let service = inside.find(|it| it.name.as_str().eq_ignore_ascii_case(name.as_str()));
+        let place = service.zip(endpoint.addresses.first());
+        let trouble = place.and_then(|(it, net)| troubles.get(&(it.key(), net.addr())));
+        let is_ready = !is_drained && endpoint.is_ready_in(name);
+        let is_checked = endpoint.has_check(name) || service.is_some_and(|it| it.check.is_some());
+        let health = Health::in_service(is_ready, trouble.is_some(), is_drained);
+        let reason = of_engine.filter(|it| *it != Health::Healthy);
+        let reason = reason.or((!is_checked).then_some(Health::Starting));
+        let health = reason
+            .filter(|_| health == Health::NotReady)
+            .unwrap_or(health);
+        ContainerService {
+            name: name.to_string(),
+            health: Some(health),
+            serves: is_ready && !trouble.is_some_and(|(_, is_lost)| *is_lost),
+            trouble: trouble.map(|(cause, _)| cause.clone()),
+        }
+    };
+    let describe = |endpoint: &Endpoint| {
+        let network = networks.find(endpoint.network.as_str());
+        let mut container = of_endpoint(endpoint, network.is_some_and(|it| it.is_isolated()));
+        let engine = endpoint.engine().and_then(|it| engines.get(it));
+        if let Some((image, started)) = engine.and_then(|it| it.run_of(&container.name)) {
+            container.image = image_name(&image);
+            let started = parse_time(&started).filter(|it| !it.is_zero());
+            container.uptime_seconds = started.map(|it| unix_time().saturating_sub(it).as_secs());
+        }
+        let of_engine = engine.and_then(|it| it.health(&container.name)).map(word);
+        let names = endpoint.service_names();
+        container.services = names
+            .map(|it| in_service(endpoint, it, of_engine))
+            .collect();
+        container.health = container.services.first().map_or(of_engine, released_word);
+        container
+    };
+    let started = endpoints.iter().filter(|it| !it.is_starting);
+    started.map(describe).collect()
+}
+
+/// Describes the containers that keep crashing.
+pub(super) fn crashing(parts: &Parts) -> Vec<ClusterContainer> {
+    let mut all = Vec::new();
+    for (engine, reconciler) in parts.engines() {
+        for crash in reconciler.crashes().into_iter().take(CRASHING_MAX) {
+            let health = Some(Health::Crashing);
+            let services = crash.services.iter().map(|name| ContainerService {
+                name: name.to_string(),
+                health,
+                ..ContainerService::default()
+            });
+            all.push(ClusterContainer {
+                network: crash.network.to_string(),
+                service: crash.services.first().map(ToString::to_string),
+                services: services.collect(),
+                image: image_name(&crash.image),
+                exit_code: crash.exit_code,
+                engine: Some(engine.clone()),
+                name: crash.name,
+                health,
+                ..ClusterContainer::default()
+            });
+        }
+    }
+    all
+}
+
+/// Returns a container from the report of the host `node`, as the API shows it.
+pub(crate) fn complete(container: &ClusterContainer, node: &str) -> ClusterContainer {
+    let mut container = container.clone();
+    node.clone_into(&mut container.node);
+    // A host of the last release reports only the first service.
+    if container.services.is_empty() {
+        container
+            .services
+            .extend(container.service.clone().map(|name| ContainerService {
+                name,
+                health: container.health,
+                serves: container.health == Some(Health::Ready),
+                trouble: None,
+            }));
+    }
+    let all = container.services.iter().filter_map(|it| it.health);
+    container.health = all
+        .min_by_key(|it| *it != Health::Ready)
+        .or(container.health);
+    container
+}
+
+fn of_endpoint(endpoint: &Endpoint, is_isolated: bool) -> ClusterContainer {
+    let mut container = ClusterContainer {
+        name: endpoint.name.to_string(),
+        network: endpoint.network.to_string(),
+        addresses: endpoint.addresses.iter().map(|net| net.addr()).collect(),
+        aliases: endpoint.further_names().map(str::to_owned).collect(),
+        withheld: endpoint.withheld_names().map(str::to_owned).collect(),
+        ports: endpoint.ports.iter().map(ToString::to_string).collect(),
+        service: endpoint.service().map(ToString::to_string),
+        engine: endpoint.engine().map(str::to_owned),
+        ..ClusterContainer::default()
+    };
+    if is_isolated {
+        let access = endpoint.access();
+        let text = |(group, ports): Grant| match ports {
+            Some(ports) => format!("{group}:{ports}"),
+            None => group,
+        };
+        container.admits = access.grants().into_iter().map(text).collect();
+        container.identity = Some(access.identity).filter(|it| !it.is_empty());
+        container.allow = access.allow;
+    }
+    container
+}
+
+fn image_name(image: &str) -> Option<String> {
+    (!image.is_empty()).then(|| image.chars().take(IMAGE_MAX).collect())
+}
+
+fn word(of_engine: engine::Health) -> Health {
+    match of_engine {
+        engine::Health::Starting => Health::Starting,
+        engine::Health::Unhealthy => Health::Unhealthy,
+        engine::Health::Paused => Health::Paused,
+        engine::Health::Stopping => Health::Stopping,
+        engine::Health::Healthy | _ => Health::Healthy,
+    }
+}
+
+/// Returns the health in a service with a word that the last release knows.
+fn released_word(service: &ContainerService) -> Option<Health> {
+    match service.health {
+        _ if service.serves => Some(Health::Ready),
+        Some(Health::NotReady) => Some(Health::Failing),
+        Some(Health::Drained) => Some(Health::Stopping),
+        health => health,
+    }
+}

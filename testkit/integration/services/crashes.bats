@@ -1,0 +1,80 @@
+# Containers that their engine restarts again and again. Host 1 has Docker, and host 2 Podman.
+
+# bats file_tags=release, also:newer-dockers, also:other-podmans
+
+load ../lib/helpers
+load ../lib/engine
+load ../lib/system
+load ../lib/profiles
+load ../lib/podman
+load ../lib/services
+load ../lib/remedies
+
+setup_file() {
+    export HOSTS
+    testkit hosts up "$HOSTS" --hosts 2 >/dev/null
+    prepare_system 1
+    boot 1
+    in_system 1 systemctl start docker
+    image | in_system 1 docker import - box
+    start_podman 2
+    copy_program 1
+    copy_program 2
+    form_cluster in_system 1 2
+    in_system 1 networkdb network create app
+    eventually in_system 1 docker network inspect app
+    eventually in_system 2 podman network exists app
+}
+
+teardown() {
+    [ -n "${BATS_TEST_COMPLETED:-}" ] || in_system 1 sh -c 'networkdb status --all; networkdb service ls; networkdb ps --wide' || true
+}
+
+teardown_file() {
+    remove_systems 1 2
+    testkit hosts down "$HOSTS"
+}
+
+# Starts a container with a restart policy: launch HOST ENGINE NAME SCRIPT [OPTION...]
+launch() {
+    in_system "$1" "$2" run -d --name "$3" --network app --restart always --stop-signal KILL "${@:5}" box sh -c "$4"
+}
+
+# Succeeds if a command of networkdb prints a line that matches a pattern of `grep -E`: shows PATTERN ARGUMENT...
+shows() {
+    { in_system 1 networkdb "${@:2}" || true; } | tee /dev/stderr | grep -E -- "$1"
+}
+
+@test "replicas that keep crashing are reported with their exit codes, until their user stops them" {
+    launch 1 docker steady "$(server steady)" --label networkdb.service=web
+    launch 1 docker stopped "$(server stopped)" --label networkdb.service=web
+    eventually is_listed web 2/2 in_system 2
+    in_system 1 docker stop stopped
+    eventually is_listed web 1/1 in_system 2
+    in_system 1 networkdb status --all
+    shows '^steady +host1 .* web +ready +docker +[0-9]+ s +box$' ps --wide
+
+    launch 1 docker fast 'exit 3' --label networkdb.service=web
+    launch 2 podman slow 'sleep 2; exit 4' --label networkdb.service=web,admin
+    eventually shows '^web .* 1/3 .*fast \(exit code 3\), slow \(exit code 4\)$' service ls
+    eventually shows '^admin .* 0/1 .*slow \(exit code 4\)$' service ls
+    eventually shows 'slow on host2, .*crashing with exit code 4; .* in admin' service inspect web
+    await_remedy 'replica-crashing' in_system 1 'container fast of service web keeps crashing, with exit code 3'
+    in_system 1 sh -c "$REMEDY"
+    eventually shows 'host2 .*container slow of service web, admin keeps crashing, with exit code 4' events
+    throughout 10 fails_with 'container slow of service' in_system 2 networkdb status
+
+    in_system 1 docker stop fast
+    eventually in_system 2 podman stop slow
+    eventually in_system 1 networkdb status --all
+    is_listed web 1/1 in_system 1
+    prints_no CRASHING in_system 1 networkdb service ls
+}
+
+@test "a container in no service is a note, and a repeated job is none" {
+    launch 1 docker job 'exit 0'
+    launch 1 docker worker 'sleep 1; exit 5'
+    await_remedy 'container-crashing' in_system 1 'container worker keeps crashing, with exit code 5'
+    in_system 1 sh -c "$REMEDY"
+    prints_no 'container job' in_system 1 networkdb status
+}
