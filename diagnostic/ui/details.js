@@ -3,12 +3,12 @@
 
 import { number } from "./dom.js";
 import { endpointsOf } from "./model.js";
-import { emptyNote, enumerate, lastRan, limitedList, link, memberRow, networkTag, readiness, stateOf, statePill, tunnelLabel } from "./parts.js";
+import { emptyNote, enumerate, healthIn, lastRan, limitedList, link, memberRow, networkTag, readiness, stateOf, statePill, tunnelLabel } from "./parts.js";
 import { view } from "./patch.js";
 import { toHash } from "./route.js";
 import { findingRow } from "./verdict.js";
 
-/** @import { Container, Endpoint, Host, Item, Network, Service } from "./model.js" */
+/** @import { Container, Host, Item, Network, Service } from "./model.js" */
 /** @import { Scene } from "./parts.js" */
 /** @import { Child, View } from "./patch.js" */
 
@@ -87,7 +87,7 @@ function networkBody(scene, network) {
       Database: hasTables && view("a", { href: toHash(/** @type {any} */ ({ network: id })) }, "Show tables"),
     }),
     ...(isolated === undefined ? [] : rules(scene, network)),
-    ...members(scene, network.endpoints),
+    ...members(scene, network),
   ];
 }
 
@@ -119,7 +119,7 @@ const serviceBody = (scene, service) => [
     "Virtual IP": service.json.vip ?? "none; the name resolves to the containers",
     Ports: service.json.ports.join(", "),
   }),
-  ...members(scene, service.endpoints),
+  ...members(scene, service),
 ];
 
 /**
@@ -128,15 +128,18 @@ const serviceBody = (scene, service) => [
  */
 const containerBody = (scene, container) => [
   facts({ Host: link(scene, container.host) }),
-  ...container.endpoints.map(({ network, service, json }) => facts({
+  ...container.endpoints.map(({ network, services, json }) => facts({
     Network: networkTag(scene, network),
     Addresses: json.addresses.join(", "),
     Aliases: json.aliases.join(", "),
     Ports: json.ports.join(", "),
     Identity: json.identity,
     Admits: json.identity !== undefined && (json.admits?.join(", ") ?? "nobody"),
-    Service: service === undefined ? json.service : link(scene, service),
-    Health: json.health !== undefined && statePill(json.health),
+    Service: json.services !== undefined && view("span", {}, json.services.flatMap(({ name, health }) => {
+      const service = services.find((it) => it.name === name);
+      return [service === undefined ? name : link(scene, service), " ", health !== undefined && statePill(health), " "];
+    })),
+    Health: json.services === undefined && json.health !== undefined && statePill(json.health),
   })),
 ];
 
@@ -149,9 +152,10 @@ const facts = (values) => view("dl", { class: "record" }, Object.entries(values)
 
 /**
  * @param {Scene} scene
- * @param {Endpoint[]} endpoints
+ * @param {Network | Service} item
  */
-const members = (scene, endpoints) => section(scene, "Containers", "members", endpoints, (it) => memberRow(scene, it, link(scene, it.container.host)));
+const members = (scene, item) =>
+  section(scene, "Containers", "members", item.endpoints, (it) => memberRow(scene, it, link(scene, it.container.host), healthIn(item, it)));
 
 /**
  * Describes a list with a heading, unless it is empty.

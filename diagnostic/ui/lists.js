@@ -2,7 +2,7 @@
 // The sections of networks and services, each with its first members.
 
 import { number } from "./dom.js";
-import { count, emptyNote, exampleNetwork, excerpt, heading, limitedList, link, memberRow, networkTag, readiness } from "./parts.js";
+import { count, emptyNote, exampleNetwork, excerpt, heading, healthIn, limitedList, link, memberRow, networkTag, readiness } from "./parts.js";
 import { view } from "./patch.js";
 
 /** @import { Cluster, Network, Service } from "./model.js" */
@@ -77,7 +77,7 @@ function usage({ endpoints }) {
 function group(scene, item, head) {
   const members = item.endpoints.filter((it) => scene.found.endpoints.has(it));
   const rest = members.length - MEMBERS_SHOWN;
-  const rows = excerpt(scene, members, MEMBERS_SHOWN).map((it) => memberRow(scene, it, link(scene, it.container.host)));
+  const rows = excerpt(scene, members, MEMBERS_SHOWN).map((it) => memberRow(scene, it, link(scene, it.container.host), healthIn(item, it)));
   return view("li", { key: item.href },
     view("div", { class: "head" }, head),
     rows.length > 0 && view("ul", { class: "members" }, rows),

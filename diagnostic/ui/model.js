@@ -7,16 +7,16 @@
  * @typedef {{ to: string, network: string, state: string }} TunnelJson
  * @typedef {{ node: string, name: string, address?: string, version?: string, state: string, reason?: string,
  *   path?: string, relay?: string, round_trip_ms?: number, containers?: number, wireguard?: string, broken_tunnels: TunnelJson[],
- *   down_seconds?: number, last_containers?: ContainerJson[], last_containers_omitted?: number }} HostJson
+ *   drained?: boolean, down_seconds?: number, last_containers?: ContainerJson[], last_containers_omitted?: number }} HostJson
  * @typedef {{ id: string, name: string, subnets: string[], encrypted?: boolean, node?: string, isolated?: true | "watch",
  *   refused?: { client: string, server: string, protocol: string, port: number }[], suggested_labels?: Record<string, string> }} NetworkJson
  * @typedef {{ name: string, network: string, vip?: string, ports: string[] }} ServiceJson
  * @typedef {{ name: string, node: string, network: string, addresses: string[], aliases: string[], ports: string[], identity?: string, admits?: string[],
- *   service?: string, health?: string }} ContainerJson
+ *   services?: { name: string, health?: string }[], health?: string, engine?: string }} ContainerJson
  * @typedef {{ kind: string, text: string, value?: string, remedy: string, steps?: StepJson[], nodes: string[] }} FindingJson
  * @typedef {{ text: string, summary?: string, steps?: StepJson[], nodes?: string[] }} NoteJson
  * @typedef {{ node: string, hosts: HostJson[], networks: NetworkJson[], services: ServiceJson[], containers: ContainerJson[],
- *   findings: FindingJson[], notes?: NoteJson[] }} ClusterJson
+ *   crashing?: ContainerJson[], findings: FindingJson[], notes?: NoteJson[] }} ClusterJson
  */
 
 /**
@@ -29,7 +29,7 @@
  *   lost: number }} Service `lost` counts the containers that it last had on hosts which do not answer.
  * @typedef {{ kind: "container", href: string, name: string, host: Host, endpoints: Endpoint[] }} Container
  * @typedef {Host | Network | Service | Container} Item
- * @typedef {{ json: ContainerJson, container: Container, network: Network, service?: Service }} Endpoint A container in one network.
+ * @typedef {{ json: ContainerJson, container: Container, network: Network, services: Service[] }} Endpoint A container in one network.
  * @typedef {{ key: string, from: Host, to: Host, isMutual: boolean, state: string, networks: Network[] }} Tunnel
  * @typedef {{ json: FindingJson, hosts: Host[] }} Finding
  * @typedef {{ json: NoteJson, hosts: Host[] }} Note
@@ -69,13 +69,15 @@ export function buildCluster(json) {
   networks.sort((a, b) => Number(a.host !== undefined) - Number(b.host !== undefined) || byName(a, b));
   assignColours(networks);
   const services = json.services.toSorted(byName).map((it) => index.addService(it));
-  for (const it of json.containers.toSorted(byName)) index.addEndpoint(it);
+  // A container that keeps crashing is listed twice while it runs.
+  const all = [...json.containers, ...json.crashing ?? []];
+  const distinct = new Map(all.map((it) => [JSON.stringify([it.node, it.network, it.name, it.engine]), it]));
+  for (const it of [...distinct.values()].sort(byName)) index.addEndpoint(it);
   for (const host of hosts) for (const it of host.json.broken_tunnels) index.addTunnel(host, it);
   const findings = json.findings.map((it) => index.addFinding(it));
   const notes = (json.notes ?? []).map((it) => ({ json: it, hosts: hosts.filter((host) => it.nodes?.includes(host.json.node)) }));
-  for (const { network, service } of hosts.flatMap((it) => it.json.last_containers ?? [])) {
-    const found = service === undefined ? undefined : index.items.get(toHref("service", network, service));
-    if (found?.kind === "service") found.lost += 1;
+  for (const last of hosts.flatMap((it) => it.json.last_containers ?? [])) {
+    for (const service of index.servicesOf(last)) service.lost += 1;
   }
   const containers = [...index.items.values()].filter((it) => it.kind === "container");
   return { hosts, networks, services, containers, tunnels: [...index.tunnels.values()], findings, notes, items: index.items };
@@ -164,10 +166,15 @@ class Index {
       this.items.set(href, container);
     }
     const network = this.#network(json.network, json.node);
-    const found = json.service === undefined ? undefined : this.items.get(toHref("service", json.network, json.service));
-    const service = found?.kind === "service" ? found : undefined;
-    const endpoint = { json, container, network, service };
-    for (const owner of [container, network, service]) owner?.endpoints.push(endpoint);
+    const services = this.servicesOf(json);
+    const endpoint = { json, container, network, services };
+    for (const owner of [container, network, ...services]) owner.endpoints.push(endpoint);
+  }
+
+  /** @param {ContainerJson} json */
+  servicesOf({ network, services = [] }) {
+    const found = services.map((it) => this.items.get(toHref("service", network, it.name)));
+    return found.flatMap((it) => (it?.kind === "service" ? [it] : []));
   }
 
   /**

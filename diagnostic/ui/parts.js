@@ -21,7 +21,7 @@ import { view } from "./patch.js";
 const EXPANSION = 200;
 
 /** @type {Map<string, "good" | "bad">} */
-const TONES = new Map([["up", "good"], ["ready", "good"], ["healthy", "good"], ["down", "bad"], ["unhealthy", "bad"], ["failing", "bad"]]);
+const TONES = new Map([["up", "good"], ["ready", "good"], ["healthy", "good"], ["down", "bad"], ["unhealthy", "bad"], ["failing", "bad"], ["crashing", "bad"]]);
 
 /**
  * Returns the colour of the state of a host or container. Unknown states get that of a warning.
@@ -126,20 +126,29 @@ export function excerpt(scene, items, limit) {
  * @param {Scene} scene
  * @param {Endpoint} endpoint
  * @param {View} place
+ * @param {string | undefined} health
  */
-export const memberRow = (scene, { container, network, json }, place) =>
+export const memberRow = (scene, { container, network, json }, place, health = json.health) =>
   view("li", { key: `${container.href} ${network.href}`, "data-related": scene.related.has(container) },
     link(scene, container),
     place,
     view("span", { class: "address" }, json.addresses.join(" ")),
-    json.health !== undefined && statePill(json.health));
+    health !== undefined && statePill(health));
+
+/**
+ * Returns the health of a container in a service, or in a network.
+ * @param {Item} item
+ * @param {Endpoint} endpoint
+ */
+export const healthIn = ({ kind, name }, { json }) => (kind === "service" ? json.services?.find((it) => it.name === name)?.health : json.health);
 
 /**
  * Describes the number of containers that get the requests of a service.
  * @param {Service} service
  */
-export function readiness({ endpoints, network, lost }) {
-  const ready = endpoints.filter((it) => it.json.health === "ready");
+export function readiness(service) {
+  const { endpoints, network, lost } = service;
+  const ready = endpoints.filter((it) => healthIn(service, it) === "ready");
   const cut = ready.filter((it) => it.container.host.tunnels.some((tunnel) => tunnel.networks.includes(network))).length;
   const text = [
     endpoints.length === 0 ? "no containers" : `${number(ready.length)} of ${number(endpoints.length)} ready`,
@@ -155,7 +164,8 @@ export function readiness({ endpoints, network, lost }) {
  * @param {Host} host
  */
 export const stateOf = ({ json }) =>
-  view("span", { class: "pill", "data-state": toneOf(json.state) }, json.state, json.down_seconds !== undefined && ` for ${span(json.down_seconds)}`);
+  view("span", { class: "pill", "data-state": json.drained ? "warn" : toneOf(json.state) },
+    json.state, json.drained === true && ", drained", json.down_seconds !== undefined && ` for ${span(json.down_seconds)}`);
 
 /**
  * Lists the containers that a host which does not answer has last had, if that is known.

@@ -33,7 +33,7 @@ export function search(cluster, query) {
   for (const it of [...exact]) if (it.kind === "container") exact.add(it.host);
 
   /** @param {Endpoint} it */
-  const ownersOf = (it) => [it.container, it.container.host, it.network, it.service];
+  const ownersOf = (it) => [it.container, it.container.host, it.network, ...it.services];
   const endpoints = all.filter((it) => ownersOf(it).some((owner) => direct.has(owner)));
   const shown = new Set([...direct, ...endpoints.flatMap(ownersOf)]);
   for (const it of cluster.services) if (direct.has(it.network)) shown.add(it);

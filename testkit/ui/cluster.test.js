@@ -79,6 +79,16 @@ test("an outage shows its time, the last containers and the notes, and a command
   await until(() => page.evaluate(() => navigator.clipboard.readText()), "sudo networkdb invite");
 });
 
+test("each service shows the health that a container has in it, and counts those that keep crashing", async (t) => {
+  const cluster = small();
+  cluster.services.push({ ...cluster.services[0], name: "write" });
+  cluster.containers[0].services = [{ name: "web", health: "not-ready" }, { name: "write", health: "ready" }];
+  const { page } = await open(t, cluster);
+  await untilTexts(page, "#cluster-services .head .pill", ["1 of 2 ready", "1 of 1 ready"]);
+  cluster.crashing = [{ ...cluster.containers[0], name: "web3", addresses: [], services: [{ name: "web", health: "crashing" }] }];
+  await untilTexts(page, "#cluster-services .head .pill", ["1 of 3 ready", "1 of 1 ready"]);
+});
+
 test("a service is not green while a tunnel to one of its containers is broken", async (t) => {
   const cluster = small();
   const { page } = await open(t, cluster);
@@ -190,7 +200,7 @@ test("markup and control characters stay text", async (t) => {
   Object.assign(cluster.hosts[0], { name: name("host"), reason: name("reason"), version: name("version") });
   cluster.networks[0].name = name("network");
   cluster.services = [{ ...cluster.services[0], name: name("service") }];
-  Object.assign(cluster.containers[0], { name: name("container"), service: name("service"), aliases: [name("alias")] });
+  Object.assign(cluster.containers[0], { name: name("container"), services: [{ name: name("service"), health: "ready" }], aliases: [name("alias")] });
   Object.assign(cluster.findings[0], { kind: name("kind"), text: name("text"), value: name("value"), steps: [{ situation: "if", action: name("remedy"), command: name("command") }] });
   const { page } = await open(t, cluster, { width: 390 });
   for (const kind of ["reason", "kind", "text", "value", "remedy", "command"]) await untilShown(page, "main", shown(kind));

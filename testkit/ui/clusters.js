@@ -23,7 +23,8 @@ export const bare = (count) => ({
 });
 
 const web = { name: "web", network: idOf("app"), vip: "10.0.0.2", ports: ["8080:80/tcp"] };
-const replica = { service: "web", health: "ready" };
+const inWeb = (health) => ({ service: "web", services: [{ name: "web", health }], health });
+const replica = inWeb("ready");
 
 /** Returns 3 hosts with 2 networks. The container `api` is in both. */
 export const small = () => ({
@@ -71,7 +72,7 @@ export function broken(cluster) {
     kind: "tunnel", text: `containers on ${first.name} and ${peer.name} do not reach each other`,
     remedy: "", steps: [{ action: "open UDP port 4789 on both" }], nodes: [first.node, peer.node],
   });
-  cluster.containers.findLast((it) => it.service === "web").health = "unhealthy";
+  Object.assign(cluster.containers.findLast((it) => it.service === "web"), inWeb("unhealthy"));
   return cluster;
 }
 
