@@ -1,27 +1,67 @@
 # Alerts for a NetworkDB cluster. docs/reference/metrics.md explains each metric.
-# The rules expect the scrape job to be called `networkdb`. Check changes with `promtool check rules docs/alerts.yml`.
+# The rules expect the scrape job to be called `networkdb`. They recognize a target by its label `host`, which
+# /v1/prometheus/targets sets, or by its IP address. Check changes with `promtool check rules docs/alerts.yml`.
 groups:
   - name: networkdb
     rules:
-      - alert: NetworkDBNotScraped
-        expr: up{job="networkdb"} == 0
+      # 1 for each target, by the name and by the address that other hosts know it by.
+      - record: networkdb:target_up
+        expr: |
+          label_replace(label_replace(up{job="networkdb"}, "name", "$1", "host", "(.*)"), "address", "$1", "instance", "\\[?(.*?)\\]?:[0-9]+")
+
+      # One alert for a host, however many others report it. A host that Prometheus still reaches means a split.
+      - alert: NetworkDBHostDown
+        expr: |
+          max by (name) (networkdb_host_state{state="down"}
+            unless ignoring (state) networkdb_host_state{state="drained"}
+            unless on (name) networkdb:target_up == 1
+            unless on (address) networkdb:target_up == 1)
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer /metrics"
+          summary: "Host {{ $labels.name }} is down"
+          action: "Start the host or its agent. If it will not return, run `networkdb node rm` for it."
+
+      # Containers that are ready but answer on no port count only if `status` reports them. They may be no servers.
+      - alert: NetworkDBServiceDown
+        expr: |
+          max by (network, service) (networkdb_service_containers{state="ready"}) == 0
+            and (max by (network, service) (networkdb_service_containers{state="failing"}) == 0
+              or max by (network, service) (networkdb_service_containers)
+                and on () networkdb_faults{code=~"service-not-ready|port-serves-nobody"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Service {{ $labels.service }} of network {{ $labels.network }} has no ready container"
+          action: "`networkdb service inspect` shows the state of each container. If the service is no longer needed, remove it."
+
+      - alert: NetworkDBNotScraped
+        expr: |
+          networkdb:target_up == 0
+            unless on (name) networkdb_host_state
+            unless on (address) networkdb_host_state
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer /metrics, and no other host reports it as down"
           action: "Check that the agent runs, that its diagnostic port is open and that the token is valid."
 
-      # The kinds that cut off data or the traffic of containers.
+      # The kinds that cut off data or the traffic of containers, unless NetworkDBServiceDown covers the findings.
       - alert: NetworkDBCutOff
-        expr: networkdb_findings{kind=~"left|alone|differs|layout|kernel|tunnel|address|balancer|service"} > 0
+        expr: |
+          networkdb_findings{kind=~"left|alone|differs|layout|kernel|tunnel|address|balancer|service"} > 0
+            unless (networkdb_findings{kind="service"}
+              == on (job, instance) group_left sum by (job, instance) (networkdb_faults{code=~"service-not-ready|port-serves-nobody"})
+              and on () max by (network, service) (networkdb_service_containers{state="ready"}) == 0)
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} findings of the kind {{ $labels.kind }}"
           action: "Run `networkdb status` on that host. It prints the cause and the command that fixes it."
 
+      # The other kinds, such as that of a replica that keeps crashing. Hosts that are down have their own alerts.
       - alert: NetworkDBFinding
-        expr: networkdb_findings{kind!~"left|alone|differs|layout|kernel|tunnel|address|balancer|service"} > 0
+        expr: networkdb_findings{kind!~"down|left|alone|differs|layout|kernel|tunnel|address|balancer|service"} > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -30,21 +70,15 @@ groups:
 
       - alert: NetworkDBClusterSplit
         expr: |
-          max by (cluster) (networkdb_members{state="alive"} * on (job, instance) group_left (cluster) networkdb_node_info)
-            != min by (cluster) (networkdb_members{state="alive"} * on (job, instance) group_left (cluster) networkdb_node_info)
+          count(
+            (networkdb_host_state{state="down"} and on (name) networkdb:target_up == 1
+              or networkdb_host_state{state="down"} and on (address) networkdb:target_up == 1)
+            unless ignoring (state) networkdb_host_state{state="drained"})
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Nodes of cluster {{ $labels.cluster }} list different live members"
-          action: "Compare /clusterpeers of the nodes to find the two parts. Then check firewalls and routes between them."
-
-      - alert: NetworkDBHiddenEntries
-        expr: networkdb_hidden_entries > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $value }} entries of network {{ $labels.network }} are hidden because their owner is down"
-          action: "Bring the owner back. If it is gone for good, remove it with `networkdb node rm`."
+          summary: "Hosts report each other as down, although Prometheus reaches them"
+          action: "Compare `networkdb node ls` on the hosts to find the two parts. Then check firewalls and routes between them."
 
       - alert: NetworkDBLateProbes
         expr: increase(networkdb_late_probes_total[10m]) > 10

@@ -40,6 +40,7 @@ fn documented_metrics_exist() -> Result<()> {
         rows(&reference, "All agents")?,
         rows(&reference, "Data path")?,
         rows(&reference, "Names")?,
+        rows(&reference, "Hosts")?,
         rows(&reference, "Findings by code")?,
     ];
     let existing: BTreeSet<&str> = existing.into_iter().flatten().collect();
@@ -172,13 +173,13 @@ fn every_diagnostic_flag_is_documented() -> Result<()> {
 }
 
 #[test]
-fn promtool_accepts_the_alert_rules() -> Result<()> {
+fn each_fault_raises_one_alert() -> Result<()> {
     if skip::unless_installed(&["promtool"])? {
         return Ok(());
     }
     let output = Command::new("promtool")
-        .args(["check", "rules"])
-        .arg(workspace().join("docs/alerts.yml"))
+        .args(["test", "rules"])
+        .arg(workspace().join("testkit/lab/tests/processes/alerts.yml"))
         .output()?;
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
