@@ -149,6 +149,15 @@ in_replica() {
     survives at 3 docker exec web sh -c 'busybox killall httpd; for _ in $(busybox seq 100); do httpd -p 81 && exit; sleep 0.1; done; false'
 }
 
+@test "a replica on a drained host is avoided, unless it is the last one" {
+    replicas
+    at 1 networkdb node drain host3
+    eventually answers shop shop2
+    at 2 docker rm -f web
+    eventually answers shop shop3
+    at 1 networkdb node resume host3
+}
+
 @test "a replica on a dead host is avoided" {
     replicas
     survives on_switch 'ip link set p3 down'
