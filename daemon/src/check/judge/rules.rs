@@ -42,7 +42,7 @@ impl<'a> Observed<'a> {
                 if let Some(identity) = admitted_identity(&server, &client, path.port) {
                     let label = shell_word(&format!("networkdb.identity={identity}"));
                     remedy += &format!(
-                        "; or, to keep {who} running, deploy the client with the label {label}"
+                        "; or, to keep {who} running, deploy the client with the label {label}, or in Compose and swarm with that project and service name"
                     );
                 }
                 (format!("it will need the label {label}"), remedy)
