@@ -141,6 +141,10 @@ pub enum EventKind {
     HostAddress,
     /// A host runs another release.
     HostRelease,
+    /// A host was drained.
+    HostDrained,
+    /// A host was resumed.
+    HostResumed,
     /// A finding has begun.
     FindingBegan,
     /// A finding has ended.
@@ -212,7 +216,8 @@ impl Selection {
 
 impl EventKind {
     /// The kinds that begin a state, each with the kind that ends it.
-    const PAIRS: [(Self, Self); 6] = [
+    const PAIRS: [(Self, Self); 7] = [
+        (Self::HostDrained, Self::HostResumed),
         (Self::HostDown, Self::HostReturned),
         (Self::FindingBegan, Self::FindingEnded),
         (Self::ServiceUnready, Self::ServiceReady),

@@ -119,7 +119,7 @@ pub(super) fn budget(kind: Kind) -> usize {
         Kind::NetworkCreated | Kind::NetworkChanged | Kind::NetworkRemoved => 25,
         Kind::GrantGiven | Kind::GrantEnded => 15,
         Kind::KeyRotated => 10,
-        Kind::Other => 5,
+        Kind::HostDrained | Kind::HostResumed | Kind::Other => 5,
     };
     kilobytes * 1_000
 }

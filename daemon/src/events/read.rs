@@ -117,7 +117,8 @@ pub(super) async fn view(
             let read = || Inventory::of(db, host).unwrap_or_default().containers;
             let containers = inventories.entry(host.clone()).or_insert_with(read).iter();
             let inside = containers.filter(|it| it.network == *network);
-            listed.extend(inside.filter_map(|it| it.service.clone()));
+            listed
+                .extend(inside.flat_map(|it| it.service.iter().chain(&it.other_services).cloned()));
         }
         view.readiness.extend(services.iter().map(|it| {
             let readiness = match (hosts.is_empty(), listed.contains(it.name.as_str())) {

@@ -2,6 +2,7 @@
 
 use base::quote::shell_word;
 use libnetwork::fault::{foreign, shown};
+use libnetwork::model::services::access::USER_PROJECT;
 use overlay_sync::model::isolation::{Access, Isolation, Port, no_label_reason, port_text};
 
 use super::{Judged, Observed, Path, ok, skipped};
@@ -36,16 +37,14 @@ impl<'a> Observed<'a> {
         let (need, remedy) = match label {
             Some(label) => {
                 let label = shell_word(&format!("networkdb.allow={label}"));
-                let other = identity_for(&server, &client, path.port).map(|it| {
-                    let label = shell_word(&format!("networkdb.identity={it}"));
-                    format!(
-                        "; to leave {who} running, deploy the client instead with the label {label}, or in Compose with that project and service name"
-                    )
-                });
-                let other = other.unwrap_or_default();
-                let remedy = format!(
-                    "if it should, give {who} the label {label}, and deploy it again{other}"
-                );
+                let mut remedy =
+                    format!("if it should, give {who} the label {label}, and deploy it again");
+                if let Some(identity) = admitted_identity(&server, &client, path.port) {
+                    let label = shell_word(&format!("networkdb.identity={identity}"));
+                    remedy += &format!(
+                        "; or, to keep {who} running, deploy the client with the label {label}, or in Compose and swarm with that project and service name"
+                    );
+                }
                 (format!("it will need the label {label}"), remedy)
             }
             None => {
@@ -86,15 +85,18 @@ impl<'a> Observed<'a> {
     }
 }
 
-/// Returns an identity that a label can give to a client, and that the server admits.
-fn identity_for(server: &Access, client: &Access, port: Option<Port>) -> Option<String> {
-    let (_, own) = client.identity.split_once('/')?;
+/// Returns an identity with which a server would admit a client, preferably one of the client's own project.
+fn admitted_identity(server: &Access, client: &Access, port: Option<Port>) -> Option<String> {
+    let name = client.identity.rsplit('/').next()?;
     let groups = server.grants().into_iter().map(|(group, _)| group);
-    let mut identities = groups.map(|it| it.replace('*', own));
-    identities.find(|it| {
-        let access = Access::new(it, None);
-        !access.project().is_empty() && server.admits(&access, port)
-    })
+    let all = groups.map(|it| Access::new(&it.replace('*', name), None));
+    // A rootless container cannot choose its project, and no other container should pose as one of a user.
+    let is_free = |it: &Access| !it.project().is_empty() && !it.project().starts_with(USER_PROJECT);
+    let possible = all.filter(|it| {
+        (is_free(it) && !client.project().starts_with(USER_PROJECT)) && server.admits(it, port)
+    });
+    let best = possible.min_by_key(|it| it.project() != client.project());
+    best.map(|it| it.identity)
 }
 
 #[cfg(test)]
@@ -104,14 +106,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offered_identity_is_admitted_at_the_port() {
-        let offered = |allow| {
-            let server = Access::new("data/db", Some(allow));
-            let client = Access::new("shop/app", None);
-            identity_for(&server, &client, Some((Protocol::Tcp, 5_432)))
-        };
-        assert_eq!(offered("a/b:80,shop/web:5432").unwrap(), "shop/web");
-        assert_eq!(offered("wiki/*").unwrap(), "wiki/app");
-        assert_eq!(offered("/backup,shop/web:80"), None);
+    fn offered_identity_is_one_that_the_server_admits_at_the_port() {
+        for (allow, client, expected) in [
+            (Some("edge/proxy,shop/web"), "shop/app", Some("shop/web")),
+            (Some("shop/web:80,wiki/web"), "shop/app", Some("wiki/web")),
+            (None, "/backup", Some("shop/backup")),
+            (Some("user.deploy/web"), "shop/app", None),
+            (None, "user.deploy/web", None),
+        ] {
+            let ends = (Access::new("shop/db", allow), Access::new(client, None));
+            let found = admitted_identity(&ends.0, &ends.1, Some((Protocol::Tcp, 5432)));
+            assert_eq!(found.as_deref(), expected, "{allow:?} {client}");
+        }
     }
 }
