@@ -9,12 +9,17 @@ use crate::id::{Key, Version};
 
 /// Records that one step copies in the order of the keys.
 const RECORDS_PER_STEP: usize = 32;
+/// Size in bytes with which each buffer begins.
+const SMALL_BYTES: usize = 1_024;
+
+/// A key, the place of its value in a buffer, and its version.
+type Record = (Key, Range<usize>, Version);
 
 /// The records that one step has copied. Their values share one buffer.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Copied {
     values: Vec<u8>,
-    records: VecDeque<(Key, Range<usize>, Version)>,
+    records: VecDeque<Record>,
 }
 
 impl Copied {
@@ -51,7 +56,11 @@ impl Table {
         M: Fn(Key, &[u8], Version) -> T,
     {
         let mut rest = Some(range.map_or(Rest::FromHash(0), Rest::Keys));
-        let mut copied = Copied::default();
+        // Small enough for the allocator's fastest path, and large enough for a short prefix.
+        let mut copied = Copied {
+            values: Vec::with_capacity(SMALL_BYTES),
+            records: VecDeque::with_capacity(SMALL_BYTES / size_of::<Record>()),
+        };
         std::iter::from_fn(move || {
             loop {
                 if let Some((key, place, version)) = copied.records.pop_front() {

@@ -126,12 +126,6 @@ impl Slots {
         }
         self.order.insert(order).unsorted.is_none()
     }
-
-    fn record(&self, key: &str) -> RecordRef<'_> {
-        let slot = self.find(key_hash(key), key);
-        let slot = slot.expect("each sorted key has a record");
-        RecordRef { slot }
-    }
 }
 
 impl Table {
@@ -188,15 +182,18 @@ impl Table {
         &self,
         mut range: KeyRange,
         limit: usize,
-        each: impl FnMut(&RecordRef<'_>),
+        mut each: impl FnMut(&RecordRef<'_>),
     ) -> Option<KeyRange> {
         let last = self.in_order(|slots, order| {
-            // With separate loops, the processor waits for the memory of several records at once.
-            let mut records = Vec::with_capacity(limit);
-            let keys = range.select(&order.values).take(limit);
-            records.extend(keys.map(|key| slots.record(key)));
-            records.iter().for_each(each);
-            records.get(limit - 1).map(|last| last.key().to_owned())
+            let mut keys = Vec::with_capacity(limit);
+            keys.extend(range.select(&order.values).take(limit));
+            let hashes = Vec::from_iter(keys.iter().map(|key| key_hash(key)));
+            slots.prefetch(&hashes);
+            for (key, hash) in keys.iter().zip(hashes) {
+                let slot = slots.find(hash, key).expect("each sorted key has a record");
+                each(&RecordRef { slot });
+            }
+            keys.get(limit - 1).map(|last| (*last).to_owned())
         })?;
         range.start = Bound::Excluded(last);
         Some(range)

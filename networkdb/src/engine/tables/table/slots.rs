@@ -6,6 +6,7 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::hint::black_box;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -371,6 +372,25 @@ impl Slots {
     pub(super) fn find(&self, hash: u64, key: &str) -> Option<&Slot> {
         let (bucket, found) = self.locate(hash, key);
         found.map(|at| &self.buckets[bucket].slots[at])
+    }
+
+    /// Loads the records with some hashes into the processor's cache.
+    ///
+    /// A lookup in a large table waits for the memory four times in a row. Each loop here makes one of these loads for all
+    /// hashes, and the processor waits for them together.
+    pub(super) fn prefetch(&self, hashes: &[u64]) {
+        let buckets = Vec::from_iter(hashes.iter().map(|hash| self.bucket(*hash)));
+        black_box(buckets.iter().map(|it| it.slots.len()).sum::<usize>());
+        let mut slots = Vec::with_capacity(hashes.len());
+        for (bucket, hash) in buckets.iter().zip(hashes) {
+            let tagged = bucket.tags.iter().position(|tag| *tag == tag_of(*hash));
+            slots.extend(tagged.and_then(|at| bucket.slots.get(at)));
+        }
+        black_box(slots.iter().map(|it| it.data.len()).sum::<usize>());
+        let ends = slots
+            .iter()
+            .map(|it| it.data[0] ^ it.data[it.data.len() - 1]);
+        black_box(ends.fold(0, |all, byte| all ^ byte));
     }
 
     pub(super) fn locate(&self, hash: u64, key: &str) -> (usize, Option<usize>) {
