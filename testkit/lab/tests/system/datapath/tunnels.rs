@@ -46,6 +46,8 @@ fn check_metrics(metrics: &str) -> Result<()> {
     let guide = std::fs::read_to_string(guide)?;
     // These need defined networks and services. discovery/sockets.bats and services/ports.bats have them.
     let sections = guide.split("\n## ").filter(|it| !it.starts_with("Names\n"));
+    // This needs a host that is down or drained. hosts/drain.bats has it.
+    let sections = sections.filter(|it| !it.starts_with("Hosts\n"));
     for named in sections.flat_map(|it| it.split("| `").skip(1)) {
         let name = named.split('`').next().unwrap_or_default();
         let is_there = metrics.contains(&format!("# TYPE {name} "));
