@@ -39,11 +39,11 @@ use tokio_rustls::rustls::pki_types::ServerName;
 pub use self::events::{Event, Events};
 use crate::access::REQUESTED_WITH;
 use crate::http::Problem;
+use crate::http::etag;
 use crate::http::percent::UNRESERVED;
 use crate::transport::tls::{ClientFiles, TlsError, client_config};
 use crate::transport::unix::GROUP;
 use crate::transport::{Stream, restart};
-use crate::v1::etag;
 
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,5 +1,9 @@
 //! The parts of requests and responses that the server, the client and both APIs share.
 
+use axum::http::HeaderValue;
+use networkdb::VersionTag;
+
+pub(crate) mod endless;
 mod outcome;
 pub(crate) mod percent;
 mod problem;
@@ -10,3 +14,8 @@ pub(crate) mod web;
 
 pub(crate) use outcome::{Outcome, Refused};
 pub use problem::Problem;
+
+/// Returns the entity tag of a version.
+pub(crate) fn etag(version: VersionTag) -> HeaderValue {
+    HeaderValue::from_str(&format!("\"{version}\"")).expect("quotes and hex digits")
+}

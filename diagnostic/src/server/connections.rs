@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::task::AbortHandle;
 
 use crate::access::Remote;
@@ -42,14 +41,10 @@ pub(crate) enum Phase {
     Sending,
     /// Waits for the result of an endpoint. The connection is never replaced in this phase.
     Answering,
-    /// Sends an [`Endless`] response. The connection is never replaced in this phase, and does not count against
+    /// Sends an endless response. The connection is never replaced in this phase, and does not count against
     /// [`CONNECTIONS_MAX`].
     Watching,
 }
-
-/// Marks the response of a watch. Its endpoint limits the number of such responses.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Endless;
 
 /// The open connections.
 #[derive(Debug, Default)]
@@ -213,16 +208,6 @@ impl Drop for Connection {
             release_memory();
         }
     }
-}
-
-/// Raises the process's soft limit on open files to `wanted`, as far as the hard limit allows. Returns the soft limit.
-pub fn raise_open_files(wanted: u64) -> u64 {
-    let mut limit = getrlimit(Resource::Nofile);
-    let wanted = limit.maximum.map_or(wanted, |it| it.min(wanted));
-    limit.current = limit.current.map(|it| it.max(wanted));
-    // Only a sandbox refuses this, and the process also works with a lower limit.
-    setrlimit(Resource::Nofile, limit).unwrap_or_default();
-    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// Limits how much free memory glibc keeps at the end of each heap, because [`release_memory`] cannot return that

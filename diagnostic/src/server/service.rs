@@ -18,11 +18,12 @@ use hyper::http::request::Parts;
 use parking_lot::RwLock;
 use tower_service::Service as _;
 
-use super::connections::{Connection, Endless, Phase};
+use super::connections::{Connection, Phase};
 use super::secrets;
 use crate::access::Access;
 use crate::audit;
 use crate::docker::routes::Routes;
+use crate::http::endless::Endless;
 use crate::http::upload::{Upload, Uploads, is_large};
 use crate::http::{Refused, web};
 

@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use networkdb::internal::Version;
 use networkdb::internal::engine::{Write, WriteAction, WriteKind};
-use networkdb::{Key, NodeName, VersionTag};
+use networkdb::{Key, NodeName};
 use serde::{Deserialize, Serialize};
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{KnownFormat, ObjectBuilder, Schema, SchemaFormat, Type};
@@ -21,8 +21,8 @@ use super::seen::{SeenBy, SeenQuery, Wait};
 use super::span::{Timeout, Ttl};
 use super::writes::{self, Lifetime, TableOption};
 use super::{Api, Json, networks};
-use crate::http::Problem;
 use crate::http::upload::media_type;
+use crate::http::{Problem, etag};
 
 /// Media type of a raw value.
 const RAW: &str = "application/octet-stream";
@@ -137,11 +137,6 @@ impl Entry {
             is_lasting,
         }
     }
-}
-
-/// Returns the entity tag of a version.
-pub(crate) fn etag(version: VersionTag) -> HeaderValue {
-    HeaderValue::from_str(&format!("\"{version}\"")).expect("quotes and hex digits")
 }
 
 /// Returns true if `Accept` lists the media type of raw values.

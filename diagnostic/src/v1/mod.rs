@@ -40,7 +40,6 @@ use crate::http::Problem;
 use crate::http::shutdown::ShutdownSignal;
 pub use consistency::{CheckedPeer, Consistency, HeldVersion, KeyDifference, OutcomeName};
 pub use entries::Entry;
-pub(crate) use entries::etag;
 pub(crate) use extract::BodyLimit;
 pub use extract::{Base64, JsonBody, NetworkPath, NoQuery, PathParams, QueryParams};
 pub use networks::{

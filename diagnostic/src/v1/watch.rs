@@ -35,8 +35,8 @@ use utoipa::{IntoParams, ToSchema};
 use super::extract::{Base64, NetworkPath, PathParams, QueryParams, TablePath, check_prefix};
 use super::{Api, networks};
 use crate::http::Problem;
+use crate::http::endless::Endless;
 use crate::http::shutdown::ShutdownSignal;
-use crate::server::connections::Endless;
 
 /// Idle time after which a comment is sent to keep the connection alive.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);

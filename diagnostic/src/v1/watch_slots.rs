@@ -7,7 +7,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::http::Problem;
-use crate::server::connections::raise_open_files;
+use crate::http::endless::raise_open_files;
 
 /// Largest number of open watches.
 const WATCHES_MAX: usize = 2_048;

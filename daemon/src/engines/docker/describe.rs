@@ -6,7 +6,7 @@ use std::path::Path;
 
 use bollard::models::{
     self, ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum, EndpointSettings,
-    HealthStatusEnum,
+    EventActor, HealthStatusEnum,
 };
 use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
@@ -402,6 +402,11 @@ pub(super) fn agrees(known: &Container, listed: &Container) -> bool {
         && !known.is_undescribed
         && (known.namespace.is_some() == known.is_running || known.details.shares.is_some())
         && networks(known) == networks(listed)
+}
+
+/// Returns the exit code in an event `die`.
+pub(super) fn exit_code(actor: &EventActor) -> Option<i64> {
+    actor.attributes.as_ref()?.get("exitCode")?.parse().ok()
 }
 
 #[cfg(test)]

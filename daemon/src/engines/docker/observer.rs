@@ -277,7 +277,7 @@ impl Observer {
 
     fn take(self: &Arc<Self>, event: EventMessage) {
         let actor = event.actor.unwrap_or_default();
-        let id = actor.id.unwrap_or_default();
+        let id = actor.id.clone().unwrap_or_default();
         if let Some(EventMessageTypeEnum::PLUGIN | EventMessageTypeEnum::SERVICE) = event.typ {
             return self.swarm.refresh();
         }
@@ -293,8 +293,7 @@ impl Observer {
             if event.action.as_deref() == Some("die") {
                 let known = state.containers.entry(id.clone()).or_default();
                 known.died = event.time_nano;
-                known.exit_code =
-                    (actor.attributes).and_then(|it| it.get("exitCode")?.parse().ok());
+                known.exit_code = describe::exit_code(&actor);
                 self.changed.notify_one();
             }
             return self.inspect(&mut state, id);
