@@ -5,7 +5,7 @@
 //!                                                 └─▶ requests of all hosts ─▶ list (merge, summary)
 //! ```
 //!
-//! Each host records what it sees, and tells no other host unless that asks. Only `read`, `file` and the `Journal` do
+//! Each host records what it sees, and sends it to another host only on request. Only `read`, `file` and the `Journal` do
 //! I/O. The `Journal` runs the recorder after each reading of the findings, so it has no timer. It writes only when something has changed.
 //!
 //! 1. If the map of the hosts or the digest of a table has changed, `read` makes a new `View`.

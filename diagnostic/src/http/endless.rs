@@ -1,4 +1,4 @@
-//! What the server needs for many responses that never end.
+//! Lets the server keep many responses that never end.
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `floor` | limits of this machine |
 //! | `ops`, `memory`, `synced` | the engine and the handle of one node |
-//! | `features` | each feature through each interface, beside etcd |
+//! | `features` | each feature through each interface, next to etcd |
 //! | `propagate`, `rate`, `bulk` | time until all nodes have a write |
 //! | `growth` | cost of a write with direct pushes and with trees |
 //! | `addresses` | networks and addresses of containers |

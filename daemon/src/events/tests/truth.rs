@@ -227,7 +227,7 @@ impl World {
 
     fn view(&self, me: usize) -> View {
         let is_cut = self.now.lives[me] == Life::Cut;
-        // A host that reaches nobody doubts itself first.
+        // A host that reaches no other host doubts itself first.
         let lag = if is_cut { 5 } else { self.lags[me] };
         let recent = &self.past[self.past.len().saturating_sub(lag + 1)..];
         let mut connected = self.past.iter().filter(|it| it.lives[me] == Life::Up);
@@ -481,7 +481,7 @@ fn second(ms: u64) -> usize {
     usize::try_from(ms.wrapping_sub(START_MS) / 1_000).unwrap()
 }
 
-/// Returns the seconds of the events that a line stands for, as far as it tells them.
+/// Returns the seconds of the events that a line stands for, as far as it shows them.
 fn starts(line: &Event) -> Vec<usize> {
     let mut all = Vec::from_iter(line.spans_ms.iter().map(|it| it[0]));
     all.extend([line.time_ms, line.last_ms()]);

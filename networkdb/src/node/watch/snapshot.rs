@@ -20,7 +20,7 @@ pub(super) enum Walk {
     Done,
 }
 
-/// How far a table has been read.
+/// The point up to which a table has been read.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Place {
     Start,

@@ -1,4 +1,4 @@
-//! CPU time of each feature of the database through each interface, beside etcd and chitchat.
+//! CPU time of each feature of the database through each interface, next to etcd and chitchat.
 //!
 //! A *subject* is one interface with one filled table. All subjects take turns at each operation, so that a slow minute of
 //! the machine affects them alike. Each operation goes to a random group of ten keys, and its result is checked.

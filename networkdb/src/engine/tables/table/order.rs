@@ -1,7 +1,7 @@
 //! Reads in the order of the keys: prefixes, ranges and pages.
 //!
-//! The first such read sorts the keys of a table, and from then on each write keeps them sorted. So a table that nobody
-//! reads in order pays nothing. The sorting takes the lock for one bucket at a time, and writes go on in between.
+//! The first such read sorts the keys of a table, and from then on each write keeps them sorted. So a table that is
+//! never read in order pays nothing. The sorting takes the lock for one bucket at a time, and writes go on in between.
 //!
 //! The sorted keys do not count towards the memory limit. Otherwise a read could make one node refuse records that
 //! all others accept.
@@ -27,7 +27,7 @@ type SortedKey = SmallVec<[u8; 36]>;
 pub struct KeyRange {
     start: Bound<String>,
     end: Bound<String>,
-    /// What all keys begin with. `start` is not before it.
+    /// The common beginning of all keys. `start` is not before it.
     prefix: String,
 }
 
