@@ -71,9 +71,9 @@ COPY --from=programs /programs/networkdb /usr/local/bin/networkdb
 WORKDIR /var/run
 ENTRYPOINT ["networkdb", "support"]
 
-# The agent for --data-path on. Runs as root. Load balancing needs nft, and a kernel without WireGuard needs wireguard-go.
+# The agent for --data-path on. Runs as root. Load balancing needs nft.
 FROM ${SUPPORT_IMAGE} AS datapath
-RUN apt-get update && apt-get install -y --no-install-recommends nftables wireguard-go \
+RUN apt-get update && apt-get install -y --no-install-recommends nftables \
     && rm -rf /var/lib/apt/lists/*
 COPY --from=programs /programs/networkdb /usr/local/bin/networkdb
 VOLUME /var/lib/networkdb

@@ -72,6 +72,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Key(args)) => return block_on(commands::key::run(&args.action)),
         Some(Command::Keygen) => keygen()?,
         Some(Command::Shim) => shim::run()?,
+        Some(Command::Wireguard) => wireguard()?,
         Some(Command::SwarmPlugin) => engines::docker::swarm::forwarder::run()?,
         Some(Command::Manual(args)) => write_manual(&args.dir)?,
         Some(Command::Engine(args)) => return block_on(engine::run(&args.action)),
@@ -104,6 +105,12 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Datapath(args)) => return block_on(commands::datapath::run(&args.action)),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Runs the WireGuard process.
+fn wireguard() -> std::io::Result<()> {
+    daemon::process::log::start_for_resident();
+    overlay_sync::kernel::wireguard::run_process()
 }
 
 /// Writes man pages and shell completions.

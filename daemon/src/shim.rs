@@ -101,7 +101,7 @@ struct Judge {
 
 /// Runs the shim in this process.
 pub fn run() -> io::Result<()> {
-    log::start_for_shim();
+    log::start_for_resident();
     let services = (NameServer::default(), docker::Plugin::default());
     overlay_sync::shim::run(services, docker::given_socket())
 }

@@ -59,7 +59,7 @@ function hostBody(scene, host) {
       Path: relay === undefined ? path : `via ${relay}`,
       "Round trip": roundTrip !== undefined && `${roundTrip.toFixed(roundTrip < 10 ? 1 : 0)} ms`,
       Version: version,
-      WireGuard: wireguard === "wireguard-go" ? "wireguard-go, slower than the kernel" : wireguard,
+      WireGuard: wireguard,
       Node: view("code", {}, node),
     }),
     ...section(scene, "Broken tunnels", "tunnels", host.tunnels, (it) => view("li", { key: it.key }, tunnelLabel(scene, it))),

@@ -4,7 +4,7 @@
 %global _build_id_links none
 %global _binary_payload w6.gzdio
 %global __requires_exclude_from ^/usr/share/
-%global units networkdb-shim.socket networkdb-docker.socket networkdb-wireguard.socket networkdb-podman.socket networkdb.service
+%global units networkdb-shim.socket networkdb-docker.socket networkdb-wg.socket networkdb-podman.socket networkdb.service
 
 Name: networkdb
 Version: %{number}

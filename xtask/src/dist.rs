@@ -308,7 +308,6 @@ Section: net
 Priority: optional
 Depends: {libraries}nftables, systemd, init-system-helpers
 Recommends: iproute2
-Suggests: wireguard-go
 Description: connect containers on many hosts
  Containers of many hosts reach each other by name, also those of Docker,
  Podman and containerd. There is no server to run: the hosts find each other

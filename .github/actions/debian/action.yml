@@ -24,7 +24,7 @@ runs:
       run: |
         # All network namespaces share these limits. The defaults are too low for the hosts of the tests.
         sudo sysctl -w net.ipv{4,6}.neigh.default.gc_thresh{2,3}=131072 net.core.netdev_max_backlog=65536 fs.inotify.max_user_instances=8192
-        # Some cases need an agent that falls back to wireguard-go. The kernel's WireGuard is tested in User Mode Linux and QEMU.
+        # Some cases need an agent that runs its own WireGuard process. The kernel's WireGuard is tested in User Mode Linux and QEMU.
         echo 'install wireguard /bin/false' | sudo tee /etc/modprobe.d/no-wireguard.conf
         version=$(sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
         docker run --rm --init --privileged --network host --cgroupns host --volume /tmp --volume /lib/modules:/lib/modules:ro \

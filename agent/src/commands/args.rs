@@ -256,6 +256,9 @@ pub(crate) enum Command {
     /// Standard input must be a listening Unix socket of the type SOCK_SEQPACKET. Exit codes: 0 nothing left to hold; 1 the
     /// input is not such a socket.
     Shim,
+    /// Encrypt on a kernel without WireGuard; the agent or systemd starts it
+    #[command(hide = true)]
+    Wireguard,
     /// Run the plugin for swarm; Docker starts it
     #[command(hide = true)]
     SwarmPlugin,

@@ -70,17 +70,6 @@ pub(crate) async fn nodes(args: &ListArgs) -> Result<ExitCode> {
             "ID",
         ];
         print_table(head, cluster.hosts.iter().map(row));
-        let slower = cluster
-            .hosts
-            .iter()
-            .filter(|it| it.wireguard.as_deref() == Some("wireguard-go"));
-        let slower: Vec<String> = slower.map(|it| shown(&it.name)).collect();
-        if !slower.is_empty() {
-            let hosts = slower.join(", ");
-            print_line(&format!(
-                "\nwireguard-go encrypts on {hosts}. It is slower than a kernel with WireGuard."
-            ));
-        }
         print_fast_paths(&cluster.hosts);
         Ok(())
     };

@@ -101,7 +101,7 @@ pub struct ClusterHost {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub containers: Option<usize>,
-    /// The WireGuard implementation of the host: `kernel` or `wireguard-go`. Absent if the host has no WireGuard
+    /// The WireGuard implementation of the host: `kernel` or `userspace`. Absent if the host has no WireGuard
     /// device, or did not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]

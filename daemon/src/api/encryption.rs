@@ -18,7 +18,7 @@ pub struct Encryption {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub port: Option<u16>,
-    /// The WireGuard implementation: `kernel` or `wireguard-go`; absent while this host has no WireGuard device.
+    /// The WireGuard implementation: `kernel` or `userspace`; absent while this host has no WireGuard device.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub wireguard: Option<String>,

@@ -404,7 +404,7 @@ libnetwork::codes! {
         "this host cannot encrypt, so it refuses the containers of encrypted networks and sends none of their packets: {error}",
         GIVEN.unless("has_failed"),
         RETRIED.only("has_failed"),
-        run("ls -l /dev/net/tun; journalctl -n 20 -u networkdb-wireguard").when("to see why wireguard-go fails").only("has_failed");
+        run("ls -l /dev/net/tun; journalctl -n 20 -u networkdb-wg").when("on a kernel without WireGuard, to see the cause").only("has_failed");
     containers_unreachable(network: Id, host: Phrase) in "tunnel" after 10 unless starved:
         "network {network}: the containers of {host} answer no probe",
         tell("fix the findings about the path to that host"),

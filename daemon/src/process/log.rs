@@ -113,9 +113,9 @@ impl From<LogLevel> for LevelFilter {
     }
 }
 
-/// Installs the global subscriber of the shim. The shim's stderr is the journal, or a file that the subscriber keeps
-/// short.
-pub(crate) fn start_for_shim() {
+/// Installs the global subscriber of the shim or of the WireGuard process. Their stderr is the journal, or a file that
+/// the subscriber keeps short.
+pub fn start_for_resident() {
     let writer = || {
         let file = io::stderr().as_fd().try_clone_to_owned().map(File::from);
         // Ignore errors, because they could only be reported to this same log.

@@ -117,7 +117,7 @@ crate::codes! {
         tell("upgrade and start them, or remove them from the cluster"), STAY_PLAIN;
     encryption_awaits_tunnels(host: Id, reason: Text) in "tunnel" after 5:
         "new networks are not encrypted yet, because the test of WireGuard fails on {host}: {reason}",
-        tell("open that port between all hosts, or install wireguard-go where WireGuard is missing; the agents test again"), STAY_PLAIN;
+        tell("open that port between all hosts, and give /dev/net/tun to hosts whose kernel has no WireGuard; the agents test again"), STAY_PLAIN;
     path_needs_relay(address: Ip) in "tunnel" after 10:
         "this host has no direct path to the one at {address}, and cannot use a relay: one of the two has --relay=false, or runs in a user namespace in which the kernel refuses the rules for relays",
         tell("give it a direct path, or a privileged container").when("if one of them has the note about its user namespace"),

@@ -131,8 +131,8 @@ pub struct Obstacles {
     pub connect: Option<String>,
     /// The reason why the receive programs cannot run.
     pub receive: Option<String>,
-    /// True if the host has no device of the kernel's WireGuard. A device of `wireguard-go` does not count, because
-    /// `wireguard-go` relies on the VXLAN device to merge its packets, and the fast path would bypass that device.
+    /// True if the host has no device of the kernel's WireGuard. That of our own process does not count: without the
+    /// tunnel offload it relies on the VXLAN device to merge its packets, and the fast path would bypass that device.
     pub lacks_wireguard: bool,
 }
 

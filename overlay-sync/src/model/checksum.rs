@@ -15,12 +15,5 @@ pub(crate) fn checksum(addresses: [IpAddr; 2], protocol: u8, message: &[u8]) -> 
 
 /// Returns the checksum of some bytes, without a pseudo-header.
 pub(crate) fn plain_checksum(bytes: &[u8]) -> u16 {
-    let words = bytes
-        .chunks(2)
-        .map(|word| u16::from_be_bytes([word[0], *word.get(1).unwrap_or(&0)]));
-    let mut sum = words.map(u32::from).sum::<u32>();
-    while let carry @ 1.. = sum >> 16 {
-        sum = (sum & 0xffff) + carry;
-    }
-    !u16::try_from(sum).expect("folded above")
+    !wireguard_process::checksum::sum(bytes)
 }

@@ -1,25 +1,20 @@
 //! Finds and starts the process of the shim.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::Duration;
 
 use nix::sys::socket::{getsockopt, sockopt};
-use rustix::fs::{Mode, fchmod};
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{
-    AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, connect, listen, socket_with,
-};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::{Pid, geteuid};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::message::Connection;
+use crate::program::resident;
 
 /// File name of the socket. The systemd units use the same name.
 const SOCKET: &str = "shim.sock";
@@ -32,9 +27,6 @@ const UNIT: &str = "/networkdb-shim.service";
 
 /// Name of the process.
 pub(super) const NAME: &std::ffi::CStr = c"networkdb-shim";
-
-/// Limit on connections that wait to be accepted.
-pub(super) const BACKLOG: i32 = 128;
 
 /// Longest wait for an answer, or for room in the buffer of the socket.
 pub(super) const ANSWER_TIME: Duration = Duration::from_secs(2);
@@ -56,26 +48,18 @@ pub(super) fn connect_or_start(
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    let listener = listen_at(&dir.join(SOCKET))?;
+    let listener = resident::listen_at(&dir.join(SOCKET), SocketType::SEQPACKET)?;
     // Connect before the shim starts, because a shim without a client would exit at once.
     let connection = open(dir)?;
-    let process = Command::new(program)
-        .arg0("networkdb")
-        .arg("shim")
-        .env_clear()
-        .stdin(listener)
-        // The shim must not inherit the agent's output. A reader of that pipe would otherwise wait until the shim
-        // exits.
-        .stdout(Stdio::null())
-        .stderr(open_log(dir).map_or_else(Stdio::null, Stdio::from))
-        .spawn()?;
+    let process = resident::spawn(program, "shim", listener, &dir.join(LOG))?;
     info!(pid = process.id(), "shim started");
     Ok((connection, Some(process)))
 }
 
 /// Connects to the socket in a directory. Returns an error of the kind [`ErrorKind::NotFound`] if no process listens.
 pub(super) fn open(dir: &Path) -> io::Result<Connection> {
-    let socket = new_socket()?;
+    let flags = SocketFlags::CLOEXEC;
+    let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
     for direction in [Timeout::Send, Timeout::Recv] {
         set_socket_timeout(&socket, direction, Some(ANSWER_TIME))?;
     }
@@ -84,16 +68,6 @@ pub(super) fn open(dir: &Path) -> io::Result<Connection> {
         Err(Errno::CONNREFUSED) => Err(ErrorKind::NotFound.into()),
         Err(error) => Err(error.into()),
     }
-}
-
-/// Opens the log file. It is also opened for reading, because the shim trims the log to its newer half.
-fn open_log(dir: &Path) -> Option<File> {
-    let mut options = OpenOptions::new();
-    options.create(true).read(true).append(true).mode(0o600);
-    let opened = options.open(dir.join(LOG));
-    opened
-        .inspect_err(|error| warn!(%error, "the shim has no log"))
-        .ok()
 }
 
 /// Returns the process id of the shim at the other end of a connection, even if the shim hangs. Returns `None` if the
@@ -115,28 +89,4 @@ pub(super) fn shares_user(connection: &Connection) -> bool {
     };
     let peer = getsockopt(connection, sockopt::PeerCredentials);
     peer.is_ok_and(|peer| peer.uid() == geteuid().as_raw() && is_in_unit(peer.pid()))
-}
-
-/// Listens at a path, replacing the socket of a shim that has exited. Only the user of this process can connect.
-fn listen_at(path: &Path) -> io::Result<OwnedFd> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
-    let socket = new_socket()?;
-    // `bind` creates the file with the mode of the socket, so the mode is set first.
-    fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
-    bind(&socket, &SocketAddrUnix::new(path)?)?;
-    listen(&socket, BACKLOG)?;
-    Ok(socket)
-}
-
-fn new_socket() -> io::Result<OwnedFd> {
-    let flags = SocketFlags::CLOEXEC;
-    Ok(socket_with(
-        AddressFamily::UNIX,
-        SocketType::SEQPACKET,
-        flags,
-        None,
-    )?)
 }

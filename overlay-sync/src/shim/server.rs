@@ -5,31 +5,28 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::thread;
 use std::time::Duration;
 
-use nix::unistd::{Gid, Uid, close, fexecve, setgid, setgroups, setuid};
+use nix::unistd::fexecve;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, ioctl_fionbio, retry_on_intr};
-use rustix::net::sockopt::{set_socket_send_buffer_size, socket_acceptconn, socket_peercred};
+use rustix::net::sockopt::{set_socket_send_buffer_size, socket_peercred};
 use rustix::net::{
     AddressFamily, SocketAddrUnix, SocketFlags, SocketType, accept_with, getsockname, listen,
     socketpair,
 };
-use rustix::process::{
-    DumpableBehavior, Resource, Rlimit, chdir, geteuid, getrlimit, set_dumpable_behavior,
-    setrlimit, setsid,
-};
+use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use rustix::stdio::dup2_stdin;
-use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_name, set_no_new_privs};
 use tracing::{info, warn};
 
 use super::Service;
 use super::message::{Connection, Entry, OK, groups};
-use super::process::{BACKLOG, NAME};
+use super::process::NAME;
+use crate::program::resident::{self, BACKLOG};
 
 /// Limit on the bytes of an entry.
 const ENTRY_BYTES_MAX: usize = 4 << 10;
@@ -50,8 +47,6 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// Pause before `accept` is retried after it failed for lack of descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// User and group `nobody`.
-const NOBODY: u32 = 65_534;
 /// Key prefix of entries that are passed once to the service of the next version, and are not stored in the table.
 const ONCE: &str = "once/";
 
@@ -62,14 +57,18 @@ const ONCE: &str = "once/";
 /// function drops the privileges of the process.
 pub fn run(service: impl Service, given: impl IntoIterator<Item = Entry>) -> io::Result<()> {
     let given: Vec<Entry> = given.into_iter().collect();
-    close_inherited(&given);
-    let input = io::stdin().as_fd().try_clone_to_owned()?;
-    dup2_stdin(File::open("/dev/null")?)?;
-    let is_listening = socket_acceptconn(&input).map_err(|_| {
-        io::Error::other("standard input is not a socket; the agent or systemd starts this command")
-    })?;
+    let descriptors = given.iter().flat_map(|entry| &entry.descriptors);
+    let descriptors = Vec::from_iter(descriptors.map(AsRawFd::as_raw_fd));
+    let (input, is_listening) = resident::take_socket(&descriptors)?;
     let owner = owner_of(&input).unwrap_or_else(|| geteuid().as_raw());
-    confine();
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let limit = Rlimit {
+        current: maximum,
+        maximum,
+    };
+    // With a lower limit, the shim only refuses entries sooner.
+    setrlimit(Resource::Nofile, limit).unwrap_or_default();
+    resident::confine(NAME);
     let mut server = match is_listening {
         true => Server::new(input, owner, service)?,
         false => Server::resume(&Connection::from(input), service)?,
@@ -93,50 +92,6 @@ fn owner_of(socket: &OwnedFd) -> Option<u32> {
     let address = SocketAddrUnix::try_from(getsockname(socket).ok()?).ok()?;
     let file = fs::metadata(OsStr::from_bytes(address.path_bytes()?));
     Some(file.ok()?.uid())
-}
-
-/// Closes the descriptors that the parent process has left open, such as the lock of a shell script.
-fn close_inherited(given: &[Entry]) {
-    let given = given.iter().flat_map(|entry| &entry.descriptors);
-    let given: Vec<RawFd> = given.map(AsRawFd::as_raw_fd).collect();
-    let open = fs::read_dir("/proc/self/fd").into_iter().flatten();
-    let numbers = open.filter_map(|file| file.ok()?.file_name().to_str()?.parse().ok());
-    let is_unknown = |number: &RawFd| *number > 2 && !given.contains(number);
-    let numbers: Vec<RawFd> = numbers.filter(is_unknown).collect();
-    for number in numbers {
-        // An error is expected for the descriptor that read the directory, which is already closed.
-        close(number).unwrap_or_default();
-    }
-}
-
-/// Detaches the process from its parent and drops its privileges. A step that fails is skipped, because the shim also
-/// works with privileges, for example in a user namespace without `nobody`.
-fn confine() {
-    // The error is ignored, because `setsid` fails for the leader of a process group, such as a service of systemd.
-    setsid().map(drop).unwrap_or_default();
-    chdir("/").unwrap_or_default();
-    // Without a name, `ps` would show the number of a descriptor after `exec`.
-    set_name(NAME).unwrap_or_default();
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let limit = Rlimit {
-        current: maximum,
-        maximum,
-    };
-    setrlimit(Resource::Nofile, limit).unwrap_or_default();
-    if geteuid().is_root() {
-        setgroups(&[]).unwrap_or_default();
-        setgid(Gid::from_raw(NOBODY)).unwrap_or_default();
-        setuid(Uid::from_raw(NOBODY)).unwrap_or_default();
-    }
-    let none = CapabilitySets {
-        effective: CapabilitySet::empty(),
-        permitted: CapabilitySet::empty(),
-        inheritable: CapabilitySet::empty(),
-    };
-    set_capabilities(None, none).unwrap_or_default();
-    set_no_new_privs(true).unwrap_or_default();
-    // Make the process non-dumpable, so that other processes of `nobody` cannot take its descriptors.
-    set_dumpable_behavior(DumpableBehavior::NotDumpable).unwrap_or_default();
 }
 
 /// State of the shim.

@@ -8,17 +8,18 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::e2e::process::{SOON, now};
 use lab::hosts::enter_file;
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
 use rustix::io::{Errno, read, write};
 use rustix::net::sockopt::{set_tcp_congestion, set_tcp_nodelay};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::crowd::cpu_seconds;
 use super::traffic::share_core;
 
 /// The loads, each with its repetitions in one turn.
@@ -137,9 +138,16 @@ pub(super) fn process_seconds(namespaces: &[PathBuf]) -> Result<f64> {
         entries.filter(|it| id(&it.path().join("ns/net")).is_ok_and(|it| wanted.contains(&it)));
     let pids = inside.filter_map(|it| it.file_name().to_str()?.parse().ok());
     // A process can end meanwhile.
-    let others: f64 = pids.filter_map(|pid| cpu_seconds(pid).ok()).sum();
+    let seconds = |pid| {
+        clock_getcpuclockid(pid)?
+            .now()
+            .map(|it| Duration::from(it).as_secs_f64())
+    };
+    let others: f64 = pids
+        .filter_map(|pid| seconds(Pid::from_raw(pid)).ok())
+        .sum();
     // The calling thread only measures.
-    Ok(others + cpu_seconds(std::process::id())? - thread_seconds())
+    Ok(others + seconds(Pid::this())? - thread_seconds())
 }
 
 fn socket() -> Result<OwnedFd> {

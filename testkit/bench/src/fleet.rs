@@ -37,6 +37,8 @@ pub(super) struct Fleet {
     join: Vec<String>,
     /// The hosts up to this number are members.
     pub(super) members: usize,
+    /// Variables for the commands, and so for the agents that start from now on.
+    pub(super) variables: Vec<(&'static str, &'static str)>,
 }
 
 /// Returns the program of the release in the directory `RELEASED`, if that is set.
@@ -60,6 +62,7 @@ impl Fleet {
             program,
             join: Vec::new(),
             members: 1,
+            variables: Vec::new(),
         };
         let plain = (!flags.contains(&"--encrypted")).then_some("--encrypted=false");
         fleet.run(1, &[&["up"], plain.as_slice(), flags].concat())?;
@@ -132,6 +135,7 @@ impl Fleet {
     /// Runs `networkdb` on a host, and returns what it prints.
     pub(super) fn run(&self, host: usize, args: &[&str]) -> Result<String> {
         let mut command = self.hosts.command(host)?;
+        command.envs(self.variables.iter().copied());
         let output = command.arg(&self.program).args(args).output()?;
         let [printed, errors] = [output.stdout, output.stderr].map(String::from_utf8);
         let (printed, errors) = (printed?, errors?);
@@ -140,7 +144,7 @@ impl Fleet {
         Ok(printed)
     }
 
-    /// Returns the processes of each of some hosts: agent, shim and `wireguard-go`.
+    /// Returns the processes of each of some hosts: agent, shim and WireGuard.
     pub(super) fn processes(&self, hosts: RangeInclusive<usize>) -> Result<Vec<Vec<u32>>> {
         let mut all = BTreeMap::<u64, Vec<u32>>::new();
         for entry in fs::read_dir("/proc")?.flatten() {

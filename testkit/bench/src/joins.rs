@@ -9,11 +9,10 @@ use std::time::Duration;
 use anyhow::Result;
 use lab::e2e::process::{binary, now};
 use lab::hosts::run_in;
-use lab::skip;
 
 use super::figure::{Report, Unit};
 use super::fleet::{Fleet, released};
-use super::rows::{Mode, Size};
+use super::rows::Mode;
 
 /// The seconds of CPU time for one join, and the share of a core of an idle host.
 type Cost = [f64; 2];
@@ -28,9 +27,6 @@ pub(super) fn plain(mode: Mode, report: Report) -> Result<()> {
 }
 
 pub(super) fn encrypted(mode: Mode, report: Report) -> Result<()> {
-    if mode.size == Size::Smoke && skip::unless_installed(&["wireguard-go"])? {
-        return Ok(());
-    }
     run(
         &["--encrypted"],
         mode.pick(&[2], &[20][..], &[20, 100]),

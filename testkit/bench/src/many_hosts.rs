@@ -1,18 +1,17 @@
 //! Cost of an idle host in a small and in a large cluster, which run at the same time.
 //!
 //! Each host has one container in a common network. Those of the first three are the replicas of a service. The bytes are all that
-//! leave a host's interface. The CPU time is that of all its processes: agent, shim and `wireguard-go`.
+//! leave a host's interface. The CPU time is that of all its processes: agent, shim and WireGuard.
 
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::Result;
 use lab::e2e::process::{binary, now};
-use lab::skip;
 
 use super::figure::{Report, Unit};
 use super::fleet::{Fleet, REPLICAS};
-use super::rows::{Mode, Size};
+use super::rows::Mode;
 
 /// Sent bytes and seconds of CPU time of each host.
 type Usage = Vec<[f64; 2]>;
@@ -22,9 +21,6 @@ pub(super) fn plain(mode: Mode, report: Report) -> Result<()> {
 }
 
 pub(super) fn encrypted(mode: Mode, report: Report) -> Result<()> {
-    if mode.size == Size::Smoke && skip::unless_installed(&["wireguard-go"])? {
-        return Ok(());
-    }
     // WireGuard repeats its handshakes after 120 s.
     run(&["--encrypted"], mode.pick(1, 20, 160), mode, report)
 }

@@ -10,22 +10,21 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use lab::e2e::process::{SOON, until};
 use lab::hosts::{Hosts, enter_file, run_in};
-use lab::skip;
 
 use super::engine::{Engine, is_skipped};
 use super::figure::{Report, Unit};
-use super::rows::{Mode, Size};
+use super::rows::Mode;
 use super::traffic::{PORT, add_with_spread, connections, container, serve, share_core, stream};
 
 /// The ways, each with the positions of its client and of its server.
-const WAYS: [(&str, usize, usize); 3] = [
+pub(super) const WAYS: [(&str, usize, usize); 3] = [
     ("without a NAT", 1, 0),
     ("direct through a NAT", 2, 0),
     ("relayed", 2, 3),
 ];
 
 pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
-    if is_skipped(mode)? || mode.size == Size::Smoke && skip::unless_installed(&["wireguard-go"])? {
+    if is_skipped(mode)? {
         return Ok(());
     }
     let hosts = Hosts::up(&format!("benchnat{}", std::process::id() % 10_000), 4, 136)?;
@@ -92,7 +91,7 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
 }
 
 /// Makes the switch the router of all hosts.
-fn route(hosts: &Hosts) -> Result<()> {
+pub(super) fn route(hosts: &Hosts) -> Result<()> {
     let [first, second, third, _] = hosts.address(1).octets();
     let (router, offloads) = (
         format!("{first}.{second}.{third}.1"),

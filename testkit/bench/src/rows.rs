@@ -126,9 +126,14 @@ pub(crate) const ROWS: &[Row] = &[
         encrypted::kernel,
     ),
     Row::new(
-        "wireguard-go",
+        "wireguard-process",
         "encryption in user space (root)",
         encrypted::userspace,
+    ),
+    Row::new(
+        "change-over",
+        "an upgrade of the WireGuard process (root)",
+        encrypted::change_over,
     ),
     Row::new("nat", "speed from behind a NAT (root)", nat::run),
     Row::new("ps", "containers of 5 and of 50 hosts (root)", ps::run),
@@ -184,7 +189,7 @@ pub(crate) const FLOOR_ROWS: [&str; 10] = [
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 25] = [
+pub(crate) const ROOT_ROWS: [&str; 26] = [
     "apply",
     "ps",
     "fdb",
@@ -195,7 +200,8 @@ pub(crate) const ROOT_ROWS: [&str; 25] = [
     "fast-path",
     "isolation",
     "wireguard",
-    "wireguard-go",
+    "wireguard-process",
+    "change-over",
     "nat",
     "datapath",
     "attach",
@@ -220,7 +226,7 @@ pub(crate) const LONG_ROWS: [&str; 14] = [
     "starts",
     "docker",
     "wireguard",
-    "wireguard-go",
+    "wireguard-process",
     "fast-path",
     "ps",
     "hosts",

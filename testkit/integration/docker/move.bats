@@ -280,9 +280,9 @@ create_with_mac() {
     eventually answers 1 fragile sturdy
 }
 
-# bats test_tags=wireguard-go
+# bats test_tags=wireguard-process
 @test "a host that cannot encrypt keeps its bridge" {
-    needs_wireguard_go
+    needs_wireguard_process
     at 1 docker network create app
     for name in one two; do launch 1 $name app; done
     at 1 networkdb leave

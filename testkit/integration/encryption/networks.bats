@@ -71,7 +71,6 @@ gets_clear_frame() {
     join 3
     eventually prints 'is encrypted.*UDP port 4787' on 3 networkdb up
     containers 1 2 3
-    has_kernel_wireguard || eventually prints 'wireguard-go encrypts on .*, .*, .* slower' on 1 networkdb node ls
     before=$(on 1 networkdb token)
     capture
     inside c1 ping -i 0.02 10.50.0.12 >"$BATS_TEST_TMPDIR/pings" 3>&- &
@@ -130,17 +129,17 @@ gets_clear_frame() {
     works 1 2 3
 }
 
-# bats test_tags=wireguard-go
+# bats test_tags=wireguard-process
 @test "a host without WireGuard refuses containers, and a closed port is a finding" {
-    needs_wireguard_go
+    needs_wireguard_process
     init_cluster on 1
     join 2
     containers 1 2
-    on 3 unshare --mount --propagation slave sh -c "mount --bind /dev/null $(command -v wireguard-go); $(on 1 networkdb invite)"
-    eventually prints 'refuses the containers.*wireguard-go is not installed' on 3 networkdb up
+    on 3 unshare --mount --propagation slave sh -c "mount -t tmpfs tmpfs /dev/net; $(on 1 networkdb invite)"
+    eventually prints 'refuses the containers.*/dev/net/tun cannot be opened' on 3 networkdb up
     ip netns add "$HOSTS-c3"
     fails_with 'app is encrypted, and this host cannot encrypt' on 3 networkdb attach --network app --name c3 --netns "/run/netns/$HOSTS-c3"
-    eventually fails_with 'apt-get install -y wireguard-go' on 3 networkdb status
+    eventually fails_with 'modprobe tun' on 3 networkdb status
 
     in_network 2 "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }; add rule inet own in udp dport 4789 drop'"
     works 1 2

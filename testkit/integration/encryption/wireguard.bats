@@ -1,4 +1,4 @@
-# The first handshake of WireGuard between two hosts, and a `wireguard-go` that hangs.
+# The first handshake of WireGuard between two hosts, and the life of the WireGuard process.
 
 # bats file_tags=release
 
@@ -34,14 +34,71 @@ END
     eventually on 1 networkdb status --all
 }
 
-# bats test_tags=wireguard-go
-@test "wireguard-go is replaced if it hangs" {
-    needs_wireguard_go
+# Prints the id of a host's WireGuard process: tunnel_of HOST
+tunnel_of() {
+    processes "$1" '^networkdb wireguard'
+}
+
+# Succeeds if a host has a WireGuard process, and another one than before: is_replaced HOST PID
+is_replaced() {
+    local pid
+    pid=$(tunnel_of "$1") && [ "$pid" != "$2" ]
+}
+
+# bats test_tags=wireguard-process, push
+@test "the process has no privileges, outlives the agent, and is replaced if it is killed or hangs" {
+    needs_wireguard_process
     cluster
-    signal 2 STOP wireguard-go
-    began=$SECONDS
-    gets_no_reply c1 10.50.0.12
-    eventually reaches c1 10.50.0.12
-    echo "# the outage has lasted $((SECONDS - began)) s" >&3
+    talk 1 2 3
+    capture
+    tunnel=$(tunnel_of 2)
+    grep -x 'CapPrm:.0*' "/proc/$tunnel/status"
+    [ "$(ps -o user= "$tunnel")" = nobody ]
+
+    inside c1 ping -i 0.02 10.50.0.12 >"$BATS_TEST_TMPDIR/pings" 3>&- &
+    grows "$BATS_TEST_TMPDIR/pings"
+    restart_agent 2 KILL
     works 1 2 3
+    no_ping_is_lost "$BATS_TEST_TMPDIR/pings"
+    [ "$(tunnel_of 2)" = "$tunnel" ]
+
+    for signal in KILL STOP; do
+        tunnel=$(tunnel_of 2)
+        kill -$signal "$tunnel"
+        eventually is_replaced 2 "$tunnel"
+        works 1 2 3
+    done
+    wire_is_clean
+    on 2 networkdb leave --force
+    eventually fails_with '' tunnel_of 2
+}
+
+# bats test_tags=wireguard-process
+@test "nothing leaves in the clear if the process ends while its agent is down" {
+    needs_wireguard_process
+    cluster
+    talk 1 2 3
+    capture
+    on 2 networkdb down
+    kill -KILL "$(tunnel_of 2)"
+    loses_contact c2 10.50.0.11
+    wire_is_clean
+    on 2 networkdb up 3>&-
+    works 1 2 3
+}
+
+# bats test_tags=wireguard-process
+@test "the process answers from the address to which a peer has sent" {
+    needs_wireguard_process
+    cluster
+    for host in 1 2; do on $host networkdb down; done
+    in_network 2 'ip address add 10.77.0.99/24 dev eth0'
+    in_network 1 "nft 'add table ip seen; add chain ip seen in { type filter hook input priority -400; }
+        add rule ip seen in udp dport 4788 ip saddr 10.77.0.99 counter'"
+    for host in 1 2; do in_network $host 'nft list tables | grep networkdb | while read -r table; do nft delete $table; done'; done
+    in_tunnel 1 "wg set \$DEV peer \$(wg show \$DEV endpoints | awk '/10.77.0.3:/ { print \$1 }') endpoint 10.77.0.99:4788"
+    eventually reaches c1 10.50.0.12
+    in_network 1 'nft list table ip seen' | grep 'packets [1-9]'
+    in_network 2 'ip address del 10.77.0.99/24 dev eth0'
+    reaches c2 10.50.0.11
 }

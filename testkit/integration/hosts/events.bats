@@ -43,7 +43,7 @@ named_restart() {
 # Ends the programs of a host at once, and disconnects it: crash HOST
 crash() {
     on_switch "ip link set p$1 down"
-    signal "$1" KILL '^networkdb (agent|shim)|wireguard-go'
+    signal "$1" KILL '^networkdb (agent|shim|wireguard)'
 }
 
 @test "the containers of a host are still named after it has died, was removed and was replaced" {

@@ -77,10 +77,10 @@ reaches_first() {
     for host in 2 3 4; do patiently reaches_first $host; done
 }
 
-# bats test_tags=wireguard-go
-@test "wireguard-go is replaced if it hangs" {
-    needs_wireguard_go
-    in_system 1 pkill -STOP wireguard-go
+# bats test_tags=wireguard-process
+@test "the WireGuard process is replaced if it hangs" {
+    needs_wireguard_process
+    in_system 1 systemctl kill --signal STOP networkdb-wg
     fails_with '1 packets transmitted, 0 received' reaches_first 2
     patiently reaches_first 2
     patiently are_well 4

@@ -21,7 +21,7 @@ from typing import Iterator
 # Each feature with what is counted of it, and its substitute.
 FEATURES = {
     "ipvs": ("connections through IPVS", "the load balancer of nftables"),
-    "wireguard": ("packets from the kernel's WireGuard", "wireguard-go"),
+    "wireguard": ("packets from the kernel's WireGuard", "the WireGuard process"),
 }
 DEVICE = re.compile(r"(networkdb-wg|nwg[0-9a-f]+):")
 PERIOD_SECONDS = 2
@@ -44,12 +44,13 @@ def is_descendant(pid: int) -> bool:
 
 
 def namespaces() -> Iterator[Path]:
-    """Returns the files of the namespaces of all agents that the command has started."""
+    """Returns the files of the namespaces of all agents that the command has started, unless it has chosen their WireGuard."""
     for pid in filter(str.isdigit, os.listdir("/proc")):
         # A process can end at any time.
         with suppress(OSError):
             if Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[1:2] == [b"agent"] and is_descendant(int(pid)):
-                yield from Path(f"/proc/{pid}/root/run/networkdb/netns").iterdir()
+                if b"NETWORKDB_TEST_WIREGUARD=" not in Path(f"/proc/{pid}/environ").read_bytes():
+                    yield from Path(f"/proc/{pid}/root/run/networkdb/netns").iterdir()
 
 
 def rows(name: str) -> list[list[str]]:

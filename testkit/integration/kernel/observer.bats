@@ -13,9 +13,9 @@ OBSERVE=(python3 "$BATS_TEST_DIRNAME/observe.py")
     [[ $output == *'no connections through IPVS'* && $output != *'no packets'* ]]
 }
 
-# bats test_tags=wireguard-go
-@test "wireguard-go and the load balancer of nftables are named, but not those of other tests" {
-    needs_wireguard_go
+# bats test_tags=wireguard-process
+@test "the WireGuard process and the load balancer of nftables are named, but not those of other tests" {
+    needs_wireguard_process
     testkit hosts up "$HOSTS" --hosts 1
     ip netns add "$HOSTS-server"
     # The observer looks every two seconds.
@@ -26,7 +26,7 @@ OBSERVE=(python3 "$BATS_TEST_DIRNAME/observe.py")
         networkdb service create --network app web
         networkdb attach --network app --service web --netns /run/netns/$HOSTS-server
         sleep 10" 3>&-
-    [[ $output == *'has used the load balancer of nftables'*'has used wireguard-go'* ]]
+    [[ $output == *'has used the load balancer of nftables'*'has used the WireGuard process'* ]]
     run -1 "${OBSERVE[@]}" ipvs sleep 5
     [[ $output != *'has used'* ]]
 }

@@ -65,11 +65,16 @@ with_mounts() {
     nsenter --target "${pid%%$'\n'*}" --mount --wd=/ sh -ec "cd /run/networkdb/netns; $2" "${@:3}"
 }
 
-# Runs a shell command in the namespace of a host's WireGuard device, whose name is in DEV: in_tunnel HOST COMMAND
+# Runs a shell command in the namespace of a host's WireGuard device, whose name is in DEV. `wg` finds the control socket of our process
+# there too: in_tunnel HOST COMMAND
 in_tunnel() {
     # shellcheck disable=SC2016 # The shell of the host expands it.
-    with_mounts "$1" 'nsenter --net="$(echo _wireguard-????????????)" sh -ec "$0"' \
-        "DEV=\$(ip -br link | grep -Eo '^(networkdb-wg|nwg[0-9a-f]+)'); $2"
+    with_mounts "$1" 'nsenter --net="$(echo _wireguard-????????????)" unshare --mount sh -ec "$0"' 'DEV=networkdb-wg
+        if ip -d link | grep -q "tun type tap"; then
+            mount --mkdir -t tmpfs tmpfs /run/wireguard
+            ln -s "$PWD/wg.sock" /run/wireguard/$DEV.sock
+        fi
+        '"$2"
 }
 
 # The same in the namespace of its only network, with its VXLAN device: in_overlay HOST COMMAND
@@ -124,7 +129,7 @@ take_step() {
         13) in_tunnel $host 'ip address flush dev $DEV' ;;
         14) in_tunnel $host 'wg set $DEV peer "$(wg show $DEV peers | head -n 1)" remove' ;;
         15) in_tunnel $host 'wg genkey | wg set $DEV private-key /dev/stdin' ;;
-        16) signal $host KILL wireguard-go ;;
+        16) signal $host KILL '^networkdb wireguard' ;;
         17) with_mounts $host 'umount _wireguard-????????????' ;;
         18) in_overlay $host 'ip link del $DEV' ;;
         19) in_overlay $host 'bridge fdb replace 02:42:0a:32:00:0b dev $DEV dst 10.77.0.1 self permanent' ;;

@@ -120,8 +120,8 @@ has_kernel_wireguard() {
     unshare --net ip link add type wireguard 2>/dev/null
 }
 
-# Begins a test of `wireguard-go`, which an agent uses only if it must.
-needs_wireguard_go() {
+# Begins a test of the WireGuard process, which an agent uses only if it must.
+needs_wireguard_process() {
     ! has_kernel_wireguard || lacks 'this kernel has WireGuard; unload its module, and keep it from loading'
 }
 
@@ -257,15 +257,23 @@ grows() {
     eventually awk -v wanted="$((count + ${2:-10}))" 'END { exit NR < wanted }' "$1"
 }
 
-# Succeeds if a running ping still gets replies, and has got one to each request: no_ping_is_lost FILE
+# Succeeds if a running ping still gets replies, and has got one to each request, except for some in a row: no_ping_is_lost FILE [COUNT]
 no_ping_is_lost() {
     grows "$1" || return
     # The first number is 1 with iputils, and 0 with busybox.
-    awk -F 'seq=' '/bytes from/ { last = $2 + 0; seen[last] }
+    awk -F 'seq=' -v allowed="${2:-0}" '/bytes from/ { last = $2 + 0; seen[last] }
         END {
-            for (number = 1; number <= last; number++) if (!(number in seen)) lost = lost " " number
+            for (number = 1; number <= last; number++) {
+                row = number in seen ? 0 : row + 1
+                if (row > allowed) lost = lost " " number
+            }
             if (lost || !last) { print FILENAME ": of " last + 0 " pings, these were lost:" lost; exit 1 }
         }' "$1"
+}
+
+# The same during an upgrade. That replaces the WireGuard process, if there is one, which pauses the traffic: pings_outlast_upgrade FILE
+pings_outlast_upgrade() {
+    if has_kernel_wireguard; then no_ping_is_lost "$1"; else no_ping_is_lost "$1" 200; fi
 }
 
 # Starts the name server at $NAME_SERVER unless it runs. Without one, each lookup of an unknown name waits for timeouts.

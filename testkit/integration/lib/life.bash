@@ -46,7 +46,7 @@ are_members() {
     local host listed
     for host; do
         on "$host" networkdb status || return
-        listed=$(on "$host" networkdb node ls | tail -n +2 | grep -v -e '^$' -e '^wireguard-go') || return
+        listed=$(on "$host" networkdb node ls | tail -n +2 | grep -v -e '^$') || return
         echo "$listed"
         [[ $(grep -c ' up ' <<<"$listed") == "$#" && $(wc -l <<<"$listed") == "$#" ]] || return
     done

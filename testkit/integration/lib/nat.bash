@@ -96,8 +96,8 @@ unplug() {
 
 # Ends the programs of a host, and removes what its kernel would lose: power_off HOST
 power_off() {
-    signal "$1" KILL '^networkdb (agent|shim)|wireguard-go'
-    eventually prints_no . sh -c "ip netns pids tk-$HOSTS-$1 | xargs -r ps -o args= -p | grep -E '^networkdb|wireguard-go' || true"
+    signal "$1" KILL '^networkdb (agent|shim|wireguard)'
+    eventually prints_no . sh -c "ip netns pids tk-$HOSTS-$1 | xargs -r ps -o args= -p | grep ^networkdb || true"
     ip netns del "$HOSTS-c$1"
     in_network "$1" 'nft flush ruleset'
 }

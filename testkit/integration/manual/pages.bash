@@ -63,8 +63,8 @@ split_page() {
 }
 
 # Prints a file without what differs between runs: invitations, versions, ids, times, addresses that the agent chooses, the order of
-# containers, and the widths of columns. The pages show a kernel with WireGuard, so the notes on `wireguard-go` are left out. So is
-# the echo `^@`, which the terminal of sudo can make of the end of the input of `script`: comparable FILE
+# containers, and the widths of columns. The echo `^@` is left out too, which the terminal of sudo can make of the end of the input of
+# `script`: comparable FILE
 comparable() {
     sed -E 's/networkdb join [^ ]+/networkdb join INVITATION/
         s/\b[0-9]+\.[0-9]+\.[0-9]+ \([^)]+\)/VERSION/
@@ -77,7 +77,6 @@ comparable() {
         s/^\^@//
         s/[ \t\r]+/ /g
         s/ $//
-        /wireguard-go encrypts/d
         /^$/d' "$1" | awk '/^ container: / { print | "sort"; next } { close("sort"); print; fflush() }'
 }
 

@@ -74,7 +74,7 @@ works_without() {
         gap 3 2 in_network 2 "ip -4 address flush dev eth0; ip address add $address/24 dev eth0; ip route add default via 192.168.1.1"
         works 1 2 3
     done
-    # `wireguard-go` would send from the lost address for 15 s.
+    # WireGuard has stored the lost address as the source of its datagrams.
     prints_no udp-blocked on 2 cat /var/lib/networkdb/agent.log
     on_router 2 'ip link set wan down'
     transfers 2 3

@@ -12,7 +12,7 @@ load ../lib/homes
 load ../lib/nat
 load mesh
 
-@test "an encrypted cluster of the last release with two homes upgrades without loss" {
+@test "an encrypted cluster of the last release with two homes upgrades under traffic" {
     mixed_hosts server home random-ports
     released named_cluster 3
     released containers 1 2 3
@@ -25,7 +25,7 @@ load mesh
         works 1 2 3
         on 3 networkdb network create "after$host"
     done
-    for pair in 2:3 3:1; do no_ping_is_lost "$BATS_TEST_TMPDIR/pings$pair"; done
+    for pair in 2:3 3:1; do pings_outlast_upgrade "$BATS_TEST_TMPDIR/pings$pair"; done
     on 2 networkdb key rotate
 }
 

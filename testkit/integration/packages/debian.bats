@@ -60,11 +60,14 @@ shim() {
     eventually grep 'bytes from' "$BATS_TEST_TMPDIR/pings"
     install_version 2
     eventually in_system 1 networkdb key rotate
-    no_ping_is_lost "$BATS_TEST_TMPDIR/pings"
+    pings_outlast_upgrade "$BATS_TEST_TMPDIR/pings"
     [ "$(in_system 1 sh -c 'readlink /proc/$(systemctl show -P MainPID networkdb-shim)/exe')" = /usr/bin/networkdb ]
     [ "$(in_system 1 ps -o user:20= -C networkdb | sort -u)" = networkdb ]
     is_locked_out "$(shim)" in_system 1
-    has_kernel_wireguard || in_system 1 systemctl is-active networkdb-wireguard
+    has_kernel_wireguard && return
+    tunnel=$(in_system 1 systemctl show -P MainPID networkdb-wg)
+    [ "$(in_system 1 readlink "/proc/$tunnel/exe")" = /usr/bin/networkdb ]
+    is_locked_out "$tunnel" in_system 1
 }
 
 @test "the socket for Docker refuses a large request" {

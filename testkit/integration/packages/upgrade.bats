@@ -109,11 +109,11 @@ start_traffic() {
         [ "$other" != "$1" ] || continue
         as_root "$1" docker exec -d "old$1" sh -c "ping -i 0.02 old$other >/traffic/pings$other 2>&1"
         as_root "$1" docker exec -d "old$1" sh -c \
-            "while sleep 0.02; do ping -4 -c 1 old$other >/dev/null && echo found || echo lost; done >/traffic/lookups$other 2>&1"
+            "while sleep 0.02; do ping -4 -c 1 -W 1 old$other | grep -q ^PING && echo found || echo lost; done >/traffic/lookups$other 2>&1"
     done
 }
 
-# Succeeds if all traffic still flows, and no ping and no lookup was lost since it began. Prints their numbers.
+# Succeeds if all traffic still flows, has paused only for new WireGuard processes, and has lost no lookup. Prints their numbers.
 nothing_is_lost() {
     local host other files pings=0 lookups=0
     for host in 1 2 3; do
@@ -121,14 +121,14 @@ nothing_is_lost() {
         for other in 1 2 3; do
             [ "$other" != "$host" ] || continue
             eventually test -s "$files/pings$other" -a -s "$files/lookups$other"
-            no_ping_is_lost "$files/pings$other"
+            pings_outlast_upgrade "$files/pings$other"
             grows "$files/lookups$other"
             run -1 grep -vx found "$files/lookups$other"
             pings=$((pings + $(grep -c 'bytes from' "$files/pings$other")))
             lookups=$((lookups + $(wc -l <"$files/lookups$other")))
         done
     done
-    echo "$pings pings and $lookups lookups so far, none lost"
+    echo "$pings pings and $lookups lookups so far"
 }
 
 # Succeeds if a host has no finding, and sees all members: is_good COUNT COMMAND...
@@ -137,6 +137,14 @@ is_good() {
     status=$("${@:2}" networkdb status)
     echo "$status"
     [[ $status == "good: "*" sees $1 "* ]]
+}
+
+# Succeeds if our WireGuard process has replaced wireguard-go on a host, and no unit of that remains: has_changed_over HOST
+has_changed_over() {
+    local pid
+    pid=$(process_of "$1" wireguard) && cmp "/proc/$pid/exe" "$NEW" && is_locked_out "$pid" || return
+    prints_no wireguard-go sh -c "ip netns pids tk-$HOSTS-$1 | xargs ps -o args= -p" || return
+    [ "$1" = 3 ] || prints_no wireguard as_root "$1" sh -c 'find /etc/systemd/system; systemctl list-units --state=failed,active'
 }
 
 # Upgrades a host as the manual says, and checks the cluster: upgrade HOST
@@ -152,6 +160,7 @@ upgrade() {
     # The shim replaces its program, and does not end.
     [ "$(process_of "$1" shim)" = "$shim" ]
     is_locked_out "$(process_of "$1" shim)"
+    has_kernel_wireguard || eventually has_changed_over "$1"
     for ((host = $1 + 1; host <= 3; host++)); do
         runs "$host" "$OLD"
     done

@@ -35,16 +35,15 @@ interrupt_rotation() {
     fails_with 'uses a gossip key that this one does not have' on 3 sh -c "$earlier"
 }
 
-# bats test_tags=wireguard-go
-@test "wireguard-go is not installed" {
-    needs_wireguard_go
-    program=$(command -v wireguard-go)
-    stand_in apt-get <<<"[ \"\$*\" = 'install -y wireguard-go' ]; umount $program"
-    own_mounts "mount --bind /dev/null $program"
+# bats test_tags=wireguard-process
+@test "the module for TUN devices is not loaded" {
+    needs_wireguard_process
+    stand_in modprobe <<<'[ "$*" = tun ]; umount /dev/net'
+    own_mounts 'mount -t tmpfs tmpfs /dev/net'
     init_cluster on 1
     mounted 2 sh -c "$(on 1 networkdb invite)" 3>&-
     on 1 networkdb network create first
-    follow 'cannot-encrypt' mounted 2 'wireguard-go is not installed'
+    follow 'cannot-encrypt' mounted 2 '/dev/net/tun cannot be opened'
     eventually on 2 networkdb status
     containers 1 2
 }

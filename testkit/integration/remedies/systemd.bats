@@ -51,15 +51,16 @@ hang() {
     eventually finds_web
 }
 
-# bats test_tags=wireguard-go
-@test "wireguard-go does not start" {
-    needs_wireguard_go
+# bats test_tags=wireguard-process
+@test "the WireGuard process does not start" {
+    needs_wireguard_process
     plain start
-    in_system 1 sh -ec 'chmod 600 /dev/net/tun; networkdb network create --encrypted secret'
+    printf '[Service]\nExecStartPre=/bin/sh -c "echo it is forbidden; exit 1"\n' |
+        in_system 1 install -D -m 644 /dev/stdin /run/systemd/system/networkdb-wg.service.d/fault.conf
+    in_system 1 sh -ec 'systemctl daemon-reload; networkdb network create --encrypted secret'
     await_remedy 'cannot-encrypt journalctl' in_system 1
-    shows '^crw------- .* /dev/net/tun' in_system 1
-    shows 'TUN device: permission denied' in_system 1
-    in_system 1 chmod 666 /dev/net/tun
+    shows 'it is forbidden' in_system 1
+    in_system 1 sh -ec 'rm -r /run/systemd/system/networkdb-wg.service.d; systemctl daemon-reload'
     patiently in_system 1 networkdb status
     in_system 1 networkdb run --network secret --name client -- true
 }

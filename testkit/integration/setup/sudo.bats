@@ -76,16 +76,15 @@ paste_remedy() {
     typed 'networkdb init; sudo networkdb status'
 }
 
-# bats test_tags=wireguard-go
-@test "wg show works without wireguard-go, and its unit runs it once it is installed" {
-    needs_wireguard_go
-    in_system 1 mv /usr/bin/wireguard-go /root/
-    typed 'networkdb init --encrypted=false; sudo wg show'
-    prints_no . in_system 1 systemctl --failed --no-legend
+# bats test_tags=wireguard-process
+@test "wg show lists no device of ours, and the WireGuard process runs only once it is needed" {
+    needs_wireguard_process
+    typed 'networkdb init --encrypted=false'
+    prints_no . in_system 1 wg show
+    run ! in_system 1 systemctl is-active networkdb-wg
     typed 'networkdb up --encrypted'
-    printf '#!/bin/sh\nmv /root/wireguard-go /usr/bin/; sleep 5\n' | in_system 1 install /dev/stdin /usr/local/bin/apt-get
-    paste_remedy 'wireguard-go is not installed'
-    eventually in_system 1 systemctl is-active networkdb-wireguard
+    eventually in_system 1 systemctl is-active networkdb-wg
+    prints_no . in_system 1 wg show
 }
 
 @test "switches without an effect and missing rights are named" {

@@ -77,7 +77,6 @@ break_programs() {
     CULPRIT=$1 UNDO="host $N 'mv /srv/program $path'" MUST_RECOVER=true
     # The agent selects its load balancer at its start, and its advice says so.
     [ "$1" != nft ] || UNDO+='; restart_agent'
-    [ "$1" != wireguard-go ] || host "$N" 'pkill wireguard-go' || true
     restart_agent
     [ -z "${AWAITED:-}" ] || host "$N" "pkill -KILL --full '^httpd .* -r $AWAITED'"
 }
@@ -111,7 +110,7 @@ cause_Exhausted() {
 }
 
 cause_NoEncryption() {
-    BEGIN='mv /usr/bin/wireguard-go /srv/program; pkill wireguard-go; sleep 3' END='mv /srv/program /usr/bin/wireguard-go'
+    BEGIN='mount -t tmpfs tmpfs /dev/net; systemctl kill networkdb-wg; sleep 3' END='umount /dev/net'
 }
 
 cause_Write() {

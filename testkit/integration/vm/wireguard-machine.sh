@@ -49,8 +49,6 @@ uses() {
     ask "$1" node ls -o json | grep -c "\"wireguard\": \"$2\"" | grep -x "$3"
 }
 
-mkdir -p /var
-ln -s /run /var/run
 modprobe tun
 printf '#!/bin/sh\ncase "$*" in *wireguard*) exit 1 ;; esac\nexec %s "$@"\n' "$(cat /proc/sys/kernel/modprobe)" >/tmp/modprobe
 chmod +x /tmp/modprobe
@@ -74,7 +72,7 @@ done
 chown -R 990:990 /tmp/3
 
 start 1
-eventually uses 1 wireguard-go 1
+eventually uses 1 userspace 1
 modprobe wireguard
 start 2
 start 3 /setpriv --reuid 990 --regid 990 --clear-groups --no-new-privs --inh-caps "-all,$CAPABILITIES" \

@@ -21,7 +21,7 @@ use libnetwork::sandbox::SandboxOptions;
 use overlay_sync::kernel::balancer::BalancerKind;
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::HostBridge;
-use overlay_sync::kernel::wireguard::{self, Implementation};
+use overlay_sync::kernel::wireguard;
 use overlay_sync::{Mac, program};
 use rustix::mount::{MountFlags, mount};
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -44,9 +44,6 @@ const SUBNET: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 0);
 /// The name server that the simulated hosts use instead of this machine's name server. No route leads to this address,
 /// so a query for an outside name fails at once.
 const NAME_SERVER: Option<Ipv4Addr> = Some(Ipv4Addr::new(198, 51, 100, 53));
-
-/// Device that `wireguard-go` needs.
-const TUN: &str = "/dev/net/tun";
 
 /// Number of leading characters of a token or an invitation that are shown.
 const TOKEN_SHOWN: usize = 8;
@@ -214,7 +211,7 @@ async fn show_entry(writer: &Host, reader: &Host) -> Result<()> {
 /// Forms the cluster, which is encrypted if this machine can do that.
 async fn show_cluster(first: &Host, others: &[Host]) -> Result<()> {
     let mut init = vec!["init"];
-    if let Err(reason) = check_encryption() {
+    if let Err(reason) = wireguard::available() {
         print_line(&format!(
             "The demo does not encrypt, because this machine cannot: {reason}.\n"
         ));
@@ -229,20 +226,6 @@ async fn show_cluster(first: &Host, others: &[Host]) -> Result<()> {
         let secret = printed.split_whitespace().last().unwrap_or_default();
         host.show(&format!("networkdb join {secret:.TOKEN_SHOWN$}..."));
         host.run(&["join", secret]).await?;
-    }
-    Ok(())
-}
-
-/// Returns the reason if the hosts cannot have a WireGuard device.
-fn check_encryption() -> Result<()> {
-    if wireguard::available()? == Implementation::WireguardGo {
-        let opened = fs::File::options().read(true).write(true).open(TUN);
-        opened.map_err(|error| {
-            anyhow!(
-                "its kernel has no WireGuard, and wireguard-go cannot open {TUN}: {}",
-                error.kind()
-            )
-        })?;
     }
     Ok(())
 }

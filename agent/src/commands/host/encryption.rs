@@ -91,11 +91,6 @@ fn describe_device(state: &Encryption, is_inner: bool, lines: &mut Vec<String>) 
             "WireGuard uses UDP port {port}, which the other hosts must reach."
         ));
     }
-    if state.wireguard.as_deref() == Some("wireguard-go") {
-        lines.push(
-            "The kernel has no WireGuard, so wireguard-go encrypts. That is slower.".to_owned(),
-        );
-    }
     if let Some(error) = &state.error {
         print_error(&format!(
             "this host refuses the containers of encrypted networks: {error}"

@@ -45,12 +45,12 @@ const UNITS: [(&str, &str); 10] = [
         include_str!("../../../../packaging/systemd/networkdb-shim.service"),
     ),
     (
-        "networkdb-wireguard.socket",
-        include_str!("../../../../packaging/systemd/networkdb-wireguard.socket"),
+        "networkdb-wg.socket",
+        include_str!("../../../../packaging/systemd/networkdb-wg.socket"),
     ),
     (
-        "networkdb-wireguard.service",
-        include_str!("../../../../packaging/systemd/networkdb-wireguard.service"),
+        "networkdb-wg.service",
+        include_str!("../../../../packaging/systemd/networkdb-wg.service"),
     ),
     (
         "networkdb-podman.socket",
@@ -68,6 +68,13 @@ const UNITS: [(&str, &str); 10] = [
         "networkdb-resolved@.service",
         include_str!("../../../../packaging/systemd/networkdb-resolved@.service"),
     ),
+];
+
+/// The files with which 0.1.6 ran `wireguard-go`. Its units are not stopped, because the agent takes over from it.
+const FORMER_UNITS: [&str; 3] = [
+    "networkdb-wireguard.service",
+    "networkdb-wireguard.socket",
+    "sockets.target.wants/networkdb-wireguard.socket",
 ];
 
 /// Directories of the units of packages.
@@ -169,6 +176,9 @@ pub(super) fn start(home: &Home) -> Result<Started> {
                     .and_then(|()| File::open(&path)?.sync_all())
                     .and_then(|()| sync_parent(&path));
                 written.with_context(|| format!("cannot write {}", path.display()))?;
+            }
+            for name in FORMER_UNITS {
+                remove_file(&Path::new(DIR).join(name))?;
             }
             run("systemctl", &["daemon-reload"])?;
         }

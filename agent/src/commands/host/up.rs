@@ -295,8 +295,8 @@ async fn describe_fast_path(home: &Home, lines: &mut Vec<String>) -> Result<Fast
     }
     if report.on {
         let encryption = home.client().call(&Encryption::get()).await?;
-        if encryption.wireguard.as_deref() == Some("wireguard-go") {
-            let line = "In encrypted networks it only translates VIPs, because wireguard-go encrypts them.";
+        if encryption.wireguard.as_deref() == Some("userspace") {
+            let line = "In encrypted networks it only translates VIPs, because the kernel has no WireGuard.";
             lines.push(line.to_owned());
         }
     }

@@ -36,7 +36,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         path.is_busy
             .then(|| Cause::new("", codes::data_path_hangs(path.pid))),
     );
-    causes.extend(encryption::device(path, firewall::installer(facts)));
+    causes.extend(encryption::device(path));
     for report in &path.networks {
         network(report, path, facts.is_full, causes);
         tunnels(report, path, facts, causes);

@@ -15,15 +15,14 @@ use crate::findings::tracker::Cause;
 const SESSION_TIME: Duration = Duration::from_secs(180);
 
 /// Returns why this host has no WireGuard device, if it needs one.
-pub(super) fn device(path: &DataPathFacts, installer: &str) -> Option<Cause> {
+pub(super) fn device(path: &DataPathFacts) -> Option<Cause> {
     let error = path.wireguard.device.clone()?.err()?;
     let restart = "networkdb down && networkdb up";
     let (action, command) = match &error {
-        WireGuardError::Missing if installer != "apt-get" => (
-            "install wireguard-go, or use a kernel with WireGuard (5.6 or later)",
-            restart.to_owned(),
+        WireGuardError::NoTun(_) => (
+            "if this host is a container, give it that device; otherwise load its module",
+            "modprobe tun".to_owned(),
         ),
-        WireGuardError::Missing => ("", format!("apt-get install -y wireguard-go && {restart}")),
         WireGuardError::PortInUse(port) => {
             let other = (1..*port)
                 .rev()

@@ -124,7 +124,7 @@ const EFFECTS: &[Entry] = &[
     ("records_overlap", "request", ""),
     ("", "request", "deletes that record"),
     ("not_repairable", "command", "changes it"),
-    ("cannot_encrypt", "command", "installs wireguard-go or chooses a free port"),
+    ("cannot_encrypt", "command", "loads the module tun or chooses a free port"),
     ("mtu_", "command", "sets an MTU that fits"),
     ("large_packets_lost", "command", "sets an MTU that fits"),
     ("firewall_does_not_forward", "command", "lets them pass"),

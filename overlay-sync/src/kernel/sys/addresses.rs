@@ -9,8 +9,8 @@ use netlink_packet_route::address::{
 };
 use netlink_packet_route::link::{AfSpecInet6, AfSpecUnspec, In6AddrGenMode, LinkAttribute};
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
-    RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric,
+    RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
@@ -239,6 +239,20 @@ pub(crate) fn default_route(index: u32, gateway: IpAddr) -> Request {
 /// Adds a default route without a gateway, unless it exists. Same as `ip route add default dev DEV`.
 pub(crate) fn link_route(index: u32, is_v6: bool) -> Request {
     new_default_route(index, is_v6, None).ignoring(&[Errno::EXIST])
+}
+
+/// Same as [`link_route`] for an Ethernet link without ARP. Its gateway is made up, so that all destinations share one
+/// row of the neighbour table, whose size is limited. Same as `ip route add default via 169.254.0.1 dev DEV onlink`.
+pub(crate) fn route_with_one_neighbour(index: u32, is_v6: bool) -> Request {
+    let gateway = match is_v6 {
+        true => IpAddr::from([0xfe80, 0, 0, 0, 0, 0, 0, 1]),
+        false => IpAddr::from([169, 254, 0, 1]),
+    };
+    let mut request = default_route(index, gateway).ignoring(&[Errno::EXIST]);
+    if let RouteNetlinkMessage::NewRoute(route) = &mut request.message {
+        route.header.flags = RouteFlags::Onlink;
+    }
+    request
 }
 
 /// Gives the packets that the host sends to the subnet of an address the largest hop limit. Same as

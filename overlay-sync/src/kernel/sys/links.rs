@@ -542,6 +542,14 @@ pub(crate) fn set_up(index: u32, attributes: Vec<LinkAttribute>) -> Request {
     Request::new(RouteNetlinkMessage::SetLink(message), 0)
 }
 
+/// Same as [`set_up`], with `arp off`.
+pub(crate) fn set_up_without_arp(index: u32, attributes: Vec<LinkAttribute>) -> Request {
+    let mut message = message(index, attributes);
+    message.header.flags = LinkFlags::Up | LinkFlags::Noarp;
+    message.header.change_mask = message.header.flags;
+    Request::new(RouteNetlinkMessage::SetLink(message), 0)
+}
+
 /// Returns a message that brings a link up.
 fn up_message() -> LinkMessage {
     let mut message = LinkMessage::default();

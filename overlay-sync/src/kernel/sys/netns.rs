@@ -86,6 +86,10 @@ impl Namespaces {
         }
     }
 
+    pub(in crate::kernel) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// Mounts the namespaces that a shim holds and that are no longer mounted. From now on, the shim gets each
     /// namespace that is [kept](Namespaces::keep).
     pub(in crate::kernel) fn restore(&mut self, shim: Shim, held: &[Entry]) {

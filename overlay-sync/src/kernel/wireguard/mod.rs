@@ -8,20 +8,22 @@
 //! unencrypted network.
 //!
 //! `plan` compares the configuration with the device, and `device` maintains the link. `netlink` talks to the kernel's
-//! WireGuard, and `userspace` to `wireguard-go`. `restarts` repeats failed handshakes. `paths`, `pings` and `relay` are
-//! the I/O of [`crate::relay`]. `trial` tests the tunnels before a network depends on them.
+//! WireGuard. If the kernel has none, `process` starts our own, and `control` talks to that. `restarts` repeats failed
+//! handshakes. `paths`, `pings` and `relay` are the I/O of [`crate::relay`]. `trial` tests the tunnels before a network
+//! depends on them.
 //!
-//! Tests: `encryption/networks.bats`, `vm/wireguard.bats`.
+//! Tests: `encryption/networks.bats`, `encryption/wireguard.bats`, `vm/wireguard.bats`.
 
+mod control;
 mod device;
 mod netlink;
 mod paths;
 mod pings;
 mod plan;
+mod process;
 mod relay;
 mod restarts;
 mod trial;
-mod userspace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -39,8 +41,10 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
+use wireguard_process::TUN;
 
 use self::device::Device;
+pub use self::process::run as run_process;
 use self::restarts::Restarts;
 use super::KernelError;
 use super::sys::netns::{self, NamespaceId, Namespaces};
@@ -90,17 +94,17 @@ pub struct Config {
 pub enum Implementation {
     /// The kernel.
     Kernel,
-    /// The program `wireguard-go`, which is slower.
-    WireguardGo,
+    /// The process `networkdb wireguard`.
+    Userspace,
 }
 
 /// Why this host cannot encrypt.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireGuardError {
-    /// There is no implementation.
-    #[error("its kernel has no WireGuard, and wireguard-go is not installed")]
-    Missing,
+    /// The kernel has no WireGuard, and the process can have no device.
+    #[error("its kernel has no WireGuard, and {TUN} cannot be opened: {0}")]
+    NoTun(io::ErrorKind),
     /// Another program has the port.
     #[error("another program has its UDP port {0} for WireGuard")]
     PortInUse(u16),
@@ -365,7 +369,7 @@ impl WireGuard {
     fn open<'a>(&self, device: &'a mut Option<Device>) -> Result<&'a mut Device, WireGuardError> {
         let namespace = self.namespace()?;
         let kept = device.take().filter(|it| it.is_in(&namespace));
-        let new = || Device::open(namespace);
+        let new = || Device::open(namespace, self.0.namespaces.dir());
         Ok(device.insert(kept.map_or_else(new, Ok)?))
     }
 
@@ -375,7 +379,7 @@ impl WireGuard {
         }
     }
 
-    /// Removes the device, which also makes `wireguard-go` exit.
+    /// Removes the device, which also makes its process exit.
     fn remove_device(&self) -> Result<(), KernelError> {
         let mut device = self.0.device.lock();
         let namespaces = &self.0.namespaces;
@@ -384,7 +388,9 @@ impl WireGuard {
                 Some(device) => Some(device),
                 None => {
                     let mounted = namespaces.open(&netns::wireguard_name())?;
-                    mounted.map(Device::open).transpose()?
+                    mounted
+                        .map(|it| Device::open(it, namespaces.dir()))
+                        .transpose()?
                 }
             };
             found.map_or(Ok(()), |mut device| device.remove())
@@ -429,8 +435,10 @@ impl From<io::Error> for WireGuardError {
 
 /// Returns the implementation that a new device would have. Loads the module of the kernel.
 pub fn available() -> Result<Implementation, WireGuardError> {
-    if netlink::is_available()? {
+    if std::env::var_os(process::TEST_VARIABLE).is_none() && netlink::is_available()? {
         return Ok(Implementation::Kernel);
     }
-    userspace::program().map(|_| Implementation::WireguardGo)
+    let opened = wireguard_process::open_tun();
+    opened.map_err(|error| WireGuardError::NoTun(error.kind()))?;
+    Ok(Implementation::Userspace)
 }

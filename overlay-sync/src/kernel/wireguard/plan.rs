@@ -59,6 +59,8 @@ pub(super) struct Settings {
     pub(super) is_replaced: bool,
     /// Further allowed addresses.
     pub(super) allowed: Vec<IpNet>,
+    /// A handshake starts at once. The kernel's WireGuard ignores this.
+    pub(super) handshake: bool,
 }
 
 impl Config {
@@ -112,6 +114,29 @@ pub(super) fn plan(config: &Config, tries: &Tries, actual: &Actual) -> Changes {
     }
 }
 
+/// Lists the changes that give a new device its configuration, when it takes over from one with the state `former`.
+///
+/// Each peer keeps the endpoint at which it was heard, because that of a host behind a NAT is known nowhere else. Peers
+/// that had a session get a handshake, because they would go on using that session for 15 s.
+pub(super) fn plan_takeover(config: &Config, tries: &Tries, former: &Actual) -> Changes {
+    let heard = config
+        .peers
+        .iter()
+        .filter_map(|(key, tunnel)| Some((tunnel.ip(), former.peers.get(key)?.endpoint?)));
+    let mut endpoints: Tries = heard.collect();
+    endpoints.extend(tries);
+    let mut changes = plan(config, &endpoints, &Actual::default());
+    for (key, change) in &mut changes.peers {
+        if let PeerChange::Set(settings) = change {
+            settings.handshake = former
+                .peers
+                .get(key)
+                .is_some_and(|it| it.handshake.is_some());
+        }
+    }
+    changes
+}
+
 /// Returns the settings that must change for the peer with the tunnel address and port `tunnel`.
 fn settings(
     config: &Config,
@@ -135,13 +160,13 @@ fn settings(
     allowed.retain(|it| is_replaced || !actual.allowed.contains(it));
     let keepalive = if is_inner { KEEPALIVE } else { 0 };
     Settings {
-        // Set an endpoint from `tries` even if it is unchanged. `wireguard-go` stores a source address with each
-        // endpoint, and keeps using that source for 15 s after this host has lost the address. Setting the endpoint
-        // clears the stored source.
+        // Set an endpoint from `tries` even if it is unchanged. WireGuard stores a source address with each endpoint,
+        // which may no longer be the right one. Setting the endpoint clears it.
         endpoint: endpoint.filter(|it| actual.endpoint != Some(*it) || tries.contains_key(&ip)),
         keepalive: Some(keepalive).filter(|it| actual.keepalive != *it),
         is_replaced,
         allowed,
+        handshake: false,
     }
 }
 
@@ -235,6 +260,41 @@ mod tests {
         assert!(
             actual.peers[&[1; 32]].allowed == [peer.into()],
             "without relays"
+        );
+    }
+
+    #[test]
+    fn new_device_keeps_learned_endpoints_and_renews_the_sessions() {
+        let mut config = config(&[(1, (1, 1)), (2, (2, 1))].into());
+        let site = |number, is_inner| Site {
+            number: Some(Number::wrapping(number)),
+            is_inner,
+            is_up: true,
+            endpoints: vec![endpoint((50, 1))],
+        };
+        config.topology = Some(Topology {
+            address: config.local.ip(),
+            own: site(9, false),
+            peers: [(endpoint((1, 1)).ip(), site(1, true))].into(),
+            relays_all: false,
+        });
+        let heard = ActualPeer {
+            endpoint: Some(endpoint((60, 7))),
+            handshake: Some(Duration::from_secs(1)),
+            ..ActualPeer::default()
+        };
+        let former = Actual {
+            peers: [([1; 32], heard.clone()), ([3; 32], heard)].into(),
+            ..Actual::default()
+        };
+        let changes = plan_takeover(&config, &Tries::new(), &former);
+        let settings = changes.peers.iter().map(|(key, change)| match change {
+            PeerChange::Set(it) => (key[0], it.endpoint.unwrap(), it.handshake),
+            PeerChange::Remove => panic!("a new device has no peers"),
+        });
+        assert_eq!(
+            Vec::from_iter(settings),
+            [(1, endpoint((60, 7)), true), (2, endpoint((2, 1)), false)]
         );
     }
 

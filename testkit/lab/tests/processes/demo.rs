@@ -182,7 +182,7 @@ fn as_root_demo_shows_init_where_it_can_encrypt_and_ends_well() -> Result<()> {
         let commands = [demo.line("host1$ ", 1)?, demo.line("host2$ ", 1)?];
         if (user, mode) == (NOBODY, "600") && wireguard::available()? != Implementation::Kernel {
             let reason = demo.line("The demo does not encrypt", 1)?;
-            ensure!(reason.contains("cannot open /dev/net/tun"), "{reason}");
+            ensure!(reason.contains("/dev/net/tun cannot be opened"), "{reason}");
             ensure!(
                 commands[0] == "networkdb init --encrypted=false",
                 "{commands:?}"

@@ -1,8 +1,11 @@
-//! An encrypted network beside its rivals: with the kernel's WireGuard in a virtual machine, and with `wireguard-go` on this one.
+//! An encrypted network beside its rivals: with the kernel's WireGuard in a virtual machine, and with our process on this one.
 //!
-//! Hosts 1 to 3 are a cluster, and so have the rules for relays. The ways lead from host 1 to host 2, except for one between the
-//! hosts 4 and 5, which have no rules. They take turns with equal work, and each ratio is the median of those of the rounds.
-//! With the kernel's WireGuard, further rounds follow with the fast path.
+//! Hosts 1 to 3 are a cluster, and so have the rules for relays. The ways lead from host 1 to host 2, or from host 4 to host 5. They
+//! take turns with equal work, and each ratio is the median of those of the rounds. With the kernel's WireGuard, further rounds follow
+//! with the fast path.
+
+mod change_over;
+mod rivals;
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener};
@@ -13,13 +16,15 @@ use std::{env, fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::e2e::process::{SOON, binary, now, testkit_binary, until};
-use lab::hosts::{Hosts, enter_file, run_in};
+use lab::hosts::{enter_file, run_in};
 use lab::overlay::Container;
 use lab::skip;
 use lab::vm::{self, Outcome, Vm};
 use overlay_sync::fast_path::FastPathReport;
-use serde_json::json;
+use overlay_sync::kernel::wireguard::{Implementation, available};
 
+pub(super) use self::change_over::run as change_over;
+use self::rivals::{connect_by_ipsec, connect_directly, route, start_nebula};
 use super::cost::process_seconds;
 use super::figure::{Report, Unit};
 use super::fleet::Fleet;
@@ -34,16 +39,24 @@ const IN_MACHINE: &str = "BENCH_IN_MACHINE";
 /// Mount point of the control groups in that machine.
 const GROUPS: &str = "/groups";
 
-/// MTU of the agents' WireGuard devices on Ethernet. The rivals get it, too.
-const MTU: u32 = 1_440;
+/// Variable that selects the WireGuard of an agent.
+const WIREGUARD: &str = "NETWORKDB_TEST_WIREGUARD";
 
 /// Time in which the agents finish the work that their start has caused.
 const SETTLED: Duration = Duration::from_secs(5);
 
-/// The loads, each with the name of one step, and the steps of the shortest turn.
-const LOADS: [(&str, &str, Load, u32); 2] = [
-    ("throughput", "128 KiB", send_blocks, 4),
-    ("round trips", "a round trip", exchange_bytes, 50),
+/// The loads, each with the name of one step, the steps of the shortest turn, and the number of connections that share them.
+const LOADS: [(&str, &str, Load, u32, u32); 4] = [
+    ("throughput", "128 KiB", send_blocks, 4, 1),
+    ("round trips", "a round trip", exchange_bytes, 50, 1),
+    ("throughput of 8", "128 KiB among 8", send_blocks, 8, 8),
+    (
+        "round trips of 8",
+        "a round trip among 8",
+        exchange_bytes,
+        80,
+        8,
+    ),
 ];
 
 type Load = fn(SocketAddr, u32) -> io::Result<()>;
@@ -57,7 +70,7 @@ struct Bed {
     ways: Vec<Way>,
     /// The VIP of the server of our way.
     vip: Ipv4Addr,
-    _containers: [Container; 4],
+    containers: Vec<Container>,
 }
 
 /// Counts the instructions of a whole virtual machine.
@@ -68,10 +81,27 @@ pub(super) fn kernel(mode: Mode, report: Report) -> Result<()> {
     // The hosts have a `/sys` of their own, without control groups.
     let mount = format!("mkdir {GROUPS}; mount -t cgroup2 none {GROUPS}");
     run_in("/proc/self/ns/net".as_ref(), &mount)?;
-    let (mut bed, start) = (Bed::start("ip link add $name type wireguard")?, now());
+    let create = "ip link add $name type wireguard";
+    let (mut bed, start) = (Bed::start(create)?, now());
+    let (alone, ends) = (
+        bed.fleet.hosts.namespace(4),
+        [bed.container()?, bed.container()?],
+    );
+    let server = connect_directly(&bed.fleet.hosts, [4, 5], 62, create)?;
+    bed.add(
+        ("WireGuard, no rules", alone, server),
+        &bed.fleet.hosts.namespace(5),
+    )?;
+    let server = connect_by_ipsec(&bed.fleet.hosts, [&ends[0], &ends[1]])?;
+    bed.add(("VXLAN in IPsec", ends[0].clone(), server), &ends[1])?;
     let instructions = || Ok(busy_seconds(start.elapsed())? * 1e9);
-    let size = mode.pick((1, 1), (5, 10), (9, 20));
+    let size = mode.pick((2, 1, 1), (2, 5, 10), (2, 9, 20));
     bed.compare(size, ("instructions", Unit::Number), instructions, report)?;
+    let counted = run_in(&bed.fleet.hosts.namespace(5), "ip xfrm state")?;
+    ensure!(
+        counted.matches("oseq 0x0,").count() == 1,
+        "IPsec is unused: {counted}"
+    );
     bed.use_fast_path()?;
     let quantity = ("instructions with the fast path", Unit::Number);
     bed.compare(size, quantity, instructions, report)?;
@@ -86,26 +116,28 @@ pub(super) fn userspace(mode: Mode, report: Report) -> Result<()> {
     if skip::unless_installed(&["wg", "wireguard-go"])? {
         return Ok(());
     }
-    let create = "wireguard-go $name";
-    let mut bed = Bed::start(create)?;
-    if !bed.fleet.run(1, &["node", "ls"])?.contains("wireguard-go") {
-        println!("wireguard-go is not measured, because the agents use the kernel's WireGuard");
-        return Ok(());
-    }
+    ensure!(
+        available()? == Implementation::Userspace,
+        "this kernel has WireGuard; to measure our process, set {WIREGUARD}=process"
+    );
+    let mut bed = Bed::start("wireguard-go $name")?;
+    bed.fleet.variables.push((WIREGUARD, "no-offload"));
+    bed.fleet.grow(5)?;
+    let [client, server] = [bed.container()?, bed.container()?];
+    attach(&bed.fleet, 4, &client, "")?;
+    let address = attach(&bed.fleet, 5, &server, "")?;
+    bed.add(
+        ("ours without the tunnel offload", client, address),
+        &server,
+    )?;
     let (hosts, dir) = (&bed.fleet.hosts, tempfile::tempdir()?);
-    // The kernel splits VXLAN before the program reads it. This way shows what that costs.
-    let split = connect_directly(hosts, [1, 2], 64, create)?;
-    let command = format!("ethtool -K {} tso off", device_name(64, 1));
-    run_in(&hosts.namespace(1), &command)?;
-    bed.ways
-        .push(("WireGuard, no TSO", hosts.namespace(1), split));
     match skip::missing_programs(&["nebula", "nebula-cert"]) {
         Some(reason) => println!("Nebula is not measured: {reason}"),
         None => bed.ways.push(start_nebula(hosts, dir.path())?),
     }
     let namespaces = [1, 2, 4, 5].map(|host| hosts.namespace(host));
     let seconds = || process_seconds(&namespaces);
-    let size = mode.pick((1, 10), (5, 50), (15, 50));
+    let size = mode.pick((4, 1, 10), (4, 5, 50), (4, 15, 100));
     bed.compare(size, ("CPU time", Unit::Seconds), seconds, report)
 }
 
@@ -141,54 +173,45 @@ impl Bed {
     fn start(create: &str) -> Result<Self> {
         let mut fleet = Fleet::found(binary()?, 5, 151, &["--encrypted"])?;
         fleet.grow(3)?;
-        let hosts = &fleet.hosts;
         for host in 1..=5 {
-            run_in(
-                &hosts.namespace(host),
-                "ethtool -K eth0 tx on tso on gso on",
-            )?;
+            let offloads = "ethtool -K eth0 tx on tso on gso on";
+            run_in(&fleet.hosts.namespace(host), offloads)?;
         }
-        let new = || Container::new("app", 0, &[]);
-        let containers = [new()?, new()?, new()?, new()?];
-        let [client, server, routed_client, routed_server] =
-            containers.each_ref().map(Container::path);
         let vip = fleet.run(1, &["service", "create", "--network", "app", "far"])?;
-        attach(&fleet, 1, &client, "")?;
-        let alone = connect_directly(hosts, [1, 2], 62, create)?;
-        route(hosts, 1, &routed_client)?;
-        let ways = vec![
-            ("ours", client, attach(&fleet, 2, &server, "--service far")?),
-            ("WireGuard", hosts.namespace(1), alone),
-            (
-                "WireGuard, no rules",
-                hosts.namespace(4),
-                connect_directly(hosts, [4, 5], 62, create)?,
-            ),
-            (
-                "routed containers",
-                routed_client,
-                route(hosts, 2, &routed_server)?,
-            ),
-        ];
-        for namespace in [
-            server,
-            routed_server,
-            hosts.namespace(2),
-            hosts.namespace(5),
-        ] {
-            let listener = enter_file(&namespace, || TcpListener::bind(("0.0.0.0", PORT)))??;
-            // An error ends one connection. The threads end with the process of the row.
-            thread::spawn(move || {
-                share_core().map(|()| listener.incoming().flatten().for_each(|it| drop(serve(it))))
-            });
-        }
-        thread::sleep(SETTLED);
-        Ok(Self {
+        let mut bed = Self {
             fleet,
-            ways,
+            ways: Vec::new(),
             vip: vip.trim().parse()?,
-            _containers: containers,
-        })
+            containers: Vec::new(),
+        };
+        let [client, server] = [bed.container()?, bed.container()?];
+        attach(&bed.fleet, 1, &client, "")?;
+        let address = attach(&bed.fleet, 2, &server, "--service far")?;
+        bed.add(("ours", client, address), &server)?;
+
+        let [client, server] = [1, 2].map(|host| bed.fleet.hosts.namespace(host));
+        let address = connect_directly(&bed.fleet.hosts, [1, 2], 62, create)?;
+        bed.add(("WireGuard", client, address), &server)?;
+
+        let [client, server] = [bed.container()?, bed.container()?];
+        route(&bed.fleet.hosts, 1, &client)?;
+        let address = route(&bed.fleet.hosts, 2, &server)?;
+        bed.add(("routed containers", client, address), &server)?;
+        Ok(bed)
+    }
+
+    /// Creates a namespace, and returns its path.
+    fn container(&mut self) -> Result<PathBuf> {
+        Ok(self
+            .containers
+            .push_mut(Container::new("app", 0, &[])?)
+            .path())
+    }
+
+    /// Adds a way, and starts its server in a namespace.
+    fn add(&mut self, way: Way, server: &Path) -> Result<()> {
+        self.ways.push(way);
+        start_server(server)
     }
 
     /// Turns the fast path on, and leaves our way, that through its VIP, and WireGuard.
@@ -216,7 +239,6 @@ impl Bed {
             .with_context(|| format!("host {host} has {:?}", self.fast_path(host)))?;
         }
         fs::write(group.join("cgroup.procs"), "0")?;
-        thread::sleep(SETTLED);
         Ok(())
     }
 
@@ -226,10 +248,11 @@ impl Bed {
         Ok(serde_json::from_str(&text)?)
     }
 
-    /// Reports the cost of each way, as the growth of `meter`, and our speed relative to the others.
+    /// Reports the cost of each way, as the growth of `meter`, and our speed relative to the others. `loads` is the number of
+    /// [`LOADS`] to use.
     fn compare(
         &self,
-        (rounds, length): (usize, u32),
+        (loads, rounds, length): (usize, usize, u32),
         (quantity, unit): (&str, Unit),
         meter: impl Fn() -> Result<f64>,
         report: Report,
@@ -239,12 +262,14 @@ impl Bed {
                 enter_file(from, || open((*to, PORT).into(), CLOSE).is_ok())
             })?;
         }
-        for (what, step, load, steps) in LOADS {
+        thread::sleep(SETTLED);
+        for &(what, step, load, steps, connections) in &LOADS[..loads] {
             let (count, steps) = (self.ways.len(), steps * length);
             let mut costs = vec![Vec::new(); count];
             for index in (0..rounds).flat_map(|round| round..round + count) {
                 let ((name, from, to), before) = (&self.ways[index % count], meter()?);
-                let turn = || share_core().and_then(|()| load((*to, PORT).into(), steps));
+                let work = || load((*to, PORT).into(), steps / connections);
+                let turn = || share_core().and_then(|()| in_parallel(connections, work));
                 enter_file(from, turn)?.context(*name)?;
                 costs[index % count].push((meter()? - before) / f64::from(steps));
             }
@@ -280,84 +305,23 @@ fn attach(fleet: &Fleet, host: usize, container: &Path, flags: &str) -> Result<I
         .parse()?)
 }
 
-/// Connects two hosts by WireGuard alone in the subnet `10.NET.0.0/16`, and returns the address of the second one.
-fn connect_directly(
-    hosts: &Hosts,
-    [one, other]: [usize; 2],
-    net: u8,
-    create: &str,
-) -> Result<Ipv4Addr> {
-    let dir = tempfile::tempdir()?;
-    let enter = format!("cd {}; umask 077", dir.path().display());
-    run_in(
-        &hosts.switch(),
-        &format!("{enter}; wg genkey >{one}; wg genkey >{other}"),
-    )?;
-    for (host, peer) in [(one, other), (other, one)] {
-        let (name, endpoint) = (device_name(net, host), hosts.address(peer));
-        let script = format!(
-            "{enter}; name={name}
-            {create}
-            wg set $name listen-port 51{net} private-key {host} peer $(wg pubkey <{peer}) endpoint {endpoint}:51{net} allowed-ips 10.{net}.0.0/16
-            ip address add 10.{net}.0.{host}/16 dev $name
-            ip link set $name mtu {MTU} up"
-        );
-        run_in(&hosts.namespace(host), &script)?;
-    }
-    Ok(Ipv4Addr::new(10, net, 0, other.try_into()?))
+/// Starts a server in a namespace. Its threads end with the process of the row.
+fn start_server(namespace: &Path) -> Result<()> {
+    let listener = enter_file(namespace, || TcpListener::bind(("0.0.0.0", PORT)))??;
+    // An error ends one connection.
+    let start = |client| drop(thread::spawn(|| serve(client)));
+    thread::spawn(move || share_core().map(|()| listener.incoming().flatten().for_each(start)));
+    Ok(())
 }
 
-/// Returns a name that is unique on this machine, because the sockets of all `wireguard-go` share one directory.
-fn device_name(net: u8, host: usize) -> String {
-    format!("w{net}x{host}x{}", std::process::id())
-}
-
-/// Puts a container on a bridge that its host routes into WireGuard, and returns its address. That is the shortest way for a container of
-/// an engine, and has neither VXLAN nor a name server.
-fn route(hosts: &Hosts, host: u8, container: &Path) -> Result<Ipv4Addr> {
-    let outside = format!(
-        "sysctl -qw net.ipv4.ip_forward=1
-        ip link add routed up type bridge
-        ip address add 10.62.{host}.1/24 dev routed
-        ip link add routed0 master routed up type veth peer name eth0 netns {}",
-        container.display()
-    );
-    run_in(&hosts.namespace(host.into()), &outside)?;
-    let inside = format!(
-        "ip link set eth0 mtu {MTU} up
-        ip address add 10.62.{host}.2/24 dev eth0
-        ip route add default via 10.62.{host}.1"
-    );
-    run_in(container, &inside)?;
-    Ok(Ipv4Addr::new(10, 62, host, 2))
-}
-
-/// Connects the hosts 1 and 2 by Nebula, with its default cipher. Its processes end with the hosts.
-fn start_nebula(hosts: &Hosts, dir: &Path) -> Result<Way> {
-    let enter = format!("cd {}", dir.display());
-    run_in(
-        &hosts.switch(),
-        &format!("{enter}; nebula-cert ca -name bench"),
-    )?;
-    let all = json!([{"port": "any", "proto": "any", "host": "any"}]);
-    for (host, peer) in [(1, 2), (2, 1)] {
-        let config = json!({
-            "pki": {"ca": "ca.crt", "cert": format!("{host}.crt"), "key": format!("{host}.key")},
-            "static_host_map": {format!("10.63.0.{peer}"): [format!("{}:4242", hosts.address(peer))]},
-            "listen": {"host": "0.0.0.0", "port": 4_242},
-            "tun": {"mtu": MTU},
-            "firewall": {"inbound": all, "outbound": all},
-        });
-        fs::write(dir.join(format!("{host}.yml")), config.to_string())?;
-        let script = format!(
-            "{enter}
-            nebula-cert sign -name {host} -ip 10.63.0.{host}/24
-            nebula -test -config {host}.yml >&2
-            nebula -config {host}.yml >/dev/null 2>&1 &"
-        );
-        run_in(&hosts.namespace(host), &script)?;
-    }
-    Ok(("Nebula", hosts.namespace(1), Ipv4Addr::new(10, 63, 0, 2)))
+/// Runs `work` on some threads, which have the namespace and the core of this one.
+fn in_parallel(count: u32, work: impl Fn() -> io::Result<()> + Sync) -> io::Result<()> {
+    thread::scope(|scope| {
+        let threads = Vec::from_iter((0..count).map(|_| scope.spawn(&work)));
+        threads
+            .into_iter()
+            .try_for_each(|it| it.join().expect("no panic"))
+    })
 }
 
 /// Sends blocks, and waits until the server has read them.

@@ -1,34 +1,31 @@
-//! Starts `wireguard-go`, and reads and changes its device by the text protocol at <https://www.wireguard.com/xplatform/>.
+//! Reads and changes the device of the WireGuard process, by the text protocol at <https://www.wireguard.com/xplatform/>.
 //!
-//! The process outlives the agent, and exits when its device is removed. The messages contain the private key: never
-//! log one.
+//! The messages contain the private key: never log one.
 
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::net::{RecvFlags, recv};
-use tracing::{info, warn};
 
-use super::WireGuardError;
 use super::plan::{Actual, Changes, PeerChange};
 use crate::kernel::sys::socket::RequestError;
 use crate::program;
 
-/// Directory of the sockets, which is compiled into the program.
-const SOCKETS: &str = "/var/run/wireguard";
+/// The subcommand of the process.
+pub(super) const COMMAND: &str = "wireguard";
 
 /// Longest wait for an answer.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+pub(super) const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// Longest wait for the answer to a probe.
 const PROBE_MAX: Duration = Duration::from_secs(2);
 
-/// Number of additional timeouts that `wireguard-go` is granted while it lacks CPU time.
+/// Number of additional timeouts that the process is granted while it lacks CPU time.
 const STARVED_WAITS: u32 = 15;
 
-/// Reader for the answer of `wireguard-go`. A process that is starved of CPU time gets longer to answer, because a
+/// Reader for an answer. A process that is starved of CPU time gets longer to answer, because a
 /// replacement would need a handshake with every peer.
 struct Answer<F> {
     socket: UnixStream,
@@ -52,69 +49,42 @@ impl<F: FnMut() -> bool> Read for Answer<F> {
     }
 }
 
-/// Returns the path of `wireguard-go`.
-pub(super) fn program() -> Result<PathBuf, WireGuardError> {
-    program::find("wireguard-go").ok_or(WireGuardError::Missing)
-}
-
-/// Returns true if `wireguard-go` runs for a device, or if systemd holds its socket and now starts it.
-pub(super) fn activate(name: &str) -> bool {
-    connect(name).is_ok()
-}
-
-/// Starts the program for a device.
-pub(super) fn start(name: &str) -> Result<(), WireGuardError> {
-    let mut command = program::command(&program()?);
-    // The command returns when `wireguard-go` has created the device and the socket, and has moved to the background.
-    let output = program::output(command.arg(name).current_dir("/"), "")?;
-    if output.status.success() {
-        info!(device = name, "wireguard-go started");
-        return Ok(());
-    }
-    let text = [output.stderr, output.stdout].concat();
-    let text = String::from_utf8_lossy(&text);
-    let last = text.lines().last().unwrap_or_default();
-    Err(WireGuardError::Failed(format!(
-        "wireguard-go does not start: {last}"
-    )))
-}
-
-/// Checks that `wireguard-go` responds, by sending an empty change. That takes the lock of the device, and costs the
-/// same for any number of peers.
-pub(super) fn probe(name: &str) -> Result<(), RequestError> {
-    request_within(name, "set=1\n", PROBE_MAX).map(drop)
-}
-
-/// Kills the program of a device. Returns false if none runs.
-pub(super) fn kill(name: &str) -> Result<bool, WireGuardError> {
-    let killed = program::kill(|_, args| is_program(args, name));
-    if let Ok(true) = killed {
-        warn!(device = name, "wireguard-go hangs; killed");
-    }
-    killed.map_err(|error| {
-        WireGuardError::Failed(format!("wireguard-go hangs, and cannot be killed: {error}"))
+/// Checks that the process responds, by sending an empty change. That waits for the thread which moves the packets, and
+/// costs the same for any number of peers.
+pub(super) fn probe(socket: &Path) -> Result<(), RequestError> {
+    exchange(UnixStream::connect(socket), PROBE_MAX, |it| {
+        it.write_all(b"set=1\n\n")
     })
+    .map(drop)
 }
 
-/// Returns true for the command line of a device's `wireguard-go`. Only the prefix of the name is compared, because on
-/// Debian the program is a link to `wireguard`.
-fn is_program(args: &[&str], name: &str) -> bool {
-    let is_named = |path: &str| {
+/// Returns true for the command line of the process, or of the `wireguard-go` that a host of 0.1.6 has started.
+pub(super) fn is_process(args: &[&str]) -> bool {
+    let is_named = |path: &str, name| {
         path.rsplit('/')
             .next()
-            .is_some_and(|it| it.starts_with("wireguard"))
+            .is_some_and(|it| it.starts_with(name))
     };
-    matches!(args, [first, .., last] if is_named(first) && *last == name)
+    match args {
+        [program, COMMAND] => is_named(program, "networkdb"),
+        [program, .., device] => {
+            is_named(program, "wireguard")
+                && (*device == "networkdb-wg" || device.starts_with("nwg"))
+        }
+        _ => false,
+    }
 }
 
 /// Reads a device.
-pub(super) fn read(name: &str) -> Result<Actual, RequestError> {
-    let unreadable = || RequestError::custom("the answer of wireguard-go cannot be read");
-    parse(&request(name, "get=1\n")?).ok_or_else(unreadable)
+pub(super) fn read(socket: &Path) -> Result<Actual, RequestError> {
+    let answer = exchange(UnixStream::connect(socket), ANSWER_MAX, |it| {
+        it.write_all(b"get=1\n\n")
+    })?;
+    parse(&answer).ok_or_else(|| RequestError::custom("the answer of its process cannot be read"))
 }
 
-/// Changes a device.
-pub(super) fn write(name: &str, changes: &Changes) -> Result<(), RequestError> {
+/// Changes a device, except for its port.
+pub(super) fn write(socket: &Path, changes: &Changes) -> Result<(), RequestError> {
     let mut lines = vec!["set=1".to_owned()];
     lines.extend(
         changes
@@ -139,33 +109,28 @@ pub(super) fn write(name: &str, changes: &Changes) -> Result<(), RequestError> {
                 .then(|| "replace_allowed_ips=true".to_owned()),
         );
         lines.extend(settings.allowed.iter().map(|it| format!("allowed_ip={it}")));
+        lines.extend(settings.handshake.then(|| "handshake=true".to_owned()));
     }
-    request(name, &(lines.join("\n") + "\n"))?;
-    // Set the port last, in a request of its own. If the port is in use, `wireguard-go` aborts the whole request, and
-    // would then not remove the former peers.
-    let port = changes
-        .port
-        .map(|port| request(name, &format!("set=1\nlisten_port={port}\n")));
-    port.transpose().map(drop)
+    let text = lines.join("\n") + "\n\n";
+    exchange(UnixStream::connect(socket), ANSWER_MAX, |it| {
+        it.write_all(text.as_bytes())
+    })
+    .map(drop)
 }
 
-fn connect(name: &str) -> io::Result<UnixStream> {
-    UnixStream::connect(format!("{SOCKETS}/{name}.sock"))
-}
-
-/// Sends lines, and returns the lines of the answer.
-fn request(name: &str, lines: &str) -> Result<Vec<String>, RequestError> {
-    request_within(name, lines, ANSWER_MAX)
-}
-
-fn request_within(name: &str, lines: &str, time: Duration) -> Result<Vec<String>, RequestError> {
+/// Has `send` write a request, and returns the lines of the answer.
+pub(super) fn exchange(
+    connection: io::Result<UnixStream>,
+    time: Duration,
+    send: impl FnOnce(&mut UnixStream) -> io::Result<()>,
+) -> Result<Vec<String>, RequestError> {
     let exchange = || -> io::Result<Vec<String>> {
-        let mut socket = connect(name)?;
+        let mut socket = connection?;
         socket.set_read_timeout(Some(time))?;
         socket.set_write_timeout(Some(time))?;
-        socket.write_all(format!("{lines}\n").as_bytes())?;
+        send(&mut socket)?;
         let is_starved = || {
-            let found = program::processes(|_, args| is_program(args, name));
+            let found = program::processes(|_, args| is_process(args));
             found.is_ok_and(|it| it.into_iter().any(program::is_runnable))
         };
         let answer = BufReader::new(Answer { socket, is_starved }).lines();
@@ -174,7 +139,7 @@ fn request_within(name: &str, lines: &str, time: Duration) -> Result<Vec<String>
             .collect()
     };
     let silent =
-        |reason: &str| RequestError::custom(&format!("wireguard-go does not answer: {reason}"));
+        |reason: &str| RequestError::custom(&format!("its process does not answer: {reason}"));
     let mut answer =
         exchange().map_err(|error| match error.kind() == io::ErrorKind::WouldBlock {
             true => silent("it hangs"),

@@ -2,6 +2,8 @@
 //!
 //! An agent that was started with a wrong `PATH` must not run another program as root.
 
+pub(crate) mod resident;
+
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,282 @@
+//! Finds the peer of each packet, and passes the packet through that peer's `Tunn`, which has the sessions and timers.
+//!
+//! A packet leaves only as a datagram of `Tunn`. A datagram yields a packet only if `Tunn` has authenticated it, and its
+//! source address is allowed for that peer. Only an authenticated datagram changes the path to a peer.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use gotatun::noise::errors::WireGuardError;
+use gotatun::noise::handshake::parse_handshake_anon;
+use gotatun::noise::index_table::IndexTable;
+use gotatun::noise::rate_limiter::RateLimiter;
+use gotatun::noise::{Tunn, TunnResult};
+use gotatun::packet::{Packet, WgKind};
+use gotatun::tun::MtuWatcher;
+use gotatun::x25519::{PublicKey, StaticSecret};
+
+use crate::ip::Header;
+use crate::routes::{Key, Routes};
+
+/// Handshakes in a second from one address, above which the sender must first answer a cookie.
+pub(crate) const HANDSHAKES_MAX: u64 = 100;
+
+/// WireGuard pads a packet to a multiple of this size, but not beyond the MTU.
+const PADDING: usize = 16;
+
+/// The addresses of the datagrams of a peer.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Path {
+    pub(crate) endpoint: SocketAddr,
+    /// The address of this host to which the peer has sent. A NAT admits answers only from there.
+    pub(crate) source: Option<IpAddr>,
+}
+
+/// The receiver of the datagrams to send.
+pub(crate) trait Wire {
+    fn send(&mut self, path: Path, datagram: &[u8]);
+}
+
+/// The state of a WireGuard device.
+pub(crate) struct Peers {
+    identity: Option<Identity>,
+    pub(crate) all: BTreeMap<Key, Peer>,
+    pub(crate) routes: Routes,
+    indexes: Indexes,
+    mtu: MtuWatcher,
+    /// The memory of the current packet, which is used again for the next one.
+    buffer: BytesMut,
+    /// Unix time of the last tick.
+    now: Duration,
+}
+
+struct Identity {
+    secret: StaticSecret,
+    public: PublicKey,
+    limiter: Arc<RateLimiter>,
+}
+
+pub(crate) struct Peer {
+    key: Key,
+    pub(crate) tunn: Tunn,
+    pub(crate) path: Option<Path>,
+    /// Unix time of the last handshake that has worked in both directions.
+    pub(crate) handshake: Option<Duration>,
+    /// Index of a session that the peer has asked for, and has not used yet.
+    unconfirmed: Option<u32>,
+}
+
+/// The numbers by which peers refer to their sessions and handshakes with this host.
+struct Indexes {
+    table: IndexTable,
+    peers: BTreeMap<u32, Key>,
+}
+
+impl Peers {
+    pub(crate) fn new(mtu: u16, now: Duration) -> Self {
+        Self {
+            identity: None,
+            all: BTreeMap::new(),
+            routes: Routes::default(),
+            indexes: Indexes {
+                table: IndexTable::from_os_rng(),
+                peers: BTreeMap::new(),
+            },
+            mtu: MtuWatcher::new(mtu),
+            buffer: BytesMut::new(),
+            now,
+        }
+    }
+
+    pub(crate) fn secret(&self) -> Option<Key> {
+        self.identity.as_ref().map(|it| it.secret.to_bytes())
+    }
+
+    /// Sets the private key. Another key ends all sessions.
+    pub(crate) fn set_secret(&mut self, secret: Key) {
+        if self.secret() == Some(secret) {
+            return;
+        }
+        let secret = StaticSecret::from(secret);
+        let public = PublicKey::from(&secret);
+        let limiter = Arc::new(RateLimiter::new(&public, HANDSHAKES_MAX));
+        for Peer { tunn, .. } in self.all.values_mut() {
+            tunn.set_static_private(secret.clone(), public, Arc::clone(&limiter));
+            tunn.reset();
+        }
+        self.identity = Some(Identity {
+            secret,
+            public,
+            limiter,
+        });
+    }
+
+    /// Returns a peer, and adds it if it is new. Returns `None` while there is no private key.
+    pub(crate) fn add(&mut self, key: Key) -> Option<&mut Peer> {
+        let Identity {
+            secret, limiter, ..
+        } = self.identity.as_ref()?;
+        let table = &self.indexes.table;
+        Some(self.all.entry(key).or_insert_with(|| Peer {
+            key,
+            tunn: Tunn::new(
+                secret.clone(),
+                key.into(),
+                None,
+                None,
+                table.clone(),
+                Arc::clone(limiter),
+            ),
+            path: None,
+            handshake: None,
+            unconfirmed: None,
+        }))
+    }
+
+    pub(crate) fn remove(&mut self, key: &Key) {
+        self.all.remove(key);
+        self.routes.remove(key);
+    }
+
+    /// Starts a handshake with a peer, unless one is under way.
+    pub(crate) fn initiate(&mut self, key: &Key, wire: &mut impl Wire) {
+        if let Some(peer) = self.all.get_mut(key)
+            && let Some(message) = peer.tunn.format_handshake_initiation(false)
+        {
+            peer.send(message.into(), &mut self.indexes, wire);
+        }
+    }
+
+    /// Encrypts a packet, given in two parts, for the peer that has its destination. Without a session, the packet
+    /// waits for a handshake.
+    pub(crate) fn seal(&mut self, headers: &[u8], payload: &[u8], wire: &mut impl Wire) {
+        let key = Header::parse(headers).and_then(|it| self.routes.find(it.destination));
+        let peer = key.and_then(|key| self.all.get_mut(key));
+        let Some(peer) = peer.filter(|it| it.path.is_some()) else {
+            return;
+        };
+        self.buffer.extend_from_slice(headers);
+        self.buffer.extend_from_slice(payload);
+        // `Tunn` could pad the packet, but would allocate for that.
+        let length = self.buffer.len();
+        let padded = length.next_multiple_of(PADDING).min(self.mtu.get().into());
+        self.buffer.resize(padded.max(length), 0);
+        let packet = Packet::from_bytes(self.buffer.split());
+        if let Some(message) = peer.tunn.handle_outgoing_packet(packet, None) {
+            peer.send(message, &mut self.indexes, wire);
+        }
+    }
+
+    /// Handles a datagram. Returns the packet in it, without its padding.
+    pub(crate) fn open(
+        &mut self,
+        from: Path,
+        datagram: &[u8],
+        wire: &mut impl Wire,
+    ) -> Option<Packet> {
+        let identity = self.identity.as_ref()?;
+        self.buffer.extend_from_slice(datagram);
+        let datagram = Packet::from_bytes(self.buffer.split());
+        let message = match identity.limiter.verify_packet(from.endpoint, datagram) {
+            Ok(message) => message,
+            Err(TunnResult::WriteToNetwork(cookie)) => {
+                wire.send(from, &Packet::from(cookie));
+                return None;
+            }
+            Err(_) => return None,
+        };
+        let index = receiver_index(&message);
+        let key = match &message {
+            WgKind::HandshakeInit(initiation) => {
+                let half = parse_handshake_anon(&identity.secret, &identity.public, initiation);
+                half.ok()?.peer_static_public
+            }
+            WgKind::HandshakeResp(_) | WgKind::CookieReply(_) | WgKind::Data(_) => {
+                *self.indexes.peers.get(&index?)?
+            }
+        };
+        let peer = self.all.get_mut(&key)?;
+        let (packet, is_established) = match peer.tunn.handle_incoming_packet(message) {
+            // Anyone who has seen a handshake can make a cookie reply, so that one does not change the path.
+            TunnResult::Done | TunnResult::Err(_) => return None,
+            TunnResult::WriteToNetwork(answer) => {
+                peer.path = Some(from);
+                // The answer to a response is the first datagram of the session.
+                let is_established = matches!(answer, WgKind::Data(_));
+                peer.send(answer, &mut self.indexes, wire);
+                (None, is_established)
+            }
+            TunnResult::WriteToTunnel(packet) => {
+                peer.path = Some(from);
+                let confirmed = peer.unconfirmed.take_if(|it| Some(*it) == index);
+                (Some(packet), confirmed.is_some())
+            }
+        };
+        if is_established {
+            peer.handshake = Some(self.now);
+            for message in Vec::from_iter(peer.tunn.get_queued_packets(&mut self.mtu)) {
+                peer.send(message, &mut self.indexes, wire);
+            }
+        }
+        let mut packet = packet?;
+        let header = Header::parse(&packet).filter(|it| it.length <= packet.len())?;
+        packet.truncate(header.length);
+        (self.routes.find(header.source) == Some(&key)).then_some(packet)
+    }
+
+    /// Sends the keepalives and handshakes that are due, and ends old sessions. Call it several times a second.
+    pub(crate) fn tick(&mut self, now: Duration, wire: &mut impl Wire) {
+        self.now = now;
+        if let Some(identity) = &self.identity {
+            identity.limiter.try_reset_count();
+        }
+        for peer in self.all.values_mut() {
+            let message = match peer.tunn.update_timers() {
+                Ok(message) => message,
+                // `Tunn` gives up on a peer after 90 s. But that peer cannot begin a handshake through this host's NAT.
+                Err(WireGuardError::ConnectionExpired)
+                    if peer.tunn.persistent_keepalive().is_some() =>
+                {
+                    peer.tunn
+                        .format_handshake_initiation(false)
+                        .map(WgKind::from)
+                }
+                Err(_) => None,
+            };
+            if let Some(message) = message {
+                peer.send(message, &mut self.indexes, wire);
+            }
+        }
+        let Indexes { table, peers } = &mut self.indexes;
+        peers.retain(|index, _| table.in_use(*index));
+    }
+}
+
+impl Peer {
+    fn send(&mut self, message: WgKind, indexes: &mut Indexes, wire: &mut impl Wire) {
+        let index = match &message {
+            WgKind::HandshakeInit(initiation) => Some(initiation.sender_idx.get()),
+            WgKind::HandshakeResp(response) => {
+                Some(*self.unconfirmed.insert(response.sender_idx.get()))
+            }
+            WgKind::CookieReply(_) | WgKind::Data(_) => None,
+        };
+        indexes.peers.extend(index.map(|it| (it, self.key)));
+        if let Some(path) = self.path {
+            wire.send(path, &Packet::from(message));
+        }
+    }
+}
+
+/// Returns the index that this host has given to the session of a message. An initiation has none yet.
+fn receiver_index(message: &WgKind) -> Option<u32> {
+    match message {
+        WgKind::HandshakeInit(_) => None,
+        WgKind::HandshakeResp(response) => Some(response.receiver_idx.get()),
+        WgKind::CookieReply(reply) => Some(reply.receiver_idx.get()),
+        WgKind::Data(data) => Some(data.header.receiver_idx.get()),
+    }
+}

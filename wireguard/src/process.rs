@@ -1,0 +1,301 @@
+//! The process. One thread moves the packets. Another one answers the agent, so that a slow agent delays no packet.
+//!
+//! The first request hands over the device and the socket; see [`Setup`]. Each connection carries one request.
+
+use std::fs::File;
+use std::io::{
+    self, BufRead as _, BufReader, ErrorKind, IoSlice, IoSliceMut, Read as _, Write as _,
+};
+use std::mem::MaybeUninit;
+use std::net::{IpAddr, UdpSocket};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use rustix::event::epoll;
+use rustix::io::Errno;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
+use tracing::{info, warn};
+
+use crate::frame::{self, Offload, PACKET};
+use crate::ip::PACKET_MAX;
+use crate::merge::Merger;
+use crate::peers::Peers;
+use crate::segment::{self, Layout};
+use crate::split::split;
+use crate::udp::Udp;
+use crate::{control, tap};
+
+/// Interval between two ticks of the timers.
+const TICK: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 250_000_000,
+};
+
+/// Longest wait for a client of the control socket.
+const CLIENT_MAX: Duration = Duration::from_secs(2);
+
+/// Limit on the size of a request. A peer takes about 200 bytes.
+const REQUEST_BYTES_MAX: u64 = 16 << 20;
+
+/// A turn of one direction ends after this many reads or bytes, so that the other direction is not starved.
+const TURN_READS: usize = 64;
+const TURN_BYTES: usize = 256 << 10;
+
+/// The sources of events.
+const DEVICE: u64 = 0;
+const SOCKET: u64 = 1;
+const TIMER: u64 = 2;
+
+/// The settings that are fixed for the life of a process.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Setup {
+    /// The address of this host inside the tunnels.
+    pub local: IpAddr,
+    /// The MTU of the device, up to which packets are padded.
+    pub mtu: u16,
+    /// False forbids the tunnel offload, also if the kernel has it.
+    pub may_offload: bool,
+}
+
+/// All that the two threads share.
+struct Tunnel {
+    device: File,
+    udp: Udp,
+    port: u16,
+    peers: Peers,
+    merger: Merger,
+}
+
+impl Setup {
+    /// Sends the first request to a new process. The device must be up.
+    pub fn send(&self, process: &UnixStream, device: &File, socket: &UdpSocket) -> io::Result<()> {
+        let request = format!("setup={} {} {}\n\n", self.local, self.mtu, self.may_offload);
+        let descriptors = [device.as_fd(), socket.as_fd()];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(&descriptors));
+        let parts = [IoSlice::new(request.as_bytes())];
+        sendmsg(process, &parts, &mut control, SendFlags::NOSIGNAL)?;
+        Ok(())
+    }
+
+    /// Returns `None` if the request is of another kind.
+    fn receive(agent: &UnixStream) -> Option<(Self, [OwnedFd; 2])> {
+        let mut request = [0; 128];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let mut parts = [IoSliceMut::new(&mut request)];
+        let length = recvmsg(agent, &mut parts, &mut control, RecvFlags::CMSG_CLOEXEC)
+            .ok()?
+            .bytes;
+        let RecvAncillaryMessage::ScmRights(descriptors) = control.drain().next()? else {
+            return None;
+        };
+        let text = str::from_utf8(&request[..length]).ok()?;
+        let mut words = text.strip_prefix("setup=")?.split_whitespace();
+        let setup = Self {
+            local: words.next()?.parse().ok()?,
+            mtu: words.next()?.parse().ok()?,
+            may_offload: words.next()?.parse().ok()?,
+        };
+        Some((setup, Vec::from_iter(descriptors).try_into().ok()?))
+    }
+}
+
+/// Runs WireGuard on the device that the first client of `listener` hands over, until that device is removed.
+pub fn run(listener: UnixListener) -> io::Result<()> {
+    let mut agent = accept(&listener)?;
+    let Some((setup, [device, socket])) = Setup::receive(&agent) else {
+        // The request was meant for an earlier process, and has made systemd start this one.
+        return agent.write_all(control::status(Err(Errno::NODEV)).as_bytes());
+    };
+    let tunnel = Tunnel::new(setup, device.into(), socket.into())?;
+    let events = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+    let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK)?;
+    let period = Itimerspec {
+        it_interval: TICK,
+        it_value: TICK,
+    };
+    timerfd_settime(&timer, TimerfdTimerFlags::empty(), &period)?;
+    for (source, id) in [
+        (tunnel.device.as_fd(), DEVICE),
+        (tunnel.udp.as_fd(), SOCKET),
+        (timer.as_fd(), TIMER),
+    ] {
+        epoll::add(
+            &events,
+            source,
+            epoll::EventData::new_u64(id),
+            epoll::EventFlags::IN,
+        )?;
+    }
+    let tunnel = Arc::new(Mutex::new(tunnel));
+    let shared = Arc::clone(&tunnel);
+    // If this thread ends, the probes of the agent fail, and the agent replaces the process.
+    thread::Builder::new().spawn(move || serve(&listener, &shared))?;
+    agent.write_all(control::status(Ok(())).as_bytes())?;
+    drop(agent);
+    move_packets(&tunnel, &events, &timer)
+}
+
+fn move_packets(tunnel: &Mutex<Tunnel>, events: &OwnedFd, timer: &OwnedFd) -> io::Result<()> {
+    let mut buffer = vec![0; PACKET + PACKET_MAX + 1];
+    let mut ready = [MaybeUninit::uninit(); 3];
+    loop {
+        let ready = match epoll::wait(events, &mut ready, None) {
+            Err(Errno::INTR) => continue,
+            ready => ready?.0,
+        };
+        let mut tunnel = tunnel.lock();
+        for event in ready {
+            match event.data.u64() {
+                DEVICE => match tunnel.send_turn(&mut buffer) {
+                    Err(Errno::BADFD | Errno::FAULT) => {
+                        info!("the device was removed");
+                        return Ok(());
+                    }
+                    sent => sent?,
+                },
+                SOCKET => tunnel.receive_turn(&mut buffer),
+                _ => {
+                    rustix::io::read(timer, &mut [0; 8])?;
+                    let Tunnel { peers, udp, .. } = &mut *tunnel;
+                    peers.tick(unix_time(), udp);
+                }
+            }
+            tunnel.udp.flush();
+        }
+    }
+}
+
+impl Tunnel {
+    fn new(setup: Setup, device: File, socket: UdpSocket) -> io::Result<Self> {
+        let has_tunnel_offload = setup.may_offload && test_tunnel_offload(&device, setup.local);
+        tap::set_offloads(&device, has_tunnel_offload)?;
+        let port = socket.local_addr()?.port();
+        let version = env!("CARGO_PKG_VERSION");
+        info!(port, has_tunnel_offload, version, "WireGuard started");
+        Ok(Self {
+            device,
+            udp: Udp::new(socket),
+            port,
+            peers: Peers::new(setup.mtu, unix_time()),
+            merger: Merger::new(setup.local, has_tunnel_offload),
+        })
+    }
+
+    /// Encrypts the packets that wait in the device.
+    fn send_turn(&mut self, buffer: &mut [u8]) -> Result<(), Errno> {
+        let mut total = 0;
+        for _ in 0..TURN_READS {
+            let length = match rustix::io::read(&self.device, &mut *buffer) {
+                // The kernel drops a packet whose offload it cannot describe.
+                Err(Errno::AGAIN | Errno::INVAL) => break,
+                read => read?.min(buffer.len()),
+            };
+            split(&mut buffer[..length], |headers, payload| {
+                self.peers.seal(headers, payload, &mut self.udp);
+            });
+            total += length;
+            if total >= TURN_BYTES {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Decrypts the datagrams that wait in the socket.
+    fn receive_turn(&mut self, buffer: &mut [u8]) {
+        // A frame that the kernel refuses is lost, for example while the device is down.
+        let write = |frame: &[u8]| drop((&self.device).write(frame));
+        let mut total = 0;
+        for _ in 0..TURN_READS {
+            let Some((path, datagrams)) = self.udp.receive(buffer) else {
+                break;
+            };
+            for datagram in datagrams {
+                total += datagram.len();
+                if let Some(packet) = self.peers.open(path, datagram, &mut self.udp) {
+                    self.merger.push(&packet, write);
+                }
+            }
+            if total >= TURN_BYTES {
+                break;
+            }
+        }
+        self.merger.flush(write);
+    }
+}
+
+/// Returns true if the kernel offers the tunnel offload, and accepts merged VXLAN with each version of IP inside.
+fn test_tunnel_offload(device: &File, local: IpAddr) -> bool {
+    let accepts = |is_v6| {
+        let packet = segment::sample((is_v6, Some(local.is_ipv6())), &[0; 2_000]);
+        let offload = Offload::Segments {
+            layout: Layout::find(&packet).expect("the sample is a segment"),
+            size: 1_000,
+            has_udp_checksum: true,
+        };
+        let mut frame = [&[0; PACKET][..], &packet].concat();
+        frame::encode(&mut frame, offload);
+        // With another Ethernet address, the kernel checks the frame and then drops it.
+        frame[frame::VIRTIO_BYTES + 1] ^= 1;
+        let written = rustix::io::write(device, &frame);
+        written
+            .inspect_err(|error| warn!(%error, "the kernel refuses merged VXLAN"))
+            .is_ok()
+    };
+    tap::set_offloads(device, true).is_ok() && [false, true].into_iter().all(accepts)
+}
+
+/// Answers the requests after the first one.
+fn serve(listener: &UnixListener, tunnel: &Mutex<Tunnel>) {
+    let answer = |mut client: UnixStream| {
+        let mut reader = BufReader::new((&client).take(REQUEST_BYTES_MAX));
+        let mut request = String::new();
+        while !request.ends_with("\n\n") {
+            if reader.read_line(&mut request)? == 0 {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+        }
+        let mut locked = tunnel.lock();
+        let Tunnel {
+            peers, udp, port, ..
+        } = &mut *locked;
+        let answer = control::answer(&request, *port, peers, udp);
+        udp.flush();
+        drop(locked);
+        client.write_all(answer.as_bytes())
+    };
+    loop {
+        match accept(listener) {
+            // A client notices by itself that it got no answer.
+            Ok(client) => drop(answer(client)),
+            Err(error) => return warn!(%error, "cannot accept requests"),
+        }
+    }
+}
+
+fn accept(listener: &UnixListener) -> io::Result<UnixStream> {
+    // systemd passes a socket that does not block.
+    listener.set_nonblocking(false)?;
+    let (client, _) = listener.accept()?;
+    client.set_read_timeout(Some(CLIENT_MAX))?;
+    client.set_write_timeout(Some(CLIENT_MAX))?;
+    Ok(client)
+}
+
+fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
