@@ -103,8 +103,8 @@ both_versions() {
     local host
     mixed_hosts "$1" "$1"
     ours named_cluster 2
-    on 1 networkdb network create app --subnet 10.50.0.0/24 --ipv6 --subnet fd50::/64
-    for host in 1 2; do container $host app c$host --ip 10.50.0.1$host --ip6 fd50::1$host; done
+    on 1 networkdb network create app --subnet 10.50.0.0/24 --subnet fd50::/64
+    for host in 1 2; do container $host app c$host --ip 10.50.0.1$host --ip fd50::1$host; done
     works 1 2
     start_servers 1 2
     for address in 10.50.0.12 fd50::12; do
