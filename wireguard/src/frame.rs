@@ -42,13 +42,16 @@ pub(crate) enum Offload {
         start: usize,
         field: usize,
     },
-    /// The payload of TCP is to be split into segments of `size` bytes. The fields of the checksums have only the sums
-    /// of the pseudo-headers.
-    Segments {
-        layout: Layout,
-        size: usize,
-        has_udp_checksum: bool,
-    },
+    Segments(Segments),
+}
+
+/// A packet whose payload of TCP is to be split. The fields of its checksums have only the sums of the pseudo-headers.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Segments {
+    pub(crate) layout: Layout,
+    /// Size of each payload but the last, in bytes.
+    pub(crate) size: usize,
+    pub(crate) has_udp_checksum: bool,
 }
 
 /// Returns the packet of a frame and its offload; `None` if the frame is malformed, or has no IP packet.
@@ -74,48 +77,39 @@ pub(crate) fn decode(frame: &mut [u8]) -> Option<(&mut [u8], Offload)> {
                 0 => (None, 0),
                 _ => (Some(offset(OUTER_TH_OFFSET)?), offset(INNER_NH_OFFSET)?),
             };
-            Offload::Segments {
+            Offload::Segments(Segments {
                 layout: Layout::check(packet, udp, ip, offset(CSUM_START)?)?,
                 size: Some(number(GSO_SIZE)).filter(|it| *it > 0)?,
                 has_udp_checksum: headers[FLAGS] & UDP_TUNNEL_CSUM != 0,
-            }
+            })
         }
         _ => return None,
     };
     Some((packet, offload))
 }
 
-/// Writes the headers of a frame that already has its packet.
-pub(crate) fn encode(frame: &mut [u8], offload: Offload) {
+/// Writes the headers of a frame that already has its packet. Without `segments`, the packet is complete.
+pub(crate) fn encode(frame: &mut [u8], segments: Option<Segments>) {
     let (headers, packet) = frame.split_at_mut(PACKET);
     headers.fill(0);
     headers[VIRTIO_BYTES..][..MAC.len()].copy_from_slice(&MAC);
     ip::put(headers, PACKET - 2, ether_type(packet));
+    let Some(segments @ Segments { layout, .. }) = segments else {
+        return;
+    };
     let version = |at: usize| usize::from(ip::is_v6(&packet[at..]));
     let put = |headers: &mut [u8], at: usize, value| {
         headers[at..at + 2].copy_from_slice(&ip::short(value).to_le_bytes());
     };
-    let (start, field) = match offload {
-        Offload::None => return,
-        Offload::Checksum { start, field } => (start, field),
-        Offload::Segments {
-            layout,
-            size,
-            has_udp_checksum,
-        } => {
-            headers[GSO_TYPE] = GSO_TCP[version(layout.ip)];
-            put(headers, HDR_LEN, ETHERNET_BYTES + layout.payload);
-            put(headers, GSO_SIZE, size);
-            if let Some(udp) = layout.udp {
-                headers[FLAGS] = if has_udp_checksum { UDP_TUNNEL_CSUM } else { 0 };
-                headers[GSO_TYPE] |= GSO_UDP_TUNNEL[version(0)];
-                put(headers, OUTER_TH_OFFSET, ETHERNET_BYTES + udp);
-                put(headers, INNER_NH_OFFSET, ETHERNET_BYTES + layout.ip);
-            }
-            (layout.tcp, layout.tcp + TCP_CHECKSUM)
-        }
-    };
-    headers[FLAGS] |= NEEDS_CSUM;
-    put(headers, CSUM_START, ETHERNET_BYTES + start);
-    put(headers, CSUM_OFFSET, field - start);
+    headers[FLAGS] = NEEDS_CSUM | (UDP_TUNNEL_CSUM * u8::from(segments.has_udp_checksum));
+    headers[GSO_TYPE] = GSO_TCP[version(layout.ip)];
+    put(headers, HDR_LEN, ETHERNET_BYTES + layout.payload);
+    put(headers, GSO_SIZE, segments.size);
+    put(headers, CSUM_START, ETHERNET_BYTES + layout.tcp);
+    put(headers, CSUM_OFFSET, TCP_CHECKSUM);
+    if let Some(udp) = layout.udp {
+        headers[GSO_TYPE] |= GSO_UDP_TUNNEL[version(0)];
+        put(headers, OUTER_TH_OFFSET, ETHERNET_BYTES + udp);
+        put(headers, INNER_NH_OFFSET, ETHERNET_BYTES + layout.ip);
+    }
 }

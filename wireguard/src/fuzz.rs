@@ -112,7 +112,7 @@ pub(crate) fn check_merge(packets: &[Vec<u8>]) {
         let offload = frame::decode(&mut frame.clone()).map(|it| it.1);
         assert!(matches!(
             offload,
-            Some(Offload::None | Offload::Segments { .. })
+            Some(Offload::None | Offload::Segments(_))
         ));
     }
     let essence = |packet: &Vec<u8>| {

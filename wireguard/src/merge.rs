@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::frame::{self, Offload, PACKET};
+use crate::frame::{self, PACKET, Segments};
 use crate::ip::{self, Header, PACKET_MAX, TCP, UDP};
 use crate::segment::{ACK, FLAGS, Layout, PSH, TCP_CHECKSUM, UDP_CHECKSUM};
 
@@ -50,7 +50,7 @@ impl Merger {
         let Some(layout) = Layout::find(packet).filter(|it| self.may_merge(packet, it)) else {
             self.flush(&mut write);
             self.frame.extend_from_slice(packet);
-            return self.finish(Offload::None, write);
+            return self.finish(None, write);
         };
         let (headers, payload) = packet.split_at(layout.payload);
         headers.clone_into(&mut self.found);
@@ -85,7 +85,7 @@ impl Merger {
         let packet = &mut self.frame[PACKET..];
         let length = packet.len();
         if length == layout.payload + size {
-            return self.finish(Offload::None, write);
+            return self.finish(None, write);
         }
         layout.set_lengths(packet, length);
         let pseudo = ip::pseudo_sum(&packet[layout.ip..], TCP, length - layout.tcp);
@@ -97,12 +97,12 @@ impl Merger {
             let pseudo = ip::pseudo_sum(packet, UDP, length - udp);
             ip::put(packet, udp + UDP_CHECKSUM, pseudo);
         }
-        let offload = Offload::Segments {
+        let segments = Segments {
             layout,
             size,
             has_udp_checksum: checked.is_some(),
         };
-        self.finish(offload, write);
+        self.finish(Some(segments), write);
     }
 
     fn may_merge(&self, packet: &[u8], layout: &Layout) -> bool {
@@ -112,8 +112,8 @@ impl Merger {
             && Header::parse(packet).is_some_and(|it| it.destination == self.local)
     }
 
-    fn finish(&mut self, offload: Offload, mut write: impl FnMut(&[u8])) {
-        frame::encode(&mut self.frame, offload);
+    fn finish(&mut self, segments: Option<Segments>, mut write: impl FnMut(&[u8])) {
+        frame::encode(&mut self.frame, segments);
         write(&self.frame);
         self.frame.truncate(PACKET);
     }

@@ -27,7 +27,7 @@ use rustix::time::{
 };
 use tracing::{info, warn};
 
-use crate::frame::{self, Offload, PACKET};
+use crate::frame::{self, PACKET, Segments};
 use crate::ip::PACKET_MAX;
 use crate::merge::Merger;
 use crate::peers::Peers;
@@ -241,14 +241,14 @@ impl Tunnel {
 /// Returns true if the kernel offers the tunnel offload, and accepts merged VXLAN with each version of IP inside.
 fn test_tunnel_offload(device: &File, local: IpAddr) -> bool {
     let accepts = |is_v6| {
-        let packet = segment::sample((is_v6, Some(local.is_ipv6())), &[0; 2_000]);
-        let offload = Offload::Segments {
+        let packet = segment::sample([is_v6, local.is_ipv6()], &[0; 2_000]);
+        let segments = Segments {
             layout: Layout::find(&packet).expect("the sample is a segment"),
             size: 1_000,
             has_udp_checksum: true,
         };
         let mut frame = [&[0; PACKET][..], &packet].concat();
-        frame::encode(&mut frame, offload);
+        frame::encode(&mut frame, Some(segments));
         // With another Ethernet address, the kernel checks the frame and then drops it.
         frame[frame::VIRTIO_BYTES + 1] ^= 1;
         let written = rustix::io::write(device, &frame);

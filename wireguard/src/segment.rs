@@ -122,9 +122,9 @@ pub(crate) fn ether_type(packet: &[u8]) -> u16 {
     if ip::is_v6(packet) { 0x86dd } else { 0x0800 }
 }
 
-/// Builds a packet with a segment, whose checksums of TCP and UDP are 0. `versions` has true for IPv6: first for the
-/// packet of TCP, and then for that of VXLAN, if there is one.
-pub(crate) fn sample(versions: (bool, Option<bool>), payload: &[u8]) -> Vec<u8> {
+/// Builds a segment in VXLAN, with the checksums of TCP and UDP left 0. The flags are true for IPv6: first that of the
+/// inner packet, and then that of the outer one.
+pub(crate) fn sample([is_inner_v6, is_outer_v6]: [bool; 2], payload: &[u8]) -> Vec<u8> {
     let in_ip = |is_v6: bool, protocol: u8, message: &[u8]| {
         let mut packet = match is_v6 {
             true => [&[0x60, 0, 0, 0, 0, 0, protocol, 64][..], &[0xfd; 32]].concat(),
@@ -137,15 +137,12 @@ pub(crate) fn sample(versions: (bool, Option<bool>), payload: &[u8]) -> Vec<u8> 
     };
     let mut tcp = [0; TCP_BYTES];
     (tcp[DATA_OFFSET], tcp[FLAGS]) = (5 << 4, ACK);
-    let inner = in_ip(versions.0, TCP, &[&tcp, payload].concat());
-    let Some(is_v6) = versions.1 else {
-        return inner;
-    };
+    let inner = in_ip(is_inner_v6, TCP, &[&tcp, payload].concat());
     let mut datagram = vec![0; UDP_BYTES + VXLAN_BYTES + ETHERNET_BYTES - 2];
     datagram[UDP_BYTES] = VXLAN_FLAGS[0];
     datagram.extend(ether_type(&inner).to_be_bytes());
     datagram.extend(inner);
     let length = ip::short(datagram.len());
     ip::put(&mut datagram, UDP_LENGTH, length);
-    in_ip(is_v6, UDP, &datagram)
+    in_ip(is_outer_v6, UDP, &datagram)
 }

@@ -1,7 +1,7 @@
 //! Turns a frame of the device into complete packets, as a network card would.
 
 use crate::checksum::{add, finish, sum};
-use crate::frame::{self, Offload};
+use crate::frame::{self, Offload, Segments};
 use crate::ip::{self, UDP};
 use crate::segment::{FIN, FLAGS, PSH, TCP_CHECKSUM, UDP_CHECKSUM};
 
@@ -11,17 +11,17 @@ pub(crate) fn split(frame: &mut [u8], mut emit: impl FnMut(&[u8], &[u8])) {
     let Some((packet, offload)) = frame::decode(frame) else {
         return;
     };
-    let (layout, size, has_udp_checksum) = match offload {
+    let Segments {
+        layout,
+        size,
+        has_udp_checksum,
+    } = match offload {
         Offload::None => return emit(packet, &[]),
         Offload::Checksum { start, field } => {
             ip::put(packet, field, finish(sum(&packet[start..])));
             return emit(packet, &[]);
         }
-        Offload::Segments {
-            layout,
-            size,
-            has_udp_checksum,
-        } => (layout, size, has_udp_checksum),
+        Offload::Segments(segments) => segments,
     };
     let (tcp, checksum) = (layout.tcp, layout.tcp + TCP_CHECKSUM);
     // The sum of the pseudo-header, without the length.

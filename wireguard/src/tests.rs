@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::control::answer;
-use crate::frame::{self, Offload, PACKET};
+use crate::frame::{self, PACKET};
 use crate::fuzz::{self, MTU, Pair, Sent, check_merge, key, merge, path, split_all};
 use crate::peers::{HANDSHAKES_MAX, Path};
 use crate::segment::{ACK, FIN, Layout, PSH, sample};
@@ -300,18 +300,11 @@ fn packets_stay_single_if_they_are_relayed_or_the_kernel_lacks_the_offload() {
 
 #[test]
 fn samples_for_the_test_of_the_kernel_are_segments_in_vxlan() {
-    for versions in [(false, false), (false, true), (true, false), (true, true)] {
-        let packet = sample((versions.0, Some(versions.1)), &[0; 9]);
+    for versions in [[false, false], [false, true], [true, false], [true, true]] {
+        let packet = sample(versions, &[0; 9]);
         let layout = Layout::find(&packet).unwrap();
         assert!(layout.udp.is_some() && packet.len() == layout.payload + 9);
     }
-    let mut frame = [&[0; PACKET][..], &PLAIN.packet(&[], ACK, false)].concat();
-    let offload = Offload::Checksum {
-        start: 70,
-        field: 86,
-    };
-    frame::encode(&mut frame, offload);
-    assert_eq!(frame::decode(&mut frame).unwrap().1, offload);
 }
 
 /// Returns two devices with a session. They allow the addresses of [`PLAIN`].

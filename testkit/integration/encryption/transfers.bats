@@ -104,10 +104,10 @@ both_versions() {
     mixed_hosts "$1" "$1"
     ours named_cluster 2
     on 1 networkdb network create app --subnet 10.50.0.0/24 --subnet fd50::/64
-    for host in 1 2; do container $host app c$host --ip 10.50.0.1$host --ip fd50::1$host; done
+    for host in 1 2; do container $host app c$host --ip 10.50.0.1$host; done
     works 1 2
     start_servers 1 2
-    for address in 10.50.0.12 fd50::12; do
+    for address in 10.50.0.12 "$(inside c2 ip -j -6 address show scope global | jq -r '[.[].addr_info[].local | values][0]')"; do
         inside c1 python3 "$TRANSFER" send $address 20
     done
     # 40 MB are 29,000 segments.
