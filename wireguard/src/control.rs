@@ -36,6 +36,8 @@ fn get(port: u16, peers: &Peers) -> String {
         lines.extend(peer.path.map(|it| format!("endpoint={}", it.endpoint)));
         lines.push(format!("persistent_keepalive_interval={keepalive}"));
         lines.push(format!("last_handshake_time_sec={handshake}"));
+        let (_, sent, received, ..) = peer.tunn.stats();
+        lines.push(format!("tx_bytes={sent}\nrx_bytes={received}"));
         let nets = allowed.get(key).into_iter().flatten();
         lines.extend(nets.map(|it| format!("allowed_ip={it}")));
     }

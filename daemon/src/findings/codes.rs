@@ -400,9 +400,10 @@ libnetwork::codes! {
     checksums_wrong(address: Ip) in "tunnel":
         "this host keeps receiving UDP packets with wrong checksums; if ping between containers works and TCP does not, the network card of a sender breaks them",
         run("ethtool -K $(ip route get {address} | grep -oP 'dev \\K\\S+') tx off").when("now and at each boot").on("the other hosts");
-    cannot_encrypt(error: Text, action: Words, command: Command, has_failed: Flag) in "tunnel" after 2:
+    cannot_encrypt(error: Text, action: Words, command: Command, has_failed: Flag, lacks_tun: Flag) in "tunnel" after 2:
         "this host cannot encrypt, so it refuses the containers of encrypted networks and sends none of their packets: {error}",
         GIVEN.unless("has_failed"),
+        tell("give it that device instead").when("if this host is a container").only("lacks_tun"),
         RETRIED.only("has_failed"),
         run("ls -l /dev/net/tun; journalctl -n 20 -u networkdb-wg").when("on a kernel without WireGuard, to see the cause").only("has_failed");
     containers_unreachable(network: Id, host: Phrase) in "tunnel" after 10 unless starved:

@@ -69,6 +69,12 @@ pub fn install_program() -> Result<PathBuf> {
     if is_installed(&own) {
         return Ok(own);
     }
+    // Keep an equal copy, because the agent replaces its WireGuard process if the program is another file.
+    let is_executable =
+        fs::metadata(PROGRAM).is_ok_and(|it| it.permissions().mode() & 0o777 == 0o755);
+    if is_executable && fs::read(PROGRAM).ok() == Some(fs::read(&own)?) {
+        return Ok(PROGRAM.into());
+    }
     let new = Path::new(PROGRAM).with_extension("new");
     // Set the mode of the copy, so that the agent's user can run the program whatever the umask of the build was.
     let copied = fs::copy(&own, &new)

@@ -86,6 +86,19 @@ reaches_first() {
     patiently are_well 4
 }
 
+# bats test_tags=wireguard-process
+@test "the WireGuard process keeps its user after a restart of its socket, and outlives a start from an equal program" {
+    needs_wireguard_process
+    in_system 1 systemctl restart networkdb-wg.socket
+    patiently reaches_first 2
+    tunnel=$(in_system 1 systemctl show -P MainPID networkdb-wg)
+    is_locked_out "$tunnel" in_system 1
+    # shellcheck disable=SC2016 # The shell of the host expands it.
+    in_system 1 sh -ec 'cp "$(command -v networkdb)" /root/copy; networkdb down; /root/copy up'
+    patiently are_well 4
+    [ "$(in_system 1 systemctl show -P MainPID networkdb-wg)" = "$tunnel" ]
+}
+
 @test "hosts that do not return after a power cut are named, and one command removes them" {
     for host in 1 2 3 4; do power_off $host; done
     boot 1

@@ -186,7 +186,7 @@ fn verdicts_do_not_depend_on_the_wording_of_findings() {
     let reported = "tunnel failed host2: no packet passes between host1 and host2; host2 reports";
     for (cause, port, expected) in [
         (
-            codes::cannot_encrypt("no device", "install it", "", false),
+            codes::cannot_encrypt("no device", "install it", "", false, false),
             4_789,
             reported,
         ),

@@ -19,10 +19,7 @@ pub(super) fn device(path: &DataPathFacts) -> Option<Cause> {
     let error = path.wireguard.device.clone()?.err()?;
     let restart = "networkdb down && networkdb up";
     let (action, command) = match &error {
-        WireGuardError::NoTun(_) => (
-            "if this host is a container, give it that device; otherwise load its module",
-            "modprobe tun".to_owned(),
-        ),
+        WireGuardError::NoTun(_) => ("", "modprobe tun".to_owned()),
         WireGuardError::PortInUse(port) => {
             let other = (1..*port)
                 .rev()
@@ -34,9 +31,10 @@ pub(super) fn device(path: &DataPathFacts) -> Option<Cause> {
         WireGuardError::Failed(_) | _ => ("", String::new()),
     };
     let has_failed = command.is_empty();
+    let lacks_tun = matches!(error, WireGuardError::NoTun(_));
     Some(Cause::new(
         "wireguard",
-        codes::cannot_encrypt(error, action, command, has_failed),
+        codes::cannot_encrypt(error, action, command, has_failed, lacks_tun),
     ))
 }
 

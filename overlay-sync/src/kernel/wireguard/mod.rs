@@ -104,7 +104,7 @@ pub enum Implementation {
 pub enum WireGuardError {
     /// The kernel has no WireGuard, and the process can have no device.
     #[error("its kernel has no WireGuard, and {TUN} cannot be opened: {0}")]
-    NoTun(io::ErrorKind),
+    NoTun(String),
     /// Another program has the port.
     #[error("another program has its UDP port {0} for WireGuard")]
     PortInUse(u16),
@@ -439,6 +439,6 @@ pub fn available() -> Result<Implementation, WireGuardError> {
         return Ok(Implementation::Kernel);
     }
     let opened = wireguard_process::open_tun();
-    opened.map_err(|error| WireGuardError::NoTun(error.kind()))?;
+    opened.map_err(|error| WireGuardError::NoTun(error.to_string()))?;
     Ok(Implementation::Userspace)
 }
