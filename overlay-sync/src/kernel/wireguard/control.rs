@@ -65,12 +65,12 @@ pub(super) fn is_process(args: &[&str]) -> bool {
             .next()
             .is_some_and(|it| it.starts_with(name))
     };
+    // Without systemd, 0.1.6 named the device after the eight hexadecimal digits of the host's namespace.
+    let is_ours =
+        |name: &str| name == "networkdb-wg" || name.starts_with("nwg") && name.len() == 11;
     match args {
         [program, COMMAND] => is_named(program, "networkdb"),
-        [program, .., device] => {
-            is_named(program, "wireguard")
-                && (*device == "networkdb-wg" || device.starts_with("nwg"))
-        }
+        [program, .., device] => is_named(program, "wireguard") && is_ours(device),
         _ => false,
     }
 }
@@ -206,6 +206,24 @@ mod tests {
         Answer { socket, is_starved }
             .read(&mut [0])
             .map_err(|it| it.kind())
+    }
+
+    #[test]
+    fn wireguard_go_of_a_user_is_not_our_process() {
+        for (line, is_ours) in [
+            ("/usr/bin/networkdb wireguard", true),
+            ("networkdb agent", false),
+            ("wireguard-go --foreground networkdb-wg", true),
+            ("/usr/bin/wireguard nwgf000018b", true),
+            ("wireguard-go nwg0", false),
+            ("man wireguard", false),
+        ] {
+            assert_eq!(
+                is_process(&Vec::from_iter(line.split(' '))),
+                is_ours,
+                "{line}"
+            );
+        }
     }
 
     #[test]
