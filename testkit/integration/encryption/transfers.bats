@@ -108,7 +108,7 @@ both_versions() {
     works 1 2
     start_servers 1 2
     for address in 10.50.0.12 "$(inside c2 ip -j -6 address show scope global | jq -r '[.[].addr_info[].local | values][0]')"; do
-        inside c1 python3 "$TRANSFER" send $address 20
+        inside c1 python3 "$TRANSFER" send "$address" 20
     done
     # 40 MB are 29,000 segments.
     if in_tunnel 2 'ethtool -k networkdb-wg' | grep 'tx-udp_tnl-segmentation: on'; then

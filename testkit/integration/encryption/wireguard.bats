@@ -92,10 +92,10 @@ is_replaced() {
     needs_wireguard_process
     cluster
     for host in 1 2; do on $host networkdb down; done
+    for host in 1 2; do in_network $host 'nft flush ruleset'; done
     in_network 2 'ip address add 10.77.0.99/24 dev eth0'
     in_network 1 "nft 'add table ip seen; add chain ip seen in { type filter hook input priority -400; }
         add rule ip seen in udp dport 4788 ip saddr 10.77.0.99 counter'"
-    for host in 1 2; do in_network $host 'nft list tables | grep networkdb | while read -r table; do nft delete $table; done'; done
     in_tunnel 1 "wg set \$DEV peer \$(wg show \$DEV endpoints | awk '/10.77.0.3:/ { print \$1 }') endpoint 10.77.0.99:4788"
     eventually reaches c1 10.50.0.12
     in_network 1 'nft list table ip seen' | grep 'packets [1-9]'
