@@ -90,7 +90,7 @@ fn print_remedies(network: &ClusterNetwork) {
     }
     if !labels.is_empty() {
         print_error(
-            "To keep a server running, give the client an identity that it admits instead: with the label networkdb.identity, or in Compose and swarm with its project and service name",
+            "To keep a server running, instead deploy the client with the label networkdb.identity=PROJECT/SERVICE, and an identity that the server admits. `networkdb check CLIENT SERVER:PORT` names one",
         );
     }
     for server in unlabelled {

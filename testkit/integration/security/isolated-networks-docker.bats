@@ -68,6 +68,29 @@ first() {
     all_is_good
 }
 
+@test "a renamed service of Compose reaches its database again with the label that check advises" {
+    at 1 networkdb network create edge --isolated
+    everywhere edge
+    project 1 shop shop/old
+    # Deploys the service `new`: renamed IMAGE [LABEL]
+    renamed() {
+        echo "services: {new: {image: $1, container_name: new, stop_signal: SIGKILL, command: [sleep, '1000'], labels: [${2:-}]}}
+networks: {default: {name: edge, external: true}}" >"$BATS_TEST_TMPDIR/new.yaml"
+        at 2 docker-compose -p shop -f "$BATS_TEST_TMPDIR/new.yaml" up -d
+    }
+    image | at 2 docker import --change 'LABEL networkdb.identity=shop/old' - posing
+    renamed posing
+    eventually fails_with 'shop/web does not admit shop/new' at 2 networkdb check new web:80
+    run -1 at 2 docker exec new nc -w 1 web 80
+    run -1 at 2 networkdb check new web:80
+    renamed box "$(grep -o 'networkdb.identity=[a-z/]*' <<<"$output")"
+    eventually answers 2 new shop/web web
+    answers 2 new shop/db db
+    all_is_good
+    project 2 blog
+    eventually fails_with 'it then loses the names and the access of its project blog' at 2 networkdb check "$(of 2 blog db)" "$(of 1 shop web):80"
+}
+
 @test "a service comes after the client's own project, and before other projects" {
     at 1 networkdb network create edge --isolated
     everywhere edge

@@ -39,11 +39,17 @@ impl<'a> Observed<'a> {
                 let label = shell_word(&format!("networkdb.allow={label}"));
                 let mut remedy =
                     format!("if it should, give {who} the label {label}, and deploy it again");
-                if let Some(identity) = admitted_identity(&server, &client, path.port) {
-                    let label = shell_word(&format!("networkdb.identity={identity}"));
+                if let Some(other) = admitted_identity(&server, &client, path.port) {
+                    let label = shell_word(&format!("networkdb.identity={}", other.identity));
                     remedy += &format!(
-                        "; or, to keep {who} running, deploy the client with the label {label}, or in Compose and swarm with that project and service name"
+                        "; or, to keep {who} running, deploy the client with the label {label}"
                     );
+                    if !["", other.project()].contains(&client.project()) {
+                        let project = foreign(client.project());
+                        remedy += &format!(
+                            ", but it then loses the names and the access of its project {project}"
+                        );
+                    }
                 }
                 (format!("it will need the label {label}"), remedy)
             }
@@ -86,7 +92,7 @@ impl<'a> Observed<'a> {
 }
 
 /// Returns an identity with which a server would admit a client, preferably one of the client's own project.
-fn admitted_identity(server: &Access, client: &Access, port: Option<Port>) -> Option<String> {
+fn admitted_identity(server: &Access, client: &Access, port: Option<Port>) -> Option<Access> {
     let name = client.identity.rsplit('/').next()?;
     let groups = server.grants().into_iter().map(|(group, _)| group);
     let all = groups.map(|it| Access::new(&it.replace('*', name), None));
@@ -95,8 +101,7 @@ fn admitted_identity(server: &Access, client: &Access, port: Option<Port>) -> Op
     let possible = all.filter(|it| {
         (is_free(it) && !client.project().starts_with(USER_PROJECT)) && server.admits(it, port)
     });
-    let best = possible.min_by_key(|it| it.project() != client.project());
-    best.map(|it| it.identity)
+    possible.min_by_key(|it| it.project() != client.project())
 }
 
 #[cfg(test)]
@@ -116,6 +121,7 @@ mod tests {
         ] {
             let ends = (Access::new("shop/db", allow), Access::new(client, None));
             let found = admitted_identity(&ends.0, &ends.1, Some((Protocol::Tcp, 5432)));
+            let found = found.map(|it| it.identity);
             assert_eq!(found.as_deref(), expected, "{allow:?} {client}");
         }
     }

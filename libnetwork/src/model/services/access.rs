@@ -1,5 +1,8 @@
 //! Derives from a container's labels its identity in isolated networks, and the clients that it admits. Does no I/O.
 //!
+//! The label `networkdb.identity` replaces the identity that Compose or swarm gives, so a renamed service can keep its
+//! access.
+//!
 //! Labels that a container inherits from its image are ignored. Compose also writes its project label into the images
 //! that it builds, so that label alone does not prove that Compose started a container. Compose's `config-hash` label
 //! does prove it, because Compose puts that label only on containers, never on images.
@@ -122,18 +125,17 @@ impl Claimed {
         });
         let of_engine = stacked.or(composed.filter(|_| is_composed && task.is_none()));
         let identity = identity.flatten().map(|it| it.trim().to_owned());
-        if of_engine.is_some() && identity.is_some() {
-            let error = format!("label {IDENTITY} has no effect, because it is in a project");
-            claimed.errors.push(error);
-        }
-        let named = of_engine.as_ref().or(identity.as_ref());
+        let named = identity.as_ref().or(of_engine.as_ref());
         if let Some(wrong) = named.filter(|it| !is_identity(it)) {
             let error = format!("its identity {:?} is not PROJECT/SERVICE", excerpt(wrong));
             claimed.errors.push(error);
         }
         // A Swarm task without an identity uses the name of its service, because the task's name changes with each
         // update.
-        let identity = of_engine.or(identity).filter(|it| is_identity(it));
+        let identity = identity
+            .into_iter()
+            .chain(of_engine)
+            .find(|it| is_identity(it));
         let identity = identity.or(task.map(|service| format!("/{service}")));
         claimed.identity = identity.map(|it| it.to_ascii_lowercase());
         let unknown = of_image.err().map(|it| {
@@ -265,7 +267,16 @@ mod tests {
             (&[(IDENTITY, "shop/backup")], &[], "/c", 1),
             (&[], &[(IDENTITY, "host")], "/c", 1),
             (&[], &[(IDENTITY, "shop/*")], "/c", 1),
-            (&[], &[BUILT[0], BUILT[1], (IDENTITY, "a/b")], "shop/web", 1),
+            (&[], &[BUILT[0], BUILT[1], (IDENTITY, "a/b")], "a/b", 0),
+            (&[], &[BUILT[0], BUILT[1], (IDENTITY, "a")], "shop/web", 1),
+            (&[(IDENTITY, "a/b")], BUILT, "shop/web", 1),
+            (
+                &[],
+                &[&stacked[..], &[(IDENTITY, "a/b")]].concat(),
+                "a/b",
+                0,
+            ),
+            (&[(IDENTITY, "a/b")], &stacked, "shop/db", 1),
         ] {
             assert_eq!(
                 read(image, own),
