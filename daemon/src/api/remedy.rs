@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 #[serde(default)]
 #[non_exhaustive]
 pub struct RemedyStep {
-    /// The situation in which the step applies, or its purpose, such as `if it was rebuilt`. The value `then` means
+    /// The situation in which the step applies, or its purpose, such as `if this lasts`. The value `then` means
     /// that the step continues the previous step.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub situation: String,

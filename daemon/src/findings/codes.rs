@@ -11,7 +11,8 @@ const GIVEN: Advice = tell("{action}").run("{command}");
 /// The step that starts a stopped agent. `config check` runs first, because `up` alone would create a second cluster on
 /// a rebuilt host.
 const START: Advice = run("networkdb config check && networkdb up").on("{host}");
-const INVITE: Advice = run("networkdb invite").when("if it was rebuilt");
+const INVITE: Advice =
+    run("networkdb invite").when("if NetworkDB was reinstalled there, or its state was erased");
 const PASTE: Advice = tell("paste the printed command").when(THEN).on("{host}");
 const LEAVE_OWN: Advice =
     run("networkdb leave").when("if it has created a cluster of its own by mistake");
@@ -99,7 +100,7 @@ libnetwork::codes! {
         PASTE.on("each other host");
     not_joined(members: Phrase, request: Command) in "alone" after 10:
         "this host is alone: no host answers at {members}",
-        tell("open its gossip port for TCP and UDP in its firewall and its security group").when("if an agent runs there"),
+        tell("open the port of NetworkDB, by default 7946, for TCP and UDP in its firewall and its security group").when("if NetworkDB runs there"),
         run("networkdb status").when("to get the commands for its firewall").on("that host"),
         run("{request}").when("to see why each attempt has failed");
     members_behind_nat(own: Text) in "alone" after 10:
@@ -153,13 +154,13 @@ libnetwork::codes! {
         tell("correct the routes and firewalls between the two hosts"),
         run("ping -c 3 {address}").when("to test them");
     agent_stopped(host: Id, address: Ip, since: Words) in "down" after 10:
-        "{host} at {address} is down: its host answers, but no agent runs there{since}",
+        "{host} at {address} is down: its host answers, but NetworkDB is not running on it{since}",
         START,
         INVITE,
         PASTE;
     agent_hangs(host: Id, address: Ip, since: Words) in "down" after 10:
         "{host} at {address} is down: its agent hangs{since}", RESTART_AGENT.on("{host}");
-    host_down(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} at {address} is down: its host does not answer at the gossip port{since}",
+    host_down(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} at {address} is down: its host does not answer, so it is off or a firewall blocks NetworkDB{since}",
         tell("start it"),
         run("networkdb status").when("if it runs, to check its firewall").on("{host}"),
         INVITE,
@@ -171,7 +172,7 @@ libnetwork::codes! {
         run("ip -br address; ping -c 3 {address}").when("to check the network");
     host_displaced(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} is down: another host answers at its address, {address}{since}",
         LEAVE_OWN.on("{host}"),
-        INVITE.when("after that, or if it was rebuilt"),
+        INVITE.when("after that, or if NetworkDB was reinstalled there"),
         PASTE,
         ADVERTISE,
         CALL_THIS,

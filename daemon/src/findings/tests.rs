@@ -192,7 +192,7 @@ fn silent_members_are_told_apart() {
     for (answer, expected) in [
         (
             TcpAnswer::Refuses,
-            r#"down: "n2" at 192.0.2.2 is down: its host answers, but no agent"#,
+            r#"down: "n2" at 192.0.2.2 is down: its host answers, but NetworkDB is not running"#,
         ),
         (
             TcpAnswer::Hangs,

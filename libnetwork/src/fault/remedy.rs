@@ -16,7 +16,7 @@ pub const THEN: &str = "then";
 /// A step of a remedy. Any part can be empty. In a [`Code`](super::Code), `{parameter}` stands for an argument.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Step<T> {
-    /// The case or the purpose of the step, such as `if it was rebuilt`.
+    /// The case or the purpose of the step, such as `if this lasts`.
     pub situation: T,
     /// The host on which the step is performed. Empty for the host with the fault.
     pub host: T,
@@ -84,7 +84,7 @@ impl Advice {
 }
 
 impl<T: AsRef<str>> Step<T> {
-    /// Returns all that precedes the command, such as `if it was rebuilt, on "host2" run`.
+    /// Returns all that precedes the command, such as `if this lasts, on "host2" run`.
     pub fn words(&self) -> String {
         let [situation, host, action, command] =
             [&self.situation, &self.host, &self.action, &self.command].map(AsRef::as_ref);

@@ -95,7 +95,7 @@ metrics() {
     shows 'host_state.*name="host3".*state="drained"} 1' metrics 1
 
     shows 'host3 has not confirmed' on 1 networkdb node resume host3
-    eventually fails_with 'no agent runs there' on 1 networkdb status
+    eventually fails_with 'NetworkDB is not running on it' on 1 networkdb status
     on 1 networkdb node drain host3
     eventually on 1 networkdb status
     as_named 3 networkdb up

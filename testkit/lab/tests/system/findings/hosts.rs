@@ -128,7 +128,7 @@ const FAULTS: &[Fault] = &[
         expected: &[(
             OTHERS,
             Kind::Down,
-            "its host answers, but no agent runs there",
+            "its host answers, but NetworkDB is not running on it",
         )],
         mend: |lab| lab.bed.start(2),
     },
