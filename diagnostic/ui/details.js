@@ -135,9 +135,9 @@ const containerBody = (scene, container) => [
     Ports: json.ports.join(", "),
     Identity: json.identity,
     Admits: json.identity !== undefined && (json.admits?.join(", ") ?? "nobody"),
-    Service: json.services !== undefined && view("span", {}, json.services.flatMap(({ name, health }) => {
+    Service: json.services !== undefined && view("span", {}, json.services.flatMap(({ name, health, reason }) => {
       const service = services.find((it) => it.name === name);
-      return [service === undefined ? name : link(scene, service), " ", health !== undefined && statePill(health), " "];
+      return [service === undefined ? name : link(scene, service), " ", health !== undefined && statePill(health), " ", reason !== undefined && `(${reason}) `];
     })),
     Health: json.services === undefined && json.health !== undefined && statePill(json.health),
   })),

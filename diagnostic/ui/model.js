@@ -12,7 +12,7 @@
  *   refused?: { client: string, server: string, protocol: string, port: number }[], suggested_labels?: Record<string, string> }} NetworkJson
  * @typedef {{ name: string, network: string, vip?: string, ports: string[] }} ServiceJson
  * @typedef {{ name: string, node: string, network: string, addresses: string[], aliases: string[], ports: string[], identity?: string, admits?: string[],
- *   services?: { name: string, health?: string }[], health?: string, engine?: string }} ContainerJson
+ *   services?: { name: string, health?: string, reason?: string }[], health?: string, engine?: string }} ContainerJson
  * @typedef {{ kind: string, text: string, value?: string, remedy: string, steps?: StepJson[], nodes: string[] }} FindingJson
  * @typedef {{ text: string, summary?: string, steps?: StepJson[], nodes?: string[] }} NoteJson
  * @typedef {{ node: string, hosts: HostJson[], networks: NetworkJson[], services: ServiceJson[], containers: ContainerJson[],

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use base::quote::one_line;
-use daemon::api::cluster::{Cluster, ClusterContainer, ClusterHost};
+use daemon::api::cluster::{Cluster, ClusterContainer, ClusterHost, ContainerService};
 use daemon::process::{print_error, print_line};
 use daemon::text::directory;
 use daemon::text::names::{down_for, span};
@@ -175,7 +175,7 @@ fn print_containers(cluster: &Cluster, all: &[Listed<'_>], is_wide: bool) {
     let rows = all.iter().map(|it| {
         let container = it.container;
         let services = container.services.iter();
-        let words = joined(services.clone().filter_map(|it| it.health));
+        let words = joined(services.clone().filter_map(state_with_reason));
         let health = match cluster.crashing.iter().find(|it| it.is_same(container)) {
             Some(crash) => or_dash(crash.health),
             None if cluster
@@ -211,6 +211,12 @@ fn print_containers(cluster: &Cluster, all: &[Listed<'_>], is_wide: bool) {
         "IMAGE",
     ];
     print_columns(head.len() - 2 * usize::from(!is_wide), head, rows);
+}
+
+/// Returns the state of a container in a service, such as `ready` or `not-ready(paused)`. It is one word for scripts.
+fn state_with_reason(service: &ContainerService) -> Option<String> {
+    let reason = service.reason.map(|it| format!("({it})"));
+    Some(format!("{}{}", service.health?, reason.unwrap_or_default()))
 }
 
 /// Requests the cluster from the agent.

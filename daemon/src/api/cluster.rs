@@ -279,10 +279,16 @@ pub struct ClusterContainer {
 pub struct ContainerService {
     /// The name of the service.
     pub name: String,
-    /// The health of the container in this service; absent if its host did not answer.
+    /// The state of the container in this service, with the word of the metrics: `ready`, `not-ready`, `failing`,
+    /// `drained` or `crashing`; absent if its host did not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub health: Option<Health>,
+    /// The reason for `not-ready`: `starting`, `unhealthy`, `paused` or `stopping`; absent if the container only fails the
+    /// check of the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub reason: Option<Health>,
     /// True if the container gets new connections of this service, and is known to answer on one of its ports.
     pub serves: bool,
     /// The reason why the container fails its check, or does not answer on a port.
@@ -310,7 +316,7 @@ pub enum Health {
     Failing,
     /// The host of the container is drained.
     Drained,
-    /// The engine restarts the container again and again.
+    /// The container is restarted or replaced again and again, because it exits.
     Crashing,
     /// The processes of the container are frozen.
     Paused,
@@ -371,6 +377,13 @@ impl Health {
             (false, _) if is_drained => Self::Drained,
             (false, _) => Self::NotReady,
         }
+    }
+}
+
+impl ContainerService {
+    /// Returns the reason why the container is not ready, or else its state.
+    pub(crate) fn detail(&self) -> Option<Health> {
+        self.reason.or(self.health)
     }
 }
 

@@ -197,7 +197,11 @@ impl<'a> Observed<'a> {
         };
         let count = all.iter().filter(|it| it.result == shown.result).count();
         if count > 1 {
-            shown.text = format!("{} (and likewise for {} more)", shown.text, count - 1);
+            let total = all.len();
+            shown.text += &match count == total {
+                true => format!("; the result is the same for all {total} containers"),
+                false => format!("; the result is the same for {count} of the {total} containers"),
+            };
         }
         Ok(shown)
     }
@@ -357,7 +361,8 @@ impl<'a> Observed<'a> {
             );
             return self.fail(step, from, text, &remedy);
         }
-        let names = listed(ready.iter().map(|it| it.name.clone()));
+        let on = |it: &&'a ClusterContainer| format!("{} on {}", it.name, self.host(it));
+        let names = listed(ready.iter().map(on));
         let text = format!(
             "{vip} forwards to {} of {} containers: {names}",
             ready.len(),
@@ -451,7 +456,7 @@ impl<'a> Observed<'a> {
         let network = self.network_name();
         let to = &path.to.name;
         let host = shown(self.host(path.to));
-        let health = self.flow.membership(path.to).and_then(|it| it.health);
+        let health = self.flow.membership(path.to).and_then(|it| it.detail());
         match (health, self.port(path)) {
             (Some(Health::Drained), _) => (
                 format!("{to} is on a drained host"),

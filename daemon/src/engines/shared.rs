@@ -4,6 +4,9 @@ use std::path::Path;
 
 use libnetwork::engine::Volume;
 
+/// Limit on the ends of runs that wait for the reconciler. Further ones are not counted as crashes.
+pub(super) const EXITS_MAX: usize = 256;
+
 /// Prefix of the error that a plugin returns if the agent does not answer.
 pub const NO_AGENT: &str = "the networkdb agent of this host does not answer";
 

@@ -52,9 +52,8 @@ pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &S
     let of_findings = monitor.clone();
     let of_names = parts.clone();
     let membership = parts.definitions.membership.clone();
-    let definitions = parts.definitions.clone();
-    let of_networks = definitions.clone();
-    let db = parts.db.clone();
+    let of_networks = parts.definitions.clone();
+    let of_services = parts.clone();
     let of_hosts = membership.clone();
     let without_query = isolation::endpoints()
         .merge(preview::endpoints())
@@ -100,9 +99,7 @@ pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &S
             .with_metrics(move || std::future::ready(shim.borrow().families()))
             .with_endpoints(with_body_problems(datapath::endpoints(&path)))
             .with_endpoints(services::endpoints(&path))
-            .with_metrics(move || {
-                std::future::ready(service_definitions::families(&db, &definitions))
-            })
+            .with_metrics(move || std::future::ready(service_definitions::families(&of_services)))
             .with_metrics(move || std::future::ready(prometheus::families(&of_networks)))
             .with_metrics(move || metrics::families(path.clone())),
         None => extras,

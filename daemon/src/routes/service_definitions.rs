@@ -12,7 +12,6 @@ use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryP
 use futures_util::future::join_all;
 use libnetwork::model::services::ServiceDefinition;
 use libnetwork::store::{Definitions, ServiceRecord, VipRequest};
-use networkdb::internal::Node;
 use overlay_sync::model::record::Protocol;
 use serde::Deserialize;
 use tokio::time::timeout;
@@ -26,6 +25,7 @@ use crate::api::definitions::EndpointMode;
 use crate::api::services::{
     ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
 };
+use crate::parts::Parts;
 use crate::rpc::{Request, Rpc};
 
 /// Timeout for asking the data path which containers get this host's connections.
@@ -313,7 +313,8 @@ pub(super) async fn warnings_of(
 
 /// Returns the metrics that count the containers of each service. They cover the networks that this host is in, and
 /// those that no running host is in, because no other host would report that these have no container.
-pub(super) fn families(db: &Node, definitions: &Definitions) -> Families {
+pub(super) fn families(parts: &Parts) -> Families {
+    let (db, definitions) = (&parts.db, &parts.definitions);
     let states = [
         Health::Ready,
         Health::Failing,
@@ -343,6 +344,28 @@ pub(super) fn families(db: &Node, definitions: &Definitions) -> Families {
     families.labelled_gauges(
         "service_containers",
         "Running containers of each service, by the names of network and service.",
+        rows.iter().map(|(labels, count)| (&labels[..], *count)),
+    );
+    let mut crashing = BTreeMap::new();
+    let of_host = crate::rpc::containers::crashing(parts);
+    let known = services
+        .iter()
+        .map(|it| (it.network.as_str(), it.name.as_str()));
+    crashing.extend(known.map(|it| (it, 0.0)));
+    for container in &of_host {
+        for service in &container.services {
+            *crashing
+                .entry((&container.network, &service.name))
+                .or_default() += 1.0;
+        }
+    }
+    let rows = Vec::from_iter(crashing.into_iter().map(|((id, service), count)| {
+        let network = networks.find(id).map_or(id, |it| it.name.as_str());
+        ([("network", network), ("service", service)], count)
+    }));
+    families.labelled_gauges(
+        "service_containers_crashing",
+        "Containers of each service that keep crashing on this host, whether or not they run at the moment.",
         rows.iter().map(|(labels, count)| (&labels[..], *count)),
     );
     families

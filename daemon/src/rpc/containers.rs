@@ -38,12 +38,10 @@ pub(super) fn running(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterConta
         let health = Health::in_service(is_ready, trouble.is_some(), is_drained);
         let reason = of_engine.filter(|it| *it != Health::Healthy);
         let reason = reason.or((!is_checked).then_some(Health::Starting));
-        let health = reason
-            .filter(|_| health == Health::NotReady)
-            .unwrap_or(health);
         ContainerService {
             name: name.to_string(),
             health: Some(health),
+            reason: reason.filter(|_| health == Health::NotReady),
             serves: is_ready && !trouble.is_some_and(|(_, is_lost)| *is_lost),
             trouble: trouble.map(|(cause, _)| cause.clone()),
         }
@@ -70,7 +68,7 @@ pub(super) fn running(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterConta
 }
 
 /// Describes the containers that keep crashing.
-pub(super) fn crashing(parts: &Parts) -> Vec<ClusterContainer> {
+pub(crate) fn crashing(parts: &Parts) -> Vec<ClusterContainer> {
     let mut all = Vec::new();
     for (engine, reconciler) in parts.engines() {
         for crash in reconciler.crashes().into_iter().take(CRASHING_MAX) {
@@ -102,16 +100,11 @@ pub(crate) fn complete(container: &ClusterContainer, node: &str) -> ClusterConta
     node.clone_into(&mut container.node);
     // A host of the last release reports only the first service.
     if container.services.is_empty() {
-        container
-            .services
-            .extend(container.service.clone().map(|name| ContainerService {
-                name,
-                health: container.health,
-                serves: container.health == Some(Health::Ready),
-                trouble: None,
-            }));
+        let first = container.service.clone();
+        let first = first.map(|name| of_released_word(name, container.health));
+        container.services.extend(first);
     }
-    let all = container.services.iter().filter_map(|it| it.health);
+    let all = container.services.iter().filter_map(|it| it.detail());
     container.health = all
         .min_by_key(|it| *it != Health::Ready)
         .or(container.health);
@@ -159,10 +152,23 @@ fn word(of_engine: engine::Health) -> Health {
 
 /// Returns the health in a service with a word that the last release knows.
 fn released_word(service: &ContainerService) -> Option<Health> {
-    match service.health {
+    match service.detail() {
         _ if service.serves => Some(Health::Ready),
         Some(Health::NotReady) => Some(Health::Failing),
         Some(Health::Drained) => Some(Health::Stopping),
         health => health,
+    }
+}
+
+/// Returns the membership in a service that a host of the last release means by its word.
+fn of_released_word(name: String, word: Option<Health>) -> ContainerService {
+    let serves = word == Some(Health::Ready);
+    ContainerService {
+        name,
+        health: word.map(|_| Health::in_service(serves, false, false)),
+        // That release says `failing` of a container that does not pass its check.
+        reason: word.filter(|it| !serves && *it != Health::Failing),
+        serves,
+        trouble: None,
     }
 }

@@ -1,9 +1,14 @@
-//! Finds the containers that their engine restarts again and again. Does no I/O.
+//! Finds the containers that keep crashing. Does no I/O.
 //!
-//! Such a container has no endpoint for most of the time, so no record shows it. Only restarts by the restart policy
-//! count, so a container that its user has stopped is not reported.
+//! Such a container has no endpoint for most of the time, so no record shows it. A loop has one of two forms:
 //!
-//! Tests: `services/crashes.bats`.
+//! * The engine restarts one container by its restart policy, and counts the restarts.
+//! * Swarm, systemd or Nomad replaces the container after each crash. Its successors have the same name, so the failed
+//!   runs are counted by name.
+//!
+//! A container that its user has stopped is not reported.
+//!
+//! Tests: `services/crashes.bats`, `swarm/services.bats`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +20,7 @@ use super::{Container, Snapshot};
 use crate::fault::{Subject, codes};
 use crate::model::networks::Name;
 
-/// Number of restarts in a row that make a loop.
+/// Number of crashes in a row that make a loop.
 const RESTARTS: u64 = 3;
 
 /// Time after which a run interrupts the row.
@@ -26,6 +31,21 @@ const CALM: Duration = Duration::from_secs(20);
 
 /// Time for which a container may seem stopped between two runs. Podman has no state for that.
 const GAP: Duration = Duration::from_secs(2);
+
+/// Longest wait for the successor of a crashed container. The engine does not know whether one will come.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Limit on the names whose crashes are counted. Beyond it, the name with the oldest crash is forgotten.
+const REPLICAS_MAX: usize = 1_024;
+
+/// The end of a container's run.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Exit {
+    /// The id of the container.
+    pub container: String,
+    /// The exit code, or `None` if a command has stopped the container.
+    pub code: Option<i64>,
+}
 
 /// A container that keeps crashing, in one network of the cluster.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -43,10 +63,13 @@ pub struct Crash {
     pub exit_code: Option<i64>,
 }
 
-/// The recent runs of the containers, by their ids.
+/// The recent runs of the containers.
 #[derive(Debug, Default)]
 pub(super) struct Crashes {
+    /// By the id of the container.
     runs: BTreeMap<String, Runs>,
+    /// By [`replica_name`].
+    replicas: BTreeMap<String, Replica>,
     /// The result of the last snapshot.
     pub(super) found: Vec<Crash>,
 }
@@ -67,7 +90,48 @@ struct Runs {
     is_loop: bool,
 }
 
+/// The crashes in a row of the containers that replace each other.
+#[derive(Debug, Default)]
+struct Replica {
+    count: u64,
+    /// The time of the last crash.
+    crashed: Duration,
+    /// The time between the last two crashes.
+    interval: Duration,
+    /// The last crash, for each network.
+    crashes: Vec<Crash>,
+}
+
 impl Crashes {
+    /// Counts the end of a run. If the container was removed, `earlier` has it from the snapshot before.
+    pub(super) fn note(
+        &mut self,
+        exit: &Exit,
+        snapshot: &Snapshot,
+        earlier: &BTreeMap<String, Container>,
+        plan: &Plan,
+        now: Duration,
+    ) {
+        let mut known = snapshot.containers.iter().chain(earlier.values());
+        let Some(container) = known.find(|it| it.id == exit.container) else {
+            return;
+        };
+        let name = replica_name(container);
+        let before = self.replicas.remove(name);
+        if exit.code.is_none_or(|it| it == 0) {
+            return;
+        }
+        if self.replicas.len() == REPLICAS_MAX {
+            let oldest = self.replicas.values().map(|it| it.crashed).min();
+            self.replicas.retain(|_, it| Some(it.crashed) != oldest);
+        }
+        let before = before.filter(|it| now - it.crashed <= LONG_RUN);
+        let mut replica = before.unwrap_or_default();
+        replica.crash(now);
+        replica.crashes = describe(container, exit.code, snapshot, plan);
+        self.replicas.insert(name.to_owned(), replica);
+    }
+
     /// Notes the restarts in a snapshot, and adds the reports to its plan.
     pub(super) fn update(
         &mut self,
@@ -84,46 +148,63 @@ impl Crashes {
             let mut runs = known.unwrap_or_else(|| Runs::new(container));
             runs.observe(container, now);
             if runs.is_loop {
-                self.report((engine, snapshot), container, runs.exit_code, plan);
+                let crashes = describe(container, runs.exit_code, snapshot, plan);
+                let target = argument(&container.name, &container.id);
+                report(&crashes, engine, &target, plan);
+                self.found.extend(crashes);
             }
             self.runs.insert(container.id.clone(), runs);
         }
+        self.update_replicas(engine, snapshot, plan, now);
     }
 
-    fn report(
+    /// Reports the replicas whose containers keep crashing, and forgets those that are calm.
+    fn update_replicas(
         &mut self,
-        (engine, snapshot): (&str, &Snapshot),
-        container: &Container,
-        exit_code: Option<i64>,
+        engine: &str,
+        snapshot: &Snapshot,
         plan: &mut Plan,
+        now: Duration,
     ) {
-        let Container { id, name, .. } = container;
-        let services = service_names(container);
-        // A restart policy can also repeat a job.
-        if services.is_empty() && exit_code == Some(0) {
-            return;
+        self.replicas.retain(|_, it| now - it.crashed <= LONG_RUN);
+        // `Runs` judges a container with a restart policy.
+        for container in snapshot
+            .containers
+            .iter()
+            .filter(|it| it.restarts.count > 0)
+        {
+            self.replicas.remove(replica_name(container));
         }
-        let networks = plan.group(container).attachments.iter();
-        let networks = networks.filter_map(|it| plan.bound.get(&snapshot.network_of(it)?.id));
-        let found = Vec::from_iter(networks.map(|network| Crash {
-            name: name.clone(),
-            image: container.details.image.clone(),
-            network: network.clone(),
-            services: services.clone(),
-            exit_code,
-        }));
-        if found.is_empty() {
-            return;
+        for (name, replica) in self.replicas.iter().filter(|it| it.1.is_loop(true, now)) {
+            let mut running = snapshot.containers.iter().filter(|it| it.is_running);
+            let current = running.find(|it| replica_name(it) == name);
+            if replica.is_loop(current.is_some(), now) {
+                report(&replica.crashes, engine, "", plan);
+                // With the name of the running container, commands count the replica once.
+                self.found.extend(replica.crashes.iter().map(|it| Crash {
+                    name: current.map_or(name, |it| &it.name).clone(),
+                    ..it.clone()
+                }));
+            }
         }
-        self.found.extend(found);
-        let code = exit_code.map_or("unknown".to_owned(), |it| it.to_string());
-        let target = argument(name, id);
-        let cause = match Vec::from_iter(services.iter().map(Name::as_str)).join(", ") {
-            names if names.is_empty() => codes::container_crashing(name, code, engine, target),
-            names => codes::replica_crashing(name, names, code, engine, target),
+    }
+}
+
+impl Replica {
+    fn crash(&mut self, now: Duration) {
+        self.count += 1;
+        self.interval = now - self.crashed;
+        self.crashed = now;
+    }
+
+    fn is_loop(&self, is_running: bool, now: Duration) -> bool {
+        let calm = CALM.max(self.interval * 2);
+        let limit = if is_running {
+            calm
+        } else {
+            calm.min(PAUSE_MAX)
         };
-        let fault = cause.of(Subject::Container(name.clone()));
-        plan.report(format!("crashes/{id}"), fault, Duration::ZERO);
+        self.count >= RESTARTS && now - self.crashed < limit
     }
 }
 
@@ -167,9 +248,107 @@ impl Runs {
     }
 }
 
+/// Returns the name that a container shares with its successors. Swarm calls a task `SERVICE.SLOT.ID`.
+fn replica_name(container: &Container) -> &str {
+    let parts = container.task.as_ref().and(container.name.rsplit_once('.'));
+    parts.map_or(&container.name, |(slot, _)| slot)
+}
+
+/// Describes a crash in each network of the cluster that the container is in.
+fn describe(
+    container: &Container,
+    exit_code: Option<i64>,
+    snapshot: &Snapshot,
+    plan: &Plan,
+) -> Vec<Crash> {
+    let services = service_names(container);
+    // A restart policy can also repeat a job.
+    if services.is_empty() && exit_code == Some(0) {
+        return Vec::new();
+    }
+    let networks = plan.group(container).attachments.iter();
+    let networks = networks.filter_map(|it| plan.bound.get(&snapshot.network_of(it)?.id));
+    Vec::from_iter(networks.map(|network| Crash {
+        name: replica_name(container).to_owned(),
+        image: container.details.image.clone(),
+        network: network.clone(),
+        services: services.clone(),
+        exit_code,
+    }))
+}
+
+/// Adds the report of one container. `target` selects it in commands, and is empty if it is replaced after each crash.
+fn report(crashes: &[Crash], engine: &str, target: &str, plan: &mut Plan) {
+    let Some(crash @ Crash { name, .. }) = crashes.first() else {
+        return;
+    };
+    let code = crash
+        .exit_code
+        .map_or("unknown".to_owned(), |it| it.to_string());
+    let cause = match Vec::from_iter(crash.services.iter().map(Name::as_str)).join(", ") {
+        names if names.is_empty() => codes::container_crashing(name, code, engine, target),
+        names => codes::replica_crashing(name, names, code, engine, target),
+    };
+    let fault = cause.of(Subject::Container(name.clone()));
+    plan.report(format!("crashes/{name}"), fault, Duration::ZERO);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::Task;
+
+    /// Returns true if a swarm service is in a loop at `now`, after its tasks have ended. An end is a time in seconds, a
+    /// slot, and an exit code.
+    fn is_replaced_in_loop(ends: &[(u64, u8, Option<i64>)], is_running: bool, now: u64) -> bool {
+        let mut crashes = Crashes::default();
+        for (number, &(seconds, slot, code)) in ends.iter().enumerate() {
+            let removed = Container {
+                id: number.to_string(),
+                name: format!("web.{slot}.task{number}"),
+                task: Some(Task::default()),
+                ..Container::default()
+            };
+            let exit = Exit {
+                container: removed.id.clone(),
+                code,
+            };
+            let earlier = [(removed.name.clone(), removed)].into();
+            let time = Duration::from_secs(seconds);
+            crashes.note(
+                &exit,
+                &Snapshot::default(),
+                &earlier,
+                &Plan::default(),
+                time,
+            );
+        }
+        let mut replicas = crashes.replicas.values();
+        replicas.any(|it| it.is_loop(is_running, Duration::from_secs(now)))
+    }
+
+    #[test]
+    fn replaced_containers_are_a_loop_if_one_replica_fails_three_times_in_a_row() {
+        let every = |seconds| [0, 1, 2].map(|it| (it * seconds, 1, Some(3)));
+        let fast = every(5);
+        let then = |code| [&fast[..], &[(15, 1, code), (20, 1, Some(3))]].concat();
+        for (ends, is_running, now, expected) in [
+            (&fast[..], false, 29, true),
+            (&fast, false, 30, false),
+            (&fast, true, 30, false),
+            (&fast[..2], false, 5, false),
+            (&every(100), true, 399, true),
+            (&every(100), false, 260, false),
+            (&every(301), true, 602, false),
+            (&[1, 2, 3].map(|it| (0, it, Some(3))), false, 0, false),
+            (&then(Some(4)), false, 20, true),
+            (&then(Some(0)), false, 20, false),
+            (&then(None), false, 20, false),
+        ] {
+            let found = is_replaced_in_loop(ends, is_running, now);
+            assert_eq!(found, expected, "{ends:?} at {now}");
+        }
+    }
 
     /// Returns for each observation whether the container is in a loop. An observation is a time in seconds, a count of
     /// restarts, and `r` for running, `w` for waiting or `s` for stopped.

@@ -48,7 +48,7 @@ pub use self::snapshot::{
 };
 #[doc(hidden)]
 pub use self::{
-    crashes::Crash,
+    crashes::{Crash, Exit},
     snapshot::{Details, Placeholder, Restarts, SwarmService},
 };
 use crate::NetworkDefinition;
@@ -72,6 +72,12 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// The snapshot shows the effect of all earlier calls for networks. Other changes may be missing for some seconds, unless
     /// `refresh` is true.
     async fn observe(&self, refresh: bool) -> Result<Option<Snapshot>, EngineError>;
+
+    /// Returns the runs of containers that have ended since the last call, oldest first.
+    #[doc(hidden)]
+    fn take_exits(&self) -> Vec<Exit> {
+        Vec::new()
+    }
 
     /// Waits until the next snapshot may differ from the last one. Must be safe to cancel.
     async fn changed(&self);

@@ -320,7 +320,11 @@ impl Reconciler {
             memory: &state.memory,
         });
         super::notes::add(engine, &snapshot, &definitions, &mut plan);
-        state.crashes.update(engine, &snapshot, &mut plan, now);
+        let crashes = &mut state.crashes;
+        for exit in shared.engine.take_exits() {
+            crashes.note(&exit, &snapshot, &state.containers, &plan, now);
+        }
+        crashes.update(engine, &snapshot, &mut plan, now);
         if let Some(rights) = &rights {
             rights.restrict(&mut plan, ignored);
         }

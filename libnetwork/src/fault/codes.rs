@@ -5,6 +5,9 @@ use super::remedy::{ANY, Advice, THEN, run, tell};
 /// Remedy for a fault whose text already states the cause.
 pub const RETRIED: Advice = tell("remove the cause; the agent tries again");
 
+/// The step for a container that is replaced after each crash, and so has no lasting log.
+const REPLACED: Advice = tell("find the cause in the log of the swarm service, systemd unit or job that starts the container, and correct it; or stop that service, unit or job").unless("target");
+
 /// Step that restarts the agent. Use it only if the agent is known to still have its state.
 pub const RESTART_AGENT: Advice = run("networkdb down && networkdb up");
 
@@ -172,16 +175,16 @@ crate::codes! {
         run("networkdb service update --network {network} --publish-rm {port} {service}").on(ANY);
     service_changes_conflict(service: Word, network: Word, setting: Phrase, kept: Phrase, lost: Phrase) in "service" after 5:
         "two commands have set the {setting} of service {service} of network {network} at the same time: {kept} is in effect, and {lost} was discarded",
-        tell("set it again"),
-        run("networkdb service update --network {network} {service}").when("to keep it instead").on(ANY);
+        tell("if you want the discarded value, set it again"),
+        run("networkdb service update --network {network} {service}").when("to accept the value in effect and end this report").on(ANY);
     service_removed_and_changed(service: Word, network: Word, remover: Text, changer: Text) in "service" after 5:
         "service {service} of network {network} was removed on host {remover} while host {changer} changed it",
         tell("create it again"),
         run("networkdb service rm --network {network} {service}").when("to confirm the removal instead").on(ANY);
     network_changes_conflict(network: Word, setting: Phrase, kept: Phrase, lost: Phrase) in "definition" after 5:
         "two commands have set the {setting} of network {network} at the same time: {kept} is in effect, and {lost} was discarded",
-        tell("set it again"),
-        run("networkdb network update {network}").when("to keep it instead").on(ANY);
+        tell("if you want the discarded value, set it again"),
+        run("networkdb network update {network}").when("to accept the value in effect and end this report").on(ANY);
     network_removed_and_changed(network: Text, remover: Text, changer: Text, id: Word) in "definition" after 5:
         "network {network} was removed on host {remover} while host {changer} changed it",
         tell("create it again"),
@@ -189,7 +192,7 @@ crate::codes! {
     network_removed_and_kept(network: Word, remover: Text, changer: Text) in "definition" after 5:
         "network {network} was removed on host {remover} while host {changer} changed it, so it still exists",
         tell("remove it again"),
-        run("networkdb network update {network}").when("to keep it instead").on(ANY);
+        run("networkdb network update {network}").when("to keep the network and end this report").on(ANY);
     service_without_containers(service: Text, network: Text, ports: Phrase) in "note":
         "service {service} of network {network} has no running container, so its ports refuse connections: {ports}",
         tell("start its containers, or remove the service");
@@ -198,8 +201,9 @@ crate::codes! {
         tell("repair the container, or correct the target of the port or the check");
     replica_crashing(container: Text, services: Words, code: Word, engine: Word, target: Word) in "endpoint":
         "container {container} of service {services} keeps crashing, with exit code {code}",
-        tell("correct the cause, or stop the container"),
-        run("{engine} logs --tail 20 {target}").when("to see why it exits");
+        tell("correct the cause, or stop the container").only("target"),
+        run("{engine} logs --tail 20 {target}").when("to see why it exits").only("target"),
+        REPLACED;
     service_not_ready(service: Word, network: Word, cause: Phrase) in "service":
         "service {service} of network {network} has running containers, but none is ready: {cause}",
         tell("repair the container, or correct its check; if it is not a server, take it out of the service"),
@@ -322,8 +326,9 @@ crate::codes! {
         run("{engine} update --restart no {target}").when("if it should stay stopped");
     container_crashing(container: Text, code: Word, engine: Word, target: Word) in "note":
         "container {container} keeps crashing, with exit code {code}",
-        tell("correct the cause, or stop the container"),
-        run("{engine} logs --tail 20 {target}").when("to see why it exits");
+        tell("correct the cause, or stop the container").only("target"),
+        run("{engine} logs --tail 20 {target}").when("to see why it exits").only("target"),
+        REPLACED;
     container_left_stopped(container: Text, reason: Text, engine: Word, target: Word) in "note":
         "container {container} has a restart policy, but stays stopped, because a user may have stopped it: {reason}",
         run("{engine} start {target}").when("if it should run"),

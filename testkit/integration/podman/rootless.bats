@@ -139,7 +139,7 @@ from_manual() {
     deploy podman pod create --name pod --network app --infra-image localhost/box --infra-command '/bin/sleep 9999'
     start deploy member --pod pod -l networkdb.service=pods --health-cmd 'busybox ls /healthy' --health-interval disable --health-retries 1
     run -1 deploy podman healthcheck run member
-    eventually shows '^pod .* pods +unhealthy' root networkdb ps
+    eventually shows '^pod .* pods +not-ready\(unhealthy\)' root networkdb ps
     deploy podman exec member mkdir /healthy
     deploy podman healthcheck run member
     eventually shows '^pod .* pods +(ready|healthy)' root networkdb ps

@@ -78,3 +78,55 @@ shows() {
     in_system 1 sh -c "$REMEDY"
     prints_no 'container job' in_system 1 networkdb status
 }
+
+# Installs and starts a unit that runs a new container after each exit: unit HOST ENGINE NAME SCRIPT
+unit() {
+    case $2 in
+    docker) in_system "$1" sh -c "cat >/run/systemd/system/$3.service" <<END ;;
+[Service]
+ExecStart=/usr/bin/docker run --rm --name $3 --network app --label networkdb.service=$3 box sh -c "$4"
+END
+    podman) in_system "$1" sh -c "mkdir -p /run/containers/systemd; cat >/run/containers/systemd/$3.container" <<END ;;
+[Container]
+Image=localhost/box
+ContainerName=$3
+Network=app
+Label=networkdb.service=$3
+StopTimeout=1
+Exec=sh -c "$4"
+END
+    esac
+    in_system "$1" sh -ec "mkdir -p /run/systemd/system/$3.service.d
+        printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nRestart=always\nRestartSec=1\n' >/run/systemd/system/$3.service.d/restart.conf
+        systemctl daemon-reload; systemctl start --no-block $3"
+}
+
+@test "replicas that systemd replaces after each crash are reported, until their units stop" {
+    unit 1 docker api 'exit 6'
+    unit 2 podman site 'exit 7'
+    eventually --within 60 shows '^api .* 0/1 .*api \(exit code 6\)$' service ls
+    eventually --within 60 shows '^site .* 0/1 .*site \(exit code 7\)$' service ls
+    fails_with 'container site of service site keeps crashing, with exit code 7' in_system 2 networkdb status
+    prints_no 'podman logs' in_system 2 sh -c 'networkdb status || true'
+    eventually shows 'host1 .*container api of service api keeps crashing, with exit code 6' events
+    in_system 2 curl -s --unix-socket "$AGENT_SOCKET" localhost/metrics |
+        grep -x 'networkdb_service_containers_crashing{network="app",service="site"} 1'
+    in_system 1 systemctl stop api
+    in_system 2 systemctl stop site
+    eventually --within 70 prints_no CRASHING in_system 1 networkdb service ls
+}
+
+@test "a unit that its user restarts again and again is not reported" {
+    # The first server exits with an error at the stop signal, and the second one must be killed.
+    unit 1 docker quick "trap 'exit 1' TERM; sleep 1000 & wait"
+    unit 2 podman quick "trap 'exit 1' TERM; sleep 1000 & wait"
+    unit 2 podman deaf 'sleep 1000'
+    for _ in 1 2 3 4; do
+        eventually shows '^quick .* ./2( |$)' service ls
+        eventually shows '^deaf .* ./1( |$)' service ls
+        in_system 1 systemctl restart quick
+        in_system 2 systemctl restart quick deaf
+        prints_no CRASHING in_system 1 networkdb service ls
+    done
+    throughout 5 prints_no CRASHING in_system 1 networkdb service ls
+}

@@ -70,7 +70,7 @@ END
     at 1 docker exec one wget -qO- http://10.77.0.2:8080 | grep -E '^(one|two) '
     at 2 docker exec two sh -c ': >/sick'
     eventually outside_gets "one $OUTSIDE" tcp 10.77.0.4 8080
-    at 3 networkdb ps | grep -E '^two .* app .* web +unhealthy +docker$'
+    at 3 networkdb ps | grep -E '^two .* app .* web +not-ready\(unhealthy\) +docker$'
     at 3 networkdb check two web:80
     at 1 docker pause one
     eventually is_listed web 0/2 at 3

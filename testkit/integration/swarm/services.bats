@@ -159,6 +159,15 @@ END
     eventually prints_no shop_db at 3 networkdb service ls
 }
 
+@test "a task that swarm replaces after each crash is reported, until its service is removed" {
+    at 1 docker service create --quiet --detach --no-resolve-image --name broken --network app --restart-delay 1s \
+        --constraint node.hostname==host2 box sh -c 'sleep 1; exit 9'
+    eventually --within 90 fails_with 'container broken.1 of service broken keeps crashing, with exit code 9' at 2 networkdb status
+    at 3 networkdb service ls | grep -E '^broken .* 0/1 .*broken\.1.* \(exit code 9\)$'
+    service rm broken
+    eventually --within 70 at 2 networkdb status
+}
+
 @test "without a manager, tasks keep their traffic and names, and app-local takes containers" {
     service update --constraint-add node.role==worker web
     eventually only_tasks_are_left 2

@@ -151,6 +151,11 @@ impl Engine for Client {
         Ok(Some(snapshot))
     }
 
+    fn take_exits(&self) -> Vec<libnetwork::engine::Exit> {
+        let observer = self.observer.lock().clone();
+        observer.map(|it| it.take_exits()).unwrap_or_default()
+    }
+
     async fn changed(&self) {
         // The notification also covers the exit of the daemon, because an exit closes the event stream.
         if self.observer.lock().is_some() {

@@ -15,16 +15,18 @@ use bollard::errors::Error;
 use bollard::models::{EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::{EventsOptions, ListContainersOptions};
 use futures_util::StreamExt as _;
-use libnetwork::engine::{Container, Health, Network, Snapshot};
+use libnetwork::engine::{Container, Exit, Health, Network, Snapshot};
 use overlay_sync::kernel::firewall::Assigned;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
+use super::describe;
 use super::images::Images;
 use super::restarts::{self, Commands, Verdict};
+use super::signals::{self, Signals};
 use super::swarm::Follower;
-use super::{describe, signals};
+use crate::engines::shared::EXITS_MAX;
 use crate::process::unix_time;
 
 /// The events that change networks, containers and plugins.
@@ -107,12 +109,9 @@ struct State {
     containers: BTreeMap<String, Known>,
     /// The logical time of the last request for the containers on the gateway bridge, and the ids of those containers.
     gateway: Option<(u64, BTreeSet<String>)>,
-    /// The signals that each container has received since its start, by container id. Each signal number maps to the
-    /// Unix time of its last delivery, in nanoseconds.
-    signals: BTreeMap<String, BTreeMap<u32, i64>>,
-    /// The containers that were paused when they received a signal. Docker resumes such a container so that it can
-    /// exit, and may send no `unpause` event.
-    signalled_in_pause: BTreeSet<String>,
+    signals: Signals,
+    /// The runs that have ended since the reconciler last asked.
+    exits: Vec<Exit>,
 }
 
 #[derive(Debug, Default)]
@@ -154,13 +153,17 @@ impl State {
         })
     }
 
-    /// Returns true if a container has received a stop signal during the run that began at `started`. `own_signal` is
-    /// the stop signal in the container's configuration.
-    fn is_stopped(&self, id: &str, own_signal: Option<&str>, started: &str) -> bool {
-        let mut got = self.signals.get(id).into_iter().flatten();
-        got.any(|(signal, time)| {
-            signals::stops(*signal, own_signal) && !signals::is_before(*time, started)
-        })
+    /// Records an event `die`.
+    fn end_run(&mut self, id: &str, time: Option<i64>, exit_code: Option<i64>) {
+        let known = self.containers.entry(id.to_owned()).or_default();
+        (known.died, known.exit_code) = (time, exit_code);
+        let is_stopped = self.signals.stops(id, known.stop_signal.as_deref(), "");
+        if self.exits.len() < EXITS_MAX {
+            self.exits.push(Exit {
+                container: id.to_owned(),
+                code: exit_code.filter(|_| !is_stopped),
+            });
+        }
     }
 
     fn blame(&mut self, remover: Remover) {
@@ -217,6 +220,11 @@ impl Observer {
         all.any(|it| it.namespace.as_deref() == Some(namespace) && !it.details.is_entering)
     }
 
+    /// Returns the runs that have ended since the last call.
+    pub(super) fn take_exits(&self) -> Vec<Exit> {
+        std::mem::take(&mut self.state.lock().exits)
+    }
+
     async fn follow(self: Arc<Self>, since: i64) {
         let filters = [
             ("type", &["container", "network", "plugin", "service"][..]),
@@ -243,36 +251,19 @@ impl Observer {
         self.changed.notify_one();
     }
 
-    /// Records the signals that a container receives. Docker has no state "stopping", so only a signal shows that a
-    /// container is being stopped.
     fn note_signal(&self, event: &EventMessage) {
-        let Some(actor) = &event.actor else { return };
-        let Some(id) = &actor.id else { return };
-        let signal = actor
-            .attributes
-            .as_ref()
-            .and_then(|it| it.get("signal")?.parse::<u32>().ok());
+        let Some(id) = event.actor.as_ref().and_then(|it| it.id.as_ref()) else {
+            return;
+        };
         let mut state = self.state.lock();
-        let action = event.action.as_deref();
-        let known = state
-            .containers
-            .get(id)
-            .and_then(|it| it.container.as_ref());
-        if action == Some("kill") && known.is_some_and(|it| it.health == Some(Health::Paused)) {
-            state.signalled_in_pause.insert(id.clone());
-        } else if matches!(action, Some("unpause" | "start" | "destroy")) {
-            state.signalled_in_pause.remove(id);
+        let known = state.containers.get(id);
+        let health = known.and_then(|it| it.container.as_ref()?.health);
+        if state
+            .signals
+            .note(id, event, health == Some(Health::Paused))
+        {
+            self.changed.notify_one();
         }
-        let signals = &mut state.signals;
-        match (action, signal) {
-            (Some("kill"), Some(signal)) => signals
-                .entry(id.clone())
-                .or_default()
-                .extend([(signal, event.time_nano.unwrap_or(i64::MAX))]),
-            (Some("start" | "destroy"), _) if signals.remove(id).is_some() => {}
-            _ => return,
-        }
-        self.changed.notify_one();
     }
 
     fn take(self: &Arc<Self>, event: EventMessage) {
@@ -291,9 +282,7 @@ impl Observer {
         if event.typ != Some(EventMessageTypeEnum::NETWORK) {
             let mut state = self.state.lock();
             if event.action.as_deref() == Some("die") {
-                let known = state.containers.entry(id.clone()).or_default();
-                known.died = event.time_nano;
-                known.exit_code = describe::exit_code(&actor);
+                state.end_run(&id, event.time_nano, describe::exit_code(&actor));
                 self.changed.notify_one();
             }
             return self.inspect(&mut state, id);
@@ -496,8 +485,12 @@ impl Observer {
             let has_died = known
                 .died
                 .is_some_and(|it| !signals::is_before(it, started));
-            if has_died || state.is_stopped(id, known.stop_signal.as_deref(), started) {
-                let health = if state.signalled_in_pause.contains(id) {
+            if has_died
+                || state
+                    .signals
+                    .stops(id, known.stop_signal.as_deref(), started)
+            {
+                let health = if state.signals.in_pause.contains(id) {
                     Health::Paused
                 } else {
                     Health::Stopping

@@ -26,6 +26,9 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// Largest size of an event that is read. A user's Podman can send anything.
 const EVENT_MAX: usize = 256 << 10;
 
+/// Number of a container's last events that show how its run has ended.
+const EVENTS_MAX: usize = 4;
+
 /// The files of Podman's networks and databases.
 #[derive(Debug)]
 pub(super) struct Files {
@@ -98,19 +101,27 @@ fn watched(settings: &Path, store: &Store) -> Vec<(PathBuf, WatchFlags)> {
         .collect()
 }
 
-/// Returns the exit code in the last event `died` of a container since a Unix time. Returns `None` if Podman keeps no
-/// events, or does not answer.
-pub(super) async fn last_exit_code(api: &Api, container: &str, since: i64) -> Option<i64> {
-    // The filter is {"container":["ID"],"event":["died"]}.
-    let filter =
-        format!("%7B%22container%22:%5B%22{container}%22%5D,%22event%22:%5B%22died%22%5D%7D");
+/// Returns the exit code in the last event `died` of a container since a Unix time, and true if a command has stopped the
+/// container in that time. Returns `None` if Podman keeps no events, or does not answer.
+pub(super) async fn last_exit(api: &Api, container: &str, since: i64) -> Option<(i64, bool)> {
+    // The filter is {"container":["ID"],"event":["died","stop","kill"]}.
+    let filter = format!(
+        "%7B%22container%22:%5B%22{container}%22%5D,%22event%22:%5B%22died%22,%22stop%22,%22kill%22%5D%7D"
+    );
     let path = format!("/events?stream=false&since={since}&filters={filter}");
     let lines = api.require_body(&path).await.ok()?;
-    let last = lines.trim_ascii().rsplit(|it| *it == b'\n').next()?;
-    let event: serde_json::Value =
-        serde_json::from_slice(&last[..last.len().min(EVENT_MAX)]).ok()?;
-    let code = event.pointer("/Actor/Attributes/containerExitCode")?;
-    code.as_str()?.parse().ok()
+    let last = lines
+        .trim_ascii()
+        .rsplit(|it| *it == b'\n')
+        .take(EVENTS_MAX);
+    let parse = |it: &[u8]| serde_json::from_slice(&it[..it.len().min(EVENT_MAX)]).ok();
+    let (deaths, commands): (Vec<_>, _) = last
+        .filter_map(parse)
+        .partition(|it: &serde_json::Value| it["Action"] != "stop" && it["Action"] != "kill");
+    let code = deaths
+        .first()?
+        .pointer("/Actor/Attributes/containerExitCode")?;
+    Some((code.as_str()?.parse().ok()?, !commands.is_empty()))
 }
 
 /// Calls `changed` for each event. The open connection keeps Podman's API service running.

@@ -374,6 +374,14 @@ impl Engine for Client {
         Ok(Some(snapshot))
     }
 
+    fn take_exits(&self) -> Vec<libnetwork::engine::Exit> {
+        // While another reading runs, the exits wait for the next call.
+        let reading = self.reading.try_lock();
+        reading
+            .map(|mut it| std::mem::take(&mut it.exits))
+            .unwrap_or_default()
+    }
+
     async fn changed(&self) {
         loop {
             let due = self.wanted.lock().due;

@@ -227,6 +227,19 @@ impl Listed {
         !self.pod.is_empty() && !self.is_infra && self.networks.is_empty()
     }
 
+    /// Returns the container that has the networks of this one: the infra container of its pod, or itself.
+    pub(super) fn owner<'a>(&'a self, all: &'a [Self]) -> Option<&'a Self> {
+        match self.is_member() {
+            true => all.iter().find(|it| it.is_infra && it.pod == self.pod),
+            false => Some(self),
+        }
+    }
+
+    /// Returns true while a command stops the container.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.state == "stopping"
+    }
+
     fn own_labels(&self) -> impl Iterator<Item = (String, String)> {
         let own = self.labels.iter().filter(|(key, _)| is_own_label(key));
         own.map(|(key, value)| (key.clone(), value.clone()))

@@ -5,17 +5,25 @@ use std::path::Path;
 
 use base::tasks::now;
 use libnetwork::Name;
-use libnetwork::engine::EngineError;
+use libnetwork::engine::{EngineError, Exit};
 use libnetwork::fault::{Fault, Subject, codes};
 use libnetwork::model::services::access::Claimed;
 use libnetwork::model::services::image::ImageLabels;
 use tokio::time::Instant;
 
-use super::changes::last_exit_code;
+use super::changes::last_exit;
 use super::describe::{self, Image, Inspected, Listed};
 use super::markers::{self, Markers};
 use super::network::{DRIVER, Network};
 use super::service::{Api, SETTINGS, list};
+use crate::engines::parse_time;
+use crate::engines::shared::EXITS_MAX;
+
+/// The exit codes of a program that SIGINT or SIGTERM has ended. `podman run` passes these signals on without an event.
+const INTERRUPTED: [i64; 2] = [130, 143];
+
+/// Limit on the removed containers of one reading whose events are read.
+const REMOVED_MAX: usize = 16;
 
 /// The last answers of Podman.
 #[derive(Debug, Default)]
@@ -33,6 +41,8 @@ pub(super) struct Reading {
     pub(super) ended: BTreeMap<String, Ended>,
     /// The stopped containers that the plugin has refused since their last run, by id.
     pub(super) refused: BTreeSet<String>,
+    /// The last runs of the containers that were removed since the reconciler last asked.
+    pub(super) exits: Vec<Exit>,
     /// Name of a rootless container in our networks that has published ports.
     pub(super) published: Option<String>,
     /// Time of the last full reading.
@@ -101,6 +111,7 @@ impl Reading {
         }
         let earlier = std::mem::replace(&mut self.listed, listed);
         self.note_ends(&earlier);
+        self.note_removals(api, &earlier).await;
         let key = |it: &Listed| {
             (
                 it.id.clone(),
@@ -182,8 +193,29 @@ impl Reading {
         let before = self.listed.iter().find(|it| it.id == container.id)?;
         match before.restarts == container.restarts {
             true => before.restarted_after,
-            false => last_exit_code(api, &container.id, before.started_at).await,
+            false => Some(last_exit(api, &container.id, before.started_at).await?.0),
         }
+    }
+
+    /// Records how the containers have ended that were removed since the `earlier` list. A member counts as its pod.
+    async fn note_removals(&mut self, api: &Api, earlier: &[Listed]) {
+        let present = BTreeSet::from_iter(self.listed.iter().map(|it| &it.id));
+        let removed = earlier.iter().filter(|it| !present.contains(&it.id));
+        let owned = removed.filter_map(|it| Some((it, it.owner(earlier)?)));
+        let ours = owned.filter(|(_, owner)| self.is_ours(owner));
+        for (container, owner) in Vec::from_iter(ours.take(REMOVED_MAX)) {
+            let created = parse_time(&container.created).unwrap_or_default();
+            let since = container.started_at.max(created.as_secs().cast_signed());
+            let end = last_exit(api, &container.id, since).await;
+            let end = end.filter(|(code, is_stopped)| {
+                !(*is_stopped || container.is_stopping() || INTERRUPTED.contains(code))
+            });
+            self.exits.push(Exit {
+                container: owner.id.clone(),
+                code: end.map(|(code, _)| code),
+            });
+        }
+        self.exits.truncate(EXITS_MAX);
     }
 
     /// Records the containers that have stopped since the `earlier` list, and forgets those that run again.
@@ -214,7 +246,7 @@ impl Reading {
         container: &mut Listed,
         setting: ImageLabels,
     ) -> Result<(), EngineError> {
-        let setting = setting.for_container(crate::engines::parse_time(&container.created));
+        let setting = setting.for_container(parse_time(&container.created));
         let id = &container.image_id;
         // A container with `--rootfs` has no image.
         if Name::try_from(id.clone()).is_err() || !setting.needs_image(&container.labels) {
