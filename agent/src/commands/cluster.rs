@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use anyhow::Result;
-use base::quote::one_line;
+use base::quote::{abridged, one_line};
 use daemon::api::cluster::{Cluster, ClusterContainer, ClusterHost, ContainerService};
 use daemon::process::{print_error, print_line};
 use daemon::text::directory;
@@ -16,6 +16,7 @@ use serde::Serialize;
 use super::args::{ListArgs, OutputFormat, PsArgs};
 use super::remedy::is_read;
 use super::report::{Refused, exit_code, print_columns, print_json, print_table};
+use super::service::CRASHING_MAX;
 
 /// A container with the names of its host and network.
 #[derive(Debug, Serialize)]
@@ -160,11 +161,18 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
         .filter(|_| is_read())
         .flat_map(|it| it.last_containers.iter().flatten());
     let is_down = |it: &&ClusterContainer| !cluster.containers.iter().any(|own| own.is_same(it));
-    let crashing = cluster
-        .crashing
-        .iter()
-        .filter(|it| is_read() && is_down(it));
-    all.extend(with_names(&cluster, crashing.chain(last)));
+    let mut crashing = with_names(&cluster, cluster.crashing.iter().filter(is_down));
+    crashing.retain(is_wanted);
+    if is_read() {
+        all.extend(crashing);
+    } else if !crashing.is_empty() {
+        let names = BTreeSet::from_iter(crashing.iter().map(|it| one_line(&it.container.name)));
+        print_error(&format!(
+            "warning: the list lacks containers that keep crashing, and do not run at the moment: {}",
+            abridged(names.into_iter(), CRASHING_MAX)
+        ));
+    }
+    all.extend(with_names(&cluster, last));
     all.retain(is_wanted);
     print_containers(&cluster, &all, args.wide);
     Ok(())

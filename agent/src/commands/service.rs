@@ -22,8 +22,8 @@ use super::args::{CreateServiceArgs, Mode, OutputFormat, Scope, ServiceAction, U
 use super::report::{Refused, exit_code, print_columns, print_json};
 use super::{closing, cluster};
 
-/// Largest number of crashing containers that a row of `service ls` names.
-const CRASHING_MAX: usize = 3;
+/// Largest number of crashing containers that a line names.
+pub(super) const CRASHING_MAX: usize = 3;
 
 /// The services that a command operates on: all of them, or those of the network that `--network` selects.
 struct Found {

@@ -345,6 +345,14 @@ fn is_called(container: &ClusterContainer, text: &str) -> bool {
 
 /// Returns the failed step for a name or an address that matches nothing in the cluster.
 fn unknown(cluster: &Cluster, named: &Named, what: &str) -> Unresolved {
+    let is_meant = |it: &&ClusterContainer| {
+        let nodes = nodes(cluster, named).ok().flatten();
+        (is_called(it, &named.name) || it.in_service(&named.name).is_some())
+            && nodes.is_none_or(|nodes| nodes.contains(&it.node))
+    };
+    if let Some(container) = cluster.crashing.iter().find(is_meant) {
+        return Unresolved::Failed(crashing(cluster, Step::Name, container));
+    }
     let place = named
         .host
         .as_ref()
@@ -407,6 +415,18 @@ fn unknown(cluster: &Cluster, named: &Named, what: &str) -> Unresolved {
             .map(|remedy| format!("a similar name is {}; otherwise {remedy}", shown(name)));
     }
     Unresolved::Failed(step)
+}
+
+/// Returns the failed step for a container that keeps crashing.
+pub(super) fn crashing(cluster: &Cluster, step: Step, container: &ClusterContainer) -> CheckStep {
+    let host = cluster.host_name(&container.node);
+    let code = container
+        .exit_code
+        .map_or("unknown".to_owned(), |it| it.to_string());
+    let name = &container.name;
+    let text = format!("container {name} on {host} keeps crashing, with exit code {code}");
+    let remedy = format!("on {} run: networkdb status", shown(host));
+    failed(step, text, Some(host), &remedy)
 }
 
 /// Returns the failed step for a source and a target that share no network.

@@ -333,7 +333,7 @@ impl<'a> Observed<'a> {
             Frontend::Targets(targets) => targets,
             Frontend::Off => {
                 let remedy = format!(
-                    "on {} remove \"load-balancer\" from /var/lib/networkdb/agent.json, and run: networkdb down && networkdb up",
+                    "on {} run: networkdb config unset load-balancer",
                     shown(host)
                 );
                 let text = format!("load balancing is turned off on {host}");
@@ -422,6 +422,17 @@ impl<'a> Observed<'a> {
             .and_then(|it| Some(&self.flow.membership(it)?.name)));
         let name = name.map_or("", String::as_str);
         let network = self.network_name();
+        let mut crashing = self.cluster.crashing.iter();
+        let is_member = |it: &&ClusterContainer| {
+            it.network == self.flow.from.network && it.in_service(name).is_some()
+        };
+        if let Some(container) = crashing.find(is_member) {
+            return Err(Box::new(super::ends::crashing(
+                self.cluster,
+                step,
+                container,
+            )));
+        }
         let Some(path) = self.paths.first() else {
             let silent = self.cluster.hosts.iter().find(|it| it.reason.is_some());
             let (text, remedy) = match silent {

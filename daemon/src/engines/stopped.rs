@@ -6,6 +6,12 @@
 //!
 //! Tests: `docker/stopped.bats`, `podman/stopped.bats`.
 
+/// Returns true if a container that has ended with `exit_code` has used all restarts that its policy allows. A `limit` of
+/// 0 means none.
+pub(super) fn has_no_restart_left(count: u64, limit: u64, exit_code: i64) -> bool {
+    exit_code != 0 && (1..=count).contains(&limit)
+}
+
 /// The description of a container that does not run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stopped<'a> {

@@ -125,7 +125,8 @@ fn concerns(event: &Event, selection: &Selection) -> bool {
     let is_host = |wanted: &String| {
         let names = [&event.host, &event.node, &event.removed_host];
         // If hosts share a name, it is followed by the id.
-        let is_same = |it: &String| it == wanted || it.starts_with(&format!("{wanted} ("));
+        let is_same =
+            |it: &String| it.eq_ignore_ascii_case(wanted) || it.starts_with(&format!("{wanted} ("));
         names.into_iter().flatten().any(is_same)
     };
     // The text decides, because findings and the events of earlier releases name their service only there.
@@ -135,7 +136,11 @@ fn concerns(event: &Event, selection: &Selection) -> bool {
         masked.match_indices(WORD).any(|(at, _)| {
             let words = event.text[at + WORD.len()..].split([' ', ',', ':', ';']);
             let mut name = words.take(1);
-            name.any(|it| it == foreign(wanted) || it == shown(wanted))
+            name.any(|it| {
+                [foreign(wanted), shown(wanted)]
+                    .iter()
+                    .any(|form| form.eq_ignore_ascii_case(it))
+            })
         })
     };
     selection.host.as_ref().is_none_or(is_host) && selection.service.as_ref().is_none_or(is_service)

@@ -227,6 +227,24 @@ fn switchover_names_both_containers() {
 }
 
 #[test]
+fn container_that_goes_and_returns_just_after_a_start_has_exact_times() {
+    let mut agent = Agent::new();
+    let container = Container {
+        name: "pg1".to_owned(),
+        host: "host1".to_owned(),
+    };
+    agent.view.ready = [("web".to_owned(), vec![container])].into();
+    agent.run(10);
+    agent.restart(5);
+    agent.run(2);
+    let ready = std::mem::take(&mut agent.view.ready);
+    agent.run(2);
+    agent.view.ready = ready;
+    let story = ["119 host1 container pg1 in service web in app became ready"];
+    assert_eq!(agent.run(2), story);
+}
+
+#[test]
 fn finding_about_another_host_is_an_event_of_that_host() {
     let mut agent = Agent::new();
     let about = Some([192, 0, 2, 2].into());
@@ -301,6 +319,8 @@ fn selection_has_a_period_a_host_and_a_service() {
     assert_eq!(seconds(&|it| it.until_ms = Some(START_MS + 1_000)), [0, 1]);
     assert_eq!(seconds(&|it| it.host = Some("b".to_owned())), [0, 3]);
     assert_eq!(seconds(&|it| it.service = Some("web".to_owned())), [0, 2]);
+    assert_eq!(seconds(&|it| it.host = Some("B".to_owned())), [0, 3]);
+    assert_eq!(seconds(&|it| it.service = Some("Web".to_owned())), [0, 2]);
 }
 
 #[test]

@@ -271,7 +271,7 @@ libnetwork::codes! {
     memory_nearly_full(used: Number, limit: Number) in "memory":
         "the tables use {used} MiB of {limit} MiB (--memory-max); at the limit writes are refused",
         tell("delete entries"),
-        tell("raise \"memory-max\" in /var/lib/networkdb/agent.json").when("if all are needed").on("each host").run("networkdb down && networkdb up");
+        run("networkdb config set memory-max SIZE").when("if all are needed, to raise the limit").on("each host");
     writes_refused(limit: Phrase, request: Command) in "limit":
         "writes are refused, because a limit is reached: {limit}",
         tell("delete entries of the network that grows"),

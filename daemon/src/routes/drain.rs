@@ -10,7 +10,7 @@ use base::quote::abridged;
 use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
 use libnetwork::fault::{foreign, shown};
 use libnetwork::hosts::list::{Host, Hosts, host_list};
-use libnetwork::model::endpoint::EXPOSED_NAME;
+use libnetwork::model::endpoint::{EXPOSED_NAME, is_temporary_name};
 use networkdb::NodeName;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -207,7 +207,19 @@ fn losses(before: &Cluster, node: &str, after: &Cluster) -> Vec<String> {
         });
         BTreeSet::from_iter(all)
     };
-    let (own, others) = (served(before, true), served(after, false));
+    let (mut own, others) = (served(before, true), served(after, false));
+    // Containers keep serving without their agent, and return with their host.
+    let absent = before
+        .hosts
+        .iter()
+        .filter(|it| it.node == node && !it.drained);
+    for container in absent.flat_map(|it| it.last_containers.iter().flatten()) {
+        let names = container
+            .services
+            .iter()
+            .map(|it| it.name.to_ascii_lowercase());
+        own.extend(names.map(|it| (container.network.clone(), it)));
+    }
     let lost = own.difference(&others).map(|(network, name)| {
         let network = foreign(before.network_name(network));
         format!("service {} of network {network}", foreign(name))
@@ -219,14 +231,21 @@ fn losses(before: &Cluster, node: &str, after: &Cluster) -> Vec<String> {
 fn obstacle(cluster: &Cluster, node: &str, lost: &[String]) -> Option<String> {
     let host = cluster.hosts.iter().find(|it| it.node == node)?;
     let name = foreign(&host.name);
-    if host.state == HostState::Silent {
+    let is_unlisted = host.last_containers.is_none() || host.last_containers_omitted.is_some();
+    if host.state == HostState::Silent || host.is_forwarding && is_unlisted && !host.drained {
         return Some(format!(
             "{name} does not answer, so it is not known whether it has the last ready container of a service. Try again, or use --force"
         ));
     }
     let lost = abridged(lost, NAMED_MAX);
+    let has = match host.state == HostState::Down {
+        true => "is down, but had the last",
+        false => "has the last ready",
+    };
     (!lost.is_empty()).then(|| {
-        format!("{name} has the last ready container of {lost}. Make one ready on another host first, or use --force")
+        format!(
+            "{name} {has} container of {lost}. Make one ready on another host first, or use --force"
+        )
     })
 }
 
@@ -235,7 +254,7 @@ fn unaffected(cluster: &Cluster, node: &str) -> Option<String> {
     let own = cluster
         .containers
         .iter()
-        .filter(|it| it.node == node && it.name != EXPOSED_NAME);
+        .filter(|it| it.node == node && it.name != EXPOSED_NAME && !is_temporary_name(&it.name));
     let (members, others): (Vec<_>, Vec<_>) = own.partition(|it| !it.services.is_empty());
     let is_local = |it: &&ClusterContainer| {
         let mut networks = cluster.networks.iter();

@@ -86,6 +86,7 @@ pub(crate) fn crashing(parts: &Parts) -> Vec<ClusterContainer> {
                 exit_code: crash.exit_code,
                 engine: Some(engine.clone()),
                 name: crash.name,
+                aliases: crash.aliases,
                 health,
                 ..ClusterContainer::default()
             });

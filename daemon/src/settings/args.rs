@@ -145,8 +145,8 @@ pub struct AgentArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) encrypted: Option<bool>,
-    /// With false, this host neither relays the traffic of others nor uses a relay. True also lets the reachable hosts of a cluster
-    /// from an earlier release use relays
+    /// With false, this host neither relays the traffic of others nor uses a relay. True also lets reachable hosts use relays if
+    /// their cluster has not turned that on
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) relay: Option<bool>,
@@ -159,7 +159,7 @@ pub struct AgentArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) image_labels: Option<bool>,
-    /// Prints nothing. `init` of 0.1.6 has stored false, which marks an unencrypted cluster as its operator's choice
+    /// Prints nothing. False marks an unencrypted cluster as its operator's choice
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) print_token: Option<bool>,

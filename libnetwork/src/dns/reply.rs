@@ -39,8 +39,7 @@ pub(super) fn reversed(query: &Query<'_>) -> Option<IpAddr> {
 /// Returns true if an address has a temporary name, because Docker has not reported its container yet.
 pub(super) fn is_unnamed(address: IpAddr, networks: &Networks<'_>) -> bool {
     let name = networks.zones().find_map(|it| it.name(address));
-    let digits = name.and_then(|it| it.strip_prefix("docker-"));
-    digits.is_some_and(|it| it.len() == 16 && it.bytes().all(|it| it.is_ascii_hexdigit()))
+    name.is_some_and(crate::model::endpoint::is_temporary_name)
 }
 
 /// Returns true if a query is about a name in `NETWORK.internal`, or about an address of that network.

@@ -2,7 +2,7 @@
 //!
 //! Such a container has no endpoint for most of the time, so no record shows it. A loop has one of two forms:
 //!
-//! * The engine restarts one container by its restart policy, and counts the restarts.
+//! * The engine restarts one container by its restart policy, and counts the restarts. If the policy gives up, the report stays.
 //! * Swarm, systemd or Nomad replaces the container after each crash. Its successors have the same name, so the failed
 //!   runs are counted by name.
 //!
@@ -53,6 +53,8 @@ pub struct Exit {
 pub struct Crash {
     /// The name of the container.
     pub name: String,
+    /// Its further names in the network.
+    pub aliases: Vec<String>,
     /// The name of its image.
     pub image: String,
     /// The network.
@@ -150,7 +152,7 @@ impl Crashes {
             if runs.is_loop {
                 let crashes = describe(container, runs.exit_code, snapshot, plan);
                 let target = argument(&container.name, &container.id);
-                report(&crashes, engine, &target, plan);
+                report(&crashes, engine, target, plan);
                 self.found.extend(crashes);
             }
             self.runs.insert(container.id.clone(), runs);
@@ -242,6 +244,7 @@ impl Runs {
         self.stopped = is_stopped.then(|| self.stopped.unwrap_or(now));
         let calm = CALM.max(self.last_run * 2);
         self.is_loop = match self.stopped {
+            Some(_) if restarts.is_exhausted => true,
             Some(stopped) => self.is_loop && now - stopped < GAP,
             None => self.in_row >= RESTARTS && self.since.is_none_or(|it| now - it < calm),
         };
@@ -267,8 +270,10 @@ fn describe(
         return Vec::new();
     }
     let networks = plan.group(container).attachments.iter();
-    let networks = networks.filter_map(|it| plan.bound.get(&snapshot.network_of(it)?.id));
-    Vec::from_iter(networks.map(|network| Crash {
+    let networks =
+        networks.filter_map(|it| Some((plan.bound.get(&snapshot.network_of(it)?.id)?, &it.names)));
+    Vec::from_iter(networks.map(|(network, names)| Crash {
+        aliases: names.clone(),
         name: replica_name(container).to_owned(),
         image: container.details.image.clone(),
         network: network.clone(),
@@ -285,7 +290,8 @@ fn report(crashes: &[Crash], engine: &str, target: &str, plan: &mut Plan) {
     let code = crash
         .exit_code
         .map_or("unknown".to_owned(), |it| it.to_string());
-    let cause = match Vec::from_iter(crash.services.iter().map(Name::as_str)).join(", ") {
+    let cause = match Vec::from_iter(crash.services.iter().map(Name::as_str)).join(" and service ")
+    {
         names if names.is_empty() => codes::container_crashing(name, code, engine, target),
         names => codes::replica_crashing(name, names, code, engine, target),
     };
@@ -329,7 +335,7 @@ mod tests {
 
     #[test]
     fn replaced_containers_are_a_loop_if_one_replica_fails_three_times_in_a_row() {
-        let every = |seconds| [0, 1, 2].map(|it| (it * seconds, 1, Some(3)));
+        let every = |seconds: u64| [0, 1, 2].map(|it| (it * seconds, 1, Some(3)));
         let fast = every(5);
         let then = |code| [&fast[..], &[(15, 1, code), (20, 1, Some(3))]].concat();
         for (ends, is_running, now, expected) in [
@@ -351,7 +357,7 @@ mod tests {
     }
 
     /// Returns for each observation whether the container is in a loop. An observation is a time in seconds, a count of
-    /// restarts, and `r` for running, `w` for waiting or `s` for stopped.
+    /// restarts, and `r` for running, `w` for waiting, `s` for stopped or `x` for given up.
     fn loops(history: &[(u64, u64, char)]) -> String {
         let mut runs = None;
         let each = history.iter().map(|&(seconds, count, state)| {
@@ -361,6 +367,7 @@ mod tests {
             };
             container.restarts.count = count;
             container.restarts.is_pending = state == 'w';
+            container.restarts.is_exhausted = state == 'x';
             let now = Duration::from_secs(seconds);
             let runs = runs.get_or_insert_with(|| Runs::new(&container));
             runs.observe(&container, now);
@@ -376,6 +383,12 @@ mod tests {
         assert_eq!(loops(&[&start[..], &calm].concat()), "..!!!!..");
         let stop = [(71, 3, 's'), (75, 3, 's')];
         assert_eq!(loops(&[&start[..], &stop].concat()), "..!!!.");
+    }
+
+    #[test]
+    fn report_stays_after_the_policy_has_given_up() {
+        let history = [(0, 0, 'r'), (1, 2, 'x'), (900, 2, 'x'), (901, 2, 'r')];
+        assert_eq!(loops(&history), ".!!.");
     }
 
     #[test]

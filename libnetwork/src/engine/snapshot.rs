@@ -256,6 +256,8 @@ pub struct Restarts {
     pub count: u64,
     /// True while the container waits for its next restart.
     pub is_pending: bool,
+    /// True if the container is down after a crash, because its policy allows no further restart.
+    pub is_exhausted: bool,
     /// The exit code of the last run that has ended, if it is known.
     pub exit_code: Option<i64>,
 }

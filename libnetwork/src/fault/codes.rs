@@ -8,6 +8,9 @@ pub const RETRIED: Advice = tell("remove the cause; the agent tries again");
 /// The step for a container that is replaced after each crash, and so has no lasting log.
 const REPLACED: Advice = tell("find the cause in the log of the swarm service, systemd unit or job that starts the container, and correct it; or stop that service, unit or job").unless("target");
 
+/// The step for a service whose container is on a drained host.
+const DRAINED: Advice = tell("end the maintenance with `networkdb node resume HOST`, or start a container of the service on another host").only("is_drained");
+
 /// Step that restarts the agent. Use it only if the agent is known to still have its state.
 pub const RESTART_AGENT: Advice = run("networkdb down && networkdb up");
 
@@ -196,17 +199,19 @@ crate::codes! {
     service_without_containers(service: Text, network: Text, ports: Phrase) in "note":
         "service {service} of network {network} has no running container, so its ports refuse connections: {ports}",
         tell("start its containers, or remove the service");
-    port_serves_nobody(port: Text, service: Text, network: Text, cause: Phrase) in "service":
+    port_serves_nobody(port: Text, service: Text, network: Text, cause: Phrase, is_drained: Flag) in "service":
         "port {port} of service {service} in network {network} serves nobody: {cause}",
-        tell("repair the container, or correct the target of the port or the check");
+        tell("repair the container, or correct the target of the port or the check").unless("is_drained"),
+        DRAINED;
     replica_crashing(container: Text, services: Words, code: Word, engine: Word, target: Word) in "endpoint":
         "container {container} of service {services} keeps crashing, with exit code {code}",
-        tell("correct the cause, or stop the container").only("target"),
+        tell("correct the cause and start the container again, or remove it").only("target"),
         run("{engine} logs --tail 20 {target}").when("to see why it exits").only("target"),
         REPLACED;
-    service_not_ready(service: Word, network: Word, cause: Phrase) in "service":
+    service_not_ready(service: Word, network: Word, cause: Phrase, is_drained: Flag) in "service":
         "service {service} of network {network} has running containers, but none is ready: {cause}",
-        tell("repair the container, or correct its check; if it is not a server, take it out of the service"),
+        tell("repair the container, or correct its check; if it is not a server, take it out of the service").unless("is_drained"),
+        DRAINED,
         run("networkdb service inspect --network {network} {service}").when("to see all its containers");
     port_shared(service: Text, port: Text, address: Ip) in "note":
         "another program of this host has port {port} at {address}, so service {service} is not published there",
@@ -326,7 +331,7 @@ crate::codes! {
         run("{engine} update --restart no {target}").when("if it should stay stopped");
     container_crashing(container: Text, code: Word, engine: Word, target: Word) in "note":
         "container {container} keeps crashing, with exit code {code}",
-        tell("correct the cause, or stop the container").only("target"),
+        tell("correct the cause and start the container again, or remove it").only("target"),
         run("{engine} logs --tail 20 {target}").when("to see why it exits").only("target"),
         REPLACED;
     container_left_stopped(container: Text, reason: Text, engine: Word, target: Word) in "note":

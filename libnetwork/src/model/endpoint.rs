@@ -424,6 +424,13 @@ impl Codec for EndpointRecords {
     }
 }
 
+/// Returns true for the name that an endpoint has until Docker has reported its container.
+#[must_use]
+pub fn is_temporary_name(name: &str) -> bool {
+    let digits = name.strip_prefix("docker-");
+    digits.is_some_and(|it| it.len() == 16 && it.bytes().all(|it| it.is_ascii_hexdigit()))
+}
+
 #[cfg(test)]
 mod tests {
     use std::path::Path;

@@ -62,7 +62,7 @@ pub(crate) struct Replica {
     /// False if its host has failed.
     pub(crate) is_visible: bool,
     pub(crate) is_ready: bool,
-    /// True if its host is drained.
+    /// True if the drain of its host has taken it out of the service.
     pub(crate) is_drained: bool,
     /// The service settings that the container's labels request.
     pub(crate) labels: Labels,
@@ -81,7 +81,8 @@ impl From<ServiceRecord> for Replica {
             address: record.endpoint_ip,
             is_visible: found.is_visible,
             is_ready: !record.is_service_disabled,
-            is_drained: found.is_drained,
+            // A host applies its drain itself, so its containers stay in use while its agent is down.
+            is_drained: found.is_drained && record.is_service_disabled,
             limits: PortLimits::of_record(&record.ingress_ports),
             labels: Labels::of_record(record.ingress_ports),
             user: found.user,

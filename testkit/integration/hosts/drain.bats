@@ -85,6 +85,19 @@ metrics() {
     fails_with 'is on a drained host' on 1 networkdb check client web:80
 }
 
+@test "the last container needs --force while its agent is down, and serves until the agent starts" {
+    start
+    on 1 networkdb node drain host2
+    # The other hosts get the list of its containers after 2 s.
+    sleep 4
+    on 3 networkdb down
+    eventually shows '^host3 .* down' on 1 networkdb node ls
+    fails_with 'host3 is down, but had the last container of service web' on 1 networkdb node drain host3
+    on 1 networkdb node drain --force host3
+    throughout 10 served_by w3 "$vip" 80 inside client
+    prints_no 'has no ready container' on 1 networkdb events
+}
+
 @test "a drained host that is down is a note, until it is resumed or removed" {
     start
     on 1 networkdb node drain host3

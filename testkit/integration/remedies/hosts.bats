@@ -60,10 +60,8 @@ END
     shows 'table_memory_bytes.network="large". [0-9]{8}' on 1
     shows table_memory_limit_bytes on 2
     await_remedy 'memory-nearly-full' on 1
-    [[ $FINDING == *"\"memory-max\" in $S/agent.json"* ]]
     for host in 1 2; do
-        configure "$host" '{"memory-max": "64M"}'
-        on "$host" sh -ec "$REMEDY" 3>&-
+        on "$host" sh -ec "${REMEDY/SIZE/64M}" 3>&-
     done
     fill 1 500
     works 1 2

@@ -61,7 +61,7 @@ shows() {
     eventually shows 'slow on host2, .*crashing with exit code 4; .* in admin' service inspect web
     await_remedy 'replica-crashing' in_system 1 'container fast of service web keeps crashing, with exit code 3'
     in_system 1 sh -c "$REMEDY"
-    eventually shows 'host2 .*container slow of service web, admin keeps crashing, with exit code 4' events
+    eventually shows 'host2 .*container slow of service web and service admin keeps crashing, with exit code 4' events --service ADMIN --host 10.77.0.3
     throughout 10 fails_with 'container slow of service' in_system 2 networkdb status
 
     in_system 1 docker stop fast
@@ -69,6 +69,22 @@ shows() {
     eventually in_system 1 networkdb status --all
     is_listed web 1/1 in_system 1
     prints_no CRASHING in_system 1 networkdb service ls
+}
+
+@test "a replica stays reported after its policy has given up, and check and ps name it" {
+    launch 1 docker client 'sleep 1000'
+    launch 1 docker one 'exit 8' --label networkdb.service=spent --restart on-failure:2 --network-alias first
+    launch 2 podman two 'exit 9' --label networkdb.service=spent --restart on-failure:2
+    eventually in_system 1 sh -c 'docker inspect -f "{{.State.Status}} {{.RestartCount}}" one | grep "exited 2"'
+    eventually in_system 2 sh -c 'podman inspect -f "{{.State.Status}} {{.RestartCount}}" two | grep "exited 2"'
+    eventually shows '^spent .* 0/2 .*one \(exit code 8\), two \(exit code 9\)$' service ls
+    throughout 8 shows '^spent .* 0/2 ' service ls
+    shows 'container (one|two) on host[12] keeps crashing, with exit code [89]' check client spent:80
+    shows 'container one on host1 keeps crashing, with exit code 8' check client first:80
+    in_system 1 networkdb ps 2>&1 | grep 'keep crashing.*: one, two'
+    in_system 1 docker rm -f one client
+    in_system 2 podman rm two
+    eventually in_system 1 networkdb status --all
 }
 
 @test "a container in no service is a note, and a repeated job is none" {

@@ -91,8 +91,8 @@ pub(crate) struct HostFlags {
     /// For autoscaling: the cluster removes this host after ten minutes down. It rejoins if it was only unreachable
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) ephemeral: Option<bool>,
-    /// With false, this host neither relays the traffic of others nor uses a relay. True also lets the reachable hosts of a cluster
-    /// from an earlier release use relays
+    /// With false, this host neither relays the traffic of others nor uses a relay. True also lets reachable hosts use relays if
+    /// their cluster has not turned that on
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) relay: Option<bool>,
     /// Speed up TCP between containers with BPF; false turns that off. Backends then see the address of the client, and a new firewall

@@ -47,7 +47,7 @@ pub(super) fn plan(file: &File, present: &Present) -> Result<Vec<Step>, Vec<Stri
     let mut errors = Vec::new();
     let mut networks = NetworkPlanner::new(&file.networks, present);
     let mut ordered = Vec::from_iter(&file.networks);
-    ordered.sort_by_key(|it| match present.network(&it.name) {
+    ordered.sort_by_cached_key(|it| match present.network(&it.name) {
         None => (
             false,
             it.subnets.is_none() && it.ipv6 != Some(true),

@@ -252,7 +252,7 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> Cont
     let restarts = &mut container.restarts;
     restarts.count = found.restart_count.unwrap_or_default().unsigned_abs();
     restarts.is_pending = state.restarting == Some(true);
-    restarts.exit_code = state.exit_code.filter(|_| restarts.is_pending);
+    restarts.exit_code = state.exit_code.filter(|_| !container.is_running);
     container.health = match state.health.and_then(|it| it.status) {
         _ if state.paused == Some(true) => Some(Health::Paused),
         Some(HealthStatusEnum::STARTING) => Some(Health::Starting),

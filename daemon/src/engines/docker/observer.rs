@@ -359,7 +359,9 @@ impl Observer {
                 config.labels = Some(labels.into_iter().collect());
                 let commands = || Commands::read(&found, &self.process);
                 let verdict = restarts::judge(&found, &earlier, commands);
+                let is_exhausted = restarts::is_exhausted(&found, commands);
                 let mut container = describe::inspected(found, &self.process);
+                container.restarts.is_exhausted = is_exhausted;
                 container.is_refused = verdict.is_due;
                 container.left_stopped.clone_from(&verdict.left_stopped);
                 container.inherited.extend(inherited);

@@ -10,7 +10,7 @@ use bollard::models::ContainerInspectResponse;
 use serde::Deserialize;
 
 use crate::engines::shared::names_our_driver;
-use crate::engines::stopped::Stopped;
+use crate::engines::stopped::{Stopped, has_no_restart_left};
 
 /// The members of `config.v2.json` that record commands.
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -44,6 +44,19 @@ impl Commands {
         let inside = process.join("root").join(file.strip_prefix("/").ok()?);
         serde_json::from_slice(&fs::read(inside).or_else(|_| fs::read(file)).ok()?).ok()
     }
+}
+
+/// Returns true if a container is down after a crash, because its policy allows no further restart.
+pub(super) fn is_exhausted(
+    found: &ContainerInspectResponse,
+    commands: impl FnOnce() -> Option<Commands>,
+) -> bool {
+    let host = found.host_config.as_ref();
+    let limit = host.and_then(|it| it.restart_policy.as_ref()?.maximum_retry_count);
+    let [count, limit] = [found.restart_count, limit].map(|it| it.unwrap_or(0).unsigned_abs());
+    let ended = found.state.as_ref().filter(|it| it.running != Some(true));
+    has_no_restart_left(count, limit, ended.and_then(|it| it.exit_code).unwrap_or(0))
+        && commands().is_some_and(|it| !it.has_been_manually_stopped)
 }
 
 /// Judges an inspected container. `commands` is called only if the last start has failed. `earlier` is the last verdict.

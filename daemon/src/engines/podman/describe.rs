@@ -18,7 +18,7 @@ use serde::de::IgnoredAny;
 use super::markers::Markers;
 use super::network::{DRIVER, Network, PortMapping, or_default};
 use crate::engines::shared::{names_our_driver, volumes};
-use crate::engines::stopped::Stopped;
+use crate::engines::stopped::{Stopped, has_no_restart_left};
 
 /// Id of Podman's default network, whatever its name is.
 const DEFAULT_NETWORK: &str = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9";
@@ -62,6 +62,8 @@ pub(super) struct Listed {
     pub(super) started_at: i64,
     /// Unix time of the container's last exit.
     exited_at: i64,
+    /// The exit code of the last run, while the container does not run.
+    exit_code: i64,
     /// Number of Podman's attempts to restart the container by its policy, including those that have failed.
     pub(super) restarts: u64,
     /// The exit code of the run before the last restart. The list has it only until the container runs again.
@@ -157,6 +159,7 @@ struct HostConfig {
 #[serde(default, rename_all = "PascalCase")]
 struct RestartPolicy {
     name: String,
+    maximum_retry_count: u64,
 }
 
 /// Facts about stopped containers that Podman's descriptions lack, by container id.
@@ -310,6 +313,13 @@ pub(super) fn containers(
             let stopped = stopped(listed, inspected, seen);
             container.is_refused = stopped.is_due();
             container.left_stopped = stopped.reason();
+            let limit = inspected.host_config.restart_policy.maximum_retry_count;
+            if !stopped.is_stopped_by_user
+                && has_no_restart_left(listed.restarts, limit, listed.exit_code)
+            {
+                container.restarts.is_exhausted = true;
+                container.restarts.exit_code = Some(listed.exit_code);
+            }
         }
         container
     };

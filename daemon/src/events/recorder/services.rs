@@ -121,7 +121,10 @@ impl Recorder {
             );
             let event = event.on(&me.node, &me.name).not_before(stopped_ms);
             if let Some(event) = self.hold(&key, event, STARTUP * u32::from(stopped_ms.is_some())) {
-                self.confirmed.remove(&key);
+                // During the startup, the mark shows that this run has seen the container go.
+                if self.now.uptime >= STARTUP {
+                    self.confirmed.remove(&key);
+                }
                 self.set(&key, None);
                 self.emit(event);
             }
@@ -133,6 +136,7 @@ impl Recorder {
                     &subject(me, &key),
                     &format!("{words} became ready"),
                 );
+                let stopped_ms = stopped_ms.filter(|_| !self.confirmed.contains(&key));
                 self.emit(event.on(&me.node, &me.name).not_before(stopped_ms));
             }
             self.set(&key, Some(Known::Value(words)));

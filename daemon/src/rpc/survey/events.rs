@@ -60,8 +60,15 @@ impl Survey {
         let answered = hosts.iter().zip(&answers);
         let answered =
             answered.filter_map(|(host, it)| Some((host.id.as_str(), it.as_ref().ok()?)));
-        let (events, ongoing) = list(&Vec::from_iter(answered), &selection, (now_ms, ahead_ms));
         let directory = directory::update(&hosts, &definitions.network_store.known());
+        // Accept an address or a short name, as other commands do. A full name also selects removed hosts.
+        if let Some(wanted) = &mut selection.host
+            && let [id] = directory.find_hosts(wanted)[..]
+            && !directory.host(id).eq_ignore_ascii_case(wanted)
+        {
+            id.clone_into(wanted);
+        }
+        let (events, ongoing) = list(&Vec::from_iter(answered), &selection, (now_ms, ahead_ms));
         let sources = hosts.iter().zip(&answers);
         let sources =
             sources.map(|(it, answer)| source(it, directory.host(it.id.as_str()), answer));

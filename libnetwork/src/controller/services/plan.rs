@@ -171,7 +171,7 @@ impl Census {
         &self,
         service: &ServiceDefinition,
         port: Option<&Port>,
-    ) -> Option<(String, Option<&str>)> {
+    ) -> Option<(String, &Replica)> {
         let key = service.key();
         let all = self.of(service)?;
         obstacle(&key, port, all, &self.troubles)?;
@@ -179,7 +179,7 @@ impl Census {
         // `None`, which stands for root, sorts first.
         let named = visible.min_by_key(|it| (&it.user, &it.name))?;
         let cause = obstacle(&key, port, std::slice::from_ref(named), &self.troubles)?;
-        Some((cause, named.user.as_deref()))
+        Some((cause, named))
     }
 }
 
@@ -241,12 +241,12 @@ pub(in crate::controller) fn plan(
             plan.report(key, "", cause, Duration::ZERO);
         }
         let mut ports = known.permanent[key].iter();
-        if let Some((port, (cause, user))) =
+        if let Some((port, (cause, replica))) =
             ports.find_map(|it| Some((it, census.obstacle(service, Some(it))?)))
         {
             let port = host_port_text(host_port(&port.config));
-            let cause = codes::port_serves_nobody(port, name, &network, cause);
-            plan.report_of(user, (key, ""), cause, PATIENCE);
+            let cause = codes::port_serves_nobody(port, name, &network, cause, replica.is_drained);
+            plan.report_of(replica.user.as_deref(), (key, ""), cause, PATIENCE);
         }
     }
     report_unready(known, networks, members, census, &mut plan);
@@ -274,10 +274,10 @@ fn report_unready(
     }
     for (key, (service, user)) in services {
         if known.permanent.get(&key).is_none_or(Vec::is_empty)
-            && let Some((cause, _)) = census.obstacle(service, None)
+            && let Some((cause, replica)) = census.obstacle(service, None)
         {
             let network = network_name(networks, &service.network);
-            let cause = codes::service_not_ready(&service.name, network, cause);
+            let cause = codes::service_not_ready(&service.name, network, cause, replica.is_drained);
             plan.report_of(user, (&key, ""), cause, PATIENCE);
         }
     }

@@ -101,6 +101,23 @@ pub(crate) fn subnet_of(range: Ipv4Net, number: u32) -> Ipv4Net {
     Ipv4Net::new_assert(first.into(), SUBNET_PREFIX)
 }
 
+/// Returns for each default subnet of a range, by its index, true if one of `subnets` overlaps it.
+pub(crate) fn overlapped(range: Ipv4Net, subnets: impl Iterator<Item = IpNet>) -> Vec<bool> {
+    let bounds = |net: Ipv4Net| (net.network().to_bits(), net.broadcast().to_bits());
+    let (start, end) = bounds(range);
+    let index = |address: u32| ((address - start) >> (32 - SUBNET_PREFIX)) as usize;
+    let mut all = vec![false; subnets_in(range) as usize];
+    for subnet in subnets {
+        if let IpNet::V4(subnet) = subnet
+            && let (first, last) = bounds(subnet)
+            && (first <= end && last >= start)
+        {
+            all[index(first.max(start))..=index(last.min(end))].fill(true);
+        }
+    }
+    all
+}
+
 /// Returns true for a default route, and for the wide routes with which a VPN overrides it, such as 0.0.0.0/1 and
 /// 2000::/3.
 pub(crate) fn is_default_route(route: &IpNet) -> bool {
@@ -134,6 +151,21 @@ mod tests {
             let network = RemovedNetwork::new("app".into(), Subnets::new([net(earlier)]).unwrap());
             let found = network.subnet_instead_of(net(free), &[net(taken)]);
             assert_eq!(found, returns.then(|| net(earlier)), "{earlier} {taken}");
+        }
+    }
+
+    #[test]
+    fn overlapped_subnets_are_those_that_a_search_finds() {
+        let range = CLUSTER_RANGES[1];
+        let all = "100.64.0.0/20 100.64.17.0/24 100.80.0.0/14 100.95.255.0/24 100.0.0.0/8 100.96.0.0/20 100.63.0.0/16 ::/0";
+        for subnet in all.split(' ').map(|it| it.parse::<IpNet>().unwrap()) {
+            let each =
+                (0..subnets_in(range)).map(|it| overlap(&subnet_of(range, it).into(), &subnet));
+            assert_eq!(
+                overlapped(range, [subnet].into_iter()),
+                Vec::from_iter(each),
+                "{subnet}"
+            );
         }
     }
 }

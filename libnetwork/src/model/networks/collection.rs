@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Conflict, Name, NetworkDefinition};
 use crate::model::addresses::defaults::{
-    CLUSTER_RANGES, SUBNET_PREFIX, free_subnet, subnet_of, subnets_in,
+    CLUSTER_RANGES, SUBNET_PREFIX, free_subnet, overlapped, subnet_of, subnets_in,
 };
 use crate::model::addresses::overlap;
 
@@ -89,12 +89,14 @@ impl Networks {
     /// only as a last resort.
     #[must_use]
     pub fn default_subnet(&self, name: &Name, occupied: &[IpNet]) -> Option<Ipv4Net> {
-        let used: Vec<IpNet> = self.iter().flat_map(|other| other.subnets.iter()).collect();
         let candidates = CLUSTER_RANGES.into_iter().flat_map(|range| {
+            // In a crowded range most candidates are used, so each must be rejected without a search.
+            let is_used = overlapped(range, self.iter().flat_map(|other| other.subnets.iter()));
             let numbers = name.candidates(subnets_in(range));
-            numbers.map(move |number| subnet_of(range, number))
+            let unused = numbers.filter(move |number| !is_used[*number as usize]);
+            unused.map(move |number| subnet_of(range, number))
         });
-        free_subnet(candidates, &used, occupied)
+        free_subnet(candidates, &[], occupied)
     }
 
     /// Returns a unique local /64 (RFC 4193) for a new network for which the creator gave no IPv6 subnet. It follows

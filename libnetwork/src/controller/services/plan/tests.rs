@@ -257,6 +257,21 @@ fn service_without_ports_is_a_fault_if_none_of_its_containers_is_ready() {
 }
 
 #[test]
+fn remedy_for_a_drained_service_is_to_resume_the_host() {
+    for ports in ["", "8080:80"] {
+        let known = Known::new(vec![service("web", ports, false)]);
+        let mut census = census(Some(&[""]));
+        let replicas = census.replicas.values_mut().flat_map(|it| it.values_mut());
+        for replica in replicas.flatten() {
+            (replica.is_ready, replica.is_drained) = (false, true);
+        }
+        let faults = plan(&known, &Networks::default(), &[member("")], &census).faults;
+        let remedy = faults.values().next().unwrap().0.remedy.clone();
+        assert!(remedy.starts_with("end the maintenance"), "{remedy}");
+    }
+}
+
+#[test]
 fn fault_of_a_service_is_a_note_if_only_rootless_containers_cause_it() {
     const USER: Option<&str> = Some("deploy");
     // The container c1 runs on this host, and c2 on another one. Neither is ready, and the scheduler of c2 wins.
