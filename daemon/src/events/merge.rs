@@ -232,7 +232,11 @@ impl<'a> Outages<'a> {
             if event.began_ms.take_if(has_gap).is_some() {
                 event.text = replace_duration(&event.text, "");
             }
-            if event.kind == Kind::ServiceUnready && are_all_doubtful {
+            let is_of_cut = match event.began_ms.filter(|_| event.kind == Kind::ServiceReady) {
+                Some(began) => was_cut_off(node, began, began),
+                None => event.kind == Kind::ServiceUnready,
+            };
+            if is_of_cut && are_all_doubtful {
                 event.text += ", as seen by hosts that were cut off";
             }
             Some((*node, event))

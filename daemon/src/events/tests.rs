@@ -339,6 +339,14 @@ fn host_that_was_cut_off_does_not_report_the_others_as_down() {
         let story = Vec::from_iter(merged.iter().map(told));
         assert_eq!(story, ["0 c went down", "3600 c returned"]);
     }
+    let mut ready = Event::new(START_MS + HOUR_MS, Kind::ServiceReady, "web", "is ready");
+    ready.began_ms = Some(START_MS);
+    let all = seen
+        .iter()
+        .flat_map(|(by, all)| all.iter().map(|it| (*by, it)));
+    let story = Vec::from_iter(merge(all.chain([("c", &ready)])).iter().map(told));
+    let line = "3600 - is ready, as seen by hosts that were cut off".to_owned();
+    assert!(story.contains(&line), "{story:?}");
 }
 
 #[test]

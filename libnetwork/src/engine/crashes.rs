@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use networkdb::NetworkId;
+use serde::{Deserialize, Serialize};
 
 use super::plan::{Plan, argument, service_names};
 use super::{Container, Snapshot};
@@ -24,7 +25,7 @@ use crate::model::networks::Name;
 const RESTARTS: u64 = 3;
 
 /// Time after which a run interrupts the row.
-const LONG_RUN: Duration = Duration::from_secs(300);
+pub(super) const LONG_RUN: Duration = Duration::from_secs(300);
 
 /// Shortest run that ends a report. It must also be twice as long as the run before.
 const CALM: Duration = Duration::from_secs(20);
@@ -65,6 +66,16 @@ pub struct Crash {
     pub exit_code: Option<i64>,
 }
 
+/// The facts with which the next agent continues a loop.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(super) struct Loop {
+    /// True if the container is replaced after each crash.
+    is_replaced: bool,
+    /// The duration of a run.
+    interval: Duration,
+    exit_code: Option<i64>,
+}
+
 /// The recent runs of the containers.
 #[derive(Debug, Default)]
 pub(super) struct Crashes {
@@ -74,6 +85,10 @@ pub(super) struct Crashes {
     replicas: BTreeMap<String, Replica>,
     /// The result of the last snapshot.
     pub(super) found: Vec<Crash>,
+    /// The loops in the last snapshot, by [`replica_name`].
+    pub(super) loops: BTreeMap<String, Loop>,
+    /// The loops of the agent before, whose containers this agent has not seen yet.
+    inherited: BTreeMap<String, Loop>,
 }
 
 #[derive(Debug)]
@@ -86,6 +101,8 @@ struct Runs {
     since: Option<Duration>,
     /// The duration of the run before.
     last_run: Duration,
+    /// True during a run that began before this agent, so that its duration is not known.
+    is_inherited: bool,
     /// The time at which the container was first seen neither running nor waiting for a restart.
     stopped: Option<Duration>,
     exit_code: Option<i64>,
@@ -100,11 +117,22 @@ struct Replica {
     crashed: Duration,
     /// The time between the last two crashes.
     interval: Duration,
+    /// True until the first crash that this agent sees of an inherited loop. `crashed` is not exact until then.
+    is_inherited: bool,
     /// The last crash, for each network.
     crashes: Vec<Crash>,
 }
 
 impl Crashes {
+    /// Returns a detector that continues the loops of the agent before.
+    pub(super) fn continuing(loops: BTreeMap<String, Loop>) -> Self {
+        Self {
+            inherited: loops.clone(),
+            loops,
+            ..Self::default()
+        }
+    }
+
     /// Counts the end of a run. If the container was removed, `earlier` has it from the snapshot before.
     pub(super) fn note(
         &mut self,
@@ -144,12 +172,40 @@ impl Crashes {
     ) {
         let mut earlier = std::mem::take(&mut self.runs);
         self.found.clear();
+        self.inherited.retain(|_, _| now < PAUSE_MAX);
+        self.loops.clone_from(&self.inherited);
         for container in snapshot.containers.iter().filter(|it| !it.is_undescribed) {
+            let name = replica_name(container);
             let known = earlier.remove(&container.id);
             let known = known.filter(|it| it.count <= container.restarts.count);
             let mut runs = known.unwrap_or_else(|| Runs::new(container));
+            let inherited = container.is_running.then(|| self.inherited.remove(name));
+            match inherited.flatten() {
+                Some(found) if found.is_replaced => {
+                    let replica = Replica {
+                        count: RESTARTS,
+                        crashed: now,
+                        interval: found.interval,
+                        is_inherited: true,
+                        crashes: describe(container, found.exit_code, snapshot, plan),
+                    };
+                    self.replicas.insert(name.to_owned(), replica);
+                }
+                // A start by a command resets the count.
+                Some(found) if container.restarts.count > 0 => runs.inherit(found),
+                Some(_) | None => {}
+            }
             runs.observe(container, now);
             if runs.is_loop {
+                let found = Loop {
+                    is_replaced: false,
+                    interval: runs.last_run,
+                    exit_code: runs.exit_code,
+                };
+                // The engine itself keeps that a policy has given up.
+                if !container.restarts.is_exhausted {
+                    self.loops.insert(name.to_owned(), found);
+                }
                 let crashes = describe(container, runs.exit_code, snapshot, plan);
                 let target = argument(&container.name, &container.id);
                 report(&crashes, engine, target, plan);
@@ -182,6 +238,14 @@ impl Crashes {
             let current = running.find(|it| replica_name(it) == name);
             if replica.is_loop(current.is_some(), now) {
                 report(&replica.crashes, engine, "", plan);
+                self.loops.extend(replica.crashes.first().map(|it| {
+                    let found = Loop {
+                        is_replaced: true,
+                        interval: replica.interval,
+                        exit_code: it.exit_code,
+                    };
+                    (name.clone(), found)
+                }));
                 // With the name of the running container, commands count the replica once.
                 self.found.extend(replica.crashes.iter().map(|it| Crash {
                     name: current.map_or(name, |it| &it.name).clone(),
@@ -195,7 +259,9 @@ impl Crashes {
 impl Replica {
     fn crash(&mut self, now: Duration) {
         self.count += 1;
-        self.interval = now - self.crashed;
+        if !std::mem::take(&mut self.is_inherited) {
+            self.interval = now - self.crashed;
+        }
         self.crashed = now;
     }
 
@@ -220,10 +286,18 @@ impl Runs {
             in_row: count * u64::from(container.restarts.is_pending),
             since: None,
             last_run: Duration::ZERO,
+            is_inherited: false,
             stopped: None,
             exit_code: None,
             is_loop: false,
         }
+    }
+
+    fn inherit(&mut self, found: Loop) {
+        self.in_row = RESTARTS;
+        self.last_run = found.interval;
+        self.exit_code = found.exit_code;
+        self.is_inherited = true;
     }
 
     fn observe(&mut self, container: &Container, now: Duration) {
@@ -231,7 +305,8 @@ impl Runs {
         let new = restarts.count - self.count;
         if new > 0 || !container.is_running {
             let run = self.since.take().map(|it| now - it);
-            self.last_run = run.unwrap_or(self.last_run);
+            let is_whole = run.is_some() && !std::mem::take(&mut self.is_inherited);
+            self.last_run = run.filter(|_| is_whole).unwrap_or(self.last_run);
             if run > Some(LONG_RUN) {
                 (self.in_row, self.last_run) = (0, Duration::ZERO);
             }

@@ -27,6 +27,7 @@ mod apply;
 mod asker;
 mod claims;
 mod crashes;
+mod loops;
 mod notes;
 mod plan;
 mod reconciler;

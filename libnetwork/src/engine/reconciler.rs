@@ -17,7 +17,8 @@ use tracing::{debug, warn};
 
 use super::apply::fault;
 use super::claims::ClaimTables;
-use super::crashes::{Crash, Crashes};
+use super::crashes::Crashes;
+use super::loops::{self, StoredLoop};
 use super::plan::{Facts, Memory, Plan, Pool, Requested, Step, plan};
 use super::{Container, Engine, Network, Rights, Snapshot, SwarmChange};
 use crate::controller::{Controller, Endpoint};
@@ -61,6 +62,7 @@ pub(super) struct Shared {
     /// The networks of the cluster that get no copy in the engine, by their ids in the cluster.
     pub(super) withheld: Table<bool>,
     pub(super) claims: ClaimTables,
+    pub(super) loops: Table<StoredLoop>,
     /// Ends the wait for the next round.
     pub(super) wake: Notify,
     /// Changes at the end of each round.
@@ -86,7 +88,7 @@ pub(super) struct State {
     /// time.
     pub(super) pools: Option<BTreeMap<IpNet, Pool>>,
     schedule: Schedule<Step>,
-    crashes: Crashes,
+    pub(super) crashes: Crashes,
     /// Number of full readings that callers have asked for.
     asked: u64,
     /// Set while the engine does not answer: the start time of the first failed reading, and the last error.
@@ -121,6 +123,9 @@ impl Reconciler {
         controller: &Controller,
         definitions: &Definitions,
     ) -> Self {
+        let mut state = State::default();
+        let loops;
+        (loops, state.crashes) = loops::load(controller, engine.name());
         Self(Arc::new(Shared {
             requested: controller.table(&format!("{}-requests", engine.name())),
             pinned: controller.table(&format!("{}-networks", engine.name())),
@@ -132,7 +137,8 @@ impl Reconciler {
             progress: watch::Sender::default(),
             removals: Locks::default(),
             searches: Locks::default(),
-            state: Mutex::default(),
+            state: Mutex::new(state),
+            loops,
             start: now(),
             engine,
         }))
@@ -180,6 +186,7 @@ impl Reconciler {
                 next = next.min(self.now() + RETRY_PAUSE);
             }
             self.report();
+            self.store_loops().await;
             let is_busy = self.state().schedule.is_busy();
             self.0.progress.send_modify(|progress| {
                 progress.has_settled |= !is_busy;
@@ -539,13 +546,6 @@ impl Reconciler {
     #[must_use]
     pub fn engine_name(&self) -> &str {
         self.0.engine.name()
-    }
-
-    /// Returns the containers that keep crashing.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn crashes(&self) -> Vec<Crash> {
-        self.state().crashes.found.clone()
     }
 
     /// Returns the image of a container, and the time of its last start in RFC 3339 format.

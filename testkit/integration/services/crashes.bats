@@ -146,3 +146,16 @@ END
     done
     throughout 5 prints_no CRASHING in_system 1 networkdb service ls
 }
+
+@test "a restart of the agent does not end a slow loop" {
+    launch 1 docker slow 'sleep 12; exit 5' --label networkdb.service=slow
+    unit 1 docker lazy 'sleep 12; exit 6'
+    has_both() {
+        shows '^slow .*slow \(exit code 5\)$' service ls && shows '^lazy .*lazy \(exit code 6\)$' service ls
+    }
+    eventually --within 90 has_both
+    in_system 1 systemctl restart networkdb
+    # Three further crashes take at least 24 s.
+    eventually --within 15 has_both
+    throughout 30 has_both
+}

@@ -178,7 +178,11 @@ impl Census {
         let visible = all.iter().filter(|it| it.is_visible);
         // `None`, which stands for root, sorts first.
         let named = visible.min_by_key(|it| (&it.user, &it.name))?;
-        let cause = obstacle(&key, port, std::slice::from_ref(named), &self.troubles)?;
+        let mut cause = obstacle(&key, port, std::slice::from_ref(named), &self.troubles)?;
+        // A standby is healthy although it is not ready. The outage is then the real cause.
+        if let Some(lost) = all.iter().find(|it| !it.is_visible && it.is_ready) {
+            cause += &format!(", and container {} is on a host that is down", lost.name);
+        }
         Some((cause, named))
     }
 }

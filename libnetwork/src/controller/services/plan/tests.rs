@@ -257,6 +257,22 @@ fn service_without_ports_is_a_fault_if_none_of_its_containers_is_ready() {
 }
 
 #[test]
+fn fault_names_the_ready_container_of_a_host_that_is_down() {
+    let known = Known::new(vec![service("web", "", true)]);
+    let mut census = census(Some(&["", ""]));
+    let replicas = census.replicas.values_mut().flat_map(|it| it.values_mut());
+    for (replica, is_lost) in replicas.flatten().zip([false, true]) {
+        (replica.is_ready, replica.is_visible) = (is_lost, !is_lost);
+    }
+    let faults = plan(&known, &Networks::default(), &[member("")], &census).faults;
+    let text = &faults.values().next().unwrap().0.text;
+    assert!(
+        text.ends_with("container c2 is on a host that is down"),
+        "{text}"
+    );
+}
+
+#[test]
 fn remedy_for_a_drained_service_is_to_resume_the_host() {
     for ports in ["", "8080:80"] {
         let known = Known::new(vec![service("web", ports, false)]);
