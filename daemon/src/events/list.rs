@@ -127,7 +127,13 @@ fn concerns(event: &Event, selection: &Selection) -> bool {
         // If hosts share a name, it is followed by the id.
         let is_same =
             |it: &String| it.eq_ignore_ascii_case(wanted) || it.starts_with(&format!("{wanted} ("));
+        // The host of a command is the one on which it ran. The drained one follows the verb.
+        let is_drain = matches!(event.kind, Kind::HostDrained | Kind::HostResumed);
+        let drained = event.text.split_once(' ').filter(|_| is_drain);
         names.into_iter().flatten().any(is_same)
+            || drained.is_some_and(|(_, name)| {
+                event.subject == *wanted || name.eq_ignore_ascii_case(&foreign(wanted))
+            })
     };
     // The text decides, because findings and the events of earlier releases name their service only there.
     let is_service = |wanted: &String| {

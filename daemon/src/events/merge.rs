@@ -9,7 +9,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use super::event::{clean, replace_duration};
+use super::event::{after, clean, replace_duration};
 use crate::api::events::{Event, EventKind as Kind};
 
 /// Time within which all hosts notice an event.
@@ -159,13 +159,22 @@ impl Merged<'_> {
         };
         let best = all().rev().max_by_key(rank).unwrap_or(first);
         let removed = all().find(|it| best.kind == Kind::HostRemoved && !it.is_command);
+        let mut began_ms = best.began_ms.or_else(|| all().find_map(|it| it.began_ms));
+        let mut text = best.text.clone();
+        // Witnesses find a fault seconds apart. The list has the first time of its beginning, and of its end.
+        if best.kind == Kind::FindingEnded {
+            let is_same = |it: &u64| began_ms.is_some_and(|own| own.abs_diff(*it) <= SPREAD_MS);
+            began_ms = all().filter_map(|it| it.began_ms).filter(is_same).min();
+            let seconds = first.time_ms.saturating_sub(began_ms.unwrap_or(0)) / 1_000;
+            text = replace_duration(&text, &began_ms.map(|_| after(seconds)).unwrap_or_default());
+        }
         Event {
             time_ms: first.time_ms,
             earliest_ms: first.earliest_ms,
-            began_ms: best.began_ms.or_else(|| all().find_map(|it| it.began_ms)),
+            began_ms,
             witnesses: self.nodes().len(),
             // Another host has written these texts.
-            text: clean(&best.text),
+            text: clean(&text),
             host: best.host.as_deref().map(clean),
             removed_host: removed.and_then(|it| it.host.as_deref()).map(clean),
             spans_ms: Vec::new(),

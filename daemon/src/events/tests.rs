@@ -265,6 +265,22 @@ fn finding_about_another_host_is_an_event_of_that_host() {
 }
 
 #[test]
+fn duration_of_a_finding_is_the_time_between_its_lines() {
+    let seen = [("a", 0, 55), ("b", 5, 45)].map(|(by, from, to)| {
+        let began = Event::new(START_MS + from * 1_000, Kind::FindingBegan, "s", "found: x");
+        let text = format!("ended after {} s: x", to - from);
+        let mut ended = Event::new(START_MS + to * 1_000, Kind::FindingEnded, "s", &text);
+        ended.began_ms = Some(began.time_ms);
+        (by, [began, ended])
+    });
+    let all = seen
+        .iter()
+        .flat_map(|(by, all)| all.iter().map(|it| (*by, it)));
+    let story = Vec::from_iter(merge(all).iter().map(told));
+    assert_eq!(story, ["0 - found: x", "45 - ended after 45 s: x"]);
+}
+
+#[test]
 fn finding_ends_with_its_last_reporter() {
     let began = Event::new(START_MS, Kind::FindingBegan, "port", "found");
     let mut ended = Event::new(START_MS + HOUR_MS, Kind::FindingEnded, "port", "ended");

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
-use crate::api::cluster::{Cluster, ClusterContainer, HostState};
+use crate::api::cluster::{Cluster, ClusterContainer, ContainerService, Health, HostState};
 use crate::api::events::EventKind;
 use crate::api::hosts::Drain;
 use crate::rpc::survey::{Depth, Survey};
@@ -73,28 +73,32 @@ async fn drain(
     let (hosts, host, name) = find(rpc, &path.host).await?;
     require_upgrade(&hosts)?;
     let node = host.id.as_str();
-    let before = survey.cluster(Depth::default()).await?;
-    let lost = losses(&before, node, &before);
-    if let Some(reason) = obstacle(&before, node, &lost).filter(|_| !query.force) {
+    // Each command announces its drain before it asks for the others. So of two at the same time, at least one sees the other.
+    let _announced = rpc.draining.announce(node);
+    let up = hosts.iter().filter(|it| it.is_up);
+    let asked = up.map(|it| (&it.id, Request::Draining)).collect();
+    let answers = rpc.ask_each::<Vec<String>>(asked).await.into_iter();
+    let mut leaving = BTreeSet::from_iter(answers.filter_map(|(_, it)| it.ok()).flatten());
+    leaving.remove(node);
+    let cluster = survey.cluster(Depth::default()).await?;
+    let lost = losses(&cluster, node, &leaving);
+    if let Some(mut reason) = obstacle(&cluster, node, &lost).filter(|_| !query.force) {
+        if let Some(other) = leaving.first() {
+            let other = foreign(cluster.host_name(other));
+            reason =
+                format!("another command is about to drain {other}; without that host, {reason}");
+        }
         return Err(Problem::last_ready(reason));
     }
     let was_drained = rpc.parts.definitions.membership.is_drained(&host.id);
     let mut warnings = set(rpc, &hosts, &host, true).await?;
-    if !query.force && !was_drained {
-        // Another host may have been drained at the same time.
-        let lost = losses(&before, node, &survey.cluster(Depth::default()).await?);
-        if let Some(reason) = obstacle(&before, node, &lost) {
-            set(rpc, &hosts, &host, false).await?;
-            return Err(Problem::last_ready(reason));
-        }
-    }
     if !was_drained {
         let text = format!("drained {}", foreign(&name));
         rpc.journal.record(EventKind::HostDrained, node, &text);
     }
     let lost = abridged(lost, NAMED_MAX);
     warnings.extend((!lost.is_empty()).then(|| format!("no ready container is left in {lost}")));
-    warnings.extend(unaffected(&before, node));
+    warnings.extend(unaffected(&cluster, node));
     Ok(Json(Drain {
         host: name,
         warnings,
@@ -190,38 +194,32 @@ async fn set(
     Ok(down.into_iter().chain(failed.take(NAMED_MAX)).collect())
 }
 
-/// Describes the services that have a ready container on the host `node` in `before`, and none on another host in `after`.
-fn losses(before: &Cluster, node: &str, after: &Cluster) -> Vec<String> {
-    let served = |cluster: &Cluster, is_own: bool| {
-        let containers = cluster
-            .containers
-            .iter()
-            .filter(|it| (it.node == node) == is_own);
-        // A container that keeps crashing cannot take over.
-        let is_steady = |it: &&ClusterContainer| {
-            is_own || !cluster.crashing.iter().any(|other| other.is_same(it))
-        };
-        let all = containers.filter(is_steady).flat_map(|container| {
-            let services = container.services.iter().filter(|it| it.serves);
-            services.map(|it| (container.network.clone(), it.name.to_ascii_lowercase()))
-        });
-        BTreeSet::from_iter(all)
+/// Describes the services that the host `node` serves, and that have no ready container on a host that stays. The hosts
+/// `leaving` are about to be drained.
+fn losses(cluster: &Cluster, node: &str, leaving: &BTreeSet<String>) -> Vec<String> {
+    let services = |container: &ClusterContainer, counts: fn(&ContainerService) -> bool| {
+        let names = container.services.iter().filter(|it| counts(it));
+        Vec::from_iter(names.map(|it| (container.network.clone(), it.name.to_ascii_lowercase())))
     };
-    let (mut own, others) = (served(before, true), served(after, false));
-    // Containers keep serving without their agent, and return with their host.
-    let absent = before
-        .hosts
-        .iter()
-        .filter(|it| it.node == node && !it.drained);
-    for container in absent.flat_map(|it| it.last_containers.iter().flatten()) {
-        let names = container
-            .services
-            .iter()
-            .map(|it| it.name.to_ascii_lowercase());
-        own.extend(names.map(|it| (container.network.clone(), it)));
+    let mut own = BTreeSet::new();
+    let mut others = BTreeSet::new();
+    for host in cluster.hosts.iter().filter(|it| !it.drained) {
+        let containers = cluster.containers.iter().filter(|it| it.node == host.node);
+        if host.node == node {
+            own.extend(containers.flat_map(|it| services(it, |it| it.serves)));
+            // Containers keep serving without their agent, and return with their host.
+            let last = host.last_containers.iter().flatten();
+            own.extend(last.flat_map(|it| services(it, |_| true)));
+        } else if !leaving.contains(&host.node) {
+            // A container cannot take over if it keeps crashing, or answers only on some ports.
+            let steady =
+                containers.filter(|it| !cluster.crashing.iter().any(|other| other.is_same(it)));
+            others
+                .extend(steady.flat_map(|it| services(it, |it| it.health == Some(Health::Ready))));
+        }
     }
     let lost = own.difference(&others).map(|(network, name)| {
-        let network = foreign(before.network_name(network));
+        let network = foreign(cluster.network_name(network));
         format!("service {} of network {network}", foreign(name))
     });
     lost.collect()

@@ -1,7 +1,9 @@
-//! Confirms that draining or resuming a host has taken effect on this one.
+//! Tells other hosts of the drains that are about to begin, and confirms that a drain or its end has taken effect here.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::parts::Parts;
@@ -11,6 +13,28 @@ const CHANGE_MAX: Duration = Duration::from_secs(8);
 
 /// Interval between two looks at the tables.
 const PERIOD: Duration = Duration::from_millis(100);
+
+/// The nodes that commands on this host are about to drain. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Draining(Arc<Mutex<Vec<Weak<str>>>>);
+
+impl Draining {
+    /// Lists a node until the result is dropped.
+    pub(crate) fn announce(&self, node: &str) -> Arc<str> {
+        let node = Arc::from(node);
+        let mut all = self.0.lock();
+        all.retain(|it| it.strong_count() > 0);
+        all.push(Arc::downgrade(&node));
+        node
+    }
+
+    pub(super) fn nodes(&self) -> Vec<String> {
+        let all = self.0.lock();
+        all.iter()
+            .filter_map(|it| Some(it.upgrade()?.to_string()))
+            .collect()
+    }
+}
 
 /// Waits until this host has the new mark of a node, and no longer offers the containers of a drained one.
 pub(super) async fn await_known(parts: &Parts, node: &str, is_drained: bool) -> Result<(), String> {

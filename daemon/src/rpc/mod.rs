@@ -104,6 +104,8 @@ pub(crate) enum Request {
     Keep(LastingWrite),
     /// Succeeds as soon as the host knows that the node with this id is drained (true) or resumed (false).
     Drained(String, bool),
+    /// Returns the ids of the nodes that commands on the host are about to drain.
+    Draining,
     #[serde(untagged)]
     Membership(membership::Request),
 }
@@ -113,6 +115,7 @@ pub(crate) enum Request {
 pub(crate) struct Rpc {
     pub(crate) parts: Parts,
     pub(crate) journal: Journal,
+    pub(crate) draining: drain::Draining,
     monitor: Monitor,
     prober: Prober,
 }
@@ -123,6 +126,7 @@ impl Rpc {
         Self {
             journal: Journal::open(parts, monitor, dir),
             parts: parts.clone(),
+            draining: drain::Draining::default(),
             monitor: monitor.clone(),
             prober: Prober::new(parts),
         }
@@ -197,6 +201,7 @@ impl Rpc {
             Request::Drained(node, is_drained) => {
                 encode(&drain::await_known(&self.parts, &node, is_drained).await)
             }
+            Request::Draining => encode(&Ok(self.draining.nodes())),
             Request::Membership(_) => encode::<()>(&Err("a host does not join itself".to_owned())),
             Request::Published(protocol, port) => {
                 encode(&published::observe(&self.parts, (protocol, port)).await)

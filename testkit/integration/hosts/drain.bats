@@ -54,7 +54,8 @@ metrics() {
     shows 'w2 on host2, .*, drained$' on 1 networkdb service inspect web
     shows '^host2 .* up,drained ' on 1 networkdb node ls
     shows 'service_containers.*service="web",state="drained"} 1' metrics 1
-    shows 'host3 +drained host2' on 1 networkdb events
+    shows 'host3 +drained host2' on 1 networkdb events --host host2
+    shows 'host3 +drained host2' on 1 networkdb events --host 10.77.0.3
 
     restart_agent 2 KILL
     replica 2 app web late
@@ -68,11 +69,15 @@ metrics() {
     start
     fails_with 'no host "nowhere" is known' on 1 networkdb node drain nowhere
     shows 'in no service.*: client' on 1 networkdb node drain host1
+    testkit hosts fault add "$HOSTS" delay=200ms hosts=3
     on 2 networkdb node drain host2 3>&- &
     first=$!
     on 3 networkdb node drain host3 || true
     wait $first || true
+    testkit hosts fault clear "$HOSTS"
     run -1 is_listed web 0/2 on 1
+    sleep 3
+    [ "$(on 1 networkdb events | grep -c 'is no longer ready')" -le 1 ]
     on 1 networkdb node resume host2
     on 1 networkdb node resume host3
     eventually is_listed web 2/2 on 1
@@ -83,6 +88,18 @@ metrics() {
     shows 'no ready container is left in service web' on 1 networkdb node drain --force host3
     eventually served_by ConnectionRefusedError "$vip" 80 inside client
     fails_with 'is on a drained host' on 1 networkdb check client web:80
+}
+
+@test "a container that answers only on some ports is no replacement" {
+    start
+    on 1 networkdb service create --network app --publish 8084:80 --publish 8085:81 both
+    replica 2 app both whole
+    inside whole python3 -m http.server 81 >/dev/null 2>&1 3>&- &
+    replica 3 app both half
+    eventually --within 90 shows '^half .* both +failing ' on 1 networkdb ps
+    eventually shows '^whole .* both +ready ' on 1 networkdb ps
+    fails_with 'host2 has the last ready container of service both' on 1 networkdb node drain host2
+    on 1 networkdb node drain host3
 }
 
 @test "the last container needs --force while its agent is down, and serves until the agent starts" {
