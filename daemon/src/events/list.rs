@@ -6,6 +6,7 @@ use libnetwork::fault::{foreign, mask_quoted, shown};
 use serde::{Deserialize, Serialize};
 
 use super::clock::Correction;
+use super::event::fingerprint;
 use super::history::History;
 use super::merge::{SPREAD_MS, merge};
 use super::recorder::Recorder;
@@ -132,7 +133,7 @@ fn concerns(event: &Event, selection: &Selection) -> bool {
         let drained = event.text.split_once(' ').filter(|_| is_drain);
         names.into_iter().flatten().any(is_same)
             || drained.is_some_and(|(_, name)| {
-                event.subject == *wanted || name.eq_ignore_ascii_case(&foreign(wanted))
+                event.subject == fingerprint(wanted) || name.eq_ignore_ascii_case(&foreign(wanted))
             })
     };
     // The text decides, because findings and the events of earlier releases name their service only there.
