@@ -9,7 +9,10 @@ pub const RETRIED: Advice = tell("remove the cause; the agent tries again");
 const REPLACED: Advice = tell("find the cause in the log of the swarm service, systemd unit or job that starts the container, and correct it; or stop that service, unit or job").unless("target");
 
 /// The step for a service whose container is on a drained host.
-const DRAINED: Advice = tell("end the maintenance with `networkdb node resume HOST`, or start a container of the service on another host").only("is_drained");
+const DRAINED: Advice = tell(
+    "end the maintenance and resume that host, or start a container of the service on another host",
+)
+.only("is_drained");
 
 /// Step that restarts the agent. Use it only if the agent is known to still have its state.
 pub const RESTART_AGENT: Advice = run("networkdb down && networkdb up");

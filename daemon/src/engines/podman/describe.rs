@@ -192,6 +192,10 @@ impl Inspected {
         volumes(written.map(|it| it.source.as_str()))
     }
 
+    pub(super) fn is_stopped_by_user(&self) -> bool {
+        self.state.stopped_by_user
+    }
+
     pub(super) fn has_error(&self) -> bool {
         !self.state.error.is_empty()
     }

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use base::tasks::now;
+use base::tasks::{self, now};
 use libnetwork::Name;
 use libnetwork::engine::{EngineError, Exit};
 use libnetwork::fault::{Fault, Subject, codes};
 use libnetwork::model::services::access::Claimed;
 use libnetwork::model::services::image::ImageLabels;
+use overlay_sync::program;
 use tokio::time::Instant;
 
 use super::changes::last_exit;
@@ -21,6 +22,9 @@ use crate::engines::shared::EXITS_MAX;
 
 /// The exit codes of a program that SIGINT or SIGTERM has ended. `podman run` passes these signals on without an event.
 const INTERRUPTED: [i64; 2] = [130, 143];
+
+/// The label with the systemd unit of a container.
+const UNIT: &str = "PODMAN_SYSTEMD_UNIT";
 
 /// Limit on the removed containers of one reading whose events are read.
 const REMOVED_MAX: usize = 16;
@@ -207,9 +211,24 @@ impl Reading {
             let created = parse_time(&container.created).unwrap_or_default();
             let since = container.started_at.max(created.as_secs().cast_signed());
             let end = last_exit(api, &container.id, since).await;
-            let end = end.filter(|(code, is_stopped)| {
-                !(*is_stopped || container.is_stopping() || INTERRUPTED.contains(code))
+            let was_stopped = container.is_stopping()
+                || self
+                    .inspected
+                    .get(&container.id)
+                    .is_some_and(Inspected::is_stopped_by_user);
+            let mut end = end.filter(|(code, is_stopped)| {
+                !(*is_stopped || was_stopped || INTERRUPTED.contains(code))
             });
+            // Podman can lose the event of a stop if the container removes itself, as those of Quadlet do.
+            let unit = container
+                .labels
+                .get(UNIT)
+                .filter(|_| matches!(api, Api::Root));
+            if let Some(unit) = unit.filter(|_| end.is_some()).cloned()
+                && tasks::blocking(move || has_no_restarts(&unit)).await
+            {
+                end = None;
+            }
             self.exits.push(Exit {
                 container: owner.id.clone(),
                 code: end.map(|(code, _)| code),
@@ -281,4 +300,19 @@ impl Reading {
 fn not_inspected(id: &str, error: &str) -> Fault {
     let id = format!("{id:.12}");
     codes::podman_cannot_inspect(&id, format!("{error:.200}")).of(Subject::Container(id))
+}
+
+/// Returns true if systemd confirms that it has not restarted a unit by itself since a command has started it.
+fn has_no_restarts(unit: &str) -> bool {
+    let output = program::find("systemctl").and_then(|systemctl| {
+        let mut command = program::command(&systemctl);
+        command.args(["show", "--property=LoadState,NRestarts", "--", unit]);
+        program::output(&mut command, "").ok()
+    });
+    output.is_some_and(|it| {
+        let text = String::from_utf8_lossy(&it.stdout);
+        ["LoadState=loaded", "NRestarts=0"]
+            .iter()
+            .all(|line| text.lines().any(|it| it == *line))
+    })
 }
