@@ -62,9 +62,13 @@ impl Clock {
         self.is_confirmed.then_some(self.ahead_ms)
     }
 
-    /// Returns the start of this run if only its times can be wrong, because those of the earlier runs were confirmed.
-    pub(super) fn doubtful_from(&self) -> Option<u64> {
-        (self.was_confirmed && !self.is_confirmed).then_some(self.start_ms)
+    /// Returns the times of this run up to the last reading, if only they can be wrong because those of the earlier runs
+    /// were confirmed. With a clock that is behind, the earlier times lie above this range.
+    pub(super) fn doubtful(&self) -> Option<RangeInclusive<u64>> {
+        let (local_ms, _) = self
+            .last
+            .filter(|_| self.was_confirmed && !self.is_confirmed)?;
+        Some(self.start_ms..=local_ms.saturating_add_signed(self.ahead_ms))
     }
 
     /// Follows a reading, and returns the time.

@@ -1,6 +1,7 @@
 //! Makes the list that `networkdb events` and the page show from the answers of the hosts. Does no I/O.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use libnetwork::fault::{foreign, mask_quoted, shown};
 use serde::{Deserialize, Serialize};
@@ -29,15 +30,15 @@ pub(crate) struct Excerpt {
 
 impl Excerpt {
     /// Returns the events of this host since a time of the asking host, whose time is `ahead_ms` ahead of this one's.
-    /// `doubtful_from` is the result of `Clock::doubtful_from`.
+    /// `doubtful` is the result of `Clock::doubtful`.
     pub(super) fn new(
         (history, recorder): (&History, &Recorder),
         since_ms: u64,
         ahead_ms: i64,
-        doubtful_from: Option<u64>,
+        doubtful: Option<RangeInclusive<u64>>,
     ) -> Self {
         let ahead_ms = ahead_ms * i64::from(ahead_ms.unsigned_abs() >= DELAY_MAX_MS);
-        let correction = Correction(doubtful_from.unwrap_or(0)..=u64::MAX, ahead_ms);
+        let correction = Correction(doubtful.clone().unwrap_or(0..=u64::MAX), ahead_ms);
         let converted = |event: &Event, is_doubtful: bool| {
             let mut event = event.clone();
             if is_doubtful {
@@ -46,7 +47,7 @@ impl Excerpt {
             event
         };
         let recent = history.iter().filter_map(|(number, it)| {
-            let is_doubtful = doubtful_from.is_none() || history.is_of_run(*number);
+            let is_doubtful = doubtful.is_none() || history.is_of_run(*number);
             let last_ms = it
                 .last_ms()
                 .saturating_add_signed(ahead_ms * i64::from(is_doubtful));

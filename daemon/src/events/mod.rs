@@ -202,11 +202,11 @@ impl Journal {
         let mut state = self.0.state.lock().await;
         self.turn(&mut state).await.map_err(|it| it.to_string())?;
         let failure = state.failure.as_ref().map(|(error, _)| error.clone());
-        let doubtful_from = self.0.clock.lock().doubtful_from();
+        let doubtful = self.0.clock.lock().doubtful();
         let recorded = (&state.history, &state.recorder);
         Ok(Excerpt {
             problem: failure.or_else(|| state.loss.clone()),
-            ..Excerpt::new(recorded, since_ms, ahead_ms, doubtful_from)
+            ..Excerpt::new(recorded, since_ms, ahead_ms, doubtful)
         })
     }
 

@@ -41,6 +41,8 @@ struct Truth {
     /// The ready container of the service, by its host.
     ready: Option<usize>,
     check: usize,
+    /// The host whose command has set the check.
+    author: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -97,7 +99,7 @@ proptest! {
         lags in prop::collection::vec(1..5_usize, HOSTS),
         hours in -2..3_i64,
     ) {
-        let now = Truth { lives: [Life::Up; HOSTS], ready: Some(0), check: 0 };
+        let now = Truth { lives: [Life::Up; HOSTS], ready: Some(0), check: 0, author: 0 };
         let wrong_ms = hours * HOUR_MS.cast_signed();
         let mut world = World { past: Vec::new(), now, agents: Default::default(), wrong_ms, lags };
         world.run(70);
@@ -157,7 +159,11 @@ impl World {
                     self.check();
                 }
             }
-            Step::Change => self.now.check += 1,
+            Step::Change => {
+                // A command needs the agent of its host.
+                self.now.author = lives.iter().position(|it| *it == Life::Up).unwrap();
+                self.now.check += 1;
+            }
             Step::SetClock(hours) if lives[HOSTS - 1] == Life::Up => {
                 self.wrong_ms = hours * HOUR_MS.cast_signed();
             }
@@ -192,7 +198,7 @@ impl World {
                 }
                 view.ahead_ms = agent.clock.confirmed_ms();
                 let uptime = Duration::from_secs((self.past.len() - 1 - agent.started) as u64);
-                let author = |_: &str, _: &Definition| Some(name(0));
+                let author = |_: &str, _: &Definition| Some(name(self.now.author));
                 let outcome = agent
                     .recorder
                     .observe(&view, Now { unix_ms, uptime }, &author);
@@ -282,7 +288,7 @@ impl World {
             let ahead_ms = times[0].wrapping_sub(*time).cast_signed();
             (
                 name(*at),
-                Excerpt::new((history, recorder), 0, ahead_ms, clock.doubtful_from()),
+                Excerpt::new((history, recorder), 0, ahead_ms, clock.doubtful()),
             )
         }));
         let answers = Vec::from_iter(answers.iter().map(|(node, it)| (node.as_str(), it)));
