@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use anyhow::Result;
-use base::quote::one_line;
-use daemon::api::cluster::{Cluster, ClusterContainer, ClusterHost};
+use base::quote::{abridged, one_line};
+use daemon::api::cluster::{Cluster, ClusterContainer, ClusterHost, ContainerService};
 use daemon::process::{print_error, print_line};
 use daemon::text::directory;
 use daemon::text::names::{down_for, span};
@@ -16,6 +16,7 @@ use serde::Serialize;
 use super::args::{ListArgs, OutputFormat, PsArgs};
 use super::remedy::is_read;
 use super::report::{Refused, exit_code, print_columns, print_json, print_table};
+use super::service::CRASHING_MAX;
 
 /// A container with the names of its host and network.
 #[derive(Debug, Serialize)]
@@ -149,11 +150,18 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
         .filter(|_| is_read())
         .flat_map(|it| it.last_containers.iter().flatten());
     let is_down = |it: &&ClusterContainer| !cluster.containers.iter().any(|own| own.is_same(it));
-    let crashing = cluster
-        .crashing
-        .iter()
-        .filter(|it| is_read() && is_down(it));
-    all.extend(with_names(&cluster, crashing.chain(last)));
+    let mut crashing = with_names(&cluster, cluster.crashing.iter().filter(is_down));
+    crashing.retain(is_wanted);
+    if is_read() {
+        all.extend(crashing);
+    } else if !crashing.is_empty() {
+        let names = BTreeSet::from_iter(crashing.iter().map(|it| one_line(&it.container.name)));
+        print_error(&format!(
+            "warning: the list lacks containers that keep crashing, and do not run at the moment: {}",
+            abridged(names.into_iter(), CRASHING_MAX)
+        ));
+    }
+    all.extend(with_names(&cluster, last));
     all.retain(is_wanted);
     print_containers(&cluster, &all, args.wide);
     Ok(())
@@ -164,7 +172,7 @@ fn print_containers(cluster: &Cluster, all: &[Listed<'_>], is_wide: bool) {
     let rows = all.iter().map(|it| {
         let container = it.container;
         let services = container.services.iter();
-        let words = joined(services.clone().filter_map(|it| it.health));
+        let words = joined(services.clone().filter_map(state_with_reason));
         let health = match cluster.crashing.iter().find(|it| it.is_same(container)) {
             Some(crash) => or_dash(crash.health),
             None if cluster
@@ -200,6 +208,12 @@ fn print_containers(cluster: &Cluster, all: &[Listed<'_>], is_wide: bool) {
         "IMAGE",
     ];
     print_columns(head.len() - 2 * usize::from(!is_wide), head, rows);
+}
+
+/// Returns the state of a container in a service, such as `ready` or `not-ready(paused)`. It is one word for scripts.
+fn state_with_reason(service: &ContainerService) -> Option<String> {
+    let reason = service.reason.map(|it| format!("({it})"));
+    Some(format!("{}{}", service.health?, reason.unwrap_or_default()))
 }
 
 /// Requests the cluster from the agent.

@@ -197,7 +197,11 @@ impl<'a> Observed<'a> {
         };
         let count = all.iter().filter(|it| it.result == shown.result).count();
         if count > 1 {
-            shown.text = format!("{} (and likewise for {} more)", shown.text, count - 1);
+            let total = all.len();
+            shown.text += &match count == total {
+                true => format!("; the result is the same for all {total} containers"),
+                false => format!("; the result is the same for {count} of the {total} containers"),
+            };
         }
         Ok(shown)
     }
@@ -329,7 +333,7 @@ impl<'a> Observed<'a> {
             Frontend::Targets(targets) => targets,
             Frontend::Off => {
                 let remedy = format!(
-                    "on {} remove \"load-balancer\" from /var/lib/networkdb/agent.json, and run: networkdb down && networkdb up",
+                    "on {} run: networkdb config unset load-balancer",
                     shown(host)
                 );
                 let text = format!("load balancing is turned off on {host}");
@@ -357,7 +361,8 @@ impl<'a> Observed<'a> {
             );
             return self.fail(step, from, text, &remedy);
         }
-        let names = listed(ready.iter().map(|it| it.name.clone()));
+        let on = |it: &&'a ClusterContainer| format!("{} on {}", it.name, self.host(it));
+        let names = listed(ready.iter().map(on));
         let text = format!(
             "{vip} forwards to {} of {} containers: {names}",
             ready.len(),
@@ -417,6 +422,17 @@ impl<'a> Observed<'a> {
             .and_then(|it| Some(&self.flow.membership(it)?.name)));
         let name = name.map_or("", String::as_str);
         let network = self.network_name();
+        let mut crashing = self.cluster.crashing.iter();
+        let is_member = |it: &&ClusterContainer| {
+            it.network == self.flow.from.network && it.in_service(name).is_some()
+        };
+        if let Some(container) = crashing.find(is_member) {
+            return Err(Box::new(super::ends::crashing(
+                self.cluster,
+                step,
+                container,
+            )));
+        }
         let Some(path) = self.paths.first() else {
             let silent = self.cluster.hosts.iter().find(|it| it.reason.is_some());
             let (text, remedy) = match silent {
@@ -451,7 +467,7 @@ impl<'a> Observed<'a> {
         let network = self.network_name();
         let to = &path.to.name;
         let host = shown(self.host(path.to));
-        let health = self.flow.membership(path.to).and_then(|it| it.health);
+        let health = self.flow.membership(path.to).and_then(|it| it.detail());
         match (health, self.port(path)) {
             (Some(Health::Drained), _) => (
                 format!("{to} is on a drained host"),

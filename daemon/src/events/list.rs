@@ -1,11 +1,13 @@
 //! Makes the list that `networkdb events` and the page show from the answers of the hosts. Does no I/O.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use libnetwork::fault::{foreign, mask_quoted, shown};
 use serde::{Deserialize, Serialize};
 
 use super::clock::Correction;
+use super::event::fingerprint;
 use super::history::History;
 use super::merge::{SPREAD_MS, merge};
 use super::recorder::Recorder;
@@ -28,15 +30,15 @@ pub(crate) struct Excerpt {
 
 impl Excerpt {
     /// Returns the events of this host since a time of the asking host, whose time is `ahead_ms` ahead of this one's.
-    /// `doubtful_from` is the result of `Clock::doubtful_from`.
+    /// `doubtful` is the result of `Clock::doubtful`.
     pub(super) fn new(
         (history, recorder): (&History, &Recorder),
         since_ms: u64,
         ahead_ms: i64,
-        doubtful_from: Option<u64>,
+        doubtful: Option<RangeInclusive<u64>>,
     ) -> Self {
         let ahead_ms = ahead_ms * i64::from(ahead_ms.unsigned_abs() >= DELAY_MAX_MS);
-        let correction = Correction(doubtful_from.unwrap_or(0)..=u64::MAX, ahead_ms);
+        let correction = Correction(doubtful.clone().unwrap_or(0..=u64::MAX), ahead_ms);
         let converted = |event: &Event, is_doubtful: bool| {
             let mut event = event.clone();
             if is_doubtful {
@@ -45,7 +47,7 @@ impl Excerpt {
             event
         };
         let recent = history.iter().filter_map(|(number, it)| {
-            let is_doubtful = doubtful_from.is_none() || history.is_of_run(*number);
+            let is_doubtful = doubtful.is_none() || history.is_of_run(*number);
             let last_ms = it
                 .last_ms()
                 .saturating_add_signed(ahead_ms * i64::from(is_doubtful));
@@ -125,8 +127,15 @@ fn concerns(event: &Event, selection: &Selection) -> bool {
     let is_host = |wanted: &String| {
         let names = [&event.host, &event.node, &event.removed_host];
         // If hosts share a name, it is followed by the id.
-        let is_same = |it: &String| it == wanted || it.starts_with(&format!("{wanted} ("));
+        let is_same =
+            |it: &String| it.eq_ignore_ascii_case(wanted) || it.starts_with(&format!("{wanted} ("));
+        // The host of a command is the one on which it ran. The drained one follows the verb.
+        let is_drain = matches!(event.kind, Kind::HostDrained | Kind::HostResumed);
+        let drained = event.text.split_once(' ').filter(|_| is_drain);
         names.into_iter().flatten().any(is_same)
+            || drained.is_some_and(|(_, name)| {
+                event.subject == fingerprint(wanted) || name.eq_ignore_ascii_case(&foreign(wanted))
+            })
     };
     // The text decides, because findings and the events of earlier releases name their service only there.
     let is_service = |wanted: &String| {
@@ -135,7 +144,11 @@ fn concerns(event: &Event, selection: &Selection) -> bool {
         masked.match_indices(WORD).any(|(at, _)| {
             let words = event.text[at + WORD.len()..].split([' ', ',', ':', ';']);
             let mut name = words.take(1);
-            name.any(|it| it == foreign(wanted) || it == shown(wanted))
+            name.any(|it| {
+                [foreign(wanted), shown(wanted)]
+                    .iter()
+                    .any(|form| form.eq_ignore_ascii_case(it))
+            })
         })
     };
     selection.host.as_ref().is_none_or(is_host) && selection.service.as_ref().is_none_or(is_service)

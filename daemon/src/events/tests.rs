@@ -227,6 +227,24 @@ fn switchover_names_both_containers() {
 }
 
 #[test]
+fn container_that_goes_and_returns_just_after_a_start_has_exact_times() {
+    let mut agent = Agent::new();
+    let container = Container {
+        name: "pg1".to_owned(),
+        host: "host1".to_owned(),
+    };
+    agent.view.ready = [("web".to_owned(), vec![container])].into();
+    agent.run(10);
+    agent.restart(5);
+    agent.run(2);
+    let ready = std::mem::take(&mut agent.view.ready);
+    agent.run(2);
+    agent.view.ready = ready;
+    let story = ["119 host1 container pg1 in service web in app became ready"];
+    assert_eq!(agent.run(2), story);
+}
+
+#[test]
 fn finding_about_another_host_is_an_event_of_that_host() {
     let mut agent = Agent::new();
     let about = Some([192, 0, 2, 2].into());
@@ -244,6 +262,22 @@ fn finding_about_another_host_is_an_event_of_that_host() {
     assert_eq!(agent.run(9), ["100 host2 found by host1: host2 flaps"]);
     agent.view.findings.clear();
     assert_eq!(agent.run(9), ["109 host2 ended after 9 s: host2 flaps"]);
+}
+
+#[test]
+fn duration_of_a_finding_is_the_time_between_its_lines() {
+    let seen = [("a", 0, 55), ("b", 5, 45)].map(|(by, from, to)| {
+        let began = Event::new(START_MS + from * 1_000, Kind::FindingBegan, "s", "found: x");
+        let text = format!("ended after {} s: x", to - from);
+        let mut ended = Event::new(START_MS + to * 1_000, Kind::FindingEnded, "s", &text);
+        ended.began_ms = Some(began.time_ms);
+        (by, [began, ended])
+    });
+    let all = seen
+        .iter()
+        .flat_map(|(by, all)| all.iter().map(|it| (*by, it)));
+    let story = Vec::from_iter(merge(all).iter().map(told));
+    assert_eq!(story, ["0 - found: x", "45 - ended after 45 s: x"]);
 }
 
 #[test]
@@ -301,6 +335,8 @@ fn selection_has_a_period_a_host_and_a_service() {
     assert_eq!(seconds(&|it| it.until_ms = Some(START_MS + 1_000)), [0, 1]);
     assert_eq!(seconds(&|it| it.host = Some("b".to_owned())), [0, 3]);
     assert_eq!(seconds(&|it| it.service = Some("web".to_owned())), [0, 2]);
+    assert_eq!(seconds(&|it| it.host = Some("B".to_owned())), [0, 3]);
+    assert_eq!(seconds(&|it| it.service = Some("Web".to_owned())), [0, 2]);
 }
 
 #[test]
@@ -319,6 +355,14 @@ fn host_that_was_cut_off_does_not_report_the_others_as_down() {
         let story = Vec::from_iter(merged.iter().map(told));
         assert_eq!(story, ["0 c went down", "3600 c returned"]);
     }
+    let mut ready = Event::new(START_MS + HOUR_MS, Kind::ServiceReady, "web", "is ready");
+    ready.began_ms = Some(START_MS);
+    let all = seen
+        .iter()
+        .flat_map(|(by, all)| all.iter().map(|it| (*by, it)));
+    let story = Vec::from_iter(merge(all.chain([("c", &ready)])).iter().map(told));
+    let line = "3600 - is ready, as seen by hosts that were cut off".to_owned();
+    assert!(story.contains(&line), "{story:?}");
 }
 
 #[test]

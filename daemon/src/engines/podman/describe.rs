@@ -18,7 +18,7 @@ use serde::de::IgnoredAny;
 use super::markers::Markers;
 use super::network::{DRIVER, Network, PortMapping, or_default};
 use crate::engines::shared::{names_our_driver, volumes};
-use crate::engines::stopped::Stopped;
+use crate::engines::stopped::{Stopped, has_no_restart_left};
 
 /// Id of Podman's default network, whatever its name is.
 const DEFAULT_NETWORK: &str = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9";
@@ -62,6 +62,8 @@ pub(super) struct Listed {
     pub(super) started_at: i64,
     /// Unix time of the container's last exit.
     exited_at: i64,
+    /// The exit code of the last run, while the container does not run.
+    exit_code: i64,
     /// Number of Podman's attempts to restart the container by its policy, including those that have failed.
     pub(super) restarts: u64,
     /// The exit code of the run before the last restart. The list has it only until the container runs again.
@@ -157,6 +159,7 @@ struct HostConfig {
 #[serde(default, rename_all = "PascalCase")]
 struct RestartPolicy {
     name: String,
+    maximum_retry_count: u64,
 }
 
 /// Facts about stopped containers that Podman's descriptions lack, by container id.
@@ -187,6 +190,10 @@ impl Inspected {
         let is_local = |it: &&Mount| it.is_writable && ["", "local"].contains(&it.driver.as_str());
         let written = self.mounts.iter().filter(is_local).take(MOUNTS_MAX);
         volumes(written.map(|it| it.source.as_str()))
+    }
+
+    pub(super) fn is_stopped_by_user(&self) -> bool {
+        self.state.stopped_by_user
     }
 
     pub(super) fn has_error(&self) -> bool {
@@ -225,6 +232,19 @@ impl Listed {
     /// Returns true if the container uses the namespace of a pod.
     pub(super) fn is_member(&self) -> bool {
         !self.pod.is_empty() && !self.is_infra && self.networks.is_empty()
+    }
+
+    /// Returns the container that has the networks of this one: the infra container of its pod, or itself.
+    pub(super) fn owner<'a>(&'a self, all: &'a [Self]) -> Option<&'a Self> {
+        match self.is_member() {
+            true => all.iter().find(|it| it.is_infra && it.pod == self.pod),
+            false => Some(self),
+        }
+    }
+
+    /// Returns true while a command stops the container.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.state == "stopping"
     }
 
     fn own_labels(&self) -> impl Iterator<Item = (String, String)> {
@@ -297,6 +317,13 @@ pub(super) fn containers(
             let stopped = stopped(listed, inspected, seen);
             container.is_refused = stopped.is_due();
             container.left_stopped = stopped.reason();
+            let limit = inspected.host_config.restart_policy.maximum_retry_count;
+            if !stopped.is_stopped_by_user
+                && has_no_restart_left(listed.restarts, limit, listed.exit_code)
+            {
+                container.restarts.is_exhausted = true;
+                container.restarts.exit_code = Some(listed.exit_code);
+            }
         }
         container
     };

@@ -3,19 +3,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use base::tasks::now;
+use base::tasks::{self, now};
 use libnetwork::Name;
-use libnetwork::engine::EngineError;
+use libnetwork::engine::{EngineError, Exit};
 use libnetwork::fault::{Fault, Subject, codes};
 use libnetwork::model::services::access::Claimed;
 use libnetwork::model::services::image::ImageLabels;
+use overlay_sync::program;
 use tokio::time::Instant;
 
-use super::changes::last_exit_code;
+use super::changes::last_exit;
 use super::describe::{self, Image, Inspected, Listed};
 use super::markers::{self, Markers};
 use super::network::{DRIVER, Network};
 use super::service::{Api, SETTINGS, list};
+use crate::engines::parse_time;
+use crate::engines::shared::EXITS_MAX;
+
+/// The exit codes of a program that SIGINT or SIGTERM has ended. `podman run` passes these signals on without an event.
+const INTERRUPTED: [i64; 2] = [130, 143];
+
+/// The label with the systemd unit of a container.
+const UNIT: &str = "PODMAN_SYSTEMD_UNIT";
+
+/// Limit on the removed containers of one reading whose events are read.
+const REMOVED_MAX: usize = 16;
 
 /// The last answers of Podman.
 #[derive(Debug, Default)]
@@ -33,6 +45,8 @@ pub(super) struct Reading {
     pub(super) ended: BTreeMap<String, Ended>,
     /// The stopped containers that the plugin has refused since their last run, by id.
     pub(super) refused: BTreeSet<String>,
+    /// The last runs of the containers that were removed since the reconciler last asked.
+    pub(super) exits: Vec<Exit>,
     /// Name of a rootless container in our networks that has published ports.
     pub(super) published: Option<String>,
     /// Time of the last full reading.
@@ -101,6 +115,7 @@ impl Reading {
         }
         let earlier = std::mem::replace(&mut self.listed, listed);
         self.note_ends(&earlier);
+        self.note_removals(api, &earlier).await;
         let key = |it: &Listed| {
             (
                 it.id.clone(),
@@ -182,8 +197,44 @@ impl Reading {
         let before = self.listed.iter().find(|it| it.id == container.id)?;
         match before.restarts == container.restarts {
             true => before.restarted_after,
-            false => last_exit_code(api, &container.id, before.started_at).await,
+            false => Some(last_exit(api, &container.id, before.started_at).await?.0),
         }
+    }
+
+    /// Records how the containers have ended that were removed since the `earlier` list. A member counts as its pod.
+    async fn note_removals(&mut self, api: &Api, earlier: &[Listed]) {
+        let present = BTreeSet::from_iter(self.listed.iter().map(|it| &it.id));
+        let removed = earlier.iter().filter(|it| !present.contains(&it.id));
+        let owned = removed.filter_map(|it| Some((it, it.owner(earlier)?)));
+        let ours = owned.filter(|(_, owner)| self.is_ours(owner));
+        for (container, owner) in Vec::from_iter(ours.take(REMOVED_MAX)) {
+            let created = parse_time(&container.created).unwrap_or_default();
+            let since = container.started_at.max(created.as_secs().cast_signed());
+            let end = last_exit(api, &container.id, since).await;
+            let was_stopped = container.is_stopping()
+                || self
+                    .inspected
+                    .get(&container.id)
+                    .is_some_and(Inspected::is_stopped_by_user);
+            let mut end = end.filter(|(code, is_stopped)| {
+                !(*is_stopped || was_stopped || INTERRUPTED.contains(code))
+            });
+            // Podman can lose the event of a stop if the container removes itself, as those of Quadlet do.
+            let unit = container
+                .labels
+                .get(UNIT)
+                .filter(|_| matches!(api, Api::Root));
+            if let Some(unit) = unit.filter(|_| end.is_some()).cloned()
+                && tasks::blocking(move || has_no_restarts(&unit)).await
+            {
+                end = None;
+            }
+            self.exits.push(Exit {
+                container: owner.id.clone(),
+                code: end.map(|(code, _)| code),
+            });
+        }
+        self.exits.truncate(EXITS_MAX);
     }
 
     /// Records the containers that have stopped since the `earlier` list, and forgets those that run again.
@@ -214,7 +265,7 @@ impl Reading {
         container: &mut Listed,
         setting: ImageLabels,
     ) -> Result<(), EngineError> {
-        let setting = setting.for_container(crate::engines::parse_time(&container.created));
+        let setting = setting.for_container(parse_time(&container.created));
         let id = &container.image_id;
         // A container with `--rootfs` has no image.
         if Name::try_from(id.clone()).is_err() || !setting.needs_image(&container.labels) {
@@ -249,4 +300,19 @@ impl Reading {
 fn not_inspected(id: &str, error: &str) -> Fault {
     let id = format!("{id:.12}");
     codes::podman_cannot_inspect(&id, format!("{error:.200}")).of(Subject::Container(id))
+}
+
+/// Returns true if systemd confirms that it has not restarted a unit by itself since a command has started it.
+fn has_no_restarts(unit: &str) -> bool {
+    let output = program::find("systemctl").and_then(|systemctl| {
+        let mut command = program::command(&systemctl);
+        command.args(["show", "--property=LoadState,NRestarts", "--", unit]);
+        program::output(&mut command, "").ok()
+    });
+    output.is_some_and(|it| {
+        let text = String::from_utf8_lossy(&it.stdout);
+        ["LoadState=loaded", "NRestarts=0"]
+            .iter()
+            .all(|line| text.lines().any(|it| it == *line))
+    })
 }
