@@ -28,6 +28,8 @@ test("the page loads at both of its addresses, and only from its node", async (t
 
 test("the page of `networkdb ui` takes its secret from the address, and follows changes", async (t) => {
   const [agent] = await Agent.startChain(t, 1);
+  // The page opens the first network that has entries.
+  await agent.put("net1", "table1", [["key0", "value0"]]);
   const command = spawn(PROGRAM, ["ui", "--agent", new URL(agent.origin).host], { stdio: ["ignore", "pipe", "inherit"] });
   t.after(() => command.kill());
   const [line] = await once(createInterface({ input: command.stdout }), "line");
