@@ -35,6 +35,8 @@ KEPT = [
     r"^record _cluster ((network|service)-changes|service-ends) |^record \S+ (networks|definition|services) .*\.changes\[\]",
     # It names the networks that a host has created plain on purpose, so that no other one encrypts them.
     r"^record _cluster security plain/",
+    # A removed host stays out until it uses an invitation.
+    r"^record _cluster security revoked/\S+ .(address|may_return)=",
     # Clients may have cached the VIP of a removed service.
     r"^record _cluster freed-vips ",
     # Discovery updates its last lists only while a program reads them.
