@@ -28,11 +28,12 @@ pub(crate) const HANDSHAKES_MAX: u64 = 100;
 const PADDING: usize = 16;
 
 /// The addresses of the datagrams of a peer.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Path {
     pub(crate) endpoint: SocketAddr,
-    /// The address of this host to which the peer has sent. A NAT admits answers only from there.
-    pub(crate) source: Option<IpAddr>,
+    /// The address of this host to which the peer has sent, and the index of the link by which that has arrived. A NAT
+    /// admits answers only from that address.
+    pub(crate) source: Option<(IpAddr, u32)>,
 }
 
 /// The receiver of the datagrams to send.

@@ -373,7 +373,7 @@ fn only_a_fresh_and_authentic_datagram_changes_the_path() {
     let mut damaged = datagram.clone();
     damaged[20] ^= 1;
     let moved = Path {
-        source: Some(IpAddr::from([198, 51, 100, 1])),
+        source: Some((IpAddr::from([198, 51, 100, 1]), 2)),
         ..path(7)
     };
     for (from, datagram, expected) in [
