@@ -210,6 +210,10 @@ impl World {
             _ => was_open,
         };
         let may_miss = change.is_creation && is_new && (self.is_apart || is_forgotten);
+        // This call has confirmed the definition, so it may exist even if the call that wrote it fails.
+        if change.is_creation && !is_new && definition.is_none() {
+            self.open.insert(change.subject.clone());
+        }
         let is_open = match (change.is_creation, is_new) {
             // An older definition: the host had not received its removal. Or a later one may still arrive.
             (true, false) if !is_current || !is_held || was_open => return,
