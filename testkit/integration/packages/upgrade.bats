@@ -144,7 +144,7 @@ has_changed_over() {
     local pid
     pid=$(process_of "$1" wireguard) && cmp "/proc/$pid/exe" "$NEW" && is_locked_out "$pid" || return
     prints_no wireguard-go sh -c "ip netns pids tk-$HOSTS-$1 | xargs ps -o args= -p" || return
-    [ "$1" = 3 ] || prints_no wireguard as_root "$1" sh -c 'find /etc/systemd/system; systemctl list-units --state=failed,active'
+    [ "$1" = 3 ] || prints_no networkdb-wireguard as_root "$1" sh -c 'find /etc/systemd/system; systemctl list-units --state=failed,active'
 }
 
 # Upgrades a host as the manual says, and checks the cluster: upgrade HOST
