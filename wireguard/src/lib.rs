@@ -45,4 +45,4 @@ mod udp;
 pub use frame::MAC;
 pub use process::{Setup, run};
 pub use tap::{TUN, create as create_device, open as open_tun};
-pub use udp::{FindLink, bind};
+pub use udp::bind;

@@ -28,11 +28,11 @@ pub(crate) const HANDSHAKES_MAX: u64 = 100;
 const PADDING: usize = 16;
 
 /// The addresses of the datagrams of a peer.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Path {
     pub(crate) endpoint: SocketAddr,
-    /// The address of this host to which the peer has sent, and the index of the link by which that has arrived. A NAT
-    /// admits answers only from that address.
+    /// The address of this host to which the peer has sent, and the index of the link by which that has arrived. Answers
+    /// leave the same way, because a NAT admits no other address, and a VPN would drop this one.
     pub(crate) source: Option<(IpAddr, u32)>,
 }
 

@@ -33,7 +33,7 @@ use crate::merge::Merger;
 use crate::peers::Peers;
 use crate::segment::{self, Layout};
 use crate::split::split;
-use crate::udp::{FindLink, Udp};
+use crate::udp::Udp;
 use crate::{control, tap};
 
 /// Interval between two ticks of the timers.
@@ -114,13 +114,13 @@ impl Setup {
 }
 
 /// Runs WireGuard on the device that the first client of `listener` hands over, until that device is removed.
-pub fn run(listener: UnixListener, find_link: FindLink) -> io::Result<()> {
+pub fn run(listener: UnixListener) -> io::Result<()> {
     let mut agent = accept(&listener)?;
     let Some((setup, [device, socket])) = Setup::receive(&agent) else {
         // The request was meant for an earlier process, and has made systemd start this one.
         return agent.write_all(control::status(Err(Errno::NODEV)).as_bytes());
     };
-    let tunnel = Tunnel::new(setup, device.into(), socket.into(), find_link)?;
+    let tunnel = Tunnel::new(setup, device.into(), socket.into())?;
     let events = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK)?;
     let period = Itimerspec {
@@ -171,7 +171,6 @@ fn move_packets(tunnel: &Mutex<Tunnel>, events: &OwnedFd, timer: &OwnedFd) -> io
                 _ => {
                     rustix::io::read(timer, &mut [0; 8])?;
                     let Tunnel { peers, udp, .. } = &mut *tunnel;
-                    udp.forget_routes();
                     peers.tick(unix_time(), udp);
                 }
             }
@@ -181,7 +180,7 @@ fn move_packets(tunnel: &Mutex<Tunnel>, events: &OwnedFd, timer: &OwnedFd) -> io
 }
 
 impl Tunnel {
-    fn new(setup: Setup, device: File, socket: UdpSocket, find_link: FindLink) -> io::Result<Self> {
+    fn new(setup: Setup, device: File, socket: UdpSocket) -> io::Result<Self> {
         let has_tunnel_offload = setup.may_offload && test_tunnel_offload(&device, setup.local);
         tap::set_offloads(&device, has_tunnel_offload)?;
         let port = socket.local_addr()?.port();
@@ -189,7 +188,7 @@ impl Tunnel {
         info!(port, has_tunnel_offload, version, "WireGuard started");
         Ok(Self {
             device,
-            udp: Udp::new(socket, find_link),
+            udp: Udp::new(socket),
             port,
             peers: Peers::new(setup.mtu, unix_time()),
             merger: Merger::new(setup.local, has_tunnel_offload),

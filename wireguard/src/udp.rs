@@ -2,7 +2,6 @@
 //!
 //! `quinn-udp` does not fit: it forbids fragments, and gives up `UDP_SEGMENT` for good after any refused datagram.
 
-use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
@@ -26,10 +25,8 @@ const BUFFER_BYTES: usize = 8 << 20;
 const BATCH_BYTES_MAX: usize = 65_507;
 const BATCH_DATAGRAMS_MAX: usize = 64;
 
-/// Returns the index of the link by which the host sends packets from one address to another.
-pub type FindLink = Box<dyn FnMut(IpAddr, IpAddr) -> Option<u32> + Send>;
-
 /// The socket, and the datagrams that wait to be sent together.
+#[derive(Debug)]
 pub(crate) struct Udp {
     socket: UdpSocket,
     batch: Vec<u8>,
@@ -37,9 +34,6 @@ pub(crate) struct Udp {
     form: Option<(Path, usize)>,
     /// Room for the control messages of a call.
     control: Vec<u8>,
-    find_link: FindLink,
-    /// The outgoing links of the paths that were used since [`Self::forget_routes`].
-    links: BTreeMap<Path, Option<u32>>,
 }
 
 /// Opens the socket on all addresses of the network namespace.
@@ -72,20 +66,13 @@ pub fn bind(port: u16) -> io::Result<UdpSocket> {
 }
 
 impl Udp {
-    pub(crate) fn new(socket: UdpSocket, find_link: FindLink) -> Self {
+    pub(crate) fn new(socket: UdpSocket) -> Self {
         Self {
             socket,
             batch: Vec::new(),
             form: None,
             control: nix::cmsg_space!(in6_pktinfo, i32),
-            find_link,
-            links: BTreeMap::new(),
         }
-    }
-
-    /// Makes the next datagrams notice changed routes.
-    pub(crate) fn forget_routes(&mut self) {
-        self.links.clear();
     }
 
     /// Reads some datagrams of one sender. Returns `None` if none is waiting.
@@ -122,14 +109,9 @@ impl Udp {
 
     /// Sends the batch. What cannot be sent is lost, as on a congested link.
     pub(crate) fn flush(&mut self) {
-        let Some((mut path, size)) = self.form.take() else {
+        let Some((path, size)) = self.form.take() else {
             return;
         };
-        // As in the kernel's WireGuard, a source counts only on its own link. A VPN would drop it.
-        path.source = path.source.filter(|(ip, link)| {
-            let find = || (self.find_link)(*ip, path.endpoint.ip());
-            *self.links.entry(path).or_insert_with(find) == Some(*link)
-        });
         let is_refused = |sent: nix::Result<()>| sent.is_err_and(|it| it != Errno::EAGAIN);
         // The kernel refuses a batch if the card cannot compute checksums, or if the datagrams need fragments. It also
         // refuses a source address that the host has lost. Each depends on the route, so the next batch tries again.
@@ -152,10 +134,10 @@ impl Udp {
         let size = u16::try_from(size).map_err(|_| Errno::EMSGSIZE)?;
         let (v4, v6);
         let mut control = Vec::with_capacity(2);
-        match path.source.map(|it| it.0) {
-            Some(IpAddr::V4(ip)) => {
+        match path.source {
+            Some((IpAddr::V4(ip), link)) => {
                 v4 = in_pktinfo {
-                    ipi_ifindex: 0,
+                    ipi_ifindex: link.cast_signed(),
                     ipi_spec_dst: in_addr {
                         s_addr: ip.to_bits().to_be(),
                     },
@@ -163,9 +145,9 @@ impl Udp {
                 };
                 control.push(ControlMessage::Ipv4PacketInfo(&v4));
             }
-            Some(IpAddr::V6(ip)) => {
+            Some((IpAddr::V6(ip), link)) => {
                 v6 = in6_pktinfo {
-                    ipi6_ifindex: 0,
+                    ipi6_ifindex: link,
                     ipi6_addr: in6_addr {
                         s6_addr: ip.octets(),
                     },

@@ -112,16 +112,12 @@ pub(crate) fn find_route(
 
 /// Returns the message of `ip route get TO from FROM iif LINK`.
 pub(crate) fn forwarding_query(to: IpAddr, from: IpAddr, link: u32) -> RouteMessage {
-    let mut message = source_query(to, from);
-    message.attributes.push(RouteAttribute::Iif(link));
-    message
-}
-
-/// Returns the message of `ip route get TO from FROM`.
-pub(crate) fn source_query(to: IpAddr, from: IpAddr) -> RouteMessage {
     let mut message = route_query(to);
     message.header.source_prefix_length = IpNet::from(from).prefix_len();
-    message.attributes.push(RouteAttribute::Source(from.into()));
+    let source = RouteAttribute::Source(from.into());
+    message
+        .attributes
+        .extend([source, RouteAttribute::Iif(link)]);
     message
 }
 

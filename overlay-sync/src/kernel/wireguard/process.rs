@@ -16,9 +16,8 @@ use tracing::{info, warn};
 use wireguard_process::Setup;
 
 use super::{WireGuardError, control};
-use crate::kernel::sys::addresses::{find_route, source_query};
 use crate::kernel::sys::links::Link;
-use crate::kernel::sys::socket::{RequestError, Socket};
+use crate::kernel::sys::socket::RequestError;
 use crate::program::{self, resident};
 
 /// The program of the process.
@@ -39,11 +38,7 @@ pub(super) const TEST_VARIABLE: &str = "NETWORKDB_TEST_WIREGUARD";
 pub fn run() -> io::Result<()> {
     let (listener, _) = resident::take_socket(&[])?;
     resident::confine(c"networkdb-wg");
-    let mut socket = Socket::open()?;
-    // The kernel answers with an error if the host no longer has the address, or no route.
-    let find_link =
-        move |from, to| Some(find_route(&mut socket, source_query(to, from)).ok()??.link);
-    wireguard_process::run(listener.into(), Box::new(find_link))
+    wireguard_process::run(listener.into())
 }
 
 /// Describes all that is fixed for the life of a process. Its link has this text as its alias, and a process with
