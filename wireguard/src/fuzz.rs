@@ -1,14 +1,14 @@
 //! The fuzz target `wireguard`, and the pair of devices that it shares with the tests.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use gotatun::x25519::{PublicKey, StaticSecret};
 
 use crate::control;
-use crate::frame::{self, Offload};
+use crate::frame::{self, Offload, PACKET};
 use crate::ip::Header;
-use crate::merge::Merger;
+use crate::merge::{Merger, WAIT_MAX};
 use crate::peers::{Path, Peers, Wire};
 use crate::segment::Layout;
 use crate::split::split;
@@ -61,8 +61,9 @@ impl Pair {
 
     /// Returns the datagrams with which a host sends a packet.
     pub(crate) fn seal(&mut self, from: u8, packet: &[u8]) -> Sent {
-        let mut sent = Sent::new();
-        self.0[usize::from(from)].seal(packet, &[], &mut sent);
+        let (mut frame, mut sent) = ([&[0; PACKET], packet].concat(), Sent::new());
+        frame::encode(&mut frame, None);
+        self.0[usize::from(from)].seal(&mut frame, &mut sent);
         sent
     }
 }
@@ -82,12 +83,12 @@ pub(crate) fn path(host: u8) -> Path {
 
 /// Merges packets, and returns the frames.
 pub(crate) fn merge(packets: &[Vec<u8>], local: IpAddr, has_tunnel_offload: bool) -> Vec<Vec<u8>> {
-    let mut frames = Vec::new();
+    let (mut frames, now) = (Vec::new(), Instant::now());
     let mut merger = Merger::new(local, has_tunnel_offload);
     for packet in packets {
-        merger.push(packet, |it| frames.push(it.to_vec()));
+        merger.push(packet, now, |it| frames.push(it.to_vec()));
     }
-    merger.flush(|it| frames.push(it.to_vec()));
+    merger.flush_if_due(now + WAIT_MAX, |it| frames.push(it.to_vec()));
     frames
 }
 

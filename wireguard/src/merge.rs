@@ -4,10 +4,16 @@
 //! The kernel does not verify the checksums of a merged frame. WireGuard has verified each packet.
 
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use crate::frame::{self, PACKET, Segments};
 use crate::ip::{self, Header, PACKET_MAX, TCP, UDP};
 use crate::segment::{ACK, FLAGS, Layout, PSH, TCP_CHECKSUM, UDP_CHECKSUM};
+
+/// Longest time that a segment waits for its successors. The socket is often empty in the middle of a sender's frame,
+/// and each part that is written alone costs a pass through the kernel and an acknowledgement. Linux ends each frame
+/// and each write with the flag PSH, so complete messages do not wait.
+pub(crate) const WAIT_MAX: Duration = Duration::from_micros(100);
 
 /// Collects the segments of one frame.
 #[derive(Debug)]
@@ -31,6 +37,8 @@ struct Run {
     layout: Layout,
     /// Size of the first payload in bytes. Only the last one may be smaller.
     size: usize,
+    /// The time at which the frame is written even if it is not complete.
+    due: Instant,
 }
 
 impl Merger {
@@ -46,7 +54,7 @@ impl Merger {
     }
 
     /// Takes a packet with a valid IP header, and calls `write` with the frames that are complete.
-    pub(crate) fn push(&mut self, packet: &[u8], mut write: impl FnMut(&[u8])) {
+    pub(crate) fn push(&mut self, packet: &[u8], now: Instant, mut write: impl FnMut(&[u8])) {
         let Some(layout) = Layout::find(packet).filter(|it| self.may_merge(packet, it)) else {
             self.flush(&mut write);
             self.frame.extend_from_slice(packet);
@@ -63,8 +71,8 @@ impl Merger {
         let run = self.run.filter(continues).unwrap_or_else(|| {
             self.flush(&mut write);
             self.frame.extend_from_slice(headers);
-            let size = payload.len();
-            *self.run.insert(Run { layout, size })
+            let (size, due) = (payload.len(), now + WAIT_MAX);
+            *self.run.insert(Run { layout, size, due })
         });
         self.frame.extend_from_slice(payload);
         let push = headers[layout.tcp + FLAGS] & PSH;
@@ -77,9 +85,23 @@ impl Merger {
         layout.clear_variable(&mut self.expected);
     }
 
+    /// Calls `write` with the segments that have waited too long. Returns the time for which others may still wait.
+    pub(crate) fn flush_if_due(
+        &mut self,
+        now: Instant,
+        write: impl FnMut(&[u8]),
+    ) -> Option<Duration> {
+        let due = self.run?.due;
+        if now < due {
+            return Some(due - now);
+        }
+        self.flush(write);
+        None
+    }
+
     /// Calls `write` with the segments that wait for a successor, if there are any.
-    pub(crate) fn flush(&mut self, write: impl FnMut(&[u8])) {
-        let Some(Run { layout, size }) = self.run.take() else {
+    fn flush(&mut self, write: impl FnMut(&[u8])) {
+        let Some(Run { layout, size, .. }) = self.run.take() else {
             return;
         };
         let packet = &mut self.frame[PACKET..];

@@ -18,8 +18,10 @@ use gotatun::packet::{Packet, WgKind};
 use gotatun::tun::MtuWatcher;
 use gotatun::x25519::{PublicKey, StaticSecret};
 
+use crate::frame::PACKET;
 use crate::ip::Header;
 use crate::routes::{Key, Routes};
+use crate::split::split;
 
 /// Handshakes in a second from one address, above which the sender must first answer a cookie.
 pub(crate) const HANDSHAKES_MAX: u64 = 100;
@@ -151,24 +153,28 @@ impl Peers {
         }
     }
 
-    /// Encrypts a packet, given in two parts, for the peer that has its destination. Without a session, the packet
-    /// waits for a handshake.
-    pub(crate) fn seal(&mut self, headers: &[u8], payload: &[u8], wire: &mut impl Wire) {
-        let key = Header::parse(headers).and_then(|it| self.routes.find(it.destination));
+    /// Encrypts the packets of a frame for the peer that has their destination. Without a session, they wait for a
+    /// handshake.
+    pub(crate) fn seal(&mut self, frame: &mut [u8], wire: &mut impl Wire) {
+        let header = frame.get(PACKET..).and_then(Header::parse);
+        let key = header.and_then(|it| self.routes.find(it.destination));
         let peer = key.and_then(|key| self.all.get_mut(key));
         let Some(peer) = peer.filter(|it| it.path.is_some()) else {
             return;
         };
-        self.buffer.extend_from_slice(headers);
-        self.buffer.extend_from_slice(payload);
-        // `Tunn` could pad the packet, but would allocate for that.
-        let length = self.buffer.len();
-        let padded = length.next_multiple_of(PADDING).min(self.mtu.get().into());
-        self.buffer.resize(padded.max(length), 0);
-        let packet = Packet::from_bytes(self.buffer.split());
-        if let Some(message) = peer.tunn.handle_outgoing_packet(packet, None) {
-            peer.send(message, &mut self.indexes, wire);
-        }
+        let mtu = self.mtu.get().into();
+        split(frame, |headers, payload| {
+            self.buffer.extend_from_slice(headers);
+            self.buffer.extend_from_slice(payload);
+            // `Tunn` could pad the packet, but would allocate for that.
+            let length = self.buffer.len();
+            let padded = length.next_multiple_of(PADDING).min(mtu);
+            self.buffer.resize(padded.max(length), 0);
+            let packet = Packet::from_bytes(self.buffer.split());
+            if let Some(message) = peer.tunn.handle_outgoing_packet(packet, None) {
+                peer.send(message, &mut self.indexes, wire);
+            }
+        });
     }
 
     /// Handles a datagram. Returns the packet in it, without its padding.

@@ -12,10 +12,10 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use rustix::event::epoll;
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -32,7 +32,6 @@ use crate::ip::PACKET_MAX;
 use crate::merge::Merger;
 use crate::peers::Peers;
 use crate::segment::{self, Layout};
-use crate::split::split;
 use crate::udp::Udp;
 use crate::{control, tap};
 
@@ -51,11 +50,6 @@ const REQUEST_BYTES_MAX: u64 = 16 << 20;
 /// A turn of one direction ends after this many reads or bytes, so that the other direction is not starved.
 const TURN_READS: usize = 64;
 const TURN_BYTES: usize = 256 << 10;
-
-/// The sources of events.
-const DEVICE: u64 = 0;
-const SOCKET: u64 = 1;
-const TIMER: u64 = 2;
 
 /// The settings that are fixed for the life of a process.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -121,62 +115,72 @@ pub fn run(listener: UnixListener) -> io::Result<()> {
         return agent.write_all(control::status(Err(Errno::NODEV)).as_bytes());
     };
     let tunnel = Tunnel::new(setup, device.into(), socket.into())?;
-    let events = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK)?;
     let period = Itimerspec {
         it_interval: TICK,
         it_value: TICK,
     };
     timerfd_settime(&timer, TimerfdTimerFlags::empty(), &period)?;
-    for (source, id) in [
-        (tunnel.device.as_fd(), DEVICE),
-        (tunnel.udp.as_fd(), SOCKET),
-        (timer.as_fd(), TIMER),
-    ] {
-        epoll::add(
-            &events,
-            source,
-            epoll::EventData::new_u64(id),
-            epoll::EventFlags::IN,
-        )?;
-    }
+    // The loop waits for these without the lock.
+    let sources = [
+        tunnel.udp.as_fd().try_clone_to_owned()?,
+        tunnel.device.as_fd().try_clone_to_owned()?,
+        timer,
+    ];
     let tunnel = Arc::new(Mutex::new(tunnel));
     let shared = Arc::clone(&tunnel);
     // If this thread ends, the probes of the agent fail, and the agent replaces the process.
     thread::Builder::new().spawn(move || serve(&listener, &shared))?;
     agent.write_all(control::status(Ok(())).as_bytes())?;
     drop(agent);
-    move_packets(&tunnel, &events, &timer)
+    move_packets(&tunnel, &sources)
 }
 
-fn move_packets(tunnel: &Mutex<Tunnel>, events: &OwnedFd, timer: &OwnedFd) -> io::Result<()> {
+/// `sources` are the socket, the device and the timer.
+fn move_packets(tunnel: &Mutex<Tunnel>, sources: &[OwnedFd; 3]) -> io::Result<()> {
     let mut buffer = vec![0; PACKET + PACKET_MAX + 1];
-    let mut ready = [MaybeUninit::uninit(); 3];
+    let mut events = sources.each_ref().map(|it| PollFd::new(it, PollFlags::IN));
+    let mut timeout = None;
     loop {
-        let ready = match epoll::wait(events, &mut ready, None) {
+        match poll(&mut events, timeout.as_ref()) {
             Err(Errno::INTR) => continue,
-            ready => ready?.0,
+            polled => polled?,
         };
+        let [has_datagrams, has_frames, is_tick] =
+            events.each_ref().map(|it| !it.revents().is_empty());
         let mut tunnel = tunnel.lock();
-        for event in ready {
-            match event.data.u64() {
-                DEVICE => match tunnel.send_turn(&mut buffer) {
-                    Err(Errno::BADFD | Errno::FAULT) => {
-                        info!("the device was removed");
-                        return Ok(());
-                    }
-                    sent => sent?,
-                },
-                SOCKET => tunnel.receive_turn(&mut buffer),
-                _ => {
-                    rustix::io::read(timer, &mut [0; 8])?;
-                    let Tunnel { peers, udp, .. } = &mut *tunnel;
-                    peers.tick(unix_time(), udp);
-                }
-            }
-            tunnel.udp.flush();
+        if has_datagrams {
+            tunnel.receive_turn(&mut buffer);
         }
+        if has_frames {
+            match tunnel.send_turn(&mut buffer) {
+                Err(Errno::BADFD | Errno::FAULT) => {
+                    info!("the device was removed");
+                    return Ok(());
+                }
+                sent => sent?,
+            }
+        }
+        let Tunnel {
+            device,
+            udp,
+            peers,
+            merger,
+            ..
+        } = &mut *tunnel;
+        if is_tick {
+            rustix::io::read(&sources[2], &mut [0; 8])?;
+            peers.tick(unix_time(), udp);
+        }
+        udp.flush();
+        let wait = merger.flush_if_due(Instant::now(), |frame| write(device, frame));
+        timeout = wait.and_then(|it| Timespec::try_from(it).ok());
     }
+}
+
+/// A frame that the kernel refuses is lost, for example while the device is down.
+fn write(mut device: &File, frame: &[u8]) {
+    drop(device.write(frame));
 }
 
 impl Tunnel {
@@ -204,9 +208,7 @@ impl Tunnel {
                 Err(Errno::AGAIN | Errno::INVAL) => break,
                 read => read?.min(buffer.len()),
             };
-            split(&mut buffer[..length], |headers, payload| {
-                self.peers.seal(headers, payload, &mut self.udp);
-            });
+            self.peers.seal(&mut buffer[..length], &mut self.udp);
             total += length;
             if total >= TURN_BYTES {
                 break;
@@ -217,24 +219,23 @@ impl Tunnel {
 
     /// Decrypts the datagrams that wait in the socket.
     fn receive_turn(&mut self, buffer: &mut [u8]) {
-        // A frame that the kernel refuses is lost, for example while the device is down.
-        let write = |frame: &[u8]| drop((&self.device).write(frame));
+        let write = |frame: &[u8]| write(&self.device, frame);
         let mut total = 0;
         for _ in 0..TURN_READS {
             let Some((path, datagrams)) = self.udp.receive(buffer) else {
                 break;
             };
+            let now = Instant::now();
             for datagram in datagrams {
                 total += datagram.len();
                 if let Some(packet) = self.peers.open(path, datagram, &mut self.udp) {
-                    self.merger.push(&packet, write);
+                    self.merger.push(&packet, now, write);
                 }
             }
             if total >= TURN_BYTES {
                 break;
             }
         }
-        self.merger.flush(write);
     }
 }
 

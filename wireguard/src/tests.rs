@@ -1,7 +1,7 @@
 //! Tests of the pure modules. The packets that they expect are built here from the RFCs, without the code under test.
 
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use crate::control::answer;
 use crate::frame::{self, PACKET};
 use crate::fuzz::{self, MTU, Pair, Sent, check_merge, key, merge, path, split_all};
+use crate::merge::{Merger, WAIT_MAX};
 use crate::peers::{HANDSHAKES_MAX, Path};
 use crate::segment::{ACK, FIN, Layout, PSH, sample};
 
@@ -277,6 +278,24 @@ fn merged_frame_is_at_most_one_largest_packet() {
 }
 
 #[test]
+fn only_an_unfinished_frame_waits_and_later_segments_do_not_prolong_that() {
+    let (start, half) = (Instant::now(), WAIT_MAX / 2);
+    let (mut merger, mut frames) = (Merger::new(PLAIN.destination(), true), Vec::new());
+    let packets = PLAIN.segments(&[7; 40], 10, ACK | PSH);
+    let mut step = |packet: Option<&Vec<u8>>, now| {
+        let mut write = |it: &[u8]| frames.push(it.to_vec());
+        packet.inspect(|it| merger.push(it, now, &mut write));
+        (merger.flush_if_due(now, write), frames.len())
+    };
+    assert_eq!(step(packets.first(), start), (Some(WAIT_MAX), 0));
+    assert_eq!(step(packets.get(1), start + half), (Some(half), 0));
+    assert_eq!(step(None, start + WAIT_MAX), (None, 1));
+    assert_eq!(step(packets.get(2), start + WAIT_MAX), (Some(WAIT_MAX), 1));
+    assert_eq!(step(packets.get(3), start + WAIT_MAX), (None, 2));
+    assert_eq!(split_all(&frames), packets);
+}
+
+#[test]
 fn packets_stay_single_if_they_are_relayed_or_the_kernel_lacks_the_offload() {
     let count = |flow: Flow, local, has_offload| {
         merge(&flow.segments(&[7; 30], 10, ACK), local, has_offload).len()
@@ -345,7 +364,7 @@ fn packet_needs_an_allowed_destination_and_source() {
 
 #[test]
 fn longest_prefix_selects_one_of_hundreds_of_peers() {
-    let [mut peers, _] = Pair::new(&["2.0.0.0/8"]).0;
+    let mut pair = Pair::new(&["2.0.0.0/8"]);
     let lines = (2..=254).flat_map(|host| {
         let (key, endpoint) = (hex::encode(key(host)), path(host).endpoint);
         [format!(
@@ -355,14 +374,13 @@ fn longest_prefix_selects_one_of_hundreds_of_peers() {
     answer(
         &format!("set=1\n{}", String::from_iter(lines)),
         1,
-        &mut peers,
+        &mut pair.0[0],
         &mut Sent::new(),
     );
     for (address, host) in [(77, 77), (254, 254), (255, 1)] {
-        let (mut packet, mut sent) = (PLAIN.packet(b"x", ACK, false), Sent::new());
+        let mut packet = PLAIN.packet(b"x", ACK, false);
         packet[19] = address;
-        peers.seal(&packet, &[], &mut sent);
-        assert_eq!(sent[0].0, path(host));
+        assert_eq!(pair.seal(0, &packet)[0].0, path(host));
     }
 }
 

@@ -20,6 +20,7 @@ use lab::hosts::{Hosts, enter_file, run_in};
 use rustix::net::sockopt::set_tcp_congestion;
 use rustix::param::clock_ticks_per_second;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use socket2::{Domain, Socket, Type};
 
 use super::engine::{Engine, is_skipped};
 use super::figure::{Report, Unit};
@@ -241,10 +242,13 @@ pub(super) fn serve(mut client: TcpStream) -> io::Result<()> {
 }
 
 pub(super) fn open(to: SocketAddr, kind: u8) -> io::Result<TcpStream> {
-    let mut server = TcpStream::connect_timeout(&to, Duration::from_secs(5))?;
+    let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
+    // The default of most distributions. BBR paces by timers, whose cost would hide that of the network. A connection that has
+    // begun with BBR keeps those timers.
+    set_tcp_congestion(&socket, "cubic")?;
+    socket.connect_timeout(&to.into(), Duration::from_secs(5))?;
+    let mut server = TcpStream::from(socket);
     server.set_nodelay(true)?;
-    // The default of most distributions. BBR paces by timers, whose cost would hide that of the network.
-    set_tcp_congestion(&server, "cubic")?;
     server.set_read_timeout(Some(SOON))?;
     server.write_all(&[kind])?;
     Ok(server)
