@@ -38,7 +38,7 @@ const OPEN_MAX: usize = 1_024;
 const DOUBLINGS: u32 = 3;
 /// Longest time that a caller can wait until other nodes hold a write.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// Time for which the status lists a node that has not replied to a request.
+/// Longest time for which the status lists a node that has not replied to a request.
 const SILENT_TIME: Duration = Duration::from_secs(600);
 /// Interval at which such a node is asked again.
 const RECHECK: Duration = Duration::from_secs(3);
@@ -187,23 +187,30 @@ impl Requests {
         )
     }
 
+    /// Returns the time for which a node counts as silent, and is asked again. The question must not outlive the
+    /// tombstone of its entry.
+    fn silent_time(&self) -> Duration {
+        SILENT_TIME.min(self.config.reap_interval / 2)
+    }
+
     /// Records the nodes that let a consent request time out.
     pub(super) fn add_silent(&mut self, nodes: &[NodeId], cluster: &ClusterState, now: Instant) {
-        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < SILENT_TIME;
+        let time = self.silent_time();
+        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < time;
         self.silent.retain(|_, (at, _)| is_recent(at));
         let with_epoch = |node: &NodeId| Some((node.clone(), (now, cluster.epoch_of(node)?)));
         self.silent.extend(nodes.iter().filter_map(with_epoch));
     }
 
-    /// Returns the nodes that let a consent request time out within the last ten minutes, and have neither replied to
-    /// one nor restarted since.
+    /// Returns the nodes that let a consent request time out recently, and have neither replied to one nor restarted
+    /// since.
     pub(super) fn silent(
         &self,
         cluster: &ClusterState,
         now: Instant,
     ) -> impl Iterator<Item = &NodeId> {
         self.silent.iter().filter_map(move |(node, (at, epoch))| {
-            let is_recent = now.saturating_duration_since(*at) < SILENT_TIME;
+            let is_recent = now.saturating_duration_since(*at) < self.silent_time();
             (is_recent && cluster.epoch_of(node) == Some(*epoch)).then_some(node)
         })
     }
@@ -341,7 +348,7 @@ impl Engine {
     /// Keeps a consent request that has timed out, before its entry is withdrawn.
     fn keep_unanswered(&mut self, number: u64, request: &Request, now: Instant) {
         if let Some(message) = self.store_request(number, request, now) {
-            let until = now + SILENT_TIME.min(self.requests.config.reap_interval / 2);
+            let until = now + self.requests.silent_time();
             self.requests.unanswered = Some(Unanswered {
                 number,
                 message,
