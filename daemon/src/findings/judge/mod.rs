@@ -36,9 +36,6 @@ pub(super) fn judge(facts: &Facts) -> Verdict {
     let mut causes = of_cluster(facts);
     machine::causes(facts, &mut causes);
     ways::causes(facts, &mut causes);
-    // A removed host keeps its callers out, so no port is to blame.
-    causes
-        .retain(|it| !facts.awaits_invitation || it.coded.code.function != "caller_without_tunnel");
     let new = || Cause::new("new", codes::only_new_members());
     causes.extend(facts.has_only_new_members.then(new));
     drain::explain(facts, &mut causes);

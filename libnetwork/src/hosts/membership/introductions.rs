@@ -86,14 +86,19 @@ impl Introductions {
     }
 
     /// Returns the hosts whose join requests have had no effect for some time, each with the source address of its
-    /// requests.
-    pub(super) fn callers(&self, map: &HostMap, uptime: Duration) -> Vec<(NodeTag, IpAddr)> {
+    /// requests. The time in which this host `is_removed` does not count, because it then keeps its callers out itself.
+    pub(super) fn callers(
+        &self,
+        map: &HostMap,
+        uptime: Duration,
+        is_removed: bool,
+    ) -> Vec<(NodeTag, IpAddr)> {
         let mut all = self.all.lock();
         let waiting = all.iter_mut().filter_map(|(tag, it)| {
             let (Origin::Request(source), last) = (it.origin, it.since.unwrap_or(uptime)) else {
                 return None;
             };
-            let is_waiting = uptime < last + CALLER_TIME && !map.is_up_by_tag(*tag);
+            let is_waiting = !is_removed && uptime < last + CALLER_TIME && !map.is_up_by_tag(*tag);
             it.waiting_since = it.waiting_since.or(Some(last)).filter(|_| is_waiting);
             (last >= it.waiting_since? + WAITING_MAX).then_some((*tag, source))
         });

@@ -292,7 +292,11 @@ impl Task {
         if let Some(tunnels) = membership.0.tunnels.get() {
             let callers = caller_faults(
                 &map,
-                &membership.0.introductions.callers(&map, status.uptime),
+                &membership.0.introductions.callers(
+                    &map,
+                    status.uptime,
+                    membership.awaits_invitation(),
+                ),
                 tunnels.endpoint.port(),
             );
             self.report("callers", "WireGuard", callers);

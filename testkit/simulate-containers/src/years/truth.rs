@@ -195,6 +195,10 @@ impl World {
                 let is_named = |it: &&String| Some(it.as_str()) == argument(cause, "addresses");
                 self.assigned.iter().filter(is_named).count() > 1 && !self.excused.is_empty()
             }
+            // An invitation does not reach a host that has rotated its key meanwhile.
+            "host_removed_until_join" => self
+                .mistaken
+                .contains(&self.machines[place].agent.db.id().tag()),
             "state_not_stored" => self.machines[place].frozen.is_some(),
             "rotation_unfinished" => {
                 self.has_failed_rotation
