@@ -64,9 +64,12 @@ async fn follow(definitions: &Definitions, data_path: &DataPathParts) -> Result<
     set_networks(&mut members, definitions, data_path);
     loop {
         set_hosts(&mut members, hosts.map(), has_waited);
-        data_path.firewall.set_members(members.clone());
+        let mut current = members.clone();
+        // The peers of a hidden host learn its endpoint from its datagrams, and a VPN drops those with another source.
+        current.wireguard.take_if(|_| hosts.map().needs_tunnels());
+        data_path.firewall.set_members(current);
         tokio::select! {
-            () = hosts.changed_in(|it| Some(Sender::of(it))) => {}
+            () = hosts.changed_in(|it| Some((Sender::of(it), it.is_hidden()))) => {}
             () = &mut start, if !has_waited => has_waited = true,
             changed = networks.changed() => {
                 changed?;

@@ -78,11 +78,10 @@ async fn create(
     let able = issuers(&rpc).await?;
     let own = rpc.parts.db.id();
     let map = rpc.parts.definitions.membership.map();
-    let is_hidden = |it: &HostEntry| it.site.as_ref().is_some_and(|it| it.is_inner);
-    let behind_nat = map.get(own).is_some_and(is_hidden);
+    let behind_nat = map.get(own).is_some_and(HostEntry::is_hidden);
     let reachable = able
         .iter()
-        .filter(|it| behind_nat && map.get(it).is_some_and(|it| it.is_up() && !is_hidden(it)));
+        .filter(|it| behind_nat && map.get(it).is_some_and(|it| it.is_up() && !it.is_hidden()));
     let mut failures = Vec::new();
     for node in reachable.take(ISSUERS_MAX).chain([own]) {
         let request = Request::Invite {

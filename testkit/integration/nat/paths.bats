@@ -144,6 +144,7 @@ load mesh
     commands_work 1
 }
 
+# bats test_tags=kernel
 @test "a member with a public address turns a VPN on and off" {
     mixed_cluster server public
     containers 1 2

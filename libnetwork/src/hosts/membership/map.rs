@@ -142,7 +142,8 @@ impl HostEntry {
     }
 
     /// Returns true if other hosts reach the host only through the tunnels.
-    pub(super) fn is_hidden(&self) -> bool {
+    #[must_use]
+    pub fn is_hidden(&self) -> bool {
         self.site.as_ref().is_some_and(|it| it.is_inner)
     }
 

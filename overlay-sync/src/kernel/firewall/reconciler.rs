@@ -88,7 +88,7 @@ pub struct Members {
     pub segments: BTreeSet<(u16, Vni)>,
     /// Subnets for which no packet of a container may leave this host in the clear.
     pub encrypted: Vec<IpNet>,
-    /// Tunnel address and port of WireGuard, if it carries a network.
+    /// Address and port from which WireGuard must send. `None` leaves the choice to the routes.
     pub wireguard: Option<SocketAddr>,
 }
 

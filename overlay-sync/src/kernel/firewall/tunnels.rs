@@ -94,7 +94,7 @@ pub(super) struct Filter {
     pub(super) members: BTreeSet<IpAddr>,
     /// Subnets of the encrypted networks. None overlaps another.
     pub(super) encrypted: Vec<IpNet>,
-    /// Tunnel address and port of WireGuard, if it carries a network.
+    /// Address and port from which WireGuard must send.
     pub(super) wireguard: Option<SocketAddr>,
     pub(super) paths: Paths,
 }
