@@ -1,7 +1,7 @@
 //! The fuzz target `wireguard`, and the pair of devices that it shares with the tests.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use gotatun::x25519::{PublicKey, StaticSecret};
 
@@ -83,7 +83,7 @@ pub(crate) fn path(host: u8) -> Path {
 
 /// Merges packets, and returns the frames.
 pub(crate) fn merge(packets: &[Vec<u8>], local: IpAddr, has_tunnel_offload: bool) -> Vec<Vec<u8>> {
-    let (mut frames, now) = (Vec::new(), Instant::now());
+    let (mut frames, now) = (Vec::new(), crate::process::now());
     let mut merger = Merger::new(local, has_tunnel_offload);
     for packet in packets {
         merger.push(packet, now, |it| frames.push(it.to_vec()));

@@ -173,7 +173,7 @@ fn move_packets(tunnel: &Mutex<Tunnel>, sources: &[OwnedFd; 3]) -> io::Result<()
             peers.tick(unix_time(), udp);
         }
         udp.flush();
-        let wait = merger.flush_if_due(Instant::now(), |frame| write(device, frame));
+        let wait = merger.flush_if_due(now(), |frame| write(device, frame));
         timeout = wait.and_then(|it| Timespec::try_from(it).ok());
     }
 }
@@ -225,7 +225,7 @@ impl Tunnel {
             let Some((path, datagrams)) = self.udp.receive(buffer) else {
                 break;
             };
-            let now = Instant::now();
+            let now = now();
             for datagram in datagrams {
                 total += datagram.len();
                 if let Some(packet) = self.peers.open(path, datagram, &mut self.udp) {
@@ -295,6 +295,11 @@ fn accept(listener: &UnixListener) -> io::Result<UnixStream> {
     client.set_read_timeout(Some(CLIENT_MAX))?;
     client.set_write_timeout(Some(CLIENT_MAX))?;
     Ok(client)
+}
+
+#[expect(clippy::disallowed_methods, reason = "this module is the driver")]
+pub(crate) fn now() -> Instant {
+    Instant::now()
 }
 
 fn unix_time() -> Duration {

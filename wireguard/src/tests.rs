@@ -1,7 +1,7 @@
 //! Tests of the pure modules. The packets that they expect are built here from the RFCs, without the code under test.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -279,7 +279,7 @@ fn merged_frame_is_at_most_one_largest_packet() {
 
 #[test]
 fn only_an_unfinished_frame_waits_and_later_segments_do_not_prolong_that() {
-    let (start, half) = (Instant::now(), WAIT_MAX / 2);
+    let (start, half) = (crate::process::now(), WAIT_MAX / 2);
     let (mut merger, mut frames) = (Merger::new(PLAIN.destination(), true), Vec::new());
     let packets = PLAIN.segments(&[7; 40], 10, ACK | PSH);
     let mut step = |packet: Option<&Vec<u8>>, now| {
