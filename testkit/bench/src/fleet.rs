@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::TcpListener;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::thread::scope;
+use std::thread::{scope, spawn};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -107,6 +108,9 @@ impl Fleet {
         attach.extend(["--name", &name, "--netns", &path]);
         if host <= REPLICAS {
             attach.extend(["--service", "web"]);
+            // `status` reports a replica that listens on no port. The thread ends with the process of the row.
+            let listener = container.enter(|| TcpListener::bind("0.0.0.0:80"))??;
+            spawn(move || listener.incoming().for_each(drop));
         }
         repeat(&attach).map(drop)
     }
