@@ -312,6 +312,8 @@ time.sleep(600)" 3>&- &
     cut_off 10.77.0.102 10.77.0.5
     cut_off 10.77.0.103 10.77.0.2
     cut_off 10.77.0.103 10.77.0.102
+    # The hosts 1 and 4 would find each other by IPv6.
+    on_switch 'nft add rule bridge cuts cuts ether type ip6 drop'
     eventually sees 1 alive 4
     named_up 3 "$(token_of 4)"
     on 3 networkdb down

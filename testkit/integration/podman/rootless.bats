@@ -260,8 +260,9 @@ from_manual() {
     start deploy broken --network app --cap-add NET_ADMIN
     deploy podman exec broken sh -c 'busybox ip link delete gw0; busybox ip link set eth0 down mtu 600'
     local note
-    for note in 'container twin has no effect' 'several projects' 'asks for the scheduler rr' 'endpoint "?altered"? is unreachable' 'none is ready' 'serves nobody'; do
-        patiently shows "rootless Podman of user deploy: .*$note" root networkdb status
+    # The text of `status` has only the first of so many notes.
+    for note in 'container twin has no effect' 'several projects' 'asks for the scheduler rr' 'endpoint .*altered.* is unreachable' 'none is ready' 'serves nobody'; do
+        patiently shows "rootless Podman of user deploy: .*$note" root networkdb status -o json
     done
     patiently shows 'rootless Podman of user deploy: port 27/tcp .* serves nobody' on 2 networkdb status
     throughout 5 root networkdb status --all
