@@ -65,7 +65,9 @@ disturb() {
         4) in_system "$1" systemctl kill --signal KILL networkdb-shim ;;
         5) in_system "$1" systemctl kill --signal STOP networkdb
             in_system "$1" docker restart "free$1" || true
-            in_system "$1" systemctl kill --signal CONT networkdb ;;
+            in_system "$1" systemctl kill --signal CONT networkdb
+            # Docker 20.10 records the failed restart as a stop, so the agent only reports the container.
+            [[ $(in_system "$1" docker version -f '{{.Server.Version}}') != 20.* ]] || eventually in_system "$1" docker start "free$1" ;;
         6) power_off "$1"
             boot "$1" ;;
         7) in_system "$1" docker rm -f "free$1"

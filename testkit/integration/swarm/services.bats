@@ -163,7 +163,8 @@ END
     at 1 docker service create --quiet --detach --no-resolve-image --name broken --network app --restart-delay 1s \
         --constraint node.hostname==host2 box sh -c 'sleep 1; exit 9'
     eventually --within 90 fails_with 'container broken.1 of service broken keeps crashing, with exit code 9' at 2 networkdb status
-    eventually prints '^broken .* 0/1 .*broken\.1.* [(]exit code 9[)]$' at 3 networkdb service ls
+    lists_crash() { at 3 networkdb service ls | grep -E '^broken .* 0/1 .*broken\.1.* \(exit code 9\)$'; }
+    eventually lists_crash
     service rm broken
     eventually --within 70 at 2 networkdb status
 }
