@@ -119,10 +119,10 @@ gets_clear_frame() {
     prints_no "$third" on 2 networkdb node ls
     gets_no_reply c3 10.50.0.12
 
-    run join 3
-    await_remedy 'host-removed' on 3
+    # The host knows of its removal only if that was sent before the host counted as down.
+    fails_with 'first run: networkdb leave --force' join 3
     gets_no_reply c3 10.50.0.11
-    on 3 sh -ec "$REMEDY"
+    on 3 networkdb leave --force
     prints_no wireguard on 3 ls /run/networkdb/netns
     join 3
     eventually restore 3
