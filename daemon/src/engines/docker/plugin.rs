@@ -308,7 +308,7 @@ impl Agent {
             true => self.ask(call, body).await,
             false => Err(anyhow!("the address is not released yet")),
         };
-        answer.map_err(|_| anyhow!("the networkdb agent does not answer; containers with a restart policy start when it is back"))
+        answer.map_err(|_| anyhow!("the networkdb agent does not answer; when it is back, it starts containers with a restart policy, unless Docker records them as stopped"))
     }
 
     /// Returns the current timeout for reaching the agent.

@@ -195,7 +195,7 @@ impl World {
                 let is_named = |it: &&String| Some(it.as_str()) == argument(cause, "addresses");
                 self.assigned.iter().filter(is_named).count() > 1 && !self.excused.is_empty()
             }
-            // An invitation does not reach a host that has rotated its key meanwhile.
+            // An invitation does not reach a host that has rotated its key since its removal.
             "host_removed_until_join" => self
                 .mistaken
                 .contains(&self.machines[place].agent.db.id().tag()),
