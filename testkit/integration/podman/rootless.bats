@@ -434,6 +434,38 @@ END
     eventually prints_no 'it was disconnected' root networkdb status
 }
 
+@test "a Quadlet unit is reported if it keeps crashing, and not if its user restarts it again and again" {
+    unit() {
+        deploy sh -c "mkdir -p .config/containers/systemd; cat >.config/containers/systemd/$1.container" <<END
+[Quadlet]
+DefaultDependencies=false
+[Unit]
+StartLimitIntervalSec=0
+[Container]
+ContainerName=$1
+Image=localhost/box
+Network=app
+Exec=sh -c "$2"
+[Service]
+Restart=always
+RestartSec=1
+$3
+END
+        deploy sh -c "systemctl --user daemon-reload && systemctl --user start --no-block $1"
+    }
+    # Podman has no event of this stop. It can also lose that of its own.
+    unit quick "trap 'exit 1' TERM; sleep 1000 & wait" $'ExecStop=-podman exec quick sh -c "kill 1"\nExecStop=sleep 1'
+    for _ in {1..8}; do
+        eventually shows '^quick ' root networkdb ps
+        deploy systemctl --user restart quick
+        prints_no 'keeps crashing' root sh -c 'networkdb status --all || true'
+    done
+    unit broken 'sleep 2; exit 7' ''
+    eventually --within 90 shows 'container broken.* keeps crashing, with exit code 7' root sh -c 'networkdb status --all || true'
+    prints_no 'quick.* keeps crashing' root networkdb events
+    deploy sh -c 'systemctl --user stop quick broken; rm .config/containers/systemd/*.container'
+}
+
 @test "containers outlive a restart of the agent, and a Quadlet unit waits for a late agent at boot" {
     deploy sh -c 'mkdir -p .config/containers/systemd; cat >.config/containers/systemd/web.container' <<END
 [Quadlet]

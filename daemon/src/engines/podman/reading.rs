@@ -26,6 +26,9 @@ const INTERRUPTED: [i64; 2] = [130, 143];
 /// The label with the systemd unit of a container.
 const UNIT: &str = "PODMAN_SYSTEMD_UNIT";
 
+/// The id of systemd's message that a unit begins to stop.
+const STOPPING: &str = "de5b426a63be47a7b6ac3eaac82e2f6f";
+
 /// Limit on the removed containers of one reading whose events are read.
 const REMOVED_MAX: usize = 16;
 
@@ -220,12 +223,13 @@ impl Reading {
                 !(*is_stopped || was_stopped || INTERRUPTED.contains(code))
             });
             // Podman can lose the event of a stop if the container removes itself, as those of Quadlet do.
-            let unit = container
-                .labels
-                .get(UNIT)
-                .filter(|_| matches!(api, Api::Root));
-            if let Some(unit) = unit.filter(|_| end.is_some()).cloned()
-                && tasks::blocking(move || has_no_restarts(&unit)).await
+            let user = match api {
+                Api::Root => None,
+                Api::User(account) => Some(account.uid),
+            };
+            if let Some(unit) = container.labels.get(UNIT).cloned()
+                && end.is_some()
+                && tasks::blocking(move || was_unit_stopped(user, &unit, since)).await
             {
                 end = None;
             }
@@ -302,17 +306,23 @@ fn not_inspected(id: &str, error: &str) -> Fault {
     codes::podman_cannot_inspect(&id, format!("{error:.200}")).of(Subject::Container(id))
 }
 
-/// Returns true if systemd confirms that it has not restarted a unit by itself since a command has started it.
-fn has_no_restarts(unit: &str) -> bool {
-    let output = program::find("systemctl").and_then(|systemctl| {
-        let mut command = program::command(&systemctl);
-        command.args(["show", "--property=LoadState,NRestarts", "--", unit]);
-        program::output(&mut command, "").ok()
+/// Returns true if the journal shows that systemd has begun to stop a unit of the system or of a user since a Unix
+/// time. systemd logs that for a stop or restart by a command, and not for a restart after a crash.
+///
+/// `systemctl` cannot tell the agent about the units of a user, whose systemd answers only that user.
+fn was_unit_stopped(user: Option<u32>, unit: &str, since: i64) -> bool {
+    let sender = match user {
+        None => ["_PID=1".to_owned(), format!("UNIT={unit}")],
+        Some(uid) => [format!("_UID={uid}"), format!("USER_UNIT={unit}")],
+    };
+    let output = program::find("journalctl").and_then(|journalctl| {
+        let mut command = program::command(&journalctl);
+        command.args(["--lines=1", "--output=cat", "--output-fields=MESSAGE_ID"]);
+        command.args([
+            format!("--since=@{since}"),
+            format!("MESSAGE_ID={STOPPING}"),
+        ]);
+        program::output(command.args(sender), "").ok()
     });
-    output.is_some_and(|it| {
-        let text = String::from_utf8_lossy(&it.stdout);
-        ["LoadState=loaded", "NRestarts=0"]
-            .iter()
-            .all(|line| text.lines().any(|it| it == *line))
-    })
+    output.is_some_and(|it| it.stdout.starts_with(STOPPING.as_bytes()))
 }
