@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::{Pid, geteuid};
-use tracing::info;
+use tracing::{info, warn};
 
 use super::message::Connection;
-use crate::program::resident;
+use crate::program::{self, resident};
 
 /// File name of the socket. The systemd units use the same name.
 const SOCKET: &str = "shim.sock";
@@ -48,12 +48,41 @@ pub(super) fn connect_or_start(
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
+    match kill_unreachable(&dir.join(SOCKET)) {
+        Ok(false) => {}
+        Ok(true) => warn!("the socket of the shim was deleted; killed that shim"),
+        Err(error) => warn!(%error, "cannot kill a shim whose socket was deleted"),
+    }
     let listener = resident::listen_at(&dir.join(SOCKET), SocketType::SEQPACKET)?;
     // Connect before the shim starts, because a shim without a client would exit at once.
     let connection = open(dir)?;
     let process = resident::spawn(program, "shim", listener, &dir.join(LOG))?;
     info!(pid = process.id(), "shim started");
     Ok((connection, Some(process)))
+}
+
+/// Kills the shim that still listens at a path whose file was deleted, and returns false if there is none.
+///
+/// No agent can reach that shim again. But Docker keeps its connections to it, so no container could start.
+fn kill_unreachable(path: &Path) -> io::Result<bool> {
+    // A line ends with the inode of a socket, and the path to which it was bound.
+    let end = format!(" {}", path.display());
+    let sockets = fs::read("/proc/self/net/unix")?;
+    let sockets = String::from_utf8_lossy(&sockets);
+    let inodes = sockets
+        .lines()
+        .filter_map(|line| line.strip_suffix(&end)?.rsplit(' ').next());
+    let links = Vec::from_iter(inodes.map(|inode| PathBuf::from(format!("socket:[{inode}]"))));
+    let listens = |dir: &Path| {
+        let mut open = fs::read_dir(dir.join("fd")).into_iter().flatten().flatten();
+        open.any(|file| fs::read_link(file.path()).is_ok_and(|it| links.contains(&it)))
+    };
+    Ok(!links.is_empty() && program::kill(|dir, _| is_shim(dir) && listens(dir))?)
+}
+
+/// Returns true if a directory in `/proc` is that of a shim.
+fn is_shim(dir: &Path) -> bool {
+    fs::read(dir.join("comm")).is_ok_and(|name| name.trim_ascii_end() == NAME.to_bytes())
 }
 
 /// Connects to the socket in a directory. Returns an error of the kind [`ErrorKind::NotFound`] if no process listens.
@@ -76,8 +105,7 @@ pub(super) fn peer(connection: &Connection) -> Option<Pid> {
     // The kernel reports the process that called `listen` last. Until the shim calls it, that process is systemd or an
     // agent.
     let pid = getsockopt(connection, sockopt::PeerCredentials).ok()?.pid();
-    let name = fs::read(format!("/proc/{pid}/comm")).ok()?;
-    Pid::from_raw(pid).filter(|_| name.trim_ascii_end() == NAME.to_bytes())
+    Pid::from_raw(pid).filter(|_| is_shim(format!("/proc/{pid}").as_ref()))
 }
 
 /// Returns true if systemd runs the shim as the user of this process. The installed unit decides that.

@@ -142,6 +142,18 @@ has_metric() {
     at 2 networkdb up
 }
 
+@test "a shim whose socket was deleted gives way to that of the next agent" {
+    start 2 before --network zone
+    shim=$(shim_of 2)
+    at 2 rm /run/networkdb/netns/shim.sock
+    at 2 networkdb down
+    at 2 networkdb up
+    eventually answers "NOERROR 10.61.0.50" "$CLIENT" A far
+    eventually ended "$shim"
+    eventually has_metric shim_up 1
+    start 2 after --network zone
+}
+
 @test "a shim that hangs is reported and replaced" {
     eventually has_metric shim_up 1
     shim=$(shim_of 2)
