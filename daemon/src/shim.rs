@@ -45,6 +45,10 @@ const LATE_PROBES: [usize; 2] = [4, 6];
 /// replacement, because on an overloaded host the new shim is slow too, and replacing it again would not help.
 const PAUSES: [u32; 2] = [30, 960];
 
+/// Number of probes without a call of Docker before a slow shim is replaced. The start of a container is a series of
+/// calls, and fails if the shim ends during one of them.
+const QUIET_PROBES: u32 = 3;
+
 /// State of the shim at the last probe.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
@@ -97,6 +101,8 @@ struct Judge {
     since: u32,
     /// Number of probes that must pass before a slow shim is replaced again.
     pause: u32,
+    /// Number of probes since Docker last waited for the shim.
+    quiet: u32,
 }
 
 /// Runs the shim in this process.
@@ -167,10 +173,19 @@ impl Health {
 }
 
 impl Judge {
-    /// Records the duration or the failure of a probe. Returns the current trouble, and true if the shim must be
-    /// replaced.
-    fn update(&mut self, probe: Result<Duration, Trouble>) -> (Option<Trouble>, bool) {
+    /// Records the duration or the failure of a probe, and whether Docker waits for the shim. Returns the current
+    /// trouble, and true if the shim must be replaced.
+    fn update(
+        &mut self,
+        probe: Result<Duration, Trouble>,
+        is_called: bool,
+    ) -> (Option<Trouble>, bool) {
         self.since = self.since.saturating_add(1);
+        self.quiet = if is_called {
+            0
+        } else {
+            self.quiet.saturating_add(1)
+        };
         let is_hanging = matches!(probe, Err(Trouble::Hangs(_)));
         self.hangs = if is_hanging { self.hangs + 1 } else { 0 };
         self.failures = if probe.is_err() { self.failures + 1 } else { 0 };
@@ -183,7 +198,8 @@ impl Judge {
         let late = self.recent.iter().filter(|is_late| **is_late).count();
         let trouble = probe.err().filter(|_| self.failures >= FAILURES[0]);
         let trouble = trouble.or((late >= LATE_PROBES[0]).then_some(Trouble::Slow));
-        let is_slow = late >= LATE_PROBES[1] && self.since >= self.pause;
+        let is_slow =
+            late >= LATE_PROBES[1] && self.since >= self.pause && self.quiet >= QUIET_PROBES;
         if is_slow {
             let is_repeated = self.since < 2 * PAUSES[1];
             let pause = if is_repeated { 2 * self.pause } else { 0 };
@@ -219,7 +235,8 @@ async fn supervise(shim: Shim, db: Node, sender: watch::Sender<Health>) {
         {
             continue;
         }
-        let (trouble, replaces) = judge.update(probed);
+        let pending = health.counters.get(docker::PENDING);
+        let (trouble, replaces) = judge.update(probed, pending.is_some_and(|it| *it > 0));
         if trouble.is_none() {
             health.stuck = None;
         }
@@ -297,17 +314,18 @@ async fn blocking<T: Send + 'static>(shim: &Shim, call: fn(&Shim) -> T) -> T {
 mod tests {
     use super::*;
 
-    /// Judges probes that are prompt (`.`), late (`l`), unanswered (`h`) or without a shim (`a`). Returns the troubles in the same
-    /// letters, and `R` for a replacement.
+    /// Judges probes that are prompt (`.`), late (`l`), unanswered (`h`) or without a shim (`a`). During those with a capital
+    /// letter, Docker waits. Returns the troubles in the same letters, and `R` for a replacement.
     fn judge(probes: &str) -> String {
         let mut judge = Judge::default();
         let verdicts = probes.chars().map(|probe| {
-            match judge.update(match probe {
+            let result = match probe.to_ascii_lowercase() {
                 '.' => Ok(LATE / 2),
                 'l' => Ok(LATE),
                 'h' => Err(Trouble::Hangs(String::new())),
                 _ => Err(Trouble::Absent(String::new())),
-            }) {
+            };
+            match judge.update(result, probe.is_ascii_uppercase()) {
                 (_, true) => 'R',
                 (None, _) => '.',
                 (Some(Trouble::Slow), _) => 'l',
@@ -344,6 +362,12 @@ mod tests {
     #[test]
     fn slow_shim_is_replaced_also_if_some_answers_are_prompt() {
         assert_eq!(judge("ll.lh.ll.."), "....lllR..");
+    }
+
+    #[test]
+    fn slow_shim_may_finish_the_start_of_a_container_and_hung_one_may_not() {
+        assert_eq!(judge("llLLLLlLlll."), "...lllllllR.");
+        assert_eq!(judge("HHH."), ".hR.");
     }
 
     #[test]

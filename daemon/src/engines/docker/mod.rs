@@ -90,7 +90,7 @@ use tracing::{debug, info};
 
 use self::client::Client;
 use self::ipam::Ipam;
-pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
+pub(crate) use self::plugin::{PENDING, Plugin, SOCKET as SOCKET_KEY};
 pub(crate) use self::probe::probe_driver;
 use super::shared::REFUSED;
 use crate::SHARED_SOCKET;

@@ -41,6 +41,9 @@ pub(crate) const SOCKET: &str = "docker/socket";
 /// Key of the shim entry with the socket on which the agent receives calls.
 pub(super) const AGENT: &str = "docker/agent";
 
+/// Name of the shim's counter of the calls for which Docker waits.
+pub(crate) const PENDING: &str = "docker/pending";
+
 /// Limit on a request and on an answer, in bytes.
 pub(super) const BODY_MAX: usize = 1 << 20;
 
@@ -79,6 +82,8 @@ struct Agent {
     is_silent: AtomicBool,
     /// Addresses that the agent has to free.
     released: watch::Sender<BTreeSet<String>>,
+    /// Each call for which Docker waits holds a clone.
+    pending: Arc<()>,
 }
 
 /// The member of a request that the shim reads.
@@ -118,6 +123,11 @@ impl Service for Plugin {
             runtime.shutdown_timeout(STOP_MAX);
         }
         Vec::new()
+    }
+
+    fn probe(&mut self) -> io::Result<Vec<(String, u64)>> {
+        let pending = Arc::strong_count(&self.agent.pending) - 1;
+        Ok(vec![(PENDING.to_owned(), pending as u64)])
     }
 }
 
@@ -219,6 +229,7 @@ async fn answer(agent: Arc<Agent>, call: String, body: Bytes) -> Response<Full<B
         | "NetworkDriver.CreateNetwork"
         | "NetworkDriver.CreateEndpoint"
         | "NetworkDriver.Join" => {
+            let _pending = Arc::clone(&agent.pending);
             let answer = agent.request(&call, &body).await;
             Response::new(Full::from(answer.unwrap_or_else(|error| refusal(&error))))
         }
