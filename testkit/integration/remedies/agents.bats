@@ -29,8 +29,8 @@ mend() {
 @test "a host has another key" {
     cluster
     on 2 sh -c 'cd /var/lib/networkdb; cp -p gossip.key right; networkdb keygen >gossip.key; networkdb down && networkdb up'
-    await_remedy 'messages-refused networkdb down' on 1
-    eventually reports 'are refused' on 2
+    await_remedy 'member-key-changed networkdb down' on 1
+    await_remedy 'messages-refused networkdb down' on 2
     on 2 mv /var/lib/networkdb/right /var/lib/networkdb/gossip.key
     on 2 sh -c "$REMEDY" 3>&-
     works 1 2 3
