@@ -6,6 +6,7 @@
 load ../lib/helpers
 load ../lib/engine
 load ../lib/system
+load ../lib/remedies
 
 setup_file() {
     export HOSTS
@@ -67,7 +68,8 @@ disturb() {
             in_system "$1" docker restart "free$1" || true
             in_system "$1" systemctl kill --signal CONT networkdb
             # Docker 20.10 records the failed restart as a stop, so the agent only reports the container.
-            [[ $(in_system "$1" docker version -f '{{.Server.Version}}') != 20.* ]] || eventually in_system "$1" docker start "free$1" ;;
+            [[ $(in_system "$1" docker version -f '{{.Server.Version}}') != 20.* ]] ||
+                ALL=1 follow 'container-left-stopped start' in_system "$1" "container free$1" ;;
         6) power_off "$1"
             boot "$1" ;;
         7) in_system "$1" docker rm -f "free$1"
