@@ -68,8 +68,9 @@ disturb() {
             in_system "$1" docker restart "free$1" || true
             in_system "$1" systemctl kill --signal CONT networkdb
             # Docker 20.10 records the failed restart as a stop, so the agent only reports the container.
-            [[ $(in_system "$1" docker version -f '{{.Server.Version}}') != 20.* ]] ||
-                ALL=1 follow 'container-left-stopped start' in_system "$1" "container free$1" ;;
+            [[ $(in_system "$1" docker version -f '{{.Server.Version}}') == 20.* ]] || return 0
+            ALL=1 await_remedy 'container-left-stopped start' in_system "$1" "container free$1"
+            in_system "$1" sh -c "$REMEDY" ;;
         6) power_off "$1"
             boot "$1" ;;
         7) in_system "$1" docker rm -f "free$1"
