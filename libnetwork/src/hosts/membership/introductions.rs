@@ -62,6 +62,8 @@ struct Introduction {
 pub(super) enum Origin {
     /// The attested host, in a request with this source address.
     Request(IpAddr),
+    /// The attested host, in a request. It has removed this host, so it does not answer it in the tunnels.
+    Remover,
     /// The attested host, in a response.
     Response,
     /// Another host has passed the attestation on, so it may be outdated. The field is the time of that host's copy of

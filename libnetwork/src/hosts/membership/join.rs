@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Membership;
 use super::introductions::Origin;
+use super::keys::Revocations;
 use super::map::HostMap;
 use super::removal::REMOVED;
 use crate::hosts::sites::Neighbour;
@@ -61,6 +62,9 @@ pub struct JoinRequest {
     called: Option<IpAddr>,
     /// The sender's gossip address belongs to a NAT router, whose address may have changed.
     is_translated: bool,
+    /// The tags of the hosts that the sender keeps out, because a person has removed them.
+    #[serde(default)]
+    removed: Vec<u64>,
 }
 
 /// The answer of a member.
@@ -153,10 +157,14 @@ impl Membership {
         let has_version = address.is_ipv4() == request.address.is_ipv4();
         let is_tunnelled = map.site().is_some_and(|it| it.is_inner || site.is_inner);
         if (is_tunnelled || was_hidden(&map, tag)) && has_version {
+            let origin = match request.removed.contains(&db.id().tag().0) {
+                true => Origin::Remover,
+                false => Origin::Request(source),
+            };
             self.0.introductions.introduce(
                 (tag, request.address.ip()),
                 request.attestation,
-                Origin::Request(source),
+                origin,
             );
         }
         let at_source = SocketAddr::new(source, request.address.port());
@@ -231,6 +239,7 @@ impl Membership {
             address,
             called: Some(at.ip()),
             is_translated,
+            removed: Revocations::read(db).returnable().map(|it| it.0).collect(),
         });
         let response = timeout(REQUEST_MAX, send(db, at, &request)).await;
         let response: Result<JoinResponse, String> = response.map_err(NoAnswer::failed)??;
