@@ -309,7 +309,7 @@ fn not_inspected(id: &str, error: &str) -> Fault {
 /// Returns true if the journal shows that systemd has begun to stop a unit of the system or of a user since a Unix
 /// time. systemd logs that for a stop or restart by a command, and not for a restart after a crash.
 ///
-/// `systemctl` cannot tell the agent about the units of a user, whose systemd answers only that user.
+/// The agent cannot use `systemctl` for this, because the systemd of a user answers only that user.
 fn was_unit_stopped(user: Option<u32>, unit: &str, since: i64) -> bool {
     let sender = match user {
         None => ["_PID=1".to_owned(), format!("UNIT={unit}")],
