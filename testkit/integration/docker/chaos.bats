@@ -70,7 +70,8 @@ disturb() {
             # Docker 20.10 records the failed restart as a stop, so the agent only reports the container.
             [[ $(in_system "$1" docker version -f '{{.Server.Version}}') == 20.* ]] || return 0
             ALL=1 await_remedy 'container-left-stopped start' in_system "$1" "container free$1"
-            in_system "$1" sh -c "$REMEDY" ;;
+            # The shim waits only 100 ms for an agent that has missed its last call.
+            eventually in_system "$1" sh -c "$REMEDY" ;;
         6) power_off "$1"
             boot "$1" ;;
         7) in_system "$1" docker rm -f "free$1"
