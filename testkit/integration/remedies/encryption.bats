@@ -35,6 +35,15 @@ interrupt_rotation() {
     fails_with 'uses a gossip key that this one does not have' on 3 sh -c "$earlier"
 }
 
+@test "a host joins while a rotation of the key is not finished" {
+    pair
+    patiently interrupt_rotation
+    on 3 sh -c "$(on 1 networkdb invite)" 3>&-
+    follow 'rotation-unfinished' on 3
+    eventually on 3 networkdb status --all
+    run ! has_two_keys
+}
+
 # bats test_tags=wireguard-process
 @test "the module for TUN devices is not loaded" {
     needs_wireguard_process

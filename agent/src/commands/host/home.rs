@@ -197,7 +197,8 @@ impl Home {
                 vec![fresh_key()?.to_base64()]
             }
         };
-        let mut ring = Ring::of_token(&keys, token.map_or(&[], |it| &it.former))?;
+        let mut ring = Ring::of_token(&keys, token.map_or(&[], |it| &it.former))?
+            .with_unreplaced(token.and_then(|it| it.unreplaced));
         if path.exists() {
             ring = self.read_keys()?.replaced_by(ring);
         }

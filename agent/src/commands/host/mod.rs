@@ -125,6 +125,7 @@ async fn current_token(home: &Home) -> Result<JoinToken> {
     let ring = home.read_keys()?;
     Ok(JoinToken {
         keys: ring.lines(),
+        unreplaced: ring.unreplaced(),
         former: ring.former,
         members: contacts.members,
         others: others.collect(),

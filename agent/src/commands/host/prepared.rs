@@ -56,6 +56,7 @@ impl PreparedKey {
         JoinToken {
             keys: self.0.lines(),
             former: self.0.former.clone(),
+            unreplaced: self.0.unreplaced(),
             ..JoinToken::default()
         }
     }

@@ -61,6 +61,7 @@ pub(super) async fn token(
     Ok(Some(JoinToken {
         keys: grant.keys,
         former: grant.former,
+        unreplaced: grant.unreplaced,
         members: texts(&grant.members),
         others: texts(&grant.others),
         further: grant.further,
@@ -98,6 +99,7 @@ async fn of_member(home: &Home, invitation: &Invitation) -> Result<Option<JoinTo
     let seeds = home.settings().join;
     Ok(Some(JoinToken {
         keys: ring.lines(),
+        unreplaced: ring.unreplaced(),
         former: ring.former,
         members: if seeds.is_empty() {
             invitation.addresses[..1].to_vec()

@@ -39,6 +39,8 @@ pub(crate) struct JoinToken {
     pub(super) settings: Config,
     /// Ids of earlier keys of the cluster.
     pub(super) former: Vec<u32>,
+    /// Id of a key that an unfinished rotation has yet to replace.
+    pub(super) unreplaced: Option<u32>,
 }
 
 /// Content of a token. Newer versions can add fields.
@@ -60,6 +62,9 @@ struct Data {
     /// Names and further addresses.
     #[prost(string, repeated, tag = "6")]
     further: Vec<String>,
+    /// Id of a key that an unfinished rotation has yet to replace.
+    #[prost(fixed32, optional, tag = "7")]
+    unreplaced: Option<u32>,
 }
 
 /// A token that cannot be used.
@@ -138,6 +143,7 @@ impl JoinToken {
             others: data.others,
             further: data.further,
             former: data.former,
+            unreplaced: data.unreplaced,
             settings: match data.settings.as_str() {
                 "" => Config::new(),
                 text => serde_json::from_str(text).ok()?,
@@ -164,6 +170,7 @@ impl fmt::Display for JoinToken {
             others: self.others.clone(),
             further: self.further.clone(),
             former: self.former.clone(),
+            unreplaced: self.unreplaced,
             settings: match self.settings.is_empty() {
                 true => String::new(),
                 false => serde_json::Value::from(self.settings.clone()).to_string(),
@@ -220,6 +227,7 @@ mod tests {
             further: vec!["host1.example.com:7947".to_owned()],
             settings: Config::from_iter([("data-path-port".to_owned(), 4_790.into())]),
             former: vec![1, u32::MAX],
+            unreplaced: Some(7),
         }
     }
 

@@ -74,6 +74,7 @@ pub type Content = Box<dyn FnOnce(&str) -> String + Send>;
 pub struct Grant {
     pub keys: Vec<String>,
     pub former: Vec<u32>,
+    pub unreplaced: Option<u32>,
     pub members: Vec<SocketAddr>,
     /// Addresses of members in the other IP version.
     pub others: Vec<SocketAddr>,
@@ -324,6 +325,7 @@ impl Invitations {
         Grant {
             keys: ring.lines(),
             former: ring.former.clone(),
+            unreplaced: ring.unreplaced(),
             members: addresses.members,
             others: self.membership.addresses_of_other_version(),
             further: addresses.further,

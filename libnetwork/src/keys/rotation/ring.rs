@@ -127,6 +127,21 @@ impl Ring {
         Ok(ring)
     }
 
+    /// Returns the id of a key that an unfinished rotation has yet to replace. A token passes it on, because its keys
+    /// have no generations.
+    #[must_use]
+    pub fn unreplaced(&self) -> Option<u32> {
+        let noted = self.unreplaced.filter(|id| self.has_any(&[*id]));
+        let oldest = self.ranks().into_iter().min().map(|rank| rank.id);
+        noted.or(oldest).filter(|_| self.is_unfinished())
+    }
+
+    /// Adds the [unreplaced](Self::unreplaced) key of a token.
+    #[must_use]
+    pub fn with_unreplaced(self, unreplaced: Option<u32>) -> Self {
+        Self { unreplaced, ..self }
+    }
+
     /// Compares the keys of a token with the keys of this host. If both sides of a partition have rotated their keys, a
     /// host on either side treats a token from the opposite side as newer.
     #[must_use]
@@ -271,6 +286,24 @@ mod tests {
     fn key(number: usize) -> GossipKey {
         let line = format!("{number}{}A==", "A".repeat(20));
         Keyring::parse(&line).unwrap().primary().clone()
+    }
+
+    #[test]
+    fn rotation_is_unfinished_also_for_hosts_that_join_meanwhile() {
+        let join = |ring: &Ring| {
+            let new = Ring::of_token(&ring.lines(), &ring.former).unwrap();
+            Ring::parse(&new.with_unreplaced(ring.unreplaced()).to_string()).unwrap()
+        };
+        let by_hand = Ring::of_token(&[key(0).to_base64(), key(1).to_base64()], &[]).unwrap();
+        assert!(!join(&by_hand).is_unfinished());
+        let mut ring = Ring::parse(&key(0).to_base64()).unwrap();
+        ring.add(key(1), 1).unwrap();
+        let mut new = join(&join(&ring));
+        assert!(new.is_unfinished());
+        new.add(key(2), 2).unwrap();
+        new.promote(Rank::of(&key(2), 2)).unwrap();
+        new.finish(Rank::of(&key(2), 2)).unwrap();
+        assert!(!join(&new).is_unfinished());
     }
 
     /// A rotation as `rotation` runs it: each step on all hosts, in any order, before the next one.

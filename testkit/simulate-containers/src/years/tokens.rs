@@ -47,7 +47,9 @@ impl World {
             machine.agent.definitions.membership.token_addresses(),
         );
         Token {
-            ring: Ring::of_token(&ring.lines(), &ring.former).expect("valid keys"),
+            ring: Ring::of_token(&ring.lines(), &ring.former)
+                .expect("valid keys")
+                .with_unreplaced(ring.unreplaced()),
             members: found.members.iter().map(ToString::to_string).collect(),
             further: found.further,
         }
