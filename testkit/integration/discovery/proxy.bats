@@ -118,8 +118,9 @@ in_replica() {
 
 @test "a replica behind a broken tunnel is avoided, unless it is the last one" {
     replicas
+    # Host 2 would relay a tunnel that is broken only between the others.
     survives in_network 3 "nft 'add table inet fault; add chain inet fault in { type filter hook prerouting priority -500; }
-        add rule inet fault in ip saddr 10.77.0.2 udp dport { 4788, 4789 } drop'"
+        add rule inet fault in udp dport { 4788, 4789 } drop'"
     avoids 1
     at 2 docker rm -f web
     eventually avoids 0
