@@ -58,21 +58,13 @@ pub(super) fn probe(socket: &Path) -> Result<(), RequestError> {
     .map(drop)
 }
 
-/// Returns true for the command line of the process, or of the `wireguard-go` that a host of 0.1.6 has started.
+/// Returns true for the command line of the process.
 pub(super) fn is_process(args: &[&str]) -> bool {
-    let is_named = |path: &str, name| {
-        path.rsplit('/')
-            .next()
-            .is_some_and(|it| it.starts_with(name))
+    let [program, COMMAND] = args else {
+        return false;
     };
-    // Without systemd, 0.1.6 named the device after the eight hexadecimal digits of the host's namespace.
-    let is_ours =
-        |name: &str| name == "networkdb-wg" || name.starts_with("nwg") && name.len() == 11;
-    match args {
-        [program, COMMAND] => is_named(program, "networkdb"),
-        [program, .., device] => is_named(program, "wireguard") && is_ours(device),
-        _ => false,
-    }
+    let name = program.rsplit('/').next();
+    name.is_some_and(|it| it.starts_with("networkdb"))
 }
 
 /// Reads a device.
@@ -209,12 +201,10 @@ mod tests {
     }
 
     #[test]
-    fn wireguard_go_of_a_user_is_not_our_process() {
+    fn other_programs_are_not_our_process() {
         for (line, is_ours) in [
             ("/usr/bin/networkdb wireguard", true),
             ("networkdb agent", false),
-            ("wireguard-go --foreground networkdb-wg", true),
-            ("/usr/bin/wireguard nwgf000018b", true),
             ("wireguard-go nwg0", false),
             ("man wireguard", false),
         ] {

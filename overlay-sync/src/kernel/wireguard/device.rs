@@ -83,15 +83,8 @@ impl Device {
         })
     }
 
-    /// Returns the link. That of `wireguard-go`, which 0.1.6 used, can have another name.
     fn find(&mut self) -> Result<Option<Link>, RequestError> {
-        match links::get_named(&mut self.inside, NAME)? {
-            None => {
-                let mut all = links::list_all(&mut self.inside)?.into_iter();
-                Ok(all.find(|it| it.kind.as_deref() == Some("tun")))
-            }
-            found => Ok(found),
-        }
+        links::get_named(&mut self.inside, NAME)
     }
 
     pub(super) fn namespace(&self) -> &File {
@@ -173,7 +166,7 @@ impl Device {
 
     /// Probes the process of a link, and kills it if it keeps failing. The next check starts a new process.
     fn probe(&mut self, link: Link) -> Result<Link, WireGuardError> {
-        let probed = control::probe(&process::socket(&self.dir, &link));
+        let probed = control::probe(&process::socket(&self.dir));
         self.failures = if probed.is_ok() { 0 } else { self.failures + 1 };
         if self.failures >= FAILURES_MAX {
             self.failures = 0;
@@ -197,9 +190,9 @@ impl Device {
             bound.map_err(|error| WireGuardError::of_port(error.into(), local.port()))
         };
         let bound = match outdated {
-            Some(link) => {
+            Some(_) => {
                 // If the process does not answer, the peers find this host again by themselves.
-                if let Ok(actual) = control::read(&process::socket(&self.dir, &link)) {
+                if let Ok(actual) = control::read(&process::socket(&self.dir)) {
                     self.former = actual;
                 }
                 self.remove()?;
@@ -255,7 +248,7 @@ impl Device {
     }
 
     fn created(&mut self) -> Result<Link, WireGuardError> {
-        let link = links::get_named(&mut self.inside, NAME)?;
+        let link = self.find()?;
         link.ok_or_else(|| WireGuardError::Failed("another program has removed it".to_owned()))
     }
 
@@ -265,7 +258,7 @@ impl Device {
         link: &Link,
         (config, tries, restarts): (&Config, &Tries, &Mutex<Restarts>),
     ) -> Result<Peers, WireGuardError> {
-        let socket = process::socket(&self.dir, link);
+        let socket = process::socket(&self.dir);
         let mut actual = match link.is_wireguard() {
             true => netlink::read(&mut self.generic, NAME)?,
             // After an error, remove the link, so that the next check starts another process.

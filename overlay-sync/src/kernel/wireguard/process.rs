@@ -16,7 +16,6 @@ use tracing::{info, warn};
 use wireguard_process::Setup;
 
 use super::{WireGuardError, control};
-use crate::kernel::sys::links::Link;
 use crate::kernel::sys::socket::RequestError;
 use crate::program::{self, resident};
 
@@ -60,13 +59,9 @@ pub(super) fn kill() -> Result<bool, WireGuardError> {
     })
 }
 
-/// Returns the control socket of a link's process. `dir` is the directory of the namespaces.
-pub(super) fn socket(dir: &Path, link: &Link) -> PathBuf {
-    match link.is_ethernet {
-        true => dir.join(SOCKET),
-        // The link is that of `wireguard-go`, on a host that has just been upgraded from 0.1.6.
-        false => format!("/var/run/wireguard/{}.sock", link.name).into(),
-    }
+/// Returns the control socket of the process. `dir` is the directory of the namespaces.
+pub(super) fn socket(dir: &Path) -> PathBuf {
+    dir.join(SOCKET)
 }
 
 /// Hands a device and a UDP socket to a new process. systemd starts that process if it holds the control socket.
