@@ -48,10 +48,6 @@ fi
 %postun
 [ ! -d /run/systemd/system ] || systemctl daemon-reload || true
 
-# The files of the former version are removed only after its scripts above.
-%posttrans
-/usr/lib/networkdb/hooks forget-socket
-
 %files
 %defattr(-,root,root,-)
 /usr/bin/*

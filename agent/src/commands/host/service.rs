@@ -70,7 +70,7 @@ const UNITS: [(&str, &str); 10] = [
     ),
 ];
 
-/// The files with which 0.1.6 ran `wireguard-go`.
+/// The units of `wireguard-go` that releases up to 0.1.6 have written and enabled. They outlast a reboot.
 const FORMER_UNITS: [&str; 3] = [
     "networkdb-wireguard.service",
     "networkdb-wireguard.socket",
@@ -181,8 +181,6 @@ pub(super) fn start(home: &Home) -> Result<Started> {
                 remove_file(&Path::new(DIR).join(name))?;
             }
             run("systemctl", &["daemon-reload"])?;
-            // Without its file, that unit leaves `wireguard-go` running until the agent takes over. Most hosts lack it.
-            drop(run("systemctl", &["stop", FORMER_UNITS[1]]));
         }
         let mut enable = vec!["enable", "--now"];
         enable.extend(
