@@ -42,7 +42,7 @@ pub struct Host {
     /// Version of the host's agent. The value is `unknown` while the host has published no record about itself.
     pub version: String,
     /// The capabilities of the host's agent. Encryption, isolation and key rotation are refused until every host has
-    /// all capabilities except `drain`. The list is empty while the version is unknown.
+    /// all capabilities. The list is empty while the version is unknown.
     #[schema(value_type = Vec<String>)]
     pub capabilities: BTreeSet<String>,
     /// Largest container MTU that the interfaces of the host allow; absent if the host has not published it.

@@ -35,8 +35,6 @@ const LOOKS: u32 = 250;
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Question {
-    /// The question of 0.1.6 in place of the next two.
-    CanEncrypt,
     /// Asks if the host has its WireGuard device, which it creates for a test.
     HasDevice,
     /// Asks if the host reaches the hosts with these ids through WireGuard.
@@ -167,16 +165,14 @@ async fn test_tunnels(parts: &Parts, hosts: Vec<Host>) -> Result<(), String> {
 
 impl Question {
     pub(crate) async fn answer(self, parts: &Parts) -> Result<(), String> {
-        let obstacle = match self {
-            Self::CanEncrypt => || wireguard::available().err().map(|it| it.to_string()),
-            Self::CanIsolate => isolation_obstacle,
-            Self::HasDevice => return start_device(parts).await,
+        match self {
+            Self::HasDevice => start_device(parts).await,
             Self::Reaches(ids) => {
                 let hosts = parts.definitions.hosts().await;
                 let hosts = hosts.map_err(|it| it.to_string())?;
                 let is_asked = |it: &&Host| ids.iter().any(|id| id == it.id.as_str());
                 let asked = hosts.iter().filter(is_asked).cloned().collect();
-                return test_tunnels(parts, asked).await;
+                test_tunnels(parts, asked).await
             }
             Self::Encrypts(network) => {
                 if await_change(parts, &network, |it| it.options.encrypted)
@@ -186,21 +182,20 @@ impl Question {
                     let encrypted = parts.definitions.feed.await_encryption(&network).await;
                     encrypted.map_err(|it| it.to_string())?;
                 }
-                return Ok(());
+                Ok(())
             }
+            // A host without a data path sends no packets, so it has no obstacle to isolation.
+            Self::CanIsolate if parts.data_path.is_none() => Ok(()),
+            Self::CanIsolate => tasks::blocking(isolation_obstacle)
+                .await
+                .map_or(Ok(()), Err),
             Self::Isolates(network, mode) => {
-                return match await_change(parts, &network, |it| it.options.isolated == mode).await?
-                {
+                match await_change(parts, &network, |it| it.options.isolated == mode).await? {
                     Some(path) => path.await_rules(&network, mode).await,
                     None => Ok(()),
-                };
+                }
             }
-        };
-        // A host without a data path sends no packets, so it has no obstacle to encryption or isolation.
-        let found = tasks::blocking(obstacle).await;
-        found
-            .filter(|_| parts.data_path.is_some())
-            .map_or(Ok(()), Err)
+        }
     }
 }
 

@@ -217,7 +217,7 @@ fn switchover_names_both_containers() {
     assert_eq!(switch(&["pg2"]), story);
     agent.restart(5);
     assert_eq!(agent.run(100), [""; 0]);
-    // The file of the last release has no containers.
+    // The file of release 0.1.6 has no containers.
     agent
         .recorder
         .known

@@ -9,7 +9,7 @@ use axum::middleware::from_fn;
 use base::quote::abridged;
 use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
 use libnetwork::fault::{foreign, shown};
-use libnetwork::hosts::list::{Host, Hosts, host_list};
+use libnetwork::hosts::list::{Host, Hosts};
 use libnetwork::model::endpoint::{EXPOSED_NAME, is_temporary_name};
 use networkdb::NodeName;
 use serde::Deserialize;
@@ -61,7 +61,7 @@ pub(super) fn endpoints(survey: &Survey) -> OpenApiRouter<Rpc> {
     (status = 200, description = "The host is drained.", body = Drain),
     (status = 400, description = "The query is invalid, or several hosts have the name.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such host.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "A service would lose its last ready container, or hosts need an upgrade.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "A service would lose its last ready container.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The change is made, but the disk has refused it.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn drain(
@@ -71,7 +71,6 @@ async fn drain(
 ) -> Result<Json<Drain>, Problem> {
     let rpc = &survey.rpc;
     let (hosts, host, name) = find(rpc, &path.host).await?;
-    require_upgrade(&hosts)?;
     let node = host.id.as_str();
     // Each command announces its drain before it asks for the others. So of two at the same time, at least one sees the other.
     let _announced = rpc.draining.announce(node);
@@ -155,20 +154,6 @@ async fn find(rpc: &Rpc, text: &NodeName) -> Result<(Hosts, Host, String), Probl
     }
 }
 
-/// Fails unless all hosts know the mark. An earlier release would keep its containers in their services, and report a
-/// drained host that is down.
-fn require_upgrade(hosts: &Hosts) -> Result<(), Problem> {
-    let unable = hosts.iter().filter(|it| !it.knows_drain()).cloned();
-    let (earlier, unknown): (Vec<_>, Vec<_>) = unable.partition(|it| it.name.is_some());
-    let step = match (earlier.is_empty(), unknown.is_empty()) {
-        (true, true) => return Ok(()),
-        (false, _) => format!("upgrade networkdb on {} first", host_list(&earlier)),
-        (true, false) => format!("the version of {} is not known yet", host_list(&unknown)),
-    };
-    let text = format!("every host must support draining; {step}");
-    Err(Problem::upgrade_needed(text))
-}
-
 /// Writes the mark of a host, and waits for the running hosts. Returns warnings about those that have not confirmed it.
 async fn set(
     rpc: &Rpc,
@@ -178,7 +163,7 @@ async fn set(
 ) -> Result<Vec<String>, Problem> {
     let membership = &rpc.parts.definitions.membership;
     membership.set_drained(&host.id, is_drained).await?;
-    let up = hosts.iter().filter(|it| it.is_up && it.knows_drain());
+    let up = hosts.iter().filter(|it| it.is_up);
     let asked = up.map(|it| (&it.id, Request::Drained(host.id.to_string(), is_drained)));
     let answers = rpc.ask_each::<()>(asked.collect()).await;
     let directory = directory::current();

@@ -17,7 +17,7 @@ use super::definitions::{NetworkPath, change_problem, with_warnings};
 use super::encryption::DryRunQuery;
 use crate::api::networks::{NetworkChange, NetworkDetails, NetworkSettings};
 use crate::datapath::encryption::Question;
-use crate::rpc::{Request, Rpc, UNKNOWN_REQUEST};
+use crate::rpc::{Request, Rpc};
 use crate::text::directory::list_hosts;
 
 /// Returns the routes of this module with their OpenAPI descriptions.
@@ -166,9 +166,6 @@ async fn tunnel_failures(rpc: &Rpc, network: &NetworkId) -> Result<Option<String
     let mut failed = ask(rpc, &able, &Question::HasDevice).await;
     able.retain(|id| failed.iter().all(|it| it.0 != *id));
     failed.retain(|it| attached.contains(it.0));
-    for (_, reason) in failed.iter_mut().filter(|it| it.1 == UNKNOWN_REQUEST) {
-        "it must be upgraded before its tunnels can be tested".clone_into(reason);
-    }
     if failed.is_empty() {
         let ids = able.iter().map(|it| it.as_str().to_owned()).collect();
         failed = ask(rpc, &able, &Question::Reaches(ids)).await;

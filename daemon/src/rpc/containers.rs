@@ -1,7 +1,4 @@
 //! Describes the containers of this host for its report.
-//!
-//! An agent of the last release refuses a report in which `health` has a word that it does not know. It ignores
-//! `services`. So the report has the new words only there, and [`complete`] derives `health` on the host that has asked.
 
 use std::cell::LazyCell;
 
@@ -60,7 +57,7 @@ pub(super) fn running(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterConta
         container.services = names
             .map(|it| in_service(endpoint, it, of_engine))
             .collect();
-        container.health = container.services.first().map_or(of_engine, released_word);
+        container.health = of_engine;
         container
     };
     let started = endpoints.iter().filter(|it| !it.is_starting);
@@ -95,16 +92,11 @@ pub(crate) fn crashing(parts: &Parts) -> Vec<ClusterContainer> {
     all
 }
 
-/// Returns a container from the report of the host `node`, as the API shows it.
+/// Returns a container from the report of the host `node`, as the API shows it. The health in its services replaces
+/// the health that its engine reports.
 pub(crate) fn complete(container: &ClusterContainer, node: &str) -> ClusterContainer {
     let mut container = container.clone();
     node.clone_into(&mut container.node);
-    // A host of the last release reports only the first service.
-    if container.services.is_empty() {
-        let first = container.service.clone();
-        let first = first.map(|name| of_released_word(name, container.health));
-        container.services.extend(first);
-    }
     let all = container.services.iter().filter_map(|it| it.detail());
     container.health = all
         .min_by_key(|it| *it != Health::Ready)
@@ -148,28 +140,5 @@ fn word(of_engine: engine::Health) -> Health {
         engine::Health::Paused => Health::Paused,
         engine::Health::Stopping => Health::Stopping,
         engine::Health::Healthy | _ => Health::Healthy,
-    }
-}
-
-/// Returns the health in a service with a word that the last release knows.
-fn released_word(service: &ContainerService) -> Option<Health> {
-    match service.detail() {
-        _ if service.serves => Some(Health::Ready),
-        Some(Health::NotReady) => Some(Health::Failing),
-        Some(Health::Drained) => Some(Health::Stopping),
-        health => health,
-    }
-}
-
-/// Returns the membership in a service that a host of the last release means by its word.
-fn of_released_word(name: String, word: Option<Health>) -> ContainerService {
-    let serves = word == Some(Health::Ready);
-    ContainerService {
-        name,
-        health: word.map(|_| Health::in_service(serves, false, false)),
-        // That release says `failing` of a container that does not pass its check.
-        reason: word.filter(|it| !serves && *it != Health::Failing),
-        serves,
-        trouble: None,
     }
 }

@@ -65,7 +65,7 @@ const FAR: Duration = Duration::from_millis(100);
 const SERVED_MAX: usize = 64;
 
 /// The answer of every release to a request of a later one.
-pub(crate) const UNKNOWN_REQUEST: &str = "its version does not know the request";
+const UNKNOWN_REQUEST: &str = "its version does not know the request";
 
 /// A request from one agent to another. The request and its result are both JSON.
 #[derive(Debug, Deserialize, Serialize)]
@@ -97,8 +97,8 @@ pub(crate) enum Request {
     /// Returns the events that the host has seen since a time of the caller.
     Events {
         since_ms: u64,
-        /// The present time of the caller. Release 0.1.6 does not send it.
-        now_ms: Option<u64>,
+        /// The present time of the caller.
+        now_ms: u64,
     },
     /// Succeeds when the host has stored a write. The host attaches to the network if necessary.
     Keep(LastingWrite),
@@ -192,7 +192,7 @@ impl Rpc {
             Request::Invitations => encode(&self.parts.invitations.list().await),
             Request::Revoke(number) => encode(&self.parts.invitations.revoke(number).await),
             Request::Events { since_ms, now_ms } => {
-                encode(&self.journal.excerpt(since_ms, now_ms).await)
+                encode(&self.journal.excerpt(since_ms, Some(now_ms)).await)
             }
             Request::Keep(write) => {
                 let kept = self.parts.definitions.network_store.keep(&write).await;

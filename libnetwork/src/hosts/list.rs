@@ -26,8 +26,9 @@ pub(crate) const UNKNOWN_VERSION: &str = "unknown";
 
 /// The capabilities that every host needs, and that this host publishes. Other hosts refuse features while a record
 /// lacks one of these names.
-const CAPABILITIES: [&str; 9] = [
+const CAPABILITIES: [&str; 10] = [
     "addresses",
+    "drain",
     "encryption",
     "invitations",
     "isolation",
@@ -37,9 +38,6 @@ const CAPABILITIES: [&str; 9] = [
     "services",
     "swarm",
 ];
-
-/// A further capability that this host publishes. Only draining needs it.
-const DRAIN: &str = "drain";
 
 /// Limit on the hosts that an error names.
 const NAMED_MAX: usize = 10;
@@ -136,8 +134,8 @@ impl Capabilities {
     /// Returns the capabilities of this version.
     pub(crate) fn own() -> Self {
         static OWN: LazyLock<Capabilities> = LazyLock::new(|| {
-            let names = CAPABILITIES.into_iter().chain([DRAIN]);
-            Capabilities(Arc::new(names.map(str::to_owned).collect()))
+            let names = CAPABILITIES.into_iter().map(str::to_owned);
+            Capabilities(Arc::new(names.collect()))
         });
         OWN.clone()
     }
@@ -216,12 +214,6 @@ impl Host {
         CAPABILITIES
             .iter()
             .all(|it| self.capabilities.contains(*it))
-    }
-
-    /// Returns true if the host is known to support `node drain`.
-    #[must_use]
-    pub fn knows_drain(&self) -> bool {
-        self.capabilities.contains(DRAIN)
     }
 
     /// Returns true if the host has a record that lacks a capability. Only an upgrade makes such a host fit.

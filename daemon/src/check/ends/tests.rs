@@ -1,6 +1,5 @@
 use super::*;
-use crate::api::cluster::Health;
-use crate::api::cluster::{ClusterHost, ClusterNetwork, HostState};
+use crate::api::cluster::{ClusterHost, ClusterNetwork, ContainerService, Health, HostState};
 
 /// Returns a cluster with the networks `app` and `db`, and the service `web`.
 pub(in crate::check) fn cluster() -> Cluster {
@@ -19,7 +18,12 @@ pub(in crate::check) fn cluster() -> Cluster {
         it.engine = Some("podman".to_owned());
         it.service = words.get(3).cloned();
         it.health = it.service.as_ref().map(|_| Health::Ready);
-        let it = crate::rpc::containers::complete(&it, &it.node);
+        it.services = Vec::from_iter(words.get(3).map(|name| ContainerService {
+            name: name.clone(),
+            health: it.health,
+            serves: true,
+            ..ContainerService::default()
+        }));
         cluster.containers.push(it);
     }
     for (node, id) in [("h1", "app"), ("h2", "db")] {

@@ -100,7 +100,7 @@ impl Survey {
         let limit = if host.is_up { ANSWER_MAX } else { UNLIKELY_MAX };
         let limit = with_round_trips(limit, member.and_then(|it| it.round_trip));
         let open = self.channels.lock().remove(&peer).map(|(_, it)| it);
-        let now_ms = Some(self.rpc.journal.time_ms());
+        let now_ms = self.rpc.journal.time_ms();
         let asked = Request::Events { since_ms, now_ms };
         let (excerpt, _, channel) = request(db, &peer, open, &asked, limit).await?;
         self.channels.lock().insert(peer, (now(), channel));
