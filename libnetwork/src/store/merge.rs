@@ -177,7 +177,8 @@ impl ChangeLog {
     /// Writes a definition with all known changes. Returns false if its record has changed since it was read.
     async fn write_merged<T: Stored>(&self, held: &Held<T>) -> Result<bool, WriteError> {
         let mut merged = held.merged();
-        // The own edit of an agent of 0.1.6 can beat the tombstone of a removal. Only a host that uses it may keep it.
+        // An agent's own edit that release 0.1.6 has stored can beat the tombstone of a removal. The network then stays
+        // only if a host uses it.
         if let Some(network) = merged.as_ref().and_then(T::restored_by)
             && held.changes.has_missed_removal(&held.included)
         {

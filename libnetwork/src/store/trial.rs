@@ -30,7 +30,7 @@ enum Verdict {
 }
 
 impl Verdict {
-    /// Judges the hosts of a cluster. A host of 0.1.6 has no trial.
+    /// Judges the hosts of a cluster. A host without a current record has no trial.
     fn of(hosts: &[(Host, Option<Trial>)]) -> Self {
         let missing = hosts.iter().filter(|it| !it.0.is_up || it.1.is_none());
         let missing = Vec::from_iter(missing.map(|it| it.0.clone()));

@@ -63,7 +63,6 @@ pub struct JoinRequest {
     /// The sender's gossip address belongs to a NAT router, whose address may have changed.
     is_translated: bool,
     /// The tags of the hosts that the sender keeps out, because a person has removed them.
-    #[serde(default)]
     removed: Vec<u64>,
 }
 

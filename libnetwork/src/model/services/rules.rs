@@ -99,8 +99,8 @@ impl PortRule {
         format!("{ports}/{}", self.first.config.protocol.name())
     }
 
-    /// Returns the text for records and for other hosts. It has `0.0.0.0/0` and `[::/0]`, because agents of the last
-    /// release take the short forms for both IP versions.
+    /// Returns the text for records and for other hosts. It has `0.0.0.0/0` and `[::/0]`, as in the records
+    /// that the last release writes.
     pub(super) fn stored(&self) -> String {
         self.text(|net| net.prefix_len() == net.max_prefix_len())
     }
