@@ -84,7 +84,7 @@ impl Reconciler {
 }
 
 /// Returns the containers whose labels may turn clients away. An engine without our networks has none to protect.
-fn existing(snapshot: &Snapshot) -> BTreeSet<String> {
+pub(super) fn existing(snapshot: &Snapshot) -> BTreeSet<String> {
     let is_used = snapshot.networks.iter().any(|it| it.is_ours);
     let may_restrict = |it: &&Container| {
         let claimed = it.claimed.as_ref();

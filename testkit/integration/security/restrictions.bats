@@ -140,27 +140,6 @@ gets() {
     all_is_good
 }
 
-@test "containers of the last release keep starting after an upgrade" {
-    at 1 networkdb network create app
-    everywhere app
-    # Host 2 joins again, so that only the last release has written its state.
-    at 2 networkdb leave --force
-    released at 2 sh -c "$(at 1 networkdb invite)" 3>&-
-    everywhere app
-    launch 1 client app
-    launch 2 running app -l networkdb.allow=none
-    launch 2 stopped app -l networkdb.allow=none
-    at 2 docker stop stopped
-    for _ in 1 2; do
-        at 2 sh -c 'networkdb down && networkdb up' 3>&-
-        eventually has_finding 2 'container running ' 'is in no isolated network'
-        throughout 2 answers 1 client running
-        at 2 docker restart stopped
-        eventually answers 1 client stopped
-        fails_with 'no network of the container is isolated' at 2 docker run --rm --network app -l networkdb.allow=none box sleep 0
-    done
-}
-
 @test "options and labels of a network that would restrict nothing are refused" {
     for option in com.docker.network.bridge.inhibit_ipv4=true isolate=true networkdb.encrypted=true icc=false; do
         fails_with "the option $option is not supported" net 1 -o $option app

@@ -3,6 +3,7 @@
 use overlay_sync::model::isolation::Isolation;
 
 use super::*;
+use crate::engine::restrictions::existing;
 use crate::model::services::access::Claimed;
 
 fn claimed(key: &str, value: &str) -> Option<Claimed> {
@@ -45,6 +46,15 @@ fn exempt_or_accepted_container_stays_connected() {
     assert!(is_closed(&host));
     host.endpoints[0].0.claimed = claimed("networkdb.allow", "none");
     assert!(!is_closed(&host));
+}
+
+#[test]
+fn first_snapshot_exempts_containers_only_if_the_engine_has_our_networks() {
+    let mut host = started("networkdb.allow");
+    host.memory.exempt = Some(existing(&host.snapshot));
+    assert!(!is_closed(&host));
+    host.snapshot.networks.clear();
+    assert_eq!(existing(&host.snapshot), BTreeSet::new());
 }
 
 #[test]
