@@ -1,4 +1,4 @@
-# Two databases have one name under the last release. The cases build on each other.
+# Two databases want one name in a cluster that is upgraded from the last release. The cases build on each other.
 # shellcheck disable=SC2034 # data.bash reads RUNNER.
 
 # bats file_tags=release
@@ -24,8 +24,8 @@ teardown() {
     [ -n "${BATS_TEST_COMPLETED:-}" ] || { report 1; report 2; }
 }
 
-is_shared() {
-    gets_rows 1 1 2 && gets_rows 2 1 2
+all_rows_go_to_the_first() {
+    gets_rows 1 1 2 && [ "$(rows 2)" = 0 ]
 }
 
 upgrade() {
@@ -33,22 +33,23 @@ upgrade() {
     at "$1" networkdb up 3>&-
 }
 
-@test "a name that is shared at the upgrade stays shared, also when its containers are created again" {
+@test "a name stays with its data in an upgrade, also when its containers are created again" {
     shop 1 up -d
+    gets_rows 1 1
     everywhere shop_default
     shop 2 up -d
-    is_shared
+    all_rows_go_to_the_first
     upgrade 1
     shop 1 up -d --force-recreate
-    is_shared
+    all_rows_go_to_the_first
     upgrade 2
     eventually reports volume-on-several-hosts 0
-    is_shared
+    all_rows_go_to_the_first
     for host in 1 2; do
         shop $host down
         upgrade $host
         shop $host up -d
-        is_shared
+        all_rows_go_to_the_first
     done
 }
 

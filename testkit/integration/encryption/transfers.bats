@@ -86,7 +86,7 @@ all_ways() {
 # bats test_tags=wireguard-process
 @test "data arrives intact between our process and the last release" {
     needs_wireguard_process
-    all_ways released wireguard-go
+    all_ways released userspace
 }
 
 # bats test_tags=ipvs
@@ -149,7 +149,7 @@ change_over() {
 # Succeeds if the only WireGuard process of a host has a program: runs_process HOST PROGRAM
 runs_process() {
     local pid
-    pid=$(processes "$1" '^networkdb wireguard|wireguard-go') && [ "$(readlink "/proc/$pid/exe")" = "$2" ]
+    pid=$(processes "$1" '^networkdb wireguard') && [ "$(readlink "/proc/$pid/exe")" = "$2" ]
 }
 
 # bats test_tags=wireguard-process

@@ -137,7 +137,7 @@ metrics() {
     eventually prints_no '^networkdb_host_state' metrics 1
 }
 
-@test "a host of the last release prevents a drain, and reads the new states" {
+@test "hosts of the last release and of this one read the states of each other, and drain each other" {
     [ -n "${RELEASED:-}" ] || lacks 'RELEASED is not set'
     named_cluster 2
     released join 3
@@ -148,11 +148,11 @@ metrics() {
     released replica 3 app web w3
     eventually shows '^w2 .* web +not-ready ' on 1 networkdb ps
     eventually shows '^w3 .* web +ready ' on 1 networkdb ps
-    shows '^w2 .* web +failing ' released on 3 networkdb ps
+    shows '^w2 .* web +not-ready ' released on 3 networkdb ps
     eventually on 1 networkdb status --all
-    fails_with 'every host must support draining; upgrade networkdb on' on 1 networkdb node drain --force host2
 
-    released on 3 networkdb down
-    on 3 networkdb up 3>&-
-    eventually on 1 networkdb node drain host2
+    on 1 networkdb node drain --force "${ADDRESS[3]}"
+    eventually shows '^w3 .* web +drained ' on 1 networkdb ps
+    released on 3 networkdb node drain --force host2
+    eventually shows '^w2 .* web +drained ' released on 3 networkdb ps
 }

@@ -169,12 +169,13 @@ prunes() {
 }
 
 @test "a removed host stays out of a cluster with a host of the last release, and returns" {
-    form_cluster on 1 3
+    init_cluster on 1
     released on 2 sh -c "$(on 1 networkdb invite)" 3>&-
+    on 3 sh -c "$(released on 2 networkdb invite)" 3>&-
     containers 1 3
     remove 3
     eventually prints_no "${ADDRESS[3]} " released on 2 networkdb node ls
-    # The host reaches only the member that does not bar it, and gets its own revocation there.
+    # The host reaches only the member with the last release, and must understand its refusal.
     on 1 networkdb down
     revive 3
     eventually has_only host-removed-until-join 3

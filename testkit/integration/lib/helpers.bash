@@ -271,9 +271,10 @@ no_ping_is_lost() {
         }' "$1"
 }
 
-# The same during an upgrade. That replaces the WireGuard process, if there is one, which pauses the traffic: pings_outlast_upgrade FILE
+# The same during an upgrade. That replaces the WireGuard process, if there is one, which may pause the traffic for 2 s:
+# pings_outlast_upgrade FILE PINGS-PER-SECOND
 pings_outlast_upgrade() {
-    if has_kernel_wireguard; then no_ping_is_lost "$1"; else no_ping_is_lost "$1" 200; fi
+    if has_kernel_wireguard; then no_ping_is_lost "$1"; else no_ping_is_lost "$1" $((2 * ${2:?})); fi
 }
 
 # Starts the name server at $NAME_SERVER unless it runs. Without one, each lookup of an unknown name waits for timeouts.

@@ -25,7 +25,7 @@ load mesh
         works 1 2 3
         on 3 networkdb network create "after$host"
     done
-    for pair in 2:3 3:1; do pings_outlast_upgrade "$BATS_TEST_TMPDIR/pings$pair"; done
+    for pair in 2:3 3:1; do pings_outlast_upgrade "$BATS_TEST_TMPDIR/pings$pair" 20; done
     on 2 networkdb key rotate
 }
 

@@ -60,7 +60,7 @@ shim() {
     eventually grep 'bytes from' "$BATS_TEST_TMPDIR/pings"
     install_version 2
     eventually in_system 1 networkdb key rotate
-    pings_outlast_upgrade "$BATS_TEST_TMPDIR/pings"
+    pings_outlast_upgrade "$BATS_TEST_TMPDIR/pings" 100
     [ "$(in_system 1 sh -c 'readlink /proc/$(systemctl show -P MainPID networkdb-shim)/exe')" = /usr/bin/networkdb ]
     [ "$(in_system 1 ps -o user:20= -C networkdb | sort -u)" = networkdb ]
     is_locked_out "$(shim)" in_system 1

@@ -222,7 +222,7 @@ docker_is_healthy() {
     on 2 networkdb run --network app --name pings -- ping -w 300 -i 0.05 web >"$BATS_TEST_TMPDIR/pings" 3>&- &
     eventually grep 'bytes from' "$BATS_TEST_TMPDIR/pings"
     install_deb
-    pings_outlast_upgrade "$BATS_TEST_TMPDIR/pings"
+    pings_outlast_upgrade "$BATS_TEST_TMPDIR/pings" 20
     [ "$(root readlink "/proc/$(root systemctl show -P MainPID networkdb)/exe")" = /usr/bin/networkdb ]
     [ "$(root find /etc/systemd/system -type f -name 'networkdb*')" = /etc/systemd/system/networkdb.service.before-package ]
     power_off 1

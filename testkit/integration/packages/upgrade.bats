@@ -121,7 +121,7 @@ nothing_is_lost() {
         for other in 1 2 3; do
             [ "$other" != "$host" ] || continue
             eventually test -s "$files/pings$other" -a -s "$files/lookups$other"
-            pings_outlast_upgrade "$files/pings$other"
+            pings_outlast_upgrade "$files/pings$other" 50
             grows "$files/lookups$other"
             run -1 grep -vx found "$files/lookups$other"
             pings=$((pings + $(grep -c 'bytes from' "$files/pings$other")))
@@ -139,12 +139,10 @@ is_good() {
     [[ $status == "good: "*" sees $1 "* ]]
 }
 
-# Succeeds if our WireGuard process has replaced wireguard-go on a host, and no unit of that remains: has_changed_over HOST
+# Succeeds if the only WireGuard process of a host has the new program: has_changed_over HOST
 has_changed_over() {
     local pid
-    pid=$(process_of "$1" wireguard) && cmp "/proc/$pid/exe" "$NEW" && is_locked_out "$pid" || return
-    prints_no wireguard-go sh -c "ip netns pids tk-$HOSTS-$1 | xargs ps -o args= -p" || return
-    [ "$1" = 3 ] || prints_no networkdb-wireguard as_root "$1" sh -c 'find /etc/systemd/system; systemctl list-units --state=failed,active'
+    pid=$(process_of "$1" wireguard) && cmp "/proc/$pid/exe" "$NEW" && is_locked_out "$pid"
 }
 
 # Upgrades a host as the manual says, and checks the cluster: upgrade HOST
@@ -182,8 +180,11 @@ upgrade() {
     upgrade 1
 }
 
-@test "the second host is upgraded" {
+@test "the second host is upgraded, and loses the units that 0.1.6 has written" {
+    as_root 2 sh -ec 'cd /etc/systemd/system; touch networkdb-wireguard.service networkdb-wireguard.socket
+        ln -s ../networkdb-wireguard.socket sockets.target.wants/'
     upgrade 2
+    prints_no networkdb-wireguard as_root 2 find /etc/systemd/system
 }
 
 @test "the last host, which has no systemd, is upgraded" {

@@ -289,7 +289,7 @@ for family, address in (socket.AF_INET, "10.50.0.11"), (socket.AF_INET6, "fd50::
         for number in 10 11; do
             eventually is_open 10.50.0.$number
             is_closed 10.50.0.$number
-            pings_outlast_upgrade "$BATS_TEST_TMPDIR/pings$number"
+            pings_outlast_upgrade "$BATS_TEST_TMPDIR/pings$number" 50
         done
     done
 }
