@@ -7,7 +7,11 @@ permissions:
   contents: read
 jobs:
   check:
+    strategy:
+      matrix:
+        script: [run, release]
     runs-on: ubuntu-24.04
+    # The first run also builds the dependencies, a kernel and the last release.
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
@@ -17,8 +21,8 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/debian
         with:
-          command: .ci/release
-          cache: bats
+          command: .ci/${{ matrix.script }}
+          cache: ${{ matrix.script }}
 
   build:
     strategy:

@@ -273,7 +273,7 @@ mod tests {
             let text = format!("# bats file_tags={tags}\n{CASE}");
             check_tags("plain\nsoak\n", "t/a.bats", &text).join("\n")
         };
-        assert_eq!(check("release, long, also:plain"), "");
+        assert_eq!(check("release, alone, also:plain"), "");
         assert_eq!(check("nightly"), "");
         for tags in ["", "push", "release, nightly"] {
             assert!(check(tags).contains("say when the file runs"), "{tags}");

@@ -5,7 +5,7 @@
 //! `overlay-sync/src/kernel` and one of the diagnostic server name netlink. The tasks of the agent have an owner. The modules
 //! in some directories import each other without a cycle, see [`cycles`]. Tags say when CI runs each bats file, see [`bats`]. All tests have
 //! the same features, and shipped programs lack them, see [`features`].
-//! No item is deprecated. Tests follow the commands of remedies, see [`remedies`].
+//! No item is deprecated. Tests follow the commands of remedies, see [`remedies`]. The release check fits into an hour, see [`times`].
 //! Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
 //!
 //! `cargo xtask api`: see [`api`]. `cargo xtask dist`: see [`dist`].
@@ -21,6 +21,7 @@ mod cycles;
 mod dist;
 mod features;
 mod remedies;
+mod times;
 
 /// Maximum number of lines of a file before its tests.
 const LINES_MAX: usize = 600;
@@ -120,6 +121,7 @@ fn print_findings() -> ExitCode {
         findings.extend(bats::check(&root)?);
         findings.extend(features::check(&root)?);
         findings.extend(remedies::check(&root)?);
+        findings.extend(times::check(&root)?);
         Ok(findings)
     });
     match findings {

@@ -2,7 +2,7 @@
 # The scripts run in a repository of their own, whose steps the tests write.
 # shellcheck disable=SC2016 # The steps expand their variables.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 
@@ -65,6 +65,22 @@ passed() {
     echo 'exit 1' >b
     run -1 ci release --again b
     [ "${lines[-1]}" = 'Not passed: b' ]
+}
+
+@test "a release has a fixed seed, and prints the times of the steps that have passed" {
+    echo 'echo "$SEED" >"$SCRIPTS/seed"; sleep 2' >b
+    echo 'exit 1' >a
+    WITH=SEED=7 run -1 ci release
+    [ "$(<seed)" = 1 ]
+    run -0 ci release --times a b c
+    [[ $output =~ ^\ +[1-9][0-9]*\ b$'\n'\ +[0-9]+\ c$ && $(started) == '' ]]
+}
+
+@test "steps and their files are sorted by their times" {
+    printf '%5d %s\n' 20 nat.homes 100 crate 3 nat.paths >checkout/.ci/times
+    printf '%s\n' 'waits new' 'waits nat.paths' testkit/integration/nat/homes.bats 'computes crate' >steps
+    run -0 "${ALONE[@]}" NETWORKDB_CI_DRY_RUN=1 bash -c '. checkout/.ci/lib && longest_first' <steps
+    [ "$(xargs <<<"$output")" = 'computes crate testkit/integration/nat/homes.bats waits nat.paths waits new' ]
 }
 
 @test "a new program is checked anew, and no step runs without its packages" {

@@ -1,6 +1,6 @@
 # Each request of testkit/released/discovery.txt gets the same answer from the socket of discovery as from Docker.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # The sockets that list the containers of all hosts, and the guide for Prometheus. The tests build on each other.
 
-# bats file_tags=release, also:newer-dockers, also:plain-engines
+# bats file_tags=nightly, also:newer-dockers, also:plain-engines
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,7 +1,7 @@
 # Containers of Docker while engines, agents, shims and hosts are restarted and killed at random. Each kind of event happens once. If
 # TESTKIT_STEPS is larger than their number, random ones follow. TESTKIT_SEED chooses other hosts and events.
 
-# bats file_tags=release, also:newer-dockers
+# bats file_tags=nightly, also:newer-dockers
 
 load ../lib/helpers
 load ../lib/engine

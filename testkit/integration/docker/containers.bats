@@ -1,6 +1,6 @@
 # Containers of real Docker engines on networks of the cluster.
 
-# bats file_tags=release, long, also:newer-dockers, also:plain-engines
+# bats file_tags=release, also:newer-dockers, also:plain-engines
 
 load ../lib/helpers
 load ../lib/engine

@@ -1,6 +1,6 @@
 # Containers on networks of the cluster, with common settings of Docker.
 
-# bats file_tags=release, also:newer-dockers
+# bats file_tags=nightly, also:newer-dockers
 
 load ../lib/helpers
 load ../lib/engine

@@ -1,7 +1,7 @@
 # Two databases want one name in a cluster that is upgraded from the last release. The cases build on each other.
 # shellcheck disable=SC2034 # data.bash reads RUNNER.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/engine

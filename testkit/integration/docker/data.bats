@@ -1,7 +1,7 @@
 # The name `db` leads to one database, although both hosts start one. The cases build on each other.
 # shellcheck disable=SC2034 # data.bash reads RUNNER.
 
-# bats file_tags=release, also:newer-dockers
+# bats file_tags=nightly, also:newer-dockers
 
 load ../lib/helpers
 load ../lib/engine

@@ -1,6 +1,6 @@
 # Addresses, networks and their copies, as stacks that were written for Docker's bridge use them. Slow cases are in docker/stacks.bats.
 
-# bats file_tags=release, long, also:newer-dockers
+# bats file_tags=nightly, also:newer-dockers
 
 load ../lib/helpers
 load ../lib/engine

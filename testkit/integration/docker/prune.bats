@@ -1,6 +1,6 @@
 # Docker's prune and the networks of the cluster.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/engine

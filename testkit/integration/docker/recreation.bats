@@ -1,6 +1,6 @@
 # A network that Compose removes and creates again is never more open than its user has requested.
 
-# bats file_tags=release, also:newer-dockers
+# bats file_tags=nightly, also:newer-dockers
 
 load ../lib/helpers
 load ../lib/engine

@@ -1,6 +1,6 @@
 # The start of a container causes work only for that container, and leaves nothing open in the agent.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # The agent starts a container of Docker only if Docker or our driver has failed, and never one that a user has stopped.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/engine

@@ -1,6 +1,6 @@
 # A stack whose file has no subnets gets its earlier ones after `down` and `up`.
 
-# bats file_tags=release, also:newer-dockers
+# bats file_tags=nightly, also:newer-dockers
 
 load ../lib/helpers
 load ../lib/engine

@@ -1,7 +1,7 @@
 # Our WireGuard process exchanges data with itself, with the last release, and with the kernel's WireGuard. RELEASED names the directory
 # with the programs of that release.
 
-# bats file_tags=release, long
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # The first handshake of WireGuard between two hosts, and the life of the WireGuard process.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

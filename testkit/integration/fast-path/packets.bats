@@ -1,6 +1,6 @@
 # The fast path. Host 1 is 10.77.0.2, and has the container `client`. fast-path/faults.bats has the cases that take longer.
 
-# bats file_tags=release, also:kernel-suites
+# bats file_tags=nightly, also:kernel-suites
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,7 +1,7 @@
 # Foreign text is no advice, and a printed command changes only what it says.
 # shellcheck disable=SC2016 # Inner shells expand the commands.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # Faults that look like others: the finding names the right cause, and only once.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # `networkdb check` with one fault after another. Host 3 asks, and has no container.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # The codes of findings, and their end.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # The outcomes that `good` promises, with Docker. The sweeps in `sweep/` search for further ways to break them.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/engine

@@ -1,7 +1,7 @@
 # The guards of containers outlast a flush of the firewall, and return when another program removes them. The tests build on each other.
 # shellcheck disable=SC2016 # Inner shells expand the commands.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # Our part of the firewall of a host. Host 1 is 10.77.0.2.
 
-# bats file_tags=release, also:fast-path-mode
+# bats file_tags=nightly, also:fast-path-mode
 
 load ../lib/helpers
 load ../lib/firewall

@@ -1,6 +1,6 @@
 # The agent compares the content of its nftables rules. `vm/balancers.sh` does the same for the table of IPVS.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

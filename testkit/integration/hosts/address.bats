@@ -1,7 +1,7 @@
 # The address of a host, and the settings that it gets from its cluster. A cluster that encrypts reaches a host with a wrong address through
 # WireGuard, so the cases of such addresses have plain ones.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/remedies

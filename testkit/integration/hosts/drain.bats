@@ -1,6 +1,6 @@
 # `node drain` and `node resume`. RELEASED names the directory with the program of the last release.
 
-# bats file_tags=release, also:fast-path-mode, also:kernel-suites
+# bats file_tags=nightly, also:fast-path-mode, also:kernel-suites
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # `networkdb events` on three hosts.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # The address of a host. hosts/address.bats has the cases that wait for findings.
 
-# bats file_tags=release, also:plain
+# bats file_tags=nightly, also:plain
 
 load ../lib/helpers
 load ../lib/profiles

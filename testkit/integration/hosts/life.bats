@@ -1,6 +1,6 @@
 # Hosts that die, are replaced or copied, or miss a rotation of the key. The slow cases are in `hosts/life-events.bats`.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # `node ls`, `ps` and `status --all` on three hosts. Host 3 is in no network.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # `node rm` keeps a host out, and `leave` keeps the only copy of anything.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

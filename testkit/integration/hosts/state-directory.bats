@@ -1,6 +1,6 @@
 # Hosts whose state directory is damaged, full or copied. Each test follows the advice that it gets.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 

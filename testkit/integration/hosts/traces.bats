@@ -1,6 +1,6 @@
 # What the other hosts keep of host 3, which has Docker, while it is down and when it is gone for good.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

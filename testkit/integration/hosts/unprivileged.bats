@@ -1,7 +1,7 @@
 # Hosts in unprivileged containers, where the kernel refuses rules that rewrite headers. Host 1 is a machine, and hosts 2 and 3 each have
 # a user namespace.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

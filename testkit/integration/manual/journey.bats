@@ -1,6 +1,6 @@
 # The journey of a user on two profiles of hosts. manual/journey-profiles.bats has the others.
 
-# bats file_tags=release, long
+# bats file_tags=release
 
 load ../lib/helpers
 load ../lib/system

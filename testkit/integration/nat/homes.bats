@@ -1,6 +1,6 @@
 # Hosts behind a NAT, and relays. nat/relays.bats has more routers and faults.
 
-# bats file_tags=release, long
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # Hosts get a path through VPNs, firewalls, forwarded ports and narrow lines.
 
-# bats file_tags=release, long
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

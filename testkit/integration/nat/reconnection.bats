@@ -1,6 +1,6 @@
 # Hosts find each other again after their addresses have changed, or their server.
 
-# bats file_tags=release, long
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/remedies

@@ -1,6 +1,6 @@
 # Hosts behind a NAT, and relays: faults, settings, and clusters that began elsewhere.
 
-# bats file_tags=release, long
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/remedies

@@ -1,6 +1,6 @@
 # Networks of one host.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 

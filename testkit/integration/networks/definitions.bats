@@ -1,6 +1,6 @@
 # `networkdb export` and `networkdb apply`, and the spellings that the commands for definitions accept.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

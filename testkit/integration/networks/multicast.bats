@@ -1,6 +1,6 @@
 # What programs expect of a network: multicast, broadcast, and access from the host.
 
-# bats file_tags=release, also:newer-dockers, also:plain-engines
+# bats file_tags=nightly, also:newer-dockers, also:plain-engines
 
 load ../lib/helpers
 load ../lib/profiles

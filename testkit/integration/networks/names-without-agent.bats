@@ -1,6 +1,6 @@
 # The names of containers whose agent is stopped.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # Names in the containers of real Docker engines, and the shim that answers them.
 
-# bats file_tags=release, also:newer-dockers, also:plain-engines
+# bats file_tags=nightly, also:newer-dockers, also:plain-engines
 
 load ../lib/helpers
 load ../lib/engine

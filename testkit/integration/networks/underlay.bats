@@ -1,6 +1,6 @@
 # Networks on hosts whose routes, MTUs and ports differ. Each remedy of `networkdb status` is run.
 
-# bats file_tags=release, long
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/remedies

@@ -2,7 +2,7 @@
 #
 # TESTKIT_SEQUENCES names another file with sequences. TESTKIT_SEED and TESTKIT_STEPS choose other random ones.
 
-# bats file_tags=release, long, also:fast-path-mode, also:newer-dockers
+# bats file_tags=nightly, also:fast-path-mode, also:newer-dockers
 
 load ../lib/helpers
 load ../lib/engine

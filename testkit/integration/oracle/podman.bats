@@ -1,6 +1,6 @@
 # The same commands on Podman's bridge (host 3) and on our driver (hosts 1 and 2) have the same results. See oracle/docker.bats.
 
-# bats file_tags=release, also:fast-path-mode, also:other-podmans
+# bats file_tags=nightly, also:fast-path-mode, also:other-podmans
 
 load ../lib/helpers
 load ../lib/engine

@@ -1,6 +1,6 @@
 # Each way to take NetworkDB off a host with systemd and Docker, and changes of its settings. Host 2 stays in the cluster.
 
-# bats file_tags=release, long
+# bats file_tags=release
 
 load ../lib/helpers
 load ../lib/engine

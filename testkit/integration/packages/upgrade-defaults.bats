@@ -1,6 +1,6 @@
 # Hosts with the state of a release before 0.1.7 get today's defaults. Today's program creates that state.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

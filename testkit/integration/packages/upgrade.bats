@@ -1,7 +1,7 @@
 # Three Docker hosts are upgraded one by one from the released version, while their containers ping and resolve each other. Hosts 1
 # and 2 have systemd, host 3 has none. RELEASED names the directory with the released `networkdb`; the new one is in the PATH.
 
-# bats file_tags=release, long
+# bats file_tags=release
 
 load ../lib/helpers
 load ../lib/engine

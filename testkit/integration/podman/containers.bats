@@ -1,6 +1,6 @@
 # Docker on host 1, Podman on host 2 and containerd on host 3. The last two run systemd.
 
-# bats file_tags=release, long, also:newer-dockers, also:other-podmans, also:plain-engines
+# bats file_tags=nightly, also:newer-dockers, also:other-podmans, also:plain-engines
 
 load ../lib/helpers
 load ../lib/engine

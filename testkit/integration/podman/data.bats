@@ -1,6 +1,6 @@
 # The name `db` leads to one set of data among the containers of root's Podman, its pods and a rootless user.
 
-# bats file_tags=release, also:other-podmans
+# bats file_tags=nightly, also:other-podmans
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # Host 1 has the Podman of root, and those of the users deploy and guest. Host 2 has attached containers. The last cases reboot host 1.
 
-# bats file_tags=release, long, also:other-podmans
+# bats file_tags=nightly, also:other-podmans
 
 # shellcheck disable=SC2016 # The shells of the hosts expand the commands.
 

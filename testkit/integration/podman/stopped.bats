@@ -1,6 +1,6 @@
 # The agent starts a container of Podman only if Podman or our plugin has failed, and never one that a user has stopped.
 
-# bats file_tags=release, also:other-podmans
+# bats file_tags=nightly, also:other-podmans
 
 load ../lib/helpers
 load ../lib/engine

@@ -1,6 +1,6 @@
 # The commands that `networkdb status` prints mend their faults. The tests of addresses, firewalls and networks run further ones.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

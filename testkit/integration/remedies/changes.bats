@@ -1,6 +1,6 @@
 # Commands for one service on both sides of a partition.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # The remedies of findings about WireGuard and the gossip key.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # The remedies of findings about services and their load balancing.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

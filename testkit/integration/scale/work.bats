@@ -1,6 +1,6 @@
 # Work of real agents that no change has asked for.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 

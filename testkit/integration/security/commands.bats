@@ -1,6 +1,6 @@
 # No image configures the cluster, and no command weakens it silently, as docs/reference/access.md promises.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

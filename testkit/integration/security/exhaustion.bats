@@ -1,6 +1,6 @@
 # No client uses up what all share, as docs/reference/access.md promises.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

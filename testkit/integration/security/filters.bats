@@ -1,6 +1,6 @@
 # The filters of containers and ports follow changes, and let the operator's routes and other users of VXLAN work.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

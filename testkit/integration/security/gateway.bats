@@ -1,7 +1,7 @@
 # A container with CAP_NET_ADMIN cannot take what another one has on a gateway bridge, whatever it changes and whenever it does.
 # shellcheck disable=SC2016 # Inner shells expand the commands.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

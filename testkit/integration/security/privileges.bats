@@ -1,6 +1,6 @@
 # What root on loopback, the shim and the programs of `networkdb run` may do.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 

@@ -1,6 +1,6 @@
 # The table "Who reaches what" of docs/reference/access.md holds in each state of the hosts.
 
-# bats file_tags=release, long
+# bats file_tags=release
 
 load ../lib/helpers
 load ../lib/profiles

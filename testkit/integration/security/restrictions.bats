@@ -1,7 +1,7 @@
 # A restriction of access is obeyed or refused: labels, driver options, forms of ports, and the address in an exposed network.
 # Host 1 is 10.77.0.2, and the machine `lan` is behind it.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/engine

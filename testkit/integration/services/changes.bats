@@ -1,7 +1,7 @@
 # No packet sees half of a change. A service changes as often as it can for 90 s, or for CHANGE_SECONDS.
 # Rules with one base chain miss a datagram in about one of 100 changes, if the sender has a CPU for itself.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

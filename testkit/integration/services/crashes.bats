@@ -1,6 +1,6 @@
 # Containers that their engine restarts again and again. Host 1 has Docker, and host 2 Podman.
 
-# bats file_tags=release, also:newer-dockers, also:other-podmans
+# bats file_tags=nightly, also:newer-dockers, also:other-podmans
 
 load ../lib/helpers
 load ../lib/engine

@@ -1,7 +1,7 @@
 # Services that the labels of Docker's containers define. REPLICAS sets the size of the largest one.
 
 # The file runs alone because it stops ten containers at once, and each must be drained within a second.
-# bats file_tags=release, alone, also:fast-path-mode, also:newer-dockers, also:plain-engines
+# bats file_tags=nightly, alone, also:fast-path-mode, also:newer-dockers, also:plain-engines
 
 load ../lib/helpers
 load ../lib/profiles

@@ -2,7 +2,7 @@
 #
 # The replicas keep port 80 open, so they stay ready for the VIP when they close port 81.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 # The fast path selects a replica without the balancer. One case turns it on.
 unset TESTKIT_FAST_PATH

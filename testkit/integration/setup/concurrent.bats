@@ -1,7 +1,7 @@
 # Commands that change one host at the same time.
 # shellcheck disable=SC2016 # Inner shells expand the commands.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 

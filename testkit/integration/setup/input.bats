@@ -1,6 +1,6 @@
 # Files, flags and requests as people and their editors write them, and those that are too large.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 

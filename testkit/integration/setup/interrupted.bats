@@ -1,6 +1,6 @@
 # Commands that end between two of their steps. strace kills each one at every system call that completes a step, in turn.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/remedies

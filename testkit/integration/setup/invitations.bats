@@ -1,6 +1,6 @@
 # `init`, `join` and `invite`. manual/tutorial.bats has them under systemd, and setup/up.bats has `add`.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # `networkdb up --key-file FILE --peer HOST`. TESTKIT_ROUNDS sets the number of simultaneous starts.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/remedies

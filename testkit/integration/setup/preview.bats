@@ -1,6 +1,6 @@
 # What a command will do shows first, and what is in effect can be read.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/profiles

@@ -1,6 +1,6 @@
 # The mistakes of a new user who works with sudo, on a host with systemd. Host 2 is another member, and host 3 a client.
 
-# bats file_tags=release, long
+# bats file_tags=nightly
 
 load ../lib/helpers
 load ../lib/system

@@ -1,7 +1,7 @@
 # From bare hosts to containers that find each other by name.
 # shellcheck disable=SC2016 # Inner shells expand the commands.
 
-# bats file_tags=release
+# bats file_tags=nightly
 
 load ../lib/helpers
 

@@ -1,6 +1,6 @@
 # Services of swarm on networks of the cluster. Host 3 joins the swarm in the second test. The tests build on each other.
 
-# bats file_tags=release, long, also:newer-dockers, also:plain-engines
+# bats file_tags=nightly, also:newer-dockers, also:plain-engines
 
 load ../lib/helpers
 load ../lib/profiles

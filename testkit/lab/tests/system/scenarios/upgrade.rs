@@ -18,7 +18,7 @@ const PREVIOUS: &str = "TESTKIT_PREVIOUS";
 const MIXED: Duration = Duration::from_secs(2);
 
 #[test]
-#[ignore = "run by .ci/release, which builds the last release"]
+#[ignore = "run by .ci/nightly, which builds the last release"]
 fn rolling_upgrade_under_writes_loses_nothing() -> Result<()> {
     let previous = std::env::var_os(PREVIOUS).map(PathBuf::from);
     let previous = previous
