@@ -1,8 +1,7 @@
 //! The records by which all hosts list the containers of a network with their labels.
 //!
-//! Labels can hold secrets, and every account of a host can read the tables. A
-//! record is therefore encrypted with a key derived from the gossip key. After a key rotation, each host writes its
-//! records again.
+//! Labels can hold secrets, and a host that opens its diagnostic port lets every account read the tables. A record is
+//! therefore encrypted with a key derived from the gossip key. After a key rotation, each host writes its records again.
 //!
 //! A reader builds its list from the records without I/O: `routes` finds the containers that a proxy would merge into
 //! one service, and `verdict` decides which containers are unhealthy.
@@ -13,7 +12,7 @@
 //! Labels keep two sites apart, and the containers keep their names. A new name would need an event that Docker never
 //! had, and would change what Prometheus reports.
 //!
-//! Tests: `simulate-containers --only programs`, `discovery/sockets.bats`, `.ci/nightly full.proxy`.
+//! Tests: `simulate-containers --only programs`, `discovery/sockets.bats`, `.ci/nightly discovery.proxy`.
 
 mod routes;
 mod verdict;

@@ -6,7 +6,7 @@
 //! compares the desired state with the kernel, and a [`FastPath`](crate::kernel::fast_path::FastPath) applies the
 //! difference. Nothing in this folder does I/O.
 //!
-//! Tests: `fast-path/packets.bats`, `.ci/nightly full.fast-path fast-path-mode`.
+//! Tests: `fast-path/packets.bats`, `.ci/nightly fast-path.faults fast-path-mode`.
 
 mod desired;
 mod plan;
