@@ -15,6 +15,7 @@ use crate::hosts::life::{End, Profile};
 use crate::hosts::list::HostRecord;
 use crate::hosts::peers::Statement;
 use crate::model::changes::Change;
+use crate::model::claims::{Claim, Decision};
 use crate::model::networks::{NetworkDefinition, record};
 use crate::model::services::ServiceDefinition;
 use crate::store::Trouble;
@@ -23,13 +24,14 @@ use crate::store::Trouble;
 const CLUSTER: &str = "default";
 
 /// Lines with network, table, key and value, of each release.
-const ENTRIES: [&str; 6] = [
+const ENTRIES: [&str; 7] = [
     include_str!("../../testkit/released/tests/86a5d80/entries.txt"),
     include_str!("../../testkit/released/tests/9e4c7d8/entries.txt"),
     include_str!("../../testkit/released/tests/9dcd6c27/entries.txt"),
     include_str!("../../testkit/released/tests/bb8fc22c/entries.txt"),
     include_str!("../../testkit/released/tests/b3d71a64/entries.txt"),
     include_str!("../../testkit/released/tests/f92478e3/entries.txt"),
+    include_str!("../../testkit/released/tests/9be56385/entries.txt"),
 ];
 
 /// Reads the values below `SCOPE/TABLE` or `SCOPE/TABLE/KEY`. Checks that each value keeps all its fields when it is
@@ -116,10 +118,10 @@ fn definitions_are_written_again_as_they_were() {
     assert_eq!(of_up, ["secret", "converted"].repeat(2));
     let (of_init, with_isolation) = of_init.split_at(5);
     assert_eq!(of_init, ["closed", "of-peer", "secret", "ranged", "app"]);
-    assert_eq!(with_isolation.len(), 16);
+    assert_eq!(with_isolation.len(), 24);
     assert_eq!(
         modes,
-        ["walled true", "watched watch", "reopened false"].repeat(2)
+        ["walled true", "watched watch", "reopened false"].repeat(3)
     );
     let services = assert_kept::<ServiceDefinition>("_cluster/services");
     let private = services.iter().find(|it| it.name.as_str() == "private");
@@ -142,12 +144,24 @@ fn changes_and_troubles_are_read_whole() {
 }
 
 #[test]
+fn claims_to_names_are_read_whole() {
+    let claims = assert_kept::<Claim>("_cluster/name-claims");
+    let holders = claims.iter().filter(|it| it.name == "store" && it.holds());
+    assert_eq!(Vec::from_iter(holders.map(|it| &it.container)), ["first"]);
+    let decisions = assert_kept::<Decision>("_host/docker-names");
+    assert_eq!(decisions.len(), claims.len());
+}
+
+#[test]
 fn removed_network_keeps_its_subnets() {
     let changes = entries("_cluster/network-changes").into_iter();
     let changes =
         changes.filter_map(|(_, it)| serde_json::from_str::<Change<NetworkDefinition>>(it).ok());
     let removed = Vec::from_iter(changes.filter_map(|it| it.removed));
-    assert_eq!(Vec::from_iter(removed.iter().map(|it| &it.name)), ["stack"]);
+    assert_eq!(
+        Vec::from_iter(removed.iter().map(|it| &it.name)),
+        ["stack"; 2]
+    );
     let earlier = removed[0].subnet_instead_of("10.0.0.0/20".parse().unwrap(), &[]);
     assert_eq!(earlier, "10.205.16.0/20".parse().ok());
 }
@@ -157,7 +171,7 @@ fn records_of_hosts_are_read_whole() {
     assert_kept::<HostRecord>("_cluster/hosts");
     assert_kept::<Profile>("_cluster/members");
     let ends = assert_kept::<End>("_cluster/former-members");
-    assert_eq!(ends, [End::Removed; 6]);
+    assert_eq!(ends, [End::Removed; 8]);
     let lists = assert_kept::<Inventory>("_cluster/containers");
     assert!(lists[0].containers.iter().any(|it| it.name == "twelve"));
 }
@@ -168,7 +182,7 @@ fn records_of_an_isolated_network_have_their_identities() {
     let all = records.filter_map(|(_, value)| Access::of_record(&unescape(value)));
     let mut identities = Vec::from_iter(all.map(|it| it.identity));
     identities.sort();
-    assert_eq!(identities, ["shop/db", "shop/db", "shop/web", "shop/web"]);
+    assert_eq!(identities, [["shop/db"; 3], ["shop/web"; 3]].concat());
 }
 
 #[test]
@@ -183,6 +197,12 @@ fn signed_statements_are_valid_and_name_the_host_behind_a_nat() {
     }
     assert_eq!(
         inner,
-        ["240.0.47.226", "240.0.6.120", "240.0.19.116", "240.0.39.67"]
+        [
+            "240.0.47.226",
+            "240.0.6.120",
+            "240.0.19.116",
+            "240.0.39.67",
+            "240.0.26.100"
+        ]
     );
 }

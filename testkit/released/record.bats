@@ -3,7 +3,7 @@
 #
 #   RECORD=COMMIT CHECKOUT=DIR PATH=$PWD/target/debug:$PATH bats testkit/released/record.bats
 #
-# CONTRIBUTING.md lists the further steps.
+# docs/internals/releases.md lists the further steps.
 
 load ../integration/lib/helpers
 load ../integration/lib/engine
@@ -50,9 +50,20 @@ attach_new() {
     old attach --name "$1" --netns "/run/netns/$1" "${@:2}"
 }
 
-# Succeeds if the stored list of the containers of host 1 has one: has_listed NAME
-has_listed() {
-    old table ls _cluster containers -o json | grep "$1"
+# Succeeds if a table of the agent on host 1 has a text: has_stored NETWORK TABLE TEXT
+has_stored() {
+    old table ls "$1" "$2" -o json | grep "$3"
+}
+
+# Succeeds if a route of the agent on host 1 has a text, and prints it: answers PATH PATTERN
+answers() {
+    ask_agent 1 -sf "agent/v1/$1" | grep -o "$2"
+}
+
+# Starts a database of a Compose project, with a volume of its own: start_database CONTAINER PROJECT [OPTION...]
+start_database() {
+    at 1 /usr/bin/docker run -d --name "$1" --network secret --network-alias store --volume "$1:/data" \
+        --label "com.docker.compose.project=$2" --label com.docker.compose.service=store "${@:3}" box sleep 1000
 }
 
 @test "state directory, token and invitation" {
@@ -78,7 +89,7 @@ has_listed() {
     old detach --network closed gone
     eventually at 1 docker network inspect app
     at 1 /usr/bin/docker run -d --name six --network app --network-alias sixth --mac-address 02:11:22:33:44:55 box sleep 1000
-    eventually at 1 sh -c "curl -s localhost:2000/v1/endpoints | grep '\"six\"'"
+    eventually answers endpoints '"six"'
     old network create ranged --subnet 10.87.0.0/24 --ip-range 10.87.0.128/25 --gateway 10.87.0.9 --aux-address router=10.87.0.130
     old network create secret --subnet 10.88.0.0/24
     old service create --network secret --publish 8200:80 --publish 5300:53/udp --alias pay --check tcp:80 shop
@@ -109,6 +120,23 @@ has_listed() {
     eventually prints_no stack old network ls
     old table put shop config color blue
     printf '\0\377\n' | old table put shop files binary
+    old table put shop kinds owned 1 --owned
+    request PUT 'networks/shop/tables/kinds/entries/stored?raw&table_option=stored' 2
+    request PUT 'networks/shop/tables/kinds/entries/cluster-owned?raw&table_option=cluster-owned' 3
+    old table put shop kinds lasting 4
+    old table put shop kinds expiring 5 --ttl 3650d
+    old table put shop kinds deleted 6
+    old table rm shop kinds deleted
+    old service create --network secret --publish 0.0.0.0:8400:80 families
+    own=$(answers networks '_host-[0-9a-f]*' | head -n 1)
+    # The second database does not get the name of the first, and that of another project gets it only for its own clients.
+    start_database first mall
+    eventually has_stored _cluster name-claims first
+    start_database second mall
+    start_database third market
+    eventually has_stored "$own" docker-names second
+    at 1 /usr/bin/docker run -d --name crashing --network secret --restart always --label networkdb.service=broken box sh -c 'exit 3'
+    eventually has_stored "$own" docker-crashes crashing
     join_as 2 home
     ip netns add "$HOSTS-ten"
     eventually other 2 attach --network secret --name ten --netns "/run/netns/$HOSTS-ten"
@@ -118,12 +146,13 @@ has_listed() {
     eventually old key rotate --remove revoked
     # The rotation has ended the invitation of `init`.
     join_as 6 late
+    eventually old node drain late
     old invite revoke "$(old invite --uses 5 | sed 's/.* //')"
     old invite --expires 90d --uses 2 | sed 's/.* //' >"$FOLDER/invitation.txt"
     on 2 cat /var/lib/networkdb/address.json >"$FOLDER/inner-address.json"
     old token | sed 's/.* //' >"$FOLDER/token.txt"
     # A host writes its list of containers half a minute after a change.
-    eventually --within 60 has_listed twelve
+    eventually --within 60 has_stored _cluster containers third
     old down
     at 1 cat "$STATE_DIR/events.jsonl" >"$FOLDER/events.jsonl"
     at 1 cat "$STATE_DIR/invitations.json" >"$FOLDER/invitations.json"
@@ -133,20 +162,20 @@ has_listed() {
 # The agent requires a host with processes and a Podman of its own, which need not work.
 @test "grant of a user" {
     # shellcheck disable=SC2016 # The inner shell expands it.
-    PATH=$PROGRAMS:$PATH on 7 unshare --pid --fork --mount-proc sh -ec 'mkdir /run/etc /run/work
-        mount -t overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work overlay /etc
-        mount -t tmpfs tmpfs /usr/local
+    PATH=$PROGRAMS:$PATH on 7 unshare --pid --fork --mount-proc sh -ec 'mount -t tmpfs tmpfs /usr/local
+        mkdir /usr/local/etc /usr/local/work
+        mount -t overlay -o lowerdir=/etc,upperdir=/usr/local/etc,workdir=/usr/local/work overlay /etc
         install -D /bin/false /usr/local/bin/podman
         networkdb init
         networkdb network create app
         curl --fail-with-body --unix-socket "$1" --json "{\"networks\": [\"app\"]}" agent/v1/grants/nobody
-        own=$(curl -sf localhost:2000/v1/networks | grep -o "_host-[0-9a-f]*" | head -n 1)
+        own=$(curl -sf --unix-socket "$1" agent/v1/networks | grep -o "_host-[0-9a-f]*" | head -n 1)
         networkdb table get --raw "$own" engine-grants nobody >"$0"
         networkdb down' "$FOLDER/grant.json" "$AGENT_SOCKET" 3>&-
 }
 
 @test "programs of the user docs" {
-    cp "$CHECKOUT"/{networkdb,libnetwork}/examples/*.rs "$FOLDER/programs"
+    cp "$CHECKOUT"/{networkdb,libnetwork,diagnostic}/examples/*.rs "$FOLDER/programs"
     (cd "$CHECKOUT" && python3 "$BATS_TEST_DIRNAME/blocks.py" networkdb/README.md networkdb/src/{lib.rs,db/*.rs,node/test.rs}) >"$FOLDER/programs/blocks.rs"
     rustfmt --edition 2024 "$FOLDER/programs/blocks.rs"
 }

@@ -140,6 +140,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn file_of_9be56385_is_read_whole() {
+        let stored = include_str!("../../../testkit/released/tests/9be56385/events.jsonl");
+        let lines = stored.lines().map(|it| serde_json::from_str(it).unwrap());
+        assert_eq!(text(lines), stored);
+        let contents = parse(stored.as_bytes(), "86b4147be5f1b207");
+        assert_eq!(contents.history.iter().count(), 48);
+        assert_eq!(contents.known.len(), 25);
+    }
+
+    #[test]
     fn file_of_f92478e3_is_read_whole() {
         let stored = include_str!("../../../testkit/released/tests/f92478e3/events.jsonl");
         let lines = stored.lines().map(|it| serde_json::from_str(it).unwrap());

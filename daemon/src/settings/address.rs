@@ -149,6 +149,7 @@ mod tests {
             include_str!("../../../testkit/released/tests/bb8fc22c/inner-address.json"),
             include_str!("../../../testkit/released/tests/b3d71a64/inner-address.json"),
             include_str!("../../../testkit/released/tests/f92478e3/inner-address.json"),
+            include_str!("../../../testkit/released/tests/9be56385/inner-address.json"),
         ];
         let addresses = texts.map(|text| {
             let dir = tempfile::tempdir().unwrap();
@@ -159,7 +160,13 @@ mod tests {
         });
         assert_eq!(
             addresses,
-            ["240.0.47.226", "240.0.6.120", "240.0.19.116", "240.0.39.67"]
+            [
+                "240.0.47.226",
+                "240.0.6.120",
+                "240.0.19.116",
+                "240.0.39.67",
+                "240.0.26.100"
+            ]
         );
     }
 }

@@ -199,6 +199,7 @@ mod tests {
             "j5BawtDkRqA5tbtCij4LT1N8wud3jZJ9sR97c+Fn+tY=",
             "bjzHoLD5esebvcPPzBMc4cTwbS480nljQ/3eOtFGxIA=",
             "SnBJ6AseywQxb8wQ3SB3a6kakkJ5KLROXOwDYeTFvD4=",
+            "nRA0jFIH0NyPHm/o9HRsuA2GrbO0Tp2l+Vd4P/vlPTI=",
         ]
         .map(|key| Ciphers::new(vec![key.into()]));
         let mut names = Vec::new();
@@ -212,7 +213,16 @@ mod tests {
             names.push(listing.name);
         }
         names.sort();
-        assert_eq!(names, [["eight"; 4], ["nine"; 4]].concat());
+        assert_eq!(
+            names,
+            [
+                &["eight"; 5][..],
+                &["first"],
+                &["nine"; 5],
+                &["second", "third"]
+            ]
+            .concat()
+        );
     }
 
     #[test]

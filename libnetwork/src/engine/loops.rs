@@ -68,3 +68,14 @@ impl Reconciler {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::released::assert_kept;
+
+    #[test]
+    fn loops_of_releases_are_read_whole() {
+        assert_kept::<StoredLoop>("_host/docker-crashes");
+    }
+}

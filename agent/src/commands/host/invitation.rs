@@ -157,6 +157,19 @@ mod tests {
     }
 
     #[test]
+    fn invitation_of_9be56385_is_read() {
+        let text = include_str!("../../../../testkit/released/tests/9be56385/invitation.txt");
+        let Ok(Pass::Invitation(read)) = text.parse::<Pass>() else {
+            panic!("no invitation")
+        };
+        let keyring = Keyring::parse("nRA0jFIH0NyPHm/o9HRsuA2GrbO0Tp2l+Vd4P/vlPTI=").unwrap();
+        let issuer = networkdb::internal::NodeTag(0x86b4_147b_e5f1_b207);
+        let guest = Guest::of(0x865f_f2dd_b43e_a72c, issuer, &keyring);
+        assert_eq!(read.guest, guest);
+        assert_eq!(read.to_string(), text.trim());
+    }
+
+    #[test]
     fn invitation_of_f92478e3_is_read() {
         let text = include_str!("../../../../testkit/released/tests/f92478e3/invitation.txt");
         let Ok(Pass::Invitation(read)) = text.parse::<Pass>() else {

@@ -285,6 +285,14 @@ mod tests {
     }
 
     #[test]
+    fn token_of_9be56385_is_read() {
+        let text = include_str!("../../../../testkit/released/tests/9be56385/token.txt");
+        let token: JoinToken = text.parse().unwrap();
+        assert_eq!(token.keys, ["nRA0jFIH0NyPHm/o9HRsuA2GrbO0Tp2l+Vd4P/vlPTI="]);
+        assert_eq!(token.to_string(), text.trim());
+    }
+
+    #[test]
     fn token_of_f92478e3_is_read() {
         let text = include_str!("../../../../testkit/released/tests/f92478e3/token.txt");
         let token: JoinToken = text.parse().unwrap();

@@ -349,10 +349,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grant_of_f92478e3_is_read_whole() {
-        let text = include_str!("../../../../testkit/released/tests/f92478e3/grant.json");
-        let stored: Stored = serde_json::from_str(text).unwrap();
-        assert_eq!((stored.uid, stored.networks.len()), (65_534, 1));
-        assert_eq!(serde_json::to_string(&stored).unwrap(), text);
+    fn grants_of_releases_are_read_whole() {
+        for text in [
+            include_str!("../../../../testkit/released/tests/f92478e3/grant.json"),
+            include_str!("../../../../testkit/released/tests/9be56385/grant.json"),
+        ] {
+            let stored: Stored = serde_json::from_str(text).unwrap();
+            assert_eq!((stored.uid, stored.networks.len()), (65_534, 1));
+            assert_eq!(serde_json::to_string(&stored).unwrap(), text);
+        }
     }
 }

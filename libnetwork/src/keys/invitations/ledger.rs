@@ -237,6 +237,14 @@ mod tests {
     }
 
     #[test]
+    fn file_of_9be56385_is_read_whole() {
+        let text = include_bytes!("../../../../testkit/released/tests/9be56385/invitations.json");
+        let mut ledger: Ledger = crate::released::read_whole(text);
+        let own = NodeTag(0x86b4_147b_e5f1_b207);
+        assert_eq!(ledger.adopt(own, "1799504840235734821 "), 0);
+    }
+
+    #[test]
     fn file_of_f92478e3_is_read_whole() {
         let text = include_bytes!("../../../../testkit/released/tests/f92478e3/invitations.json");
         let mut ledger: Ledger = crate::released::read_whole(text);

@@ -67,9 +67,9 @@ mod networkdb_src_db_codec_1 {
         use networkdb::{BoxError, Codec};
 
         /// Big-endian numbers of 8 bytes.
-        enum Counter {}
+        enum BigEndian {}
 
-        impl Codec for Counter {
+        impl Codec for BigEndian {
             type Value = u64;
 
             fn encode(value: &u64) -> Result<Vec<u8>, BoxError> {
@@ -82,10 +82,24 @@ mod networkdb_src_db_codec_1 {
         }
 
         async fn open(network: networkdb::Network) -> Result<(), BoxError> {
-            let visits = network.table::<Counter>("visits")?;
-            visits.put("/index.html", &1).await?;
+            let sizes = network.table::<BigEndian>("sizes")?;
+            sizes.put("/index.html", &512).await?;
             Ok(())
         }
+    }
+}
+
+mod networkdb_src_db_keys_1 {
+    use networkdb::{BoxError, Db, GossipKey, Keyring};
+
+    #[tokio::main]
+    async fn main() -> Result<(), BoxError> {
+        let [old, new] = [(); 2].map(|()| GossipKey::generate().to_base64());
+        let db = Db::builder().keys(Keyring::parse(&old)?).start().await?;
+        for keys in [format!("{old}\n{new}"), format!("{new}\n{old}"), new] {
+            db.set_keys(Keyring::parse(&keys)?).await?;
+        }
+        Ok(())
     }
 }
 
@@ -160,51 +174,38 @@ mod networkdb_src_db_network_1 {
 
 mod networkdb_src_db_table_1 {
     use networkdb::{BoxError, Db};
-    use std::time::Duration;
     #[tokio::main]
     async fn main() -> Result<(), BoxError> {
         let db = Db::builder().start().await?;
-        let flags = db.network("app").await?.table::<bool>("flags")?;
-        let written = flags.put("read-only", &true).await?;
-        written.seen_by_all(Duration::from_secs(5)).await?;
+        let sessions = db.network("shop").await?.table::<u32>("open-sessions")?;
+        sessions.put(db.id().as_str(), &3).await?;
+
+        let mut total = 0;
+        for entry in sessions.try_iter() {
+            total += entry?.value;
+        }
+        assert_eq!(total, 3);
         Ok(())
     }
 }
 
 mod networkdb_src_db_table_2 {
     use networkdb::{BoxError, Db};
+    use std::ops::Bound::{Excluded, Unbounded};
     #[tokio::main]
     async fn main() -> Result<(), BoxError> {
         let db = Db::builder().start().await?;
-        let stock = db.network("shop").await?.table::<u32>("stock")?;
-        stock.put("apples", &3).await?;
-
-        if let Some(apples) = stock.get("apples")? {
-            // Fails if the entry was written in the meantime.
-            stock.update_if(&apples, &(apples.value - 1)).await?;
+        let visits = db.network("app").await?.table::<u32>("visits")?;
+        for day in ["2030-01-31", "2030-02-01", "2030-02-02"] {
+            visits.put(day, &1).await?;
         }
-        assert_eq!(stock.iter().map(|entry| entry.value).sum::<u32>(), 2);
-        Ok(())
-    }
-}
+        assert_eq!(visits.try_range("2030-02".."2030-03").count(), 2);
 
-mod networkdb_src_db_table_3 {
-    use networkdb::{BoxError, Db, internal::engine::Decision};
-    #[tokio::main]
-    async fn main() -> Result<(), BoxError> {
-        let db = Db::builder().start().await?;
-        // Each service has a port of its own.
-        let ports = db.network("app").await?.table::<u16>("ports")?;
-        ports
-            .set_consent_rule(|new, others| {
-                match others.iter().any(|other| other.value == new.value) {
-                    true => Decision::Reject("another service has the port".to_owned()),
-                    false => Decision::Accept(Vec::new()),
-                }
-            })
-            .await?;
-        ports.create_with_consent("web", &8080).await?;
-        assert!(ports.create_with_consent("mail", &8080).await.is_err());
+        // A page of at most 100 entries, after the last key of the page before.
+        let page = visits
+            .try_range((Excluded("2030-02-01"), Unbounded))
+            .take(100);
+        assert_eq!(page.count(), 1);
         Ok(())
     }
 }
@@ -227,6 +228,34 @@ mod networkdb_src_db_watch_1 {
                 _ => {}
             }
         }
+        Ok(())
+    }
+}
+
+mod networkdb_src_db_watch_2 {
+    use networkdb::{BoxError, Db};
+    #[tokio::main]
+    async fn main() -> Result<(), BoxError> {
+        let db = Db::builder().start().await?;
+        let routes = db.network("app").await?.table::<u16>("routes")?;
+        let mut changes = routes.watch("").await?;
+        while let Some(change) = changes.next_existing().await? {
+            println!("{change:?}");
+        }
+        println!("all routes are known");
+        Ok(())
+    }
+}
+
+mod networkdb_src_db_written_1 {
+    use networkdb::{BoxError, Db};
+    use std::time::Duration;
+    #[tokio::main]
+    async fn main() -> Result<(), BoxError> {
+        let db = Db::builder().start().await?;
+        let flags = db.network("app").await?.table::<bool>("flags")?;
+        let written = flags.put("read-only", &true).await?;
+        written.seen_by_all(Duration::from_secs(5)).await?;
         Ok(())
     }
 }
