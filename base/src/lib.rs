@@ -4,6 +4,7 @@
 pub mod file;
 pub mod input;
 pub mod memory;
+pub mod opaque;
 pub mod quote;
 pub mod secret;
 pub mod tasks;

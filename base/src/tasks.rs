@@ -2,12 +2,15 @@
 //!
 //! The runtime would otherwise discard the panic, and the program would continue without that task.
 //!
+//! Tasks are boxed before the runtime gets them. Otherwise the compiler would copy the runtime's code for each task.
+//!
 //! Tests can force a panic: with the feature `simulation`, the task that `NETWORKDB_PANIC_IN` names panics at its
 //! start.
 
 use std::any::Any;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::Pin;
 use std::sync::LazyLock;
 use std::{io, thread};
 
@@ -15,6 +18,9 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 use tracing::trace;
+
+/// A future whose type does not tell tasks apart.
+pub type Task<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The first failure of this process.
 static FAILURE: LazyLock<watch::Sender<Option<TaskFailure>>> =
@@ -52,17 +58,23 @@ pub fn spawn<T: Send + 'static>(
 pub fn spawn_request<T: Send + 'static>(
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    tokio::spawn(task)
+    tokio::spawn::<Task<'static, T>>(Box::pin(task))
 }
 
 /// Wraps a future as a long-running task whose panic is reported, for callers that spawn or join it themselves.
-pub fn named<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
-    let mut task = Box::pin(task);
+pub fn named<'a, T: 'a>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'a,
+) -> Task<'a, T> {
+    guard_task(name, Box::pin(task))
+}
+
+fn guard_task<'a, T: 'a>(name: &'static str, mut task: Task<'a, T>) -> Task<'a, T> {
     let mut has_started = false;
-    poll_fn(move |context| {
+    Box::pin(poll_fn(move |context| {
         let is_start = !std::mem::replace(&mut has_started, true);
         guard(name, is_start, || task.as_mut().poll(context))
-    })
+    }))
 }
 
 /// Starts a long-running thread.
@@ -81,7 +93,9 @@ pub fn run_thread<T>(name: &'static str, run: impl FnOnce() -> T) -> T {
 
 /// Runs blocking work on the runtime's blocking pool. A panic of the work is resumed in the caller.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    joined(tokio::task::spawn_blocking(work).await).await
+    let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
+    let result = joined(tokio::task::spawn_blocking(work).await).await;
+    *result.downcast().expect("the work returns this type")
 }
 
 /// Returns the result of a task that is never aborted. A panic of the task is resumed in the caller.

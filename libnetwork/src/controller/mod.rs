@@ -49,6 +49,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use base::opaque::Opaque;
 use base::tasks;
 use networkdb::internal::Node;
 use networkdb::{Codec, Db, Key, Table};
@@ -95,7 +96,7 @@ const ENDPOINTS: &str = "endpoints";
 
 /// The endpoints of this host. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Controller(Arc<ControllerState>);
+pub struct Controller(Opaque<ControllerState>);
 
 /// The state that all clones of a [`Controller`] share.
 #[derive(Debug)]
@@ -153,7 +154,7 @@ impl Controller {
         let added = Arc::new(Drivers::new(Arc::clone(&networks)));
         let names = Names::restore(db, shim, &endpoints, &added, &faults);
         let executor = Executor::new(db, &endpoints, &networks, &added, &namespaces);
-        let state = Arc::new(ControllerState {
+        let state = Opaque::new(ControllerState {
             names: Arc::new(names),
             faults,
             executor: Arc::new(executor),
@@ -179,10 +180,7 @@ impl Controller {
     /// Adds a driver. The controller repairs its networks and endpoints from now on.
     pub fn add_driver(&self, driver: Arc<dyn Driver>) {
         self.0.drivers.add(Arc::clone(&driver));
-        tasks::spawn(
-            "driver",
-            reconciler::follow_driver(Arc::clone(&self.0), driver),
-        );
+        tasks::spawn("driver", reconciler::follow_driver(self.0.clone(), driver));
     }
 
     /// Returns true if this host has the driver `name`.
@@ -286,11 +284,11 @@ impl Controller {
     }
 
     /// Runs a state change to completion in its own task, even if the caller drops the future.
-    async fn run_to_end<F>(&self, change: impl FnOnce(Arc<ControllerState>) -> F) -> F::Output
+    async fn run_to_end<F>(&self, change: impl FnOnce(Opaque<ControllerState>) -> F) -> F::Output
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let change = change(Arc::clone(&self.0));
+        let change = change(self.0.clone());
         tasks::joined(tasks::spawn_request(change).await).await
     }
 }

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::opaque::Opaque;
 use base::tasks::now;
 use ipnet::IpNet;
 use networkdb::{BoxError, Closed, Key, NetworkId, Table};
@@ -48,7 +49,7 @@ const NOTES_MAX: usize = 16;
 
 /// Keeps an engine in line with the cluster. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Reconciler(pub(super) Arc<Shared>);
+pub struct Reconciler(pub(super) Opaque<Shared>);
 
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -126,7 +127,7 @@ impl Reconciler {
         let mut state = State::default();
         let loops;
         (loops, state.crashes) = loops::load(controller, engine.name());
-        Self(Arc::new(Shared {
+        Self(Opaque::new(Shared {
             requested: controller.table(&format!("{}-requests", engine.name())),
             pinned: controller.table(&format!("{}-networks", engine.name())),
             withheld: controller.table(&format!("{}-withheld", engine.name())),

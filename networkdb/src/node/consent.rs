@@ -59,7 +59,7 @@ impl Node {
         rule: ConsentRule,
     ) -> Result<(), Closed> {
         let command = Command::SetConsentRule(network.clone(), table.clone(), rule);
-        self.commands.send(command).await.map_err(|_| Closed)
+        self.send(command).await
     }
 
     /// Creates an entry if all live nodes of its network accept it. Returns the answers of the nodes. In a stored

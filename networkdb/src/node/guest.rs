@@ -118,7 +118,7 @@ impl Guest {
         node: SocketAddr,
         body: &[u8],
     ) -> Result<Bytes, GuestError> {
-        let super::host::Host::Memory(host) = &from.host else {
+        let super::host::Host::Memory(host) = &*from.host else {
             return self.request(&node.to_string(), body).await;
         };
         let connecting = async {

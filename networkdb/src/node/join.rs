@@ -71,13 +71,8 @@ impl Node {
             }
             if addrs.len() > count {
                 self.seeds.send_replace(members.to_vec());
-                // Ignore the result. The request fails only if the node is closed, and each join attempt reports that
-                // too.
-                drop(
-                    self.commands
-                        .send(Command::SetBootstrap(addrs.clone()))
-                        .await,
-                );
+                // Each join attempt reports a closed node too.
+                let (Ok(()) | Err(Closed)) = self.send(Command::SetBootstrap(addrs.clone())).await;
             }
             match lookups.join_next().await {
                 Some(ended) => found.push(base::tasks::joined(ended).await),

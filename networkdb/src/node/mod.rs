@@ -5,7 +5,7 @@
 //! reads never wait for the protocol. Writes are also direct while the engine is free. The node stops when the last handle
 //! is dropped or [`Node::close`] is called.
 //!
-//! Tests: `networkdb --test nodes`.
+//! Tests: `cargo test -p nodes`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,6 +13,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::opaque::Opaque;
+use base::tasks::Task;
 use tokio::sync::{mpsc, oneshot, watch as watch_channel};
 use tokio::task::coop::consume_budget;
 
@@ -220,6 +222,8 @@ fn waits_for_disk(write: &Write) -> bool {
 }
 
 /// Handle to a running node. Cheap to clone.
+///
+/// Most tasks hold one, so the fields that lead to many types are [`Opaque`].
 #[derive(Clone, Debug)]
 pub struct Node {
     id: NodeId,
@@ -227,17 +231,17 @@ pub struct Node {
     keyring: watch_channel::Receiver<Option<Keyring>>,
     bound: SocketAddr,
     advertised: SocketAddr,
-    store: Arc<Store>,
-    roster: Arc<Roster>,
-    engine: Arc<SharedEngine>,
-    commands: mpsc::Sender<Command>,
+    store: Opaque<Arc<Store>>,
+    roster: Opaque<Arc<Roster>>,
+    engine: Opaque<Arc<SharedEngine>>,
+    commands: Opaque<mpsc::Sender<Command>>,
     disk: DiskSync,
     seeds: watch_channel::Sender<Vec<String>>,
     /// The configured port at which others reach this node, which may be 0.
     own_port: u16,
     inbound: Arc<crate::sync::Mutex<inbound::Inbound>>,
     stopped: watch_channel::Receiver<Option<StopReason>>,
-    host: Host,
+    host: Opaque<Host>,
     protocol: CheckedConfig,
 }
 
@@ -289,7 +293,7 @@ impl Node {
     /// Returns true if this node keeps records over a restart.
     pub(crate) fn has_disk(&self) -> bool {
         // A test cluster keeps the records of its nodes in memory.
-        self.disk.is_waiting() || !matches!(self.host, Host::System)
+        self.disk.is_waiting() || !matches!(*self.host, Host::System)
     }
 
     /// Returns the members and the nodes of each network.
@@ -302,8 +306,13 @@ impl Node {
         command: impl FnOnce(oneshot::Sender<T>) -> Command,
     ) -> Result<T, Closed> {
         let (to, answer) = oneshot::channel();
-        self.commands.send(command(to)).await.map_err(|_| Closed)?;
+        self.send(command(to)).await?;
         answer.await.map_err(|_| Closed)
+    }
+
+    /// Queues a command for the driver. The box hides the types of all commands from the caller's task, like [`Opaque`].
+    fn send(&self, command: Command) -> Task<'_, Result<(), Closed>> {
+        Box::pin(async { self.commands.send(command).await.map_err(|_| Closed) })
     }
 
     /// Leaves the cluster and all networks, and notifies every member. The node keeps running and may join again.
@@ -543,7 +552,7 @@ impl Node {
 
     /// Stops all outgoing gossip of this node until it is restarted. Its tables stay readable.
     pub async fn mute(&self) -> Result<(), Closed> {
-        self.commands.send(Command::Mute).await.map_err(|_| Closed)
+        self.send(Command::Mute).await
     }
 
     /// Replaces the nodes that cannot become members, although they have the gossip key. They can still open channels.

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use base::opaque::Opaque;
 use base::tasks::{self, named};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -253,16 +254,16 @@ impl Node {
             keyring: keyring.subscribe(),
             bound,
             advertised,
-            store,
-            roster,
-            engine: Arc::clone(&engine),
-            commands,
+            store: Opaque::new(store),
+            roster: Opaque::new(roster),
+            engine: Opaque::new(Arc::clone(&engine)),
+            commands: Opaque::new(commands),
             disk: DiskSync::new(&disk),
             seeds,
             own_port,
             inbound: Arc::default(),
             stopped: stopped_receiver,
-            host: host.clone(),
+            host: Opaque::new(host.clone()),
             protocol,
         };
         let sockets = (host, socket, listener, Arc::clone(&db.inbound));

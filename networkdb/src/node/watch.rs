@@ -22,6 +22,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use base::opaque::Opaque;
 use tokio::sync::{Notify, mpsc};
 
 use super::driver::Command;
@@ -398,7 +399,7 @@ type Waiting = Pin<Box<dyn Future<Output = Result<(), Closed>> + Send + Sync>>;
 /// Subscription to changes of the visible entries. Ends when dropped. Does not keep the node running.
 pub struct Watch {
     shared: Arc<Shared>,
-    commands: mpsc::WeakSender<Command>,
+    commands: Opaque<mpsc::WeakSender<Command>>,
     /// Future that completes when there may be an item. Kept between polls, so that a cancelled call loses no
     /// notification.
     waiting: Option<Waiting>,
@@ -420,7 +421,7 @@ impl fmt::Debug for Watch {
 /// Requests the next chunk of the snapshot if `commands` is given, and waits until something has changed.
 async fn wait(
     shared: Arc<Shared>,
-    commands: Option<mpsc::WeakSender<Command>>,
+    commands: Option<Opaque<mpsc::WeakSender<Command>>>,
 ) -> Result<(), Closed> {
     if let Some(commands) = commands {
         let commands = commands.upgrade().ok_or(Closed)?;
@@ -451,7 +452,7 @@ impl Watch {
         };
         let watch = Self {
             shared,
-            commands: commands.downgrade(),
+            commands: Opaque::new(commands.downgrade()),
             waiting: None,
         };
         (watch, watcher)

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::opaque::Opaque;
 use base::tasks::{self, now};
 use networkdb::internal::Node;
 use networkdb::{Closed, Key, NetworkId};
@@ -194,7 +195,7 @@ impl Executor {
 
 /// Reconciles until the node stops.
 pub(super) async fn run(controller: Controller) {
-    let state = Arc::clone(&controller.0);
+    let state = controller.0.clone();
     let executor = &state.executor;
     let mut endpoints = state.endpoints.watch();
     let mut reconciler = Reconciler {
@@ -246,7 +247,7 @@ pub(super) async fn run(controller: Controller) {
 }
 
 /// Requests an inspection of all networks of a driver, and later of each network in which it reports a change.
-pub(super) async fn follow_driver(state: Arc<ControllerState>, driver: Arc<dyn Driver>) {
+pub(super) async fn follow_driver(state: Opaque<ControllerState>, driver: Arc<dyn Driver>) {
     let follow = async {
         let mut next = Some(Change::Anything);
         while let Some(change) = next {

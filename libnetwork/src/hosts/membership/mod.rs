@@ -77,6 +77,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use base::opaque::Opaque;
 use networkdb::internal::Node;
 use networkdb::internal::engine::Barred;
 use networkdb::internal::identity::ExchangeKey;
@@ -113,7 +114,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// The hosts of a cluster, and this host's membership in it. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Membership(Arc<Shared>);
+pub struct Membership(Opaque<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -184,7 +185,7 @@ impl Membership {
         };
         let map = watch::Sender::new(Arc::new(empty));
         let wake = Arc::default();
-        let membership = Self(Arc::new(Shared {
+        let membership = Self(Opaque::new(Shared {
             node: node.clone(),
             networks,
             faults,

@@ -165,7 +165,7 @@ impl Task {
         pause: Duration,
         has_news: bool,
     ) -> Result<(), Closed> {
-        let shared = Arc::clone(&self.membership.0);
+        let shared = self.membership.0.clone();
         let merge = merge_time(self.membership.map().entries.len());
         let busy = u32::from(has_news || !self.running.is_empty());
         let rest = match self.is_starting {
