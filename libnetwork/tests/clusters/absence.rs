@@ -141,22 +141,31 @@ async fn pair(cluster: &Cluster) -> Result<[Host; 2]> {
 
 #[tokio::test(start_paused = true)]
 async fn all_changes_of_a_partition_merge_and_are_dropped_afterwards() -> Result<()> {
-    for commands in [72, 300] {
-        let cluster = Cluster::new(1);
-        let hosts = pair(&cluster).await?;
-        cluster.cut("a", "b");
-        for number in 0..commands {
-            hosts[0].add(&format!("a{number}")).await?;
-            hosts[1].add(&format!("b{number}")).await?;
-        }
-        sleep(SETTLED).await;
-        cluster.heal("a", "b");
-        sleep(SETTLED).await;
-        for host in &hosts {
-            assert_eq!(host.added().await?, [2 * commands; 2]);
-            for table in ["service-changes", "network-changes"] {
-                assert_eq!(host.table(table)?.iter().count(), 64, "{table}");
-            }
+    merge_partition(72).await
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "takes long; a nightly step runs it"]
+async fn hundreds_of_changes_of_a_partition_merge() -> Result<()> {
+    merge_partition(300).await
+}
+
+/// Lets both sides of a partition run more commands than a definition keeps changes.
+async fn merge_partition(commands: usize) -> Result<()> {
+    let cluster = Cluster::new(1);
+    let hosts = pair(&cluster).await?;
+    cluster.cut("a", "b");
+    for number in 0..commands {
+        hosts[0].add(&format!("a{number}")).await?;
+        hosts[1].add(&format!("b{number}")).await?;
+    }
+    sleep(SETTLED).await;
+    cluster.heal("a", "b");
+    sleep(SETTLED).await;
+    for host in &hosts {
+        assert_eq!(host.added().await?, [2 * commands; 2]);
+        for table in ["service-changes", "network-changes"] {
+            assert_eq!(host.table(table)?.iter().count(), 64, "{table}");
         }
     }
     Ok(())
