@@ -19,7 +19,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 use tracing::trace;
 
-/// A future whose type does not tell tasks apart.
+/// A boxed task. All tasks with the same result have this type.
 pub type Task<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The first failure of this process.

@@ -10,11 +10,11 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::opaque::Opaque;
-use base::tasks::Task;
 use tokio::sync::{mpsc, oneshot, watch as watch_channel};
 use tokio::task::coop::consume_budget;
 
@@ -311,7 +311,10 @@ impl Node {
     }
 
     /// Queues a command for the driver. The box hides the types of all commands from the caller's task, like [`Opaque`].
-    fn send(&self, command: Command) -> Task<'_, Result<(), Closed>> {
+    fn send(
+        &self,
+        command: Command,
+    ) -> Pin<Box<dyn Future<Output = Result<(), Closed>> + Send + Sync + '_>> {
         Box::pin(async { self.commands.send(command).await.map_err(|_| Closed) })
     }
 

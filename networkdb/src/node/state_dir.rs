@@ -424,7 +424,7 @@ mod tests {
 
     #[test]
     fn state_of_format_1_continues_after_the_state_in_the_database() {
-        let old = include_str!("../../../testkit/nodes/tests/nodes/format_1.json");
+        let old = include_str!("format_1.json");
         let old: State = serde_json::from_str(old).unwrap();
         let attached = |name: &str, time| (name.parse().unwrap(), Stamp(LamportTime(time)));
         let saved = Persistent {

@@ -680,3 +680,17 @@ fn time_to_live_survives_a_crash_and_a_restart() {
         }
     });
 }
+
+/// A program may keep a pending call in a struct that it shares between threads.
+#[tokio::test]
+async fn pending_calls_are_send_and_sync() -> Result<(), networkdb::BoxError> {
+    fn shared<F: Send + Sync>(future: F) -> F {
+        future
+    }
+    let db = Db::builder().start().await?;
+    let table = shared(db.network("app")).await?.table::<bool>("flags")?;
+    shared(table.put("dark", &true)).await?;
+    assert!(table.get("dark")?.is_some_and(|it| it.value));
+    shared(db.close()).await;
+    Ok(())
+}

@@ -9,7 +9,7 @@ use networkdb::internal::{Node, NodeConfig};
 use networkdb::{Db, StartError, StopReason};
 use tempfile::TempDir;
 
-const OLD: &str = include_str!("format_1.json");
+const OLD: &str = include_str!("../../../../networkdb/src/node/format_1.json");
 
 #[tokio::test]
 async fn networks_are_attached_at_every_start() {
