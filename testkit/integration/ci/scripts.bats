@@ -72,8 +72,19 @@ passed() {
     echo 'exit 1' >a
     WITH=SEED=7 run -1 ci release
     [ "$(<seed)" = 1 ]
-    run -0 ci release --times a b c
+    run -0 ci release --times c b
     [[ $output =~ ^\ +[1-9][0-9]*\ b$'\n'\ +[0-9]+\ c$ && $(started) == '' ]]
+    fails_with 'Not passed: a' ci release --times
+}
+
+@test "the steps that you name after each repair check the new program" {
+    ci release a
+    commit agent/main.rs
+    ci release a
+    [ "$(started)" = 'a package' ]
+    commit agent/main.rs
+    ci release
+    [ "$(started)" = 'a b c last package' ]
 }
 
 @test "steps and their files are sorted by their times" {

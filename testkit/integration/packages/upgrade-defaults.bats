@@ -158,3 +158,14 @@ new_network_is() {
     throughout 15 encrypts false 2
     eventually at 1 networkdb status --all
 }
+
+@test "the choice against encryption ends the wait for the hosts" {
+    undecided_cluster
+    run_agent 1 --key-file "$KEY"
+    eventually --within 60 prints 'not encrypted yet, because these hosts are down' at 1 sh -c 'networkdb status || true'
+    end_agent 1
+    run_agent 1 --key-file "$KEY" --encrypted=false
+    run_agent 2 --key-file "$KEY"
+    eventually at 1 networkdb status --all
+    throughout 15 encrypts false 2
+}
