@@ -161,9 +161,13 @@ new_network_is() {
 
 @test "the choice against encryption ends the wait for the hosts" {
     undecided_cluster
-    run_agent 1 --key-file "$KEY"
+    close_tunnels
+    for host in 1 2; do run_agent $host --key-file "$KEY"; done
+    eventually --within 60 fails_with 'UDP port 4788 is closed' at 1 networkdb status
+    end_agent 2
     eventually --within 60 prints 'not encrypted yet, because these hosts are down' at 1 sh -c 'networkdb status || true'
     end_agent 1
+    at 2 nft delete table inet closed
     run_agent 1 --key-file "$KEY" --encrypted=false
     run_agent 2 --key-file "$KEY"
     eventually at 1 networkdb status --all
