@@ -683,7 +683,7 @@ fn time_to_live_survives_a_crash_and_a_restart() {
 
 /// A program may keep a pending call in a struct that it shares between threads.
 #[tokio::test]
-async fn pending_calls_are_send_and_sync() -> Result<(), networkdb::BoxError> {
+async fn pending_calls_are_send_and_sync() -> Result<(), BoxError> {
     fn shared<F: Send + Sync>(future: F) -> F {
         future
     }
