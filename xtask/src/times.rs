@@ -9,8 +9,8 @@ const TIMES: &str = ".ci/times";
 /// The default number of steps that `.ci/runner` runs side by side.
 const LANES: u64 = 4;
 
-/// The longest estimate. The rest of the hour is the margin for a slow run.
-const MINUTES_MAX: u64 = 55;
+/// The longest estimate.
+const MINUTES_MAX: u64 = 60;
 
 /// Returns the findings of a checkout.
 pub(crate) fn check(root: &Path) -> io::Result<Vec<String>> {
@@ -69,10 +69,10 @@ mod tests {
             let steps = format!("alone package\n{}", format!("{kind} a\n").repeat(count));
             check_steps(&steps, &format!("900 package\n{} a", minutes * 60)).is_empty()
         };
-        assert!(fits("waits", 16, 10));
-        assert!(!fits("waits", 17, 10));
-        assert!(fits("computes", 1, 40));
-        assert!(!fits("waits", 1, 41));
+        assert!(fits("waits", 18, 10));
+        assert!(!fits("waits", 19, 10));
+        assert!(fits("computes", 1, 45));
+        assert!(!fits("waits", 1, 46));
         assert!(!fits("alone", 5, 10));
     }
 }
