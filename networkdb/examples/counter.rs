@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use networkdb::{BoxError, Db, ReadError, Table, TableOptions, Written};
+use networkdb::{BoxError, Db, ReadError, Table, Written};
 
 /// Longest wait until the other instance has a write.
 const WAIT: Duration = Duration::from_secs(10);
@@ -22,8 +22,7 @@ struct Counter {
 impl Counter {
     async fn new(db: &Db) -> Result<Self, BoxError> {
         // The count of an instance remains when it stops.
-        let options = TableOptions::default().cluster_owned();
-        let counts = db.network("app").await?.table_with("requests", options)?;
+        let counts = db.network("app").await?.lasting_table("requests")?;
         let key = db.id().to_string();
         // With a configured id or a state directory, an instance continues the count of its last run.
         let own = counts.get(&key)?.map_or(0, |entry| entry.value);

@@ -2,7 +2,7 @@
 
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
-use networkdb::{BoxError, Db, Mirror, TableOptions};
+use networkdb::{BoxError, Db, Mirror};
 use serde::{Deserialize, Serialize};
 
 /// Share of the users that have a feature.
@@ -24,17 +24,15 @@ impl Flags {
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
-    // The flags remain when the instance that has set them stops.
-    let options = TableOptions::default().cluster_owned();
-
     let admin = Db::builder().start().await?;
     let settings = admin.network("app").await?;
-    let settings = settings.table_with::<Rollout>("flags", options)?;
+    // The flags remain when the instance that has set them stops.
+    let settings = settings.lasting_table::<Rollout>("flags")?;
     settings.put("dark-mode", &Rollout { percent: 10 }).await?;
 
     let shop = Db::builder().seeds([admin.addr()]).start().await?;
     let flags = shop.network("app").await?;
-    let flags = flags.table_with::<Rollout>("flags", options)?;
+    let flags = flags.table::<Rollout>("flags")?;
     let mut flags = Flags(flags.mirror("").await?);
     println!("user 42 has dark mode: {}", flags.is_on("dark-mode", 42));
 

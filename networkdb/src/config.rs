@@ -104,8 +104,8 @@ pub struct Config {
     /// days.
     pub stored_reap_interval: Duration,
     /// Number of tombstones in a network at which early removal starts: tombstones are then removed as soon as every
-    /// attached node holds them. Larger values cost memory; smaller values cost datagrams after few deletes. Default
-    /// 4,096.
+    /// attached node holds them. For lasting entries it starts at a sixteenth of this. Larger values cost memory; smaller
+    /// values cost datagrams after few deletes. Default 4,096.
     pub confirm_from: usize,
     /// Interval at which the size of every network and the health score are logged. Default 5 min.
     pub stats_period: Duration,
@@ -125,9 +125,49 @@ pub struct Config {
     pub networks_max: usize,
     /// Maximum number of known nodes, failed and left ones included. Bounds memory. Default 16 Ki (16,384).
     pub nodes_max: usize,
+    /// The storage of lasting entries that the node announces. A node that starts corrects this by whether it has a
+    /// disk. Default [`Storage::Memory`].
+    pub storage: Storage,
     /// Rules that are switched off. Only the simulator sets this, to show what breaks without each rule. Default none.
     #[cfg(feature = "simulation")]
     pub disabled_rules: Vec<Rule>,
+}
+
+/// A node's storage of lasting entries, and its offer to take those of networks that lack a copy.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum Storage {
+    /// Only in memory, so the node is no copy.
+    #[default]
+    Memory = 0,
+    /// On a disk.
+    Disk = 1,
+    /// Like [`Storage::Offered`], but the host is expected to end, so others are preferred.
+    Ephemeral = 2,
+    /// On a disk, and the program attaches the node to networks that lack a copy.
+    Offered = 3,
+    /// Only in memory, but the program attaches the node to networks for which too few nodes have a disk.
+    Volatile = 4,
+}
+
+impl Storage {
+    pub(crate) fn is_offered(self) -> bool {
+        !matches!(self, Self::Memory | Self::Disk)
+    }
+
+    pub(crate) fn has_disk(self) -> bool {
+        !matches!(self, Self::Memory | Self::Volatile)
+    }
+
+    /// Returns the storage of a node that turns out to have a disk, or none.
+    pub(crate) fn with_disk(self, has_disk: bool) -> Self {
+        match (has_disk, self.is_offered()) {
+            _ if has_disk == self.has_disk() => self,
+            (true, true) => Self::Ephemeral,
+            (true, false) => Self::Disk,
+            (false, true) => Self::Volatile,
+            (false, false) => Self::Memory,
+        }
+    }
 }
 
 /// A rule of the protocol. Simulations can disable it, to show what it prevents.
@@ -174,7 +214,7 @@ pub enum Rule {
     RecordsOnDisk,
     /// A node that restarts with state also restores the records of other nodes in stored tables.
     StoredTables,
-    /// Tombstones of stored tables are kept for `stored_reap_interval`, and are never removed early.
+    /// Tombstones of stored tables are kept for `stored_reap_interval`.
     StoredTombstones,
     /// An entry of a lasting table is set aside if it returns after its tombstone has expired.
     SetAside,
@@ -293,6 +333,7 @@ impl Config {
             tables_max: 1_024,
             networks_max: 16 << 10,
             nodes_max: 16 << 10,
+            storage: Storage::Memory,
             #[cfg(feature = "simulation")]
             disabled_rules: Vec::new(),
         }

@@ -19,6 +19,7 @@ use ed25519_compact::{KeyPair, PublicKey, Seed};
 use sha2::{Digest as _, Sha256};
 
 pub use self::attestation::{Attestation, ExchangeKey};
+use crate::config::Storage;
 use crate::id::{Epoch, NodeId, NodeName, NodeTag};
 
 /// Ed25519 signature.
@@ -178,12 +179,19 @@ pub struct NodeStatement {
     pub left: bool,
     /// The highest protocol version that the node supports.
     pub protocol: u8,
+    /// The node's storage of lasting entries.
+    pub storage: Storage,
 }
 
 impl NodeStatement {
-    /// The protocol version of this node. Version 3 has the messages and frames of version 2. It adds the floor of the
-    /// table clock, and does not count emptied tables.
-    pub(crate) const PROTOCOL: u8 = 3;
+    /// The protocol version of this node. Version 4 has the frames of version 3. It adds requests for copies, and the
+    /// release of the tombstones of lasting entries.
+    pub(crate) const PROTOCOL: u8 = 4;
+
+    /// Returns true if the node has an earlier protocol version than this one.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.protocol < Self::PROTOCOL
+    }
 }
 
 /// A [`NodeStatement`] with its encoding and signature. Cheap to clone.

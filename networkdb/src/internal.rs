@@ -3,7 +3,7 @@
 //! Each item has one path. The documented items are only at the root of the crate. The types that most crates need are
 //! here, and the rest is in the module that defines it.
 
-pub use crate::config::{CheckedConfig, Config, ConfigError, Rule};
+pub use crate::config::{CheckedConfig, Config, ConfigError, Rule, Storage};
 pub use crate::histogram::Histogram;
 pub use crate::id::{Epoch, LamportTime, NAME_BYTES_MAX, NodeTag, Stamp, Version, VersionTagError};
 pub use crate::identity::NodeKey;
@@ -17,12 +17,13 @@ pub mod engine {
     pub use crate::engine::forged_packet;
     pub use crate::engine::{
         Accepted, Answers, AttachmentRecord, Audience, Barred, Body, Bookmark, ConsentError,
-        ConsentRule, Decision, Difference, Digest, Engine, HostProbe, Identity, Input,
-        InspectToken, Inspected, JoinProgress, JoinToken, KeyRange, Lookup, LostEntry, Member,
-        MemberState, MemberStatus, MergedStats, MergedTable, NetworkStats, NetworkTables,
+        ConsentRule, Copies, Decision, Difference, Digest, Engine, HostProbe, Identity, Input,
+        InspectToken, Inspected, JoinProgress, JoinToken, KeyRange, Lifespan, Lookup, LostEntry,
+        Member, MemberState, MemberStatus, MergedStats, MergedTable, NetworkStats, NetworkTables,
         NodeRecord, Output, Owner, Persistent, Proposal, Question, RecordName, RecordRef,
         RequestToken, Roster, StateHash, Store, StreamId, Table, TableChange, TableRecord,
-        TableStats, Tenure, Timer, Unsaved, Write, WriteAction, WriteKind, short_hash, value_hash,
+        TableStats, Tenure, Timer, Unsaved, Usage, Write, WriteAction, WriteKind, short_hash,
+        value_hash,
     };
 }
 
@@ -57,9 +58,9 @@ pub mod test {
 /// Converts between bytes and checked types, and encrypts datagrams and streams.
 pub mod wire {
     pub use crate::wire::{
-        Answer, Call, ConfirmRequest, ConfirmResponse, Counted, Decoded, Digests, DigestsKind,
-        Message, Narrow, NodeDigests, NodeRanges, Offer, Proof, PushPull, Ranges, Refusal, Release,
-        StoreRequest, StoreResponse, TableDigest, TableNarrow, TableRanges, compound, decode,
-        frame, proto, sign_node,
+        Answer, Call, ConfirmRequest, ConfirmResponse, CopyRequest, Counted, Decoded, Digests,
+        DigestsKind, Message, Narrow, NodeDigests, NodeRanges, Offer, Proof, PushPull, Ranges,
+        Refusal, Release, StoreRequest, StoreResponse, TableDigest, TableNarrow, TableRanges,
+        compound, decode, frame, proto, sign_node,
     };
 }

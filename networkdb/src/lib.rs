@@ -29,10 +29,12 @@
 //! Do not use it for
 //! * **locks, unique names, a counter under one key, or transactions**: two nodes can write the same key at the same time, and the later write wins. Use
 //!   etcd or a SQL database.
-//! * **large amounts of data that must survive their writer**: entries are removed when their node leaves the cluster,
-//!   or is away for a day. Small tables can be [cluster-owned](TableOptions::cluster_owned) and
-//!   [stored](TableOptions::stored) on every node.
 //! * **large data**: each node holds everything. Values have at most 64 KiB.
+//!
+//! # Owned and lasting entries
+//! [`Network::table`] writes *owned* entries, which end with their node. [`Network::lasting_table`] writes *lasting* ones,
+//! which stay until they are deleted. Both read all entries of the table, also those that the agents' HTTP API and
+//! commands have written.
 //!
 //! # Restarts
 //! A node without a state directory leaves the cluster when it stops. With a state directory ([`Builder::state_dir`])

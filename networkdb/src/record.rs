@@ -161,7 +161,7 @@ impl TableRecord {
     /// and an older copy of its entry on another node would return.
     #[must_use]
     pub fn ages_while_stopped(&self) -> bool {
-        !self.table.options().is_stored || self.residual.is_none()
+        !self.table.is_stored() || self.residual.is_none()
     }
 
     /// Returns the record as it is after some time on disk, `None` if it is dead and has expired.

@@ -145,8 +145,8 @@ impl Builder {
     ///
     /// The node remembers other members, and finds them at its next start also without seeds.
     ///
-    /// With the feature `disk`, the directory also holds the node's own entries and all entries of [stored
-    /// tables](crate::TableOptions::stored). These entries survive even if all nodes are stopped.
+    /// With the feature `disk`, the directory also holds the node's own entries and all [lasting
+    /// entries](super::Network::lasting_table). These entries survive even if all nodes are stopped.
     pub fn state_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.node.state_dir = Some(dir.into());
         self

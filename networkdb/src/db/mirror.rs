@@ -66,7 +66,7 @@ impl<T: Send + Sync + 'static> Mirror<T> {
         let mut content = Content {
             entries: Arc::default(),
             unreadable: BTreeSet::new(),
-            warns_for: (caller == Caller::Program).then(|| watch.table().clone()),
+            warns_for: (caller != Caller::Workspace).then(|| watch.table().clone()),
         };
         loop {
             match poll_fn(|context| watch.poll_event(context)).await {

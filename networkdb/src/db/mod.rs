@@ -7,8 +7,8 @@
 use std::fmt;
 
 use crate::engine::NetworkError;
-use crate::id::{NetworkId, NodeId};
-use crate::node::{Node, StopReason};
+use crate::id::{NetworkId, NodeId, TableName};
+use crate::node::{Leaving, Node, StopReason};
 
 mod builder;
 mod codec;
@@ -109,8 +109,34 @@ impl Db {
 
     /// Leaves the cluster permanently and stops. All other nodes remove the entries of this node. The state directory
     /// is erased, so the next start creates a new node.
+    ///
+    /// If that would erase the last copy of lasting entries, the node stops like [`Db::close`] instead, and logs an error.
+    /// [`Db::try_leave`] returns that error, and [`Network::discard`] drops the entries.
     pub async fn leave(&self) {
+        if let Err(error) = self.try_leave().await {
+            tracing::error!(%error, "stopping without erasing the state");
+            self.close().await;
+        }
+    }
+
+    /// Works like [`Db::leave`], but fails with [`NetworkError::LastCopy`] and keeps running if lasting entries would be
+    /// lost.
+    pub async fn try_leave(&self) -> Result<(), NetworkError> {
+        let mut leaving = Vec::new();
+        for network in self.node.networks() {
+            leaving.push(self.prepare_leave(&network).await?);
+        }
         self.node.depart().await;
+        Ok(())
+    }
+
+    /// Checks that another node keeps the lasting entries of a network. Hold the result until this node has left.
+    async fn prepare_leave(&self, network: &NetworkId) -> Result<Leaving, NetworkError> {
+        let is_of_agents = |table: &TableName, key: &str| table.is_reserved(network, key);
+        let prepared = self.node.prepare_leave(network, is_of_agents).await;
+        prepared.map_err(|_| NetworkError::LastCopy {
+            network: network.clone(),
+        })
     }
 
     /// Returns the handle that the other crates of this repository use.

@@ -32,15 +32,25 @@ impl Network {
 
     /// Returns a table. A table need not be created: it exists as soon as it has an entry.
     ///
-    /// The type `C` selects the encoding; see [`Codec`]. An entry belongs to the node that wrote it last, and is
-    /// removed when that owner leaves or fails.
+    /// The type `C` selects the encoding; see [`Codec`]. A new entry is *owned*: it belongs to the node that wrote it last,
+    /// and is removed when that owner leaves or fails. An entry that is lasting stays so.
     pub fn table<C: Codec>(&self, name: &str) -> Result<Table<C>, NameError> {
         self.table_with(name, TableOptions::default())
     }
 
-    /// Returns a table with options. Tables with the same name and different options are different tables.
+    /// Returns the same table as [`Network::table`], but each entry that it writes is *lasting*: only a delete or its
+    /// expiry ends it.
     ///
-    /// Every node can read a [stored](TableOptions::stored) table. On a node that cannot store it, each write fails with
+    /// Each attached node with a [state directory](super::Builder::state_dir) stores it, and a write returns when this
+    /// node has done so. If the cluster has agents, they attach until three nodes store it.
+    pub fn lasting_table<C: Codec>(&self, name: &str) -> Result<Table<C>, NameError> {
+        let name = TableName::new(name)?.lasting()?;
+        Ok(self.db.node.merged_table(&self.id, &name))
+    }
+
+    /// Returns the same table as [`Network::table`], with options for the entries that it writes.
+    ///
+    /// With [`stored`](TableOptions::stored), each write on a node without a disk fails with
     /// [`WriteError::NoDisk`](crate::WriteError::NoDisk).
     pub fn table_with<C: Codec>(
         &self,
@@ -48,7 +58,11 @@ impl Network {
         options: TableOptions,
     ) -> Result<Table<C>, NameError> {
         let name = TableName::with_options(name, options)?;
-        Ok(Table::new(&self.db.node, &self.id, &name, Caller::Program))
+        let caller = match options.is_stored {
+            true => Caller::Storing,
+            false => Caller::Program,
+        };
+        Ok(Table::new(&self.db.node, &self.id, &name, caller))
     }
 
     /// Lists the live nodes of the network, this one included, sorted by id.
@@ -69,7 +83,14 @@ impl Network {
     /// Detaches this node from the network. All nodes remove the entries that this node owns in the network.
     ///
     /// Tables of the network refuse reads and writes until [`Db::network`](super::Db::network) attaches the node again.
+    /// Fails with [`NetworkError::LastCopy`] if lasting entries would be lost.
     pub async fn leave(&self) -> Result<(), NetworkError> {
+        let _leaving = self.db.prepare_leave(&self.id).await?;
+        self.discard().await
+    }
+
+    /// Detaches this node like [`Network::leave`], even if it has the last copy of lasting entries.
+    pub async fn discard(&self) -> Result<(), NetworkError> {
         self.db.node.leave_network(&self.id).await
     }
 }

@@ -8,13 +8,16 @@ use std::marker::PhantomData;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::watch::{Feed, Watch};
 use super::{BoxError, Codec, Mirror, Written};
-use crate::engine::{Accepted, KeyRange, RecordName, RecordRef, Write, WriteAction, WriteError};
+use crate::engine::{
+    Accepted, KeyRange, Lifespan, NetworkTables, RecordName, RecordRef, Store, Tenure, Write,
+    WriteAction, WriteError, copy_records,
+};
 use crate::id::{Key, LamportTime, NetworkId, NodeId, Stamp, TableName, Version, VersionTag};
-use crate::node::{Closed, KeyFilter, Node};
+use crate::node::{Closed, KeyFilter, Node, now};
 use crate::record::WriteKind;
 use crate::sync::RwLock;
 
@@ -36,6 +39,23 @@ pub struct Entry<T> {
     time: LamportTime,
     stamp: Stamp,
     value_hash: u128,
+    end: End,
+}
+
+/// The kind and the expiry of an entry.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct End {
+    is_lasting: bool,
+    expires: Option<Instant>,
+}
+
+impl End {
+    pub(super) fn of(lifespan: Lifespan, store: &Store) -> Self {
+        Self {
+            is_lasting: lifespan.is_lasting(),
+            expires: store.expires(lifespan),
+        }
+    }
 }
 
 impl<T> Entry<T> {
@@ -44,6 +64,7 @@ impl<T> Entry<T> {
         key: Key,
         bytes: &[u8],
         version: Version,
+        end: End,
     ) -> Result<Self, ReadError> {
         match C::decode(bytes) {
             Ok(value) => Ok(Self {
@@ -53,9 +74,22 @@ impl<T> Entry<T> {
                 time: version.time,
                 stamp: version.stamp,
                 value_hash: version.value_hash,
+                end,
             }),
             Err(source) => Err(ReadError::Decode { key, source }),
         }
+    }
+
+    /// Returns true if the entry stays when its writer leaves or fails.
+    #[must_use]
+    pub fn is_lasting(&self) -> bool {
+        self.end.is_lasting
+    }
+
+    /// Returns the time from now until the entry expires, or `None` if it does not.
+    #[must_use]
+    pub fn ttl(&self) -> Option<Duration> {
+        Some(self.end.expires?.saturating_duration_since(now()))
     }
 
     /// Returns the version, which is equal on all nodes and changes with each write.
@@ -103,6 +137,8 @@ pub enum ReadError {
 /// Reads use the copy of this node and never wait. A write is visible here when the call returns, and on the other nodes
 /// within milliseconds. If two nodes write the same key at the same time, the later write wins on all nodes.
 ///
+/// All handles with one name read the same entries. They differ only in the kind of entry that they write.
+///
 /// `C` is the type of the values, or another [`Codec`].
 ///
 /// No write is atomic across nodes. To count, give each node a key of its own, and add the values:
@@ -133,7 +169,9 @@ pub struct Table<C> {
 pub(super) enum Caller {
     /// A program, through [`Network`](super::Network).
     Program,
-    /// A crate of this workspace. These also run without a disk, and report entries that they cannot decode as findings.
+    /// A program that has requested [stored](crate::TableOptions::stored) entries, so its writes need a disk.
+    Storing,
+    /// A crate of this workspace. These read and write one twin, and report entries that they cannot decode as findings.
     Workspace,
 }
 
@@ -143,56 +181,78 @@ struct Inner {
     network: NetworkId,
     name: TableName,
     caller: Caller,
+    /// True if reads include the other twins of `name`.
+    is_merged: bool,
     /// True if the log has a line about an omitted entry.
     has_warned: AtomicBool,
-    /// The table from the last lookup in the store, cached for later reads.
+    /// The table from the last lookup in the store, if it was the only one to read.
     found: RwLock<Option<Arc<crate::engine::Table>>>,
 }
 
 impl Inner {
-    /// Calls `read` with the table. Returns `None` if the table does not exist, because it has no entry.
-    fn with<T>(
+    fn tables(&self) -> Result<Arc<NetworkTables>, ReadError> {
+        let tables = self.node.store().network(&self.network);
+        tables.ok_or_else(|| ReadError::NotAttached {
+            network: self.network.clone(),
+        })
+    }
+
+    /// Calls `read` with the record under a key, and with the twin that holds it.
+    fn inspect<T>(
         &self,
-        read: impl FnOnce(&Arc<crate::engine::Table>) -> T,
+        key: &str,
+        mut read: impl FnMut(&TableName, &RecordRef<'_>) -> T,
     ) -> Result<Option<T>, ReadError> {
-        if let Some(table) = self.found.read().as_ref().filter(|t| !t.is_retired()) {
-            return Ok(Some(read(table)));
+        let is_only =
+            |it: &crate::engine::Table| !(it.is_retired() || self.is_merged && it.has_twins());
+        if let Some(table) = self.found.read().as_ref().filter(|it| is_only(it)) {
+            let result = table.inspect(key, |record| read(table.name(), record));
+            // The key may have moved to a new twin in the meantime.
+            if is_only(table) {
+                return Ok(result);
+            }
         }
-        let Some(tables) = self.node.store().network(&self.network) else {
-            let network = self.network.clone();
-            return Err(ReadError::NotAttached { network });
-        };
-        let Some(table) = tables.table(&self.name) else {
-            return Ok(None);
-        };
-        let result = read(&table);
-        *self.found.write() = Some(table);
-        Ok(Some(result))
+        let tables = self.tables()?;
+        let view = tables.view(&self.name, self.is_merged);
+        if let [only] = &view.twins()[..] {
+            *self.found.write() = Some(Arc::clone(only));
+        }
+        Ok(view.inspect(key, read))
     }
 
     async fn write(&self, key: Key, action: WriteAction) -> Result<Written, WriteError> {
         self.check_disk()?;
-        let name = self.record(key);
-        let (network, table, key) = name.clone();
-        let write = Write {
-            network,
-            table,
-            key,
-            action,
+        let (network, table, key) = self.record(key);
+        let tenure = match table.is_lasting() {
+            true => Tenure::Always(table.options()),
+            false => Tenure::IfNew(table.options()),
         };
-        let Accepted { kind, version, .. } = self.node.perform(write).await?;
+        let write = Write {
+            network: network.clone(),
+            table,
+            key: key.clone(),
+            action: match self.is_merged {
+                true => WriteAction::Merged(Box::new(action), tenure),
+                false => action,
+            },
+        };
+        let Accepted {
+            kind,
+            version,
+            table,
+            ..
+        } = self.node.perform(write).await?;
         Ok(Written {
             is_new: kind == WriteKind::Create,
             version,
-            name,
+            name: (network, table, key),
             requests: self.node.seen_requests(),
         })
     }
 
     /// Refuses a write to a stored table that would not reach a disk.
     fn check_disk(&self) -> Result<(), WriteError> {
-        let needs_disk = self.caller == Caller::Program && self.name.options().is_stored;
-        if needs_disk && !self.node.has_disk() {
+        if self.caller == Caller::Storing && !self.node.has_disk() {
             let table = self.name.clone();
             return Err(WriteError::NoDisk { table });
         }
@@ -201,7 +261,7 @@ impl Inner {
 
     /// Logs the first error that a read cannot return to its caller.
     fn warn(&self, error: &ReadError) {
-        if self.caller == Caller::Program && !self.has_warned.swap(true, Ordering::Relaxed) {
+        if self.caller != Caller::Workspace && !self.has_warned.swap(true, Ordering::Relaxed) {
             let error: &dyn std::error::Error = error;
             tracing::warn!(network = %self.network, table = %self.name, error, "a read omits entries; Table::try_iter returns the errors");
         }
@@ -225,7 +285,13 @@ fn encode<C: Codec>(value: &C::Value) -> Result<bytes::Bytes, WriteError> {
 }
 
 impl Node {
-    /// Returns a table. It can be used while this node is attached to the network.
+    /// Returns a table as programs see it. It can be used while this node is attached to the network.
+    #[must_use]
+    pub fn merged_table<C: Codec>(&self, network: &NetworkId, name: &TableName) -> Table<C> {
+        Table::new(self, network, name, Caller::Program)
+    }
+
+    /// Returns one twin of a table. It can be used while this node is attached to the network.
     #[must_use]
     pub fn typed_table<C: Codec>(&self, network: &NetworkId, name: &TableName) -> Table<C> {
         Table::new(self, network, name, Caller::Workspace)
@@ -239,6 +305,7 @@ impl<C: Codec> Table<C> {
             network: network.clone(),
             name: name.clone(),
             caller,
+            is_merged: caller != Caller::Workspace && name.is_twin() && !network.is_of_agents(),
             has_warned: AtomicBool::new(false),
             found: RwLock::new(None),
         };
@@ -252,23 +319,21 @@ impl<C: Codec> Table<C> {
     pub fn get(&self, key: &str) -> Result<Option<Entry<C::Value>>, ReadError> {
         let mut small = [0; SMALL_BYTES];
         let mut large = Vec::new();
-        let copy = |record: &RecordRef<'_>| {
+        let copy = |twin: &TableName, record: &RecordRef<'_>| {
             let value = record.value()?;
             match small.get_mut(..value.len()) {
                 Some(small) => small.copy_from_slice(value),
                 None => large = value.to_vec(),
             }
-            Some((value.len(), record.version()))
+            Some((value.len(), record.version(), record.lifespan(twin)))
         };
-        let copied = self
-            .inner
-            .with(|table| table.inspect(key, copy).flatten())?;
-        let Some((length, version)) = copied.flatten() else {
+        let Some((length, version, lifespan)) = self.inner.inspect(key, copy)?.flatten() else {
             return Ok(None);
         };
         let value = small.get(..length).unwrap_or(&large);
         let key = Key::new(key).expect("the key of an entry");
-        Entry::decode::<C>(key, value, version).map(Some)
+        let end = End::of(lifespan, self.inner.node.store());
+        Entry::decode::<C>(key, value, version, end).map(Some)
     }
 
     /// Returns all entries in no particular order, with an error for each value that cannot be decoded. While this node
@@ -336,11 +401,22 @@ impl<C: Codec> Table<C> {
     }
 
     fn read(&self, range: Option<KeyRange>) -> impl Iterator<Item = Read<C>> + use<C> {
-        let (table, error) = match self.inner.with(Arc::clone) {
-            Ok(table) => (table, None),
+        let (tables, error) = match self.inner.tables() {
+            Ok(tables) => (Some(tables), None),
             Err(error) => (None, Some(Err(error))),
         };
-        let entries = table.map(|it| it.copies(range, |record| record.value(), Entry::decode::<C>));
+        let (name, is_merged) = (self.inner.name.clone(), self.inner.is_merged);
+        let store = Arc::clone(self.inner.node.store());
+        let entries = tables.map(|tables| {
+            copy_records(
+                range,
+                move |rest, each| tables.view(&name, is_merged).step(rest, each),
+                |record| record.value(),
+                move |key, value, version, lifespan| {
+                    Entry::decode::<C>(key, value, version, End::of(lifespan, &store))
+                },
+            )
+        });
         entries.into_iter().flatten().chain(error)
     }
 
@@ -352,8 +428,9 @@ impl<C: Codec> Table<C> {
     /// Returns the number of entries. Includes values that cannot be decoded.
     #[must_use]
     pub fn len(&self) -> usize {
-        let entries = self.inner.with(|table| table.stats().entries);
-        entries.ok().flatten().unwrap_or_default()
+        let it = &self.inner;
+        let count = |tables: Arc<NetworkTables>| tables.view(&it.name, it.is_merged).entries();
+        it.tables().map_or(0, count)
     }
 
     /// Returns true if there is no entry.
@@ -362,7 +439,8 @@ impl<C: Codec> Table<C> {
         self.len() == 0
     }
 
-    /// Creates or replaces an entry. This node becomes its owner. The entry does not expire, even if the old one would have.
+    /// Creates or replaces an entry. This node becomes its owner, unless it is lasting. The entry does not expire, even if
+    /// the old one would have.
     ///
     /// If the future of any write method is dropped before it completes, the write may still take effect.
     pub async fn put(&self, key: &str, value: &C::Value) -> Result<Written, WriteError> {
@@ -424,16 +502,11 @@ impl<C: Codec> Table<C> {
 
     /// Returns the entries that this node has set aside. They are no longer in the table, and no other node has them.
     ///
-    /// Deletes in a stored, cluster-owned table are kept for 30 days. A node that was away for longer sets aside the entries
-    /// that the others have deleted in the meantime. [`Table::put`] restores one, and [`Table::discard_set_aside`] drops it.
+    /// A node that returns after the others have forgotten the delete of a lasting entry sets that entry aside. A put through
+    /// a [lasting table](super::Network::lasting_table) restores it, and [`Table::discard_set_aside`] drops it.
     pub fn set_aside(&self) -> impl Iterator<Item = Result<Entry<C::Value>, ReadError>> + use<C> {
         let it = &self.inner;
-        let copies = Self::new(&it.node, &it.network, &it.name.set_aside(), it.caller);
-        it.name
-            .is_lasting()
-            .then(|| copies.try_iter())
-            .into_iter()
-            .flatten()
+        Self::new(&it.node, &it.network, &it.name.set_aside(), it.caller).try_iter()
     }
 
     /// Drops an entry of [`Table::set_aside`]. Fails if there is none.
@@ -457,7 +530,7 @@ impl<C: Codec> Table<C> {
 
     async fn watch_keys(&self, keys: KeyFilter) -> Result<Watch<C>, Closed> {
         let it = &self.inner;
-        let feed = Feed::start(&it.node, (&it.network, &it.name), keys).await?;
+        let feed = Feed::start(&it.node, (&it.network, &it.name), it.is_merged, keys).await?;
         Ok(Watch::new(feed))
     }
 

@@ -14,6 +14,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 
+use super::table::End;
 use super::{Codec, Entry, ReadError};
 use crate::engine::{RecordRef, Removal, Store, TableChange};
 use crate::id::{Key, NetworkId, NodeId, TableName, Version};
@@ -145,9 +146,9 @@ impl<C: Codec> Watch<C> {
             return Poll::Ready(None);
         };
         let event = match event {
-            FeedEvent::Put(key, value, version) => {
+            FeedEvent::Put(key, value, version, end) => {
                 let owner = version.owner.clone();
-                match Entry::decode::<C>(key.clone(), &value, version) {
+                match Entry::decode::<C>(key.clone(), &value, version, end) {
                     Ok(entry) => {
                         self.unreadable.remove(&key);
                         Event::Change(Change::Put(entry))
@@ -224,7 +225,7 @@ impl<T> Event<T> {
 /// Event of a watch before decoding.
 #[derive(Debug, Eq, PartialEq)]
 enum FeedEvent {
-    Put(Key, Bytes, Version),
+    Put(Key, Bytes, Version, End),
     Removed(Key, NodeId, Removal),
     Complete,
 }
@@ -236,6 +237,7 @@ pub(super) struct Feed {
     store: Arc<Store>,
     network: NetworkId,
     table: TableName,
+    is_merged: bool,
     keys: KeyFilter,
     /// The entries that were reported to the watcher.
     reported: BTreeMap<Key, Version>,
@@ -250,12 +252,14 @@ impl Feed {
     pub(super) async fn start(
         node: &Node,
         (network, table): (&NetworkId, &TableName),
+        is_merged: bool,
         keys: KeyFilter,
     ) -> Result<Self, Closed> {
         let filter = WatchFilter {
             network: Some(network.clone()),
             table: Some(table.clone()),
             keys: keys.clone(),
+            is_merged,
             ..WatchFilter::default()
         };
         Ok(Self {
@@ -263,6 +267,7 @@ impl Feed {
             store: Arc::clone(node.store()),
             network: network.clone(),
             table: table.clone(),
+            is_merged,
             keys,
             reported: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
@@ -316,7 +321,8 @@ impl Feed {
         };
         let reported = self.reported.insert(key.clone(), version.clone());
         let is_known = unconfirmed.or(reported).as_ref() == Some(&version);
-        (!is_known).then_some(FeedEvent::Put(key, value, version))
+        let end = End::of(change.lifespan, &self.store);
+        (!is_known).then_some(FeedEvent::Put(key, value, version, end))
     }
 
     /// Returns why an entry is no longer visible.
@@ -324,13 +330,13 @@ impl Feed {
         let Some(tables) = self.store.network(&self.network) else {
             return Removal::Detached;
         };
-        let reason = |record: &RecordRef<'_>| match record.version() {
+        let reason = |_: &TableName, record: &RecordRef<'_>| match record.version() {
             version if version.has_expired() => Removal::Expired,
             version if version.tombstone => Removal::Deleted,
             _ => Removal::by_owner(record.owner().standing()).unwrap_or(Removal::Expired),
         };
-        let table = tables.table(&self.table);
-        let reason = table.and_then(|table| table.inspect(key.as_str(), reason));
+        let table = tables.view(&self.table, self.is_merged);
+        let reason = table.inspect(key.as_str(), reason);
         reason.unwrap_or(Removal::Deleted)
     }
 }

@@ -4,6 +4,7 @@
 //! This file calls the parts of the engine in order. The tables decide which record is kept, the cluster state knows
 //! the status of the record's owner, and the broadcast queues decide which nodes get the record next.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -50,8 +51,8 @@ impl Engine {
             (write.action, ttl) = (*action, Some(chosen));
         }
         let Some(tenure) = tenure else {
-            return match self.tables.prepare(write, stamp, now, &self.io) {
-                Ok(prepared) => self.commit(prepared, ttl, &[], now),
+            return match self.tables.prepare(write, b"", stamp, now, &self.io) {
+                Ok(prepared) => self.commit(prepared, ttl, None, now),
                 Err(error) => Err(self.count_refusal(error)),
             };
         };
@@ -59,7 +60,7 @@ impl Engine {
             .tables
             .prepare_merged((write, tenure), stamp, now, &self.io)
         {
-            Ok((prepared, endings)) => self.commit(prepared, ttl, &endings, now),
+            Ok((prepared, second)) => self.commit(prepared, ttl, second.as_ref(), now),
             Err(error) => Err(self.count_refusal(error)),
         }
     }
@@ -69,7 +70,7 @@ impl Engine {
         error
     }
 
-    /// Applies a local write, and then the tombstones that end its key in other twins.
+    /// Applies a local write, and then the second tombstone of a delete.
     #[inline(always)]
     fn commit(
         &mut self,
@@ -78,7 +79,7 @@ impl Engine {
             expected,
         }: Prepared,
         ttl: Option<Duration>,
-        endings: &[TableRecord],
+        second: Option<&TableRecord>,
         now: Instant,
     ) -> Result<Accepted, WriteError> {
         if ttl.is_some() && !record.version.tombstone {
@@ -89,12 +90,18 @@ impl Engine {
                 if self.io.clocks.note_write(record.version.time) {
                     self.io.push(Output::Persist);
                 }
-                self.apply_endings(endings, (&record, Source::Local), now);
+                if let Some(second) = second {
+                    self.apply_record(second, Source::Local, now);
+                }
+                if record.table.is_lasting() {
+                    self.recruit_if_new(&record.network, now);
+                }
                 self.finish(now);
                 Ok(Accepted {
                     kind: record.kind,
                     version: record.version,
-                    is_lasting: record.table.is_lasting(),
+                    table: record.table,
+                    ttl: record.lifetime,
                 })
             }
             Applied::Unexpected => {
@@ -103,7 +110,7 @@ impl Engine {
             }
             // This case cannot occur, because a local write always gets a later time than the stored record. If it did
             // occur, the error `Changed` would let the caller retry.
-            Applied::Equal | Applied::Older => Err(WriteError::Changed {
+            Applied::Equal | Applied::Older | Applied::Refused => Err(WriteError::Changed {
                 network: record.network,
                 table: record.table,
                 key: record.key,
@@ -122,7 +129,7 @@ impl Engine {
         let options = record.table.options();
         let stamp = self.cluster.own_stamp(&record.network, &self.io);
         let is_own = version.owner == self.io.me;
-        let is_kept = options.is_stored && (!is_own || version.tombstone);
+        let is_kept = record.table.is_stored() && (!is_own || version.tombstone);
         let is_current = |stamp| stamp == version.stamp || options.is_cluster_owned;
         let is_needed = stamp.is_some_and(|stamp| is_kept || is_own && is_current(stamp));
         if is_needed && self.tables.restores(is_own) {
@@ -138,8 +145,14 @@ impl Engine {
         self.finish(now);
     }
 
+    /// Enables or disables [`Output::Notify`].
+    pub fn set_watching(&mut self, is_watched: bool) {
+        self.tables.set_watched(is_watched);
+    }
+
     /// Takes the list of changes since the last call.
     pub fn take_unsaved(&mut self, now: Instant) -> Unsaved {
+        self.after_disk.begin_saving();
         self.tables.take_unsaved(self.retention.millis(now))
     }
 
@@ -172,6 +185,33 @@ impl Engine {
         }
     }
 
+    /// Applies the records of a sync.
+    pub(super) fn receive_synced(&mut self, mut records: Vec<TableRecord>, now: Instant) {
+        // If a key has moved to another twin, watchers must get its value before its tombstone.
+        records.sort_by_key(|record| !record.is_marked());
+        let mut refused = BTreeMap::new();
+        for record in &records {
+            self.io.stats.sync_records_received += 1;
+            if record.table.is_released() {
+                self.inherit(record, now);
+                continue;
+            }
+            let name = (record.table.as_str(), &record.key);
+            // Without the value that it goes with, a tombstone of another twin would look like a delete.
+            let applied = match refused.get(&name) > Some(&&record.version) {
+                true => Applied::Refused,
+                false => self.apply(record, Expected::Anything, Source::Sync, now),
+            };
+            self.io.stats.sync_records_stale += u64::from(!matches!(applied, Applied::Newer(_)));
+            if applied == Applied::Refused {
+                self.tables.note_short(record, now);
+                if matches!(record.body, Body::Value(_)) {
+                    refused.insert(name, &record.version);
+                }
+            }
+        }
+    }
+
     /// Applies a record if it is newer than the stored one. Returns true if the record was applied.
     pub(super) fn apply_record(
         &mut self,
@@ -184,8 +224,6 @@ impl Engine {
     }
 
     /// Applies a record if it is newer than the one held and the key is in the expected state.
-    ///
-    /// A record that is refused for another reason counts as older.
     fn apply(
         &mut self,
         record: &TableRecord,
@@ -200,8 +238,9 @@ impl Engine {
             // Records from disk bypass the limits, because the disk may hold the only copy.
             Source::Disk => tables.note_times(record, io),
             Source::Push | Source::Routed | Source::Sync => {
-                if !tables.accepts(record, io) || !tables.has_memory(record, now, io) {
-                    return Applied::Older;
+                let is_unsafe = source != Source::Sync && record.table.is_released();
+                if is_unsafe || !tables.accepts(record, io) || !tables.has_memory(record, io) {
+                    return Applied::Refused;
                 }
                 if let Some(refutation) = self.refutation_of(record, now) {
                     self.io.clocks.table.note(refutation.version.time);
@@ -228,8 +267,7 @@ impl Engine {
                 self.sessions.touch(&record.network, now, &mut self.io);
                 self.keep_locally(&traces, now);
                 if has_twins {
-                    let endings = self.tables.end_older_twins(record);
-                    self.apply_endings(&endings, (record, source), now);
+                    self.end_older_twins(record, now);
                 }
             }
             Applied::Older if source != Source::Local => {
@@ -237,7 +275,10 @@ impl Engine {
                     self.broadcast_write(&record.network, renewed, Class::Relay, now);
                 }
             }
-            Applied::Older | Applied::Equal | Applied::Unexpected => {}
+            Applied::Equal if source == Source::Sync && record.version.tombstone => {
+                self.tables.renew(record, now, &mut self.io);
+            }
+            Applied::Older | Applied::Refused | Applied::Equal | Applied::Unexpected => {}
         }
         applied
     }
@@ -253,27 +294,20 @@ impl Engine {
                     key,
                     ..
                 } = record;
-                tracing::warn!(%network, table = table.as_str(), key = key.as_str(), "entry set aside, because other nodes deleted it while this node was away");
+                tracing::warn!(%network, table = table.as_str(), key = key.as_str(), "entry set aside, because it was deleted or replaced without this node");
             }
         }
     }
 
-    /// Applies the tombstones that end a key in other twins than that of `cause`.
-    fn apply_endings(
-        &mut self,
-        endings: &[TableRecord],
-        (cause, source): (&TableRecord, Source),
-        now: Instant,
-    ) {
-        for ending in endings {
-            // Peers fetch a large value. A broadcast of its tombstones would arrive first, and look like a delete.
-            let bytes_max = self.io.message_bytes_max() / 2;
-            let is_large = matches!(&cause.body, Body::Value(value) if value.len() > bytes_max);
-            let source = match source == Source::Local && !is_large {
-                true => Source::Local,
-                false => Source::Derived,
-            };
-            self.apply_record(ending, source, now);
+    /// Ends the values under the key of `record` that a newer record in another twin has replaced.
+    fn end_older_twins(&mut self, record: &TableRecord, now: Instant) {
+        for derived in self.tables.end_older_twins(record) {
+            self.tables.note_derived();
+            if derived.table.is_local() {
+                self.keep_locally(&[derived], now);
+            } else {
+                self.apply_record(&derived, Source::Derived, now);
+            }
         }
     }
 

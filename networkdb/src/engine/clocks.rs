@@ -8,9 +8,6 @@
 //! carry its clock far ahead. The table clock also advances by one tick per millisecond, which orders the writes of nodes
 //! that have met even if a wrong wall clock has made the floor useless.
 //!
-//! A node of protocol version 2 writes to its disk whenever its clock has advanced by [`RESERVE`]. While one is a
-//! member, the floor is therefore *coarse*: it rises by one tick per millisecond, and catches up once a minute.
-//!
 //! **The cap.** The wall clock also sets an upper limit for both clocks: 2^40 for each day since 2020. A clock follows
 //! received times only up to the cap. A record is accepted only if the cap will reach the record's time within one
 //! minute. So a forged time cannot exhaust the range of a clock. A forged time moves the clock to the cap at most, and
@@ -46,8 +43,6 @@ const DAY_SECONDS: u64 = 24 * 3_600;
 const FLOOR_MAX: u64 = 1 << 51;
 /// Lowest cap.
 const CAP_MIN: u64 = FLOOR_MAX + (1 << DAY_BITS);
-/// Interval at which a coarse floor catches up, in microseconds.
-const COARSE_STEP: u64 = 60_000_000;
 
 /// Distance of a new ceiling from the clock.
 const RESERVE: u64 = 1 << 16;
@@ -222,15 +217,9 @@ impl Clocks {
     }
 
     /// Raises the table clock to the floor, before a write.
-    pub(crate) fn raise_to_floor(&mut self, unix: Duration, is_coarse: bool) {
+    pub(crate) fn raise_to_floor(&mut self, unix: Duration) {
         self.floor = if self.has_floor { floor_at(unix) } else { 0 };
-        let of_minute = if is_coarse {
-            self.floor % COARSE_STEP
-        } else {
-            0
-        };
-        self.table
-            .follow(LamportTime(self.floor - of_minute + of_minute / 1_000));
+        self.table.follow(LamportTime(self.floor));
     }
 
     /// Moves the table clock to the time of a local write. Returns true if a new ceiling must be stored, because the floor
@@ -356,8 +345,8 @@ mod tests {
     }
 
     /// Makes a write. Returns its time, and whether it needs a write to the disk.
-    fn write(clocks: &mut Clocks, unix: Duration, is_coarse: bool) -> (LamportTime, bool) {
-        clocks.raise_to_floor(unix, is_coarse);
+    fn write(clocks: &mut Clocks, unix: Duration) -> (LamportTime, bool) {
+        clocks.raise_to_floor(unix);
         let time = clocks.table.next_after(|| None);
         (time, clocks.note_write(time))
     }
@@ -375,11 +364,11 @@ mod tests {
             .iter()
             .flat_map(|one| times.map(|other| (*one, other)))
         {
-            let (time, _) = write(&mut started(LamportTime(0), writer), writer, false);
+            let (time, _) = write(&mut started(LamportTime(0), writer), writer);
             assert!(time.0 < 1 << 53, "{writer:?}");
             let mut other = started(LamportTime(0), receiver);
             assert_eq!(other.table.witness(time), Ok(()), "{writer:?} {receiver:?}");
-            assert!(write(&mut other, receiver, false).0 > time);
+            assert!(write(&mut other, receiver).0 > time);
         }
     }
 
@@ -390,7 +379,7 @@ mod tests {
             let mut clocks = started(stored, unix);
             for pause in [0, 1, 1, 0, 90_000, 2, 5_000_000] {
                 unix += Duration::from_micros(pause);
-                let (time, is_stored) = write(&mut clocks, unix, false);
+                let (time, is_stored) = write(&mut clocks, unix);
                 assert!(!is_stored && (1..5).contains(&(time.0 - floor_at(unix))));
             }
             stored = clocks.table.ceiling();
@@ -400,28 +389,10 @@ mod tests {
     #[test]
     fn clock_that_is_ahead_of_the_floor_stores_a_ceiling_above_its_writes() {
         let mut clocks = started(LamportTime(5 * DAY), after(DAY_SECONDS));
-        assert!(write(&mut clocks, after(DAY_SECONDS), false).1);
+        assert!(write(&mut clocks, after(DAY_SECONDS)).1);
         let stored = clocks.table.ceiling();
-        let (last, is_stored) = write(&mut clocks, after(DAY_SECONDS), false);
+        let (last, is_stored) = write(&mut clocks, after(DAY_SECONDS));
         assert!(!is_stored);
-        assert!(write(&mut started(stored, Duration::ZERO), Duration::ZERO, false).0 > last);
-    }
-
-    #[test]
-    fn coarse_floor_orders_writes_and_lets_a_receiver_store_its_ceiling_once_a_minute() {
-        let begin = after(TODAY * DAY_SECONDS);
-        let mut writers = [(); 2].map(|()| started(LamportTime(0), begin));
-        let mut receiver = clock(0, TODAY);
-        let (mut last, mut stores) = (LamportTime(0), 0);
-        // The writers do not see each other's writes.
-        for (turn, millis) in (0..600_000).step_by(100).enumerate() {
-            let writer = &mut writers[turn % 2];
-            writer.advance(millis);
-            let (time, _) = write(writer, begin + Duration::from_millis(millis), true);
-            assert!(time > std::mem::replace(&mut last, time), "{millis}");
-            receiver.witness(time).unwrap();
-            stores += usize::from(receiver.ceiling_to_store().is_some());
-        }
-        assert_eq!(stores, 10);
+        assert!(write(&mut started(stored, Duration::ZERO), Duration::ZERO).0 > last);
     }
 }

@@ -26,21 +26,30 @@
 //!   restarted node sends an older copy, these peers renew the tombstone.
 //!
 //! Tombstones that a node receives after it has confirmed are kept until the next request. A node that misses a release
-//! keeps its tombstones, and a later sync copies these tombstones back to the other nodes. The next request then covers
+//! keeps its tombstones, and a later sync renews them on the other nodes. The next request then covers
 //! these tombstones again.
+//!
+//! **Lasting entries** have requests of their own, because a backup can bring their values back at any time:
+//! * The digests cover all records up to a time, and a node answers when its disk has them.
+//! * When each range has once been equal on all nodes, none lacks a value up to the earliest of these times. Only then
+//!   may the nodes refuse such values (`tables/released.rs`), and release the tombstones up to that time.
+//! * No member may have an older protocol version, because it would pass those times on before the entries.
 //!
 //! Implements `docs/internals/protocol.md`, section "Expiry".
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 
 use super::Engine;
+use super::after_disk::Step;
+use super::apply::Source;
 use super::context::Io;
 use crate::config::{CheckedConfig, Rule};
 use crate::id::{LamportTime, NetworkId, NodeId};
+use crate::record::Digest;
 use crate::wire::{ConfirmRequest, ConfirmResponse, Message, Release};
 
 /// Maximum number of tombstones in one request. Comparing and releasing this many takes about 10 ms.
@@ -48,13 +57,12 @@ const TOMBSTONES_MAX: usize = 16 * 1_024;
 /// Maximum number of requests that a node answers in one digest round. This limits the CPU time that peers can consume
 /// on the node.
 const ANSWERS_MAX: usize = 16;
-/// Maximum number of requests in one digest round if the node has no attached peers. Such a node confirms its requests
-/// by itself.
-const ALONE_MAX: usize = 8;
 /// Digest rounds after which nearly all writes have reached every node.
 const SETTLED: usize = 4;
 /// Digest rounds for which a request or a release is sent to the nodes that have not answered.
 const TRIES: u32 = 4;
+/// Tombstones of lasting entries are kept for much longer, so this many times fewer of them are worth a request.
+const LASTING_FACTOR: usize = 16;
 
 /// The state of tombstone confirmation on this node: its own requests, and the data that it needs to make and answer
 /// requests.
@@ -66,27 +74,63 @@ pub(super) struct Confirmations {
     networks: BTreeMap<NetworkId, Requests>,
     /// Requests answered in this digest round.
     answers: usize,
+    /// True if the program knows of a host that is down, and that this node has forgotten.
+    has_forgotten_hosts: bool,
 }
 
 /// The requests of this node about one network.
 #[derive(Debug, Default)]
 struct Requests {
-    /// Latest time of the tombstones that the last request covered.
+    /// Latest time of the tombstones of owned entries that the last request covered.
     until: Option<LamportTime>,
+    /// True if the last request was about lasting entries. The two kinds take turns.
+    was_lasting: bool,
+    agreed: Agreed,
     open: Option<Open>,
+}
+
+/// For each range, the time up to which all attached nodes have had the same lasting records.
+#[derive(Debug, Default)]
+struct Agreed {
+    /// Digest of the attachments and the runs of those nodes.
+    nodes: Digest,
+    times: Vec<LamportTime>,
+}
+
+impl Agreed {
+    /// Adds the ranges that all nodes have confirmed. Returns the time up to which all ranges are agreed.
+    fn add(&mut self, open: &Open) -> LamportTime {
+        let Open {
+            request, ranges, ..
+        } = open;
+        if (self.nodes, self.times.len()) != (open.nodes, request.digests.len()) {
+            self.nodes = open.nodes;
+            self.times = vec![LamportTime::default(); request.digests.len()];
+        }
+        for (time, range) in self.times.iter_mut().zip(0..) {
+            if ranges >> range & 1 == 1 {
+                *time = request.until.max(*time);
+            }
+        }
+        self.times.iter().min().copied().unwrap_or_default()
+    }
 }
 
 /// A request that not all nodes have answered, or the release that follows it.
 #[derive(Debug)]
 struct Open {
     request: ConfirmRequest,
+    /// Digest of the attachments and the runs of all nodes. One that restarts may lack what it has confirmed.
+    nodes: Digest,
     /// One bit for each range that all nodes have confirmed so far.
     ranges: u64,
     /// Number of tombstones that were released, `None` before all nodes have confirmed.
     released: Option<usize>,
+    /// For the release of lasting entries: the time up to which all ranges are agreed.
+    lasting_until: Option<LamportTime>,
     peers: BTreeMap<NodeId, SocketAddr>,
-    /// Peers that have not answered.
-    waiting: BTreeMap<NodeId, SocketAddr>,
+    /// Nodes that have not answered. For a request that includes the leader.
+    waiting: BTreeSet<NodeId>,
     tries: u32,
 }
 
@@ -97,6 +141,7 @@ impl Open {
             node: self.request.node.clone(),
             round: self.request.round,
             ranges: self.ranges,
+            lasting_until: self.lasting_until,
         }
     }
 
@@ -107,7 +152,7 @@ impl Open {
             Some(_) => Message::Release(self.release()),
         };
         let message = message.encode();
-        for addr in self.waiting.values() {
+        for addr in self.waiting.iter().filter_map(|node| self.peers.get(node)) {
             io.send_gossip(*addr, &message);
         }
     }
@@ -140,6 +185,7 @@ impl Confirmations {
             times: VecDeque::new(),
             networks: BTreeMap::new(),
             answers: 0,
+            has_forgotten_hosts: false,
         }
     }
 
@@ -176,8 +222,11 @@ impl Confirmations {
     }
 
     /// Returns the times between which the next request looks for tombstones.
-    fn window(&self, network: &NetworkId) -> Option<(LamportTime, LamportTime)> {
+    fn window(&self, network: &NetworkId, is_lasting: bool) -> Option<(LamportTime, LamportTime)> {
         let until = self.times.len().checked_sub(SETTLED)?;
+        if is_lasting {
+            return Some((LamportTime::default(), self.times[until]));
+        }
         let is_long = self.times.len() >= self.rounds_max();
         let oldest = self.times.front().filter(|_| is_long);
         let requests = self.networks.get(network);
@@ -188,22 +237,30 @@ impl Confirmations {
 }
 
 impl Engine {
+    /// Keeps the tombstones of lasting entries while a host is down that this node has forgotten, and that may
+    /// therefore be attached to any network.
+    pub(crate) fn set_forgotten_hosts(&mut self, has_any: bool) {
+        self.confirmations.has_forgotten_hosts = has_any;
+    }
+
+    /// Returns the value of [`Engine::set_forgotten_hosts`].
+    pub(crate) fn has_forgotten_hosts(&self) -> bool {
+        self.confirmations.has_forgotten_hosts
+    }
+
     /// Begins a digest round: removes what was released long ago, and continues or begins requests.
     pub(super) fn confirm_tombstones(&mut self, now: Instant) {
         let confirmations = &mut self.confirmations;
         let tables = &mut self.tables;
         confirmations.begin_round(self.io.clocks.table.now());
-        self.io.stats.reaped += tables.remove_released(confirmations.rounds_kept());
+        let removed = tables.remove_released(confirmations.rounds_kept(), &mut self.io);
+        self.io.stats.reaped += removed;
         let requests = &mut confirmations.networks;
         requests.retain(|network, _| tables.is_open(network));
         let networks: Vec<NetworkId> = tables.networks().cloned().collect();
         for network in networks {
             if !self.repeat_request(&network) {
-                for _ in 0..ALONE_MAX {
-                    if !self.request_confirmation(&network, now) {
-                        break;
-                    }
-                }
+                self.request_confirmation(&network, now);
             }
         }
     }
@@ -216,7 +273,7 @@ impl Engine {
         open.tries += 1;
         if open.released.is_some() {
             let roster = &self.io.roster;
-            open.waiting.retain(|node, _| roster.addr(node).is_some());
+            open.waiting.retain(|node| roster.addr(node).is_some());
         }
         if open.tries >= TRIES || open.waiting.is_empty() {
             return false;
@@ -226,86 +283,88 @@ impl Engine {
         true
     }
 
-    /// Asks all peers on a network to confirm the next tombstones, if this node is the leader and the network has many
-    /// tombstones.
-    ///
-    /// Returns true if there are no peers, so that tombstones were released at once.
-    fn request_confirmation(&mut self, network: &NetworkId, now: Instant) -> bool {
-        let is_wanted = self.tables.tombstones(network) >= self.confirmations.config.confirm_from;
+    /// Returns true if a node that may hold older copies cannot confirm tombstones.
+    fn awaits_others(&self, network: &NetworkId, is_lasting: bool) -> bool {
+        let awaits_any = self.confirmations.has_forgotten_hosts || !self.io.outdated.is_empty();
+        self.cluster.awaits_attached(network) || is_lasting && awaits_any
+    }
+
+    /// Returns true if a network has enough tombstones of one kind for a request that can succeed.
+    fn is_wanted(&self, network: &NetworkId, is_lasting: bool) -> bool {
+        let factor = if is_lasting { LASTING_FACTOR } else { 1 };
+        let count = self.tables.tombstones(network, is_lasting);
+        count.saturating_mul(factor) >= self.confirmations.config.confirm_from
+            && !self.awaits_others(network, is_lasting)
+    }
+
+    /// Asks all nodes of a network to confirm the next tombstones, if this node is the leader and the network has many.
+    fn request_confirmation(&mut self, network: &NetworkId, now: Instant) {
         let is_leader = self.io.roster.first_attached(network).as_ref() == Some(&self.io.me);
-        if !is_wanted || !is_leader || self.cluster.awaits_attached(network) {
-            return false;
-        }
-        let Some(request) = self.next_request(network, now) else {
-            return false;
+        let requests = self.confirmations.networks.get(network);
+        let last = requests.is_some_and(|it| it.was_lasting);
+        let mut kinds = [!last, last].into_iter();
+        let Some(is_lasting) = kinds.find(|it| is_leader && self.is_wanted(network, *it)) else {
+            return;
+        };
+        self.confirmations.requests(network).was_lasting = is_lasting;
+        let Some(request) = self.next_request((network, is_lasting), now) else {
+            return;
         };
         let peers = self.io.roster.peers(network, &self.io.me);
         let open = Open {
-            ranges: self.confirmed_ranges(&request, now),
-            request,
+            request: request.clone(),
+            nodes: request.attached.plus(self.cluster.runs_digest(network)),
+            ranges: u64::MAX,
             released: None,
-            waiting: peers.clone(),
+            lasting_until: None,
+            waiting: peers.keys().chain([&self.io.me]).cloned().collect(),
             peers,
             tries: 0,
         };
-        let is_alone = open.peers.is_empty();
         open.send(&mut self.io);
-        self.continue_request(open) && is_alone
+        self.confirmations.requests(network).open = Some(open);
+        self.receive_confirm_request(&request, now);
     }
 
-    fn next_request(&mut self, network: &NetworkId, now: Instant) -> Option<ConfirmRequest> {
-        let (after, until) = self.confirmations.window(network)?;
-        let until = self
-            .tables
-            .tombstones_until(network, (after, until), TOMBSTONES_MAX);
+    fn next_request(
+        &mut self,
+        (network, is_lasting): (&NetworkId, bool),
+        now: Instant,
+    ) -> Option<ConfirmRequest> {
+        let (after, until) = self.confirmations.window(network, is_lasting)?;
+        let tables = &self.tables;
+        let until = tables.tombstones_until((network, is_lasting), (after, until), TOMBSTONES_MAX);
         // `until` is `None` if the earlier requests have covered all tombstones. The next request then starts again at
         // the oldest tombstones, because the peers may not have confirmed all of them.
-        self.confirmations.requests(network).until = until;
-        let until = until?;
-        let request = ConfirmRequest {
+        if !is_lasting {
+            self.confirmations.requests(network).until = until;
+        }
+        let mut request = ConfirmRequest {
             network: network.clone(),
             node: self.io.me.clone(),
             round: self.io.rng.random(),
             attached: self.cluster.attachments_digest(network, now),
             after,
-            until,
-            digests: self.tables.tombstone_digests(network, (after, until)),
+            until: until?,
+            digests: Vec::new(),
+            is_lasting,
         };
+        request.digests = tables.request_digests(&request);
         fitted(request, &self.io)
     }
 
-    /// Releases tombstones if all peers have confirmed them. Returns true if some were released.
-    fn continue_request(&mut self, mut open: Open) -> bool {
-        if open.ranges == 0 {
-            return false;
-        }
-        let mut has_released = false;
-        if open.waiting.is_empty() && open.released.is_none() {
-            let released = self.tables.release(&open.release());
-            has_released = released > 0;
-            self.io.stats.tombstones_released += released as u64;
-            open.released = Some(released);
-            open.waiting.clone_from(&open.peers);
-            open.tries = 0;
-            open.send(&mut self.io);
-        }
-        if !open.waiting.is_empty() {
-            let network = open.request.network.clone();
-            self.confirmations.requests(&network).open = Some(open);
-        }
-        has_released
-    }
-
-    /// Returns one bit for each range of a request in which this node holds the same tombstones.
+    /// Returns one bit for each range of a request in which this node holds the same records.
     fn confirmed_ranges(&mut self, request: &ConfirmRequest, now: Instant) -> u64 {
         let network = &request.network;
         self.confirmations.answers += 1;
         let is_leader = self.io.roster.attached(network).first() == Some(&request.node);
         let can_confirm = is_leader
             && self.confirmations.answers <= ANSWERS_MAX
-            && !self.cluster.awaits_attached(network)
+            && !self.awaits_others(network, request.is_lasting)
             && self.cluster.attachments_digest(network, now) == request.attached
-            && self.broadcast.has_sent(network, request.until);
+            && self.broadcast.has_sent(network, request.until)
+            // The next writes of this node must be later than all that it confirms.
+            && self.io.clocks.table.witness(request.until).is_ok();
         if !can_confirm {
             return 0;
         }
@@ -320,12 +379,39 @@ impl Engine {
             ranges: self.confirmed_ranges(request, now),
             is_released: false,
         };
-        let response = Message::ConfirmResponse(response);
-        self.io.send_to_member(&request.node, &response);
+        match request.is_lasting && response.ranges != 0 {
+            true => self.after_disk(Step::Confirm(request.node.clone(), response), now),
+            false => self.answer_leader(&request.node, response, now),
+        }
     }
 
-    pub(super) fn receive_release(&mut self, release: &Release) {
-        self.io.stats.tombstones_released += self.tables.release(release) as u64;
+    pub(super) fn answer_leader(
+        &mut self,
+        leader: &NodeId,
+        response: ConfirmResponse,
+        now: Instant,
+    ) {
+        if *leader == self.io.me {
+            return self.receive_confirm_response(&response, now);
+        }
+        let response = Message::ConfirmResponse(response);
+        self.io.send_to_member(leader, &response);
+    }
+
+    /// Releases the tombstones that this node has confirmed. Returns their number.
+    fn release(&mut self, release: &Release, now: Instant) -> usize {
+        let released = self.tables.release(release);
+        if let Some(until) = release.lasting_until.filter(|_| released > 0) {
+            for time in self.tables.released_times(&release.network, until) {
+                self.apply_record(&time, Source::Derived, now);
+            }
+        }
+        self.io.stats.tombstones_released += released as u64;
+        released
+    }
+
+    pub(super) fn receive_release(&mut self, release: &Release, now: Instant) {
+        self.release(release, now);
         let response = ConfirmResponse {
             network: release.network.clone(),
             node: self.io.me.clone(),
@@ -344,18 +430,27 @@ impl Engine {
         };
         let is_expected = open.request.round == response.round
             && open.released.is_some() == response.is_released
-            && open.waiting.remove(&response.node).is_some();
-        if !is_expected {
-            self.confirmations.requests(network).open = Some(open);
-            return;
-        }
-        if !response.is_released {
+            && open.waiting.remove(&response.node);
+        if is_expected && !response.is_released {
             open.ranges &= response.ranges;
         }
-        // If this request released nothing, the next request waits for the next digest round.
-        let is_done = open.waiting.is_empty() && open.released > Some(0);
-        self.continue_request(open);
-        if is_done {
+        if open.ranges == 0 {
+            return;
+        }
+        if open.waiting.is_empty() && open.released.is_none() {
+            if open.request.is_lasting {
+                let agreed = &mut self.confirmations.requests(network).agreed;
+                open.lasting_until = Some(agreed.add(&open));
+            }
+            open.released = Some(self.release(&open.release(), now));
+            open.waiting = open.peers.keys().cloned().collect();
+            open.tries = 0;
+            open.send(&mut self.io);
+        }
+        if !open.waiting.is_empty() {
+            self.confirmations.requests(network).open = Some(open);
+        } else if open.released > Some(0) {
+            // If this request has released nothing, the next one waits for the next digest round.
             self.request_confirmation(network, now);
         }
     }

@@ -146,8 +146,7 @@ impl Io {
     /// Brings the table clock up to date before a write. `running` is the time since the start, in milliseconds.
     pub(crate) fn prepare_clock(&mut self, running: u64, now: Instant) {
         self.clocks.advance(running);
-        self.clocks
-            .raise_to_floor(self.wall_clock.unix(now), !self.outdated.is_empty());
+        self.clocks.raise_to_floor(self.wall_clock.unix(now));
     }
 
     /// Returns values for tests of one part: clocks at zero and a fixed seed.

@@ -187,6 +187,8 @@ pub enum Output {
     },
     /// [`super::Engine::persistent`] has changed and should be stored.
     Persist,
+    /// Another node has asked this one to keep a copy of a network. [`super::Engine::take_copy_requests`] lists them.
+    CopyRequested,
     /// Records or member addresses that this node keeps on disk have changed. [`super::Engine::take_unsaved`] lists the
     /// records.
     SaveRecords,
@@ -238,6 +240,8 @@ pub struct TableChange {
     /// Version of the new value. For a removal, the version of the record that removed the value. An entry that is only
     /// hidden keeps its version.
     pub version: Version,
+    /// The kind and the expiry of the new value.
+    pub lifespan: super::Lifespan,
     /// Reason of the removal, `None` if there is a value.
     pub removal: Option<Removal>,
     /// Owner of the removed value, if that is not the owner in `version`. The box keeps all other changes small.
@@ -251,7 +255,7 @@ pub struct TableChange {
 pub enum Audience {
     /// All watchers.
     All,
-    /// Those that keep the twins of a name apart.
+    /// Those of one twin, which only the agents have.
     Twin,
     /// Those that watch the merged table.
     Merged,

@@ -82,7 +82,8 @@ impl Engine {
                 }
                 Message::ConfirmRequest(request) => self.receive_confirm_request(&request, now),
                 Message::ConfirmResponse(response) => self.receive_confirm_response(&response, now),
-                Message::Release(release) => self.receive_release(&release),
+                Message::Release(release) => self.receive_release(&release, now),
+                Message::CopyRequest(request) => self.receive_copy_request(request),
                 Message::StoreRequest(request) => self.receive_store_request(&request, now),
                 Message::StoreResponse(response) => self.receive_store_response(response, now),
                 Message::PushPull(_)
@@ -190,6 +191,7 @@ impl Engine {
             | Message::ConfirmRequest(_)
             | Message::ConfirmResponse(_)
             | Message::Release(_)
+            | Message::CopyRequest(_)
             | Message::StoreRequest(_)
             | Message::StoreResponse(_) => self.io.stats.skipped_unknown += 1,
         }
@@ -210,16 +212,7 @@ impl Engine {
                 let (sessions, view, io) = self.sessions(now);
                 sessions.pass_on(id, &records, view, io);
             }
-            Some(Received::Synced(mut records)) => {
-                // If a key has moved to another twin, watchers must get its value before its tombstone.
-                records.sort_by_key(|record| !record.is_marked());
-                for record in &records {
-                    self.io.stats.sync_records_received += 1;
-                    if !self.apply_record(record, Source::Sync, now) {
-                        self.io.stats.sync_records_stale += 1;
-                    }
-                }
-            }
+            Some(Received::Synced(records)) => self.receive_synced(records, now),
             None => {}
         }
     }

@@ -15,8 +15,8 @@
 //!
 //! No part calls the engine or changes another part. For each call, the engine lends a part the shared state (`Io`).
 //! The engine then passes the `Event`s that the part has emitted to the other parts. The engine itself only routes:
-//! this file routes inputs and events, and `apply.rs` routes records. Two features involve all parts: `confirm.rs`
-//! removes tombstones that all nodes hold, and `consent.rs` asks all nodes about a new entry. The parts build on `io`
+//! this file routes inputs and events, and `apply.rs` routes records. Three features involve all parts: `confirm.rs`
+//! removes tombstones that all nodes hold, `consent.rs` asks all nodes about a new entry, and `copies.rs` recruits nodes. The parts build on `io`
 //! (inputs and outputs), `clocks`, `deadlines`, `lag`, `retention`, and `membership`, the adapter around the failure
 //! detector.
 
@@ -30,6 +30,7 @@ use crate::config::{CheckedConfig, Rule};
 use crate::id::{NetworkId, NodeId, NodeName, Stamp};
 use crate::identity::NodeKey;
 
+mod after_disk;
 mod apply;
 mod broadcast;
 mod clocks;
@@ -37,6 +38,7 @@ mod cluster;
 mod confirm;
 mod consent;
 mod context;
+mod copies;
 mod deadlines;
 mod io;
 mod lag;
@@ -55,6 +57,7 @@ pub(crate) use cluster::MemberSummary;
 pub use cluster::roster::Roster;
 pub use cluster::{Barred, HostProbe, MemberState, MemberStatus, NetworkError, RemovalError};
 pub use consent::{Answers, ConsentError, ConsentRule, Proposal};
+pub use copies::Copies;
 pub(crate) use io::OWN_ADDRESS;
 pub use io::{
     Audience, Difference, Input, InspectToken, Inspected, JoinProgress, JoinToken, LostEntry,
@@ -65,10 +68,14 @@ pub use membership::Member;
 pub use membership::forged_packet;
 pub use requests::SeenError;
 pub use status::NetworkStats;
-pub use tables::table::{Bookmark, KeyRange, Lookup, Owner, RecordRef, Table, TableStats};
+#[cfg(feature = "node")]
+pub(crate) use tables::table::copies as copy_records;
+pub use tables::table::{
+    Bookmark, KeyRange, Lifespan, Lookup, Owner, RecordRef, Table, TableStats,
+};
 pub use tables::{
-    Accepted, MergedStats, MergedTable, NetworkTables, RecordName, Store, Tenure, Unsaved, Write,
-    WriteAction, WriteError,
+    Accepted, MergedStats, MergedTable, NetworkTables, RecordName, Store, Tenure, Unsaved, Usage,
+    Write, WriteAction, WriteError,
 };
 
 #[cfg(feature = "node")]
@@ -79,12 +86,14 @@ pub use crate::record::{
 };
 pub use crate::wire::Decision;
 
+use after_disk::AfterDisk;
 use broadcast::{Broadcast, Remaining};
 use clocks::{Clocks, WallClock};
 use cluster::ClusterState;
 use cluster::roster::Scope;
 use confirm::Confirmations;
 use context::{ClusterRecord, Event, Io};
+use copies::Recruiting;
 use io::TimerKind;
 use requests::Requests;
 use retention::Retention;
@@ -121,6 +130,8 @@ pub struct Engine {
     sessions: Sessions,
     confirmations: Confirmations,
     requests: Requests,
+    after_disk: AfterDisk,
+    recruiting: Recruiting,
 }
 
 impl Engine {
@@ -145,6 +156,8 @@ impl Engine {
             sessions: Sessions::new(config.clone()),
             confirmations: Confirmations::new(config.clone()),
             requests: Requests::new(config),
+            after_disk: AfterDisk::default(),
+            recruiting: Recruiting::default(),
             retention,
             io,
         };
@@ -228,10 +241,10 @@ impl Engine {
                 sessions.digest_round(view, io);
                 sessions.retry_stuck(view, io);
                 self.confirm_tombstones(now);
+                self.recruit_all(now);
             }
             TimerKind::Expire => {
                 io.stats.reaped += self.tables.expire(now);
-                self.tables.notify_unshadowed(io);
                 cluster.expire(now, io);
                 let forgotten = self.tables.take_forgotten();
                 self.keep_locally(&forgotten, now);
@@ -480,11 +493,6 @@ impl Engine {
     #[must_use]
     pub(crate) fn outputs_waiting(&self) -> usize {
         self.io.outputs_waiting()
-    }
-
-    /// Enables or disables [`Output::Notify`].
-    pub fn set_watching(&mut self, is_watched: bool) {
-        self.tables.set_watched(is_watched);
     }
 }
 

@@ -54,6 +54,11 @@ impl Retention {
         Self { config, started }
     }
 
+    /// Returns the time at which the engine was created.
+    pub(crate) fn started(&self) -> Instant {
+        self.started
+    }
+
     /// Returns the time since the engine was created.
     pub(crate) fn elapsed(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.started)
@@ -86,9 +91,9 @@ impl Retention {
         }
     }
 
-    /// Returns true if tombstones of a table are kept for `stored_reap_interval`, and are never removed early.
+    /// Returns true if tombstones of a table are kept for `stored_reap_interval`.
     pub(crate) fn is_long(&self, table: &TableName) -> bool {
-        table.options().is_stored && self.config.is_enabled(Rule::StoredTombstones)
+        table.is_stored() && self.config.is_enabled(Rule::StoredTombstones)
     }
 
     /// Returns the retention time of the tombstones of a table.

@@ -104,6 +104,18 @@ impl Engine {
         self.cluster.attached_nodes(network)
     }
 
+    /// Returns true if a node is known to keep its records only in memory.
+    #[must_use]
+    pub(crate) fn is_diskless(&self, node: &NodeId) -> bool {
+        self.cluster.is_diskless(node)
+    }
+
+    /// Lists the networks that any node is attached to, sorted by id.
+    #[must_use]
+    pub(crate) fn cluster_networks(&self) -> Vec<NetworkId> {
+        self.cluster.networks()
+    }
+
     /// Lists the networks that only the `nodes` are attached to, sorted by id.
     #[must_use]
     pub(crate) fn networks_only_of(&self, nodes: &[NodeId]) -> Vec<NetworkId> {

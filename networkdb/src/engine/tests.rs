@@ -17,6 +17,7 @@ mod nodes;
 mod pushing;
 mod refuting;
 mod relaying;
+mod releasing;
 mod requesting;
 mod restoring;
 mod rules;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{NAME_BYTES_MAX, NameError};
+use super::{NAME_BYTES_MAX, NameError, NetworkId};
 
 /// Kind of the name in errors.
 const WHAT: &str = "table name";
@@ -20,37 +20,47 @@ const LOCAL: u8 = 4;
 const SET_ASIDE: u8 = ALL_OPTIONS | LOCAL;
 /// Options of the local tables with the times of writers.
 const TIMES: u8 = SET_ASIDE | 8;
+/// Options of the shared table with the times of writers.
+const SHARED_TIMES: u8 = ALL_OPTIONS | 8;
 
-/// Names a table of a network. Tables with the same name and different options are different tables.
+/// Tables without options that an agent reads in each of its networks.
+const AGENT_TABLES: [&str; 5] = [
+    "overlay_peer_table",
+    "endpoint_table",
+    "networks",
+    "idle_hosts",
+    "discovery",
+];
+/// Lasting table in which the agents keep the definition of a network, under the id of that network.
+const DEFINITION: &str = "definition";
+
+/// Names a table of a network.
 #[derive(Clone, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TableName(Arc<str>);
 
-/// Options of a table.
+/// Options for the entries that a [`Table`](crate::Table) writes. They do not change what it reads.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 #[non_exhaustive]
 pub struct TableOptions {
     /// True if every attached node keeps all entries on disk, including the entries of other nodes.
     pub is_stored: bool,
-    /// True if the entries remain when the node that wrote them fails or leaves.
+    /// True if the entries are lasting: they remain when the node that wrote them fails or leaves.
     pub is_cluster_owned: bool,
 }
 
 impl TableOptions {
-    /// Makes every attached node keep the entries on disk, so that they survive a stop of all nodes and the loss of a
-    /// disk. A write returns when the entry is on the disk of this node. The other nodes store the entry within about
-    /// 100 ms.
+    /// Makes every attached node keep owned entries on disk, as it does with lasting ones. A write returns when the
+    /// entry is on the disk of this node, and fails on a node without a state directory or the feature `disk`.
     ///
-    /// The entries of a node are still removed when it leaves, unless the table is also
-    /// [`cluster_owned`](Self::cluster_owned). Deletes are remembered for 30 days, so a stored table suits entries that
-    /// are rarely deleted. To write, a node needs a state directory and the feature `disk`.
+    /// Deletes of such owned entries are remembered for 30 days, so this suits entries that are rarely deleted.
     #[must_use]
     pub const fn stored(mut self) -> Self {
         self.is_stored = true;
         self
     }
 
-    /// Lets the entries remain when the node that wrote them fails or leaves.
+    /// Writes lasting entries, like [`Network::lasting_table`](crate::Network::lasting_table).
     #[must_use]
     pub const fn cluster_owned(mut self) -> Self {
         self.is_cluster_owned = true;
@@ -109,22 +119,40 @@ impl TableName {
         }
     }
 
-    /// Returns true if only a delete ends the entries of the table, because it is stored and cluster-owned.
+    /// Returns true if only a delete or their expiry ends the entries of the table.
     #[doc(hidden)]
     #[must_use]
     pub fn is_lasting(&self) -> bool {
-        options_of(&self.0) == Some(ALL_OPTIONS)
+        matches!(options_of(&self.0), Some(CLUSTER_OWNED | ALL_OPTIONS))
     }
 
-    /// Returns the name without options, under which the table is merged with its twins. A table with other options
-    /// than those of [`TableOptions`] is merged with none.
+    /// Returns true if every attached node with a disk stores all records of the table.
+    pub(crate) fn is_stored(&self) -> bool {
+        options_of(&self.0).is_some_and(|it| it & ALL_OPTIONS != 0)
+    }
+
+    /// Returns the twin for new lasting entries.
+    #[doc(hidden)]
+    pub fn lasting(&self) -> Result<Self, NameError> {
+        Self::with_options(
+            self.as_str(),
+            TableOptions::default().stored().cluster_owned(),
+        )
+    }
+
+    /// Returns true if the table is read together with those of the same name. That holds for the options of
+    /// [`TableOptions`].
+    pub(crate) fn is_twin(&self) -> bool {
+        options_of(&self.0).is_none_or(|it| (STORED..=ALL_OPTIONS).contains(&it))
+    }
+
+    /// Returns the name without options, if the table is a twin.
     #[doc(hidden)]
     #[must_use]
     pub fn merged(&self) -> Option<Self> {
         match options_of(&self.0) {
             None => Some(self.clone()),
-            Some(STORED..=ALL_OPTIONS) => Self::new(self.as_str()).ok(),
-            Some(_) => None,
+            Some(_) => self.is_twin().then(|| Self(self.as_str().into())),
         }
     }
 
@@ -137,9 +165,46 @@ impl TableName {
     }
 }
 
+/// The tables of the agents.
+#[doc(hidden)]
+impl TableName {
+    /// Returns true if the agents read the owned entries under this name.
+    #[must_use]
+    pub fn is_read_by_agents(&self, network: &NetworkId) -> bool {
+        network.is_of_agents() || AGENT_TABLES.contains(&self.as_str())
+    }
+
+    /// Returns true if the agents keep records under a key that no write to a twin may end.
+    #[must_use]
+    pub fn is_reserved(&self, network: &NetworkId, key: &str) -> bool {
+        network.is_of_agents() || self.as_str() == DEFINITION && key == network.as_str()
+    }
+
+    /// Returns true if networks or containers need the records of this twin.
+    pub(crate) fn is_of_agents(&self, network: &NetworkId) -> bool {
+        network.is_of_agents()
+            || AGENT_TABLES.contains(&self.encoded())
+            || self.is_lasting() && self.as_str() == DEFINITION
+    }
+
+    /// Returns true if the table has lasting entries of users.
+    pub(crate) fn is_releasable(&self, network: &NetworkId) -> bool {
+        self.is_lasting() && !self.is_of_agents(network)
+    }
+}
+
+#[doc(hidden)]
+impl NetworkId {
+    /// Returns true for a network in which the agents keep their own state.
+    #[must_use]
+    pub fn is_of_agents(&self) -> bool {
+        self.as_str() == "_cluster" || self.as_str().starts_with("_host-")
+    }
+}
+
 /// Local tables: a node stores them, and neither sends nor lists them. See `engine/tables/aside.rs`.
 impl TableName {
-    /// Returns the table with the entries that were set aside from this lasting table.
+    /// Returns the table with the entries that were set aside from the tables of this name.
     pub(crate) fn set_aside(&self) -> Self {
         Self(format!("{}{}", char::from(SET_ASIDE), self.as_str()).into())
     }
@@ -147,6 +212,20 @@ impl TableName {
     /// Returns a table with a time for each writer.
     pub(crate) fn of_times(name: &str) -> Self {
         Self(format!("{}{name}", char::from(TIMES)).into())
+    }
+
+    /// Returns the table with the time up to which each writer's tombstones were released. It is not local.
+    pub(crate) fn released() -> Self {
+        Self(format!("{}released", char::from(SHARED_TIMES)).into())
+    }
+
+    pub(crate) fn is_released(&self) -> bool {
+        options_of(&self.0) == Some(SHARED_TIMES)
+    }
+
+    /// Returns true if no reader or watcher sees the table.
+    pub(crate) fn is_internal(&self) -> bool {
+        self.is_local() || self.is_released()
     }
 
     pub(crate) fn is_set_aside(&self) -> bool {

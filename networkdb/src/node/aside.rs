@@ -1,12 +1,13 @@
-//! The entries that this node has set aside, because the other nodes deleted them longer ago than deletes are kept.
+//! The entries that this node has set aside, because the other nodes have forgotten their deletes, or because a key had
+//! two values.
 
 use bytes::Bytes;
 
 use super::Node;
 use crate::engine::{Write, WriteAction, WriteError};
-use crate::id::{Key, NetworkId, TableName, TableOptions};
+use crate::id::{Key, NetworkId, TableName};
 
-/// An entry of a lasting table that this node had kept while it was away. Only this node has it.
+/// An entry that is no longer in its table. Only this node has it.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct SetAside {
     /// The lasting table.
@@ -25,9 +26,10 @@ impl Node {
         let tables = tables.map_or(Vec::new(), |it| it.with_local());
         let mut entries = Vec::new();
         for copies in tables.into_iter().filter(|it| it.name().is_set_aside()) {
-            let options = TableOptions::default().stored().cluster_owned();
-            let table = TableName::with_options(copies.name().as_str(), options);
-            let table = table.expect("the name had options before");
+            let table = copies
+                .name()
+                .lasting()
+                .expect("the name had options before");
             let values = copies.copies(
                 None,
                 |it| it.value(),
@@ -64,19 +66,10 @@ impl Node {
         table: &TableName,
         key: &Key,
     ) -> Result<(), WriteError> {
-        let (network, key) = (network.clone(), key.clone());
-        if !table.is_lasting() {
-            let table = table.clone();
-            return Err(WriteError::Missing {
-                network,
-                table,
-                key,
-            });
-        }
         let write = Write {
-            network,
+            network: network.clone(),
             table: table.set_aside(),
-            key,
+            key: key.clone(),
             action: WriteAction::Delete,
         };
         self.perform(write).await.map(drop)

@@ -176,6 +176,7 @@ impl Inspected {
             before.is_none_or(|before| before.differences.contains(difference) || before.is_cut)
         };
         let differences = self.differences.into_iter().filter(is_repeated);
+        let differences = differences.filter(|it| !it.table.is_internal());
         Self {
             differences: differences.collect(),
             ..self

@@ -69,7 +69,7 @@ impl Node {
         name: RecordName,
         value: Bytes,
     ) -> Result<Answers, ConsentError> {
-        let is_stored = name.1.options().is_stored;
+        let is_stored = name.1.is_stored();
         let answers = self
             .request(|to| Command::CreateWithConsent(name, value, to))
             .await

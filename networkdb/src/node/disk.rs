@@ -38,8 +38,6 @@ use super::{host::unix_time, state_file::StateFile};
 #[cfg(feature = "disk")]
 use crate::engine::Engine;
 use crate::engine::{Identity, Persistent, Store, Unsaved, WriteError};
-#[cfg(feature = "disk")]
-use crate::id::TableOptions;
 use crate::id::{NodeId, NodeName};
 use crate::identity::NodeKey;
 use crate::sync::Mutex;
@@ -267,13 +265,12 @@ impl Files {
 }
 
 /// Returns the state that a node inherits after it has lost its key. The node stays attached to each network that has a
-/// stored, cluster-owned table.
+/// lasting table.
 #[cfg(feature = "disk")]
 fn bequest(file: &StateFile, saved: &Persistent) -> Result<Persistent, StateDirError> {
     let mut networks = std::collections::BTreeSet::new();
     file.each_record(unix_time(), |record| {
-        let is_shared = |it: TableOptions| it.is_stored && it.is_cluster_owned;
-        let record = record.filter(|it| is_shared(it.table.options()));
+        let record = record.filter(|it| it.table.options().is_cluster_owned);
         networks.extend(record.map(|it| it.network));
     })?;
     let mut state = saved.clone();
@@ -470,6 +467,7 @@ impl Writer {
                 self.stored = state;
             }
             if !self.reclaim(changes)? {
+                self.engine.note_saved();
                 return Ok(());
             }
         }

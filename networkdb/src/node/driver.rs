@@ -167,7 +167,7 @@ pub(crate) struct State {
     seen: Callers<Result<usize, SeenError>>,
     consents: Callers<Result<Answers, ConsentError>>,
     networks: BTreeMap<NetworkId, Vec<oneshot::Sender<Result<(), NetworkError>>>>,
-    watchers: Watchers,
+    pub(super) watchers: Watchers,
     members: MemberSignal,
     /// Counters of stream frames. All other counters in this `Stats` stay 0.
     frames: Stats,
@@ -395,7 +395,9 @@ impl Driver {
     }
 
     fn queue_snapshot(&self, watch: &Shared, engine: &Engine) {
-        watch.queue_snapshot((engine.store(), engine.roster()), self.history.position());
+        let tables = (&**engine.store(), &**engine.roster());
+        let room = self.state.watchers.chunk_bytes();
+        watch.queue_snapshot(tables, self.history.position(), room);
     }
 
     fn status(&self, engine: &Engine, now: Instant) -> NodeStatus {
@@ -546,6 +548,7 @@ impl Driver {
                     let boot = self.context.host.random_bytes();
                     self.socket.seal().renew(boot);
                 }
+                Output::CopyRequested => self.engine.copy_requested.notify_one(),
                 Output::Persist => self.disk.store_state(),
                 Output::SaveRecords => self.disk.save_records(self.engine.lock().has_own_unsaved()),
             }

@@ -72,6 +72,7 @@ pub(crate) struct History {
     unwatched: usize,
     events: VecDeque<(u64, WatchEvent)>,
     bytes: usize,
+    bytes_max: usize,
 }
 
 impl History {
@@ -79,7 +80,16 @@ impl History {
     pub(crate) fn new(run: u64) -> Self {
         Self {
             run,
+            bytes_max: HISTORY_BYTES,
             ..Self::default()
+        }
+    }
+
+    /// Limits the history to its share of the memory that the tables may use.
+    pub(crate) fn within(self, memory_max: usize) -> Self {
+        Self {
+            bytes_max: HISTORY_BYTES.min(memory_max / 16),
+            ..self
         }
     }
 
@@ -103,7 +113,7 @@ impl History {
         if self.is_recording {
             self.bytes += bytes_of(event);
             self.events.push_back((self.last, event.clone()));
-            while self.events.len() > HISTORY_EVENTS || self.bytes > HISTORY_BYTES {
+            while self.events.len() > HISTORY_EVENTS || self.bytes > self.bytes_max {
                 let Some((_, oldest)) = self.events.pop_front() else {
                     break;
                 };

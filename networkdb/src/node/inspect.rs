@@ -6,10 +6,18 @@ use std::time::Duration;
 
 use super::driver::{Command, now};
 use super::{Closed, Node, RefusedNode};
-use crate::engine::{Digest, MemberStatus, StateHash, TableStats};
+use crate::engine::{Digest, Lifespan, MemberStatus, StateHash, Store, TableStats};
 use crate::histogram::Histogram;
 use crate::id::{Epoch, NetworkId, NodeId, TableName};
 use crate::wire::Refusal;
+
+impl Store {
+    /// Returns the time until an entry expires, if it has a time to live.
+    #[must_use]
+    pub fn time_left(&self, lifespan: Lifespan) -> Option<Duration> {
+        Some(self.expires(lifespan)?.saturating_duration_since(now()))
+    }
+}
 
 /// Status of a node.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -42,6 +50,14 @@ pub struct NodeStatus {
     pub store_error: Option<String>,
     /// The limit on the number of nodes that made a member refuse this node's join. `None` if no join was refused.
     pub refusal: Option<Refusal>,
+}
+
+impl NodeStatus {
+    /// Returns the bytes that the tables can still take before their memory counts as nearly full.
+    #[must_use]
+    pub fn room(&self) -> usize {
+        (self.memory_max / 5 * 4).saturating_sub(self.memory)
+    }
 }
 
 /// Latencies of replication, and the age of differences from peers.

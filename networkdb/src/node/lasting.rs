@@ -12,7 +12,7 @@ use crate::id::{NetworkId, NodeId, TableName};
 /// Time limit for each answer of a peer.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
 
-/// Contents of the stored, cluster-owned tables of a network.
+/// Contents of the lasting tables of a network.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct LastingRecords {
     /// Number of entries.
@@ -28,7 +28,8 @@ impl LastingRecords {
     }
 }
 
-/// Keeps other nodes from counting on this node's copy of a network. Hold it until the node has detached.
+/// Keeps other nodes from counting on this node's copy of a network. Hold it until the node has detached. In the
+/// meantime the node refuses lasting entries, because the proof of another copy would not include them.
 ///
 /// Each node takes it before it queries the others. So of two nodes that detach at the same time, at least one gets no
 /// answer from the other.
@@ -68,19 +69,26 @@ impl Node {
 
     /// Detaches this node from a network, unless it holds lasting records there. No write comes between the check and
     /// the detach. `is_ignored` gets table and key of each record. Returns false if the node stays attached.
+    ///
+    /// Deletes count as such records, unless `may_forget` is set and all nodes that can have the entries are up.
     pub fn leave_unless_lasting(
         &self,
         network: &NetworkId,
+        may_forget: bool,
         is_ignored: impl Fn(&TableName, &str) -> bool,
     ) -> bool {
         // Count without the lock first, so that a large table does not block the engine.
-        if self.count_lasting(network, true, &is_ignored).entries > 0 {
+        if !self
+            .count_lasting(network, may_forget, &is_ignored)
+            .is_empty()
+        {
             return false;
         }
         self.engine.change(|engine| {
-            let are_all_up = engine.attached_nodes(network).len() <= self.peer_count(network);
+            let are_all_up = engine.attached_nodes(network).len() <= self.peer_count(network)
+                && !engine.has_forgotten_hosts();
             let is_empty = self
-                .count_lasting(network, are_all_up, &is_ignored)
+                .count_lasting(network, may_forget && are_all_up, &is_ignored)
                 .is_empty();
             if is_empty && !self.commands.is_closed() {
                 // Fails only if this node is not attached.
@@ -91,21 +99,28 @@ impl Node {
     }
 
     /// Prepares a detach. Fails with the lasting records of the network, unless there are none, or a live peer proves
-    /// that it has all of them. `is_ignored` gets table and key of each record.
+    /// that it has all of them. If this node has a disk, that peer needs one too. `is_ignored` gets table and key of each
+    /// record.
     pub async fn prepare_leave(
         &self,
         network: &NetworkId,
         is_ignored: impl Fn(&TableName, &str) -> bool,
     ) -> Result<Leaving, LastingRecords> {
-        let leaving = Leaving::begin(self.store.network(network));
+        self.recruited_copies(network).await;
+        // With the lock, each write is either complete or refused.
+        let leaving = self
+            .engine
+            .change(|_| Leaving::begin(self.store.network(network)));
         let attached = self.attached_nodes(network).await;
-        let are_all_up = attached.is_ok_and(|it| it.len() <= self.peer_count(network));
+        let are_all_up = attached.is_ok_and(|it| it.len() <= self.peer_count(network))
+            && !self.has_forgotten_hosts();
         let records = self.count_lasting(network, are_all_up, &is_ignored);
         if records.is_empty() {
             return Ok(leaving);
         }
         let checks = self.check(network, None, ANSWER_TIME).await;
-        let has_copy = |check| has_lasting_records(check, &is_ignored);
+        let is_as_safe = |peer| !self.has_disk() || !self.engine.lock().is_diskless(peer);
+        let has_copy = |it| has_lasting_records(it, &is_ignored) && is_as_safe(&it.peer.id);
         let is_copied = checks.iter().flatten().any(has_copy);
         is_copied.then_some(leaving).ok_or(records)
     }
@@ -119,17 +134,19 @@ impl Node {
     fn count_lasting(
         &self,
         network: &NetworkId,
-        are_all_up: bool,
+        may_forget: bool,
         is_ignored: impl Fn(&TableName, &str) -> bool,
     ) -> LastingRecords {
         let tables = self.store.network(network);
         let tables = tables.map_or(Vec::new(), |it| it.tables());
         let mut records = LastingRecords::default();
+        let has_released = tables.iter().any(|it| it.name().is_released());
+        records.deletes += usize::from(has_released && !may_forget);
         for table in tables.iter().filter(|it| it.name().is_lasting()) {
             table.walk(|record| match record.value() {
                 _ if is_ignored(table.name(), record.key()) => {}
                 Some(_) => records.entries += 1,
-                None => records.deletes += usize::from(!are_all_up),
+                None => records.deletes += usize::from(!may_forget),
             });
         }
         records

@@ -21,7 +21,7 @@ use tokio::task::coop::consume_budget;
 use crate::config::{CheckedConfig, Config};
 use crate::engine::{
     Accepted, JoinProgress, Lookup, NetworkError, NetworkStats, OWN_ADDRESS, RemovalError, Roster,
-    Store, Write, WriteAction, WriteError,
+    Store, Write, WriteError,
 };
 use crate::id::{Key, NetworkId, NodeId, NodeName, TableName};
 use crate::identity::NodeKey;
@@ -36,6 +36,7 @@ mod callers;
 mod channel;
 mod check;
 mod consent;
+mod copies;
 mod copy;
 mod disk;
 mod driver;
@@ -86,6 +87,8 @@ pub use refusals::RefusedNode;
 pub use start::StartError;
 pub use tunnel::Tunnel;
 pub use watch::{KeyFilter, Watch, WatchEvent, WatchFilter, WatchItem};
+
+pub(crate) use driver::now;
 
 use disk::DiskSync;
 use driver::Command;
@@ -217,8 +220,8 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
 }
 
 /// Returns true if a write is confirmed only when the disk has it.
-fn waits_for_disk(write: &Write) -> bool {
-    write.table.options().is_stored || matches!(write.action, WriteAction::Merged(..))
+fn waits_for_disk(made: &Result<Accepted, WriteError>) -> bool {
+    made.as_ref().is_ok_and(|it| it.table.is_stored())
 }
 
 /// Handle to a running node. Cheap to clone.
@@ -283,7 +286,8 @@ impl Node {
     }
 
     /// Returns a handle whose writes do not wait for the disk.
-    pub(crate) fn unsynced(&self) -> Self {
+    #[must_use]
+    pub fn unsynced(&self) -> Self {
         Self {
             disk: DiskSync::default(),
             ..self.clone()
@@ -292,8 +296,7 @@ impl Node {
 
     /// Returns true if this node keeps records over a restart.
     pub(crate) fn has_disk(&self) -> bool {
-        // A test cluster keeps the records of its nodes in memory.
-        self.disk.is_waiting() || !matches!(*self.host, Host::System)
+        self.protocol.storage.has_disk()
     }
 
     /// Returns the members and the nodes of each network.
@@ -383,14 +386,13 @@ impl Node {
             .unwrap_or(Err(NetworkError::Closed))
     }
 
-    /// Executes a write. When the call returns, the write is visible on this node. In a stored or a merged table, the
-    /// write is then also on this node's disk.
+    /// Executes a write. When the call returns, the write is visible on this node. A stored or lasting entry
+    /// is then also on this node's disk.
     ///
     /// Do not call this within [`Node::walk`] and similar methods, which lock the table.
     pub async fn perform(&self, write: Write) -> Result<Accepted, WriteError> {
         // A loop of writes must yield to other tasks, even if no write waits.
         consume_budget().await;
-        let is_stored = waits_for_disk(&write);
         let made = match self.try_write(write) {
             Ok(made) => made,
             Err(write) => self
@@ -398,7 +400,7 @@ impl Node {
                 .await
                 .unwrap_or(Err(WriteError::Closed)),
         };
-        if is_stored && made.is_ok() {
+        if waits_for_disk(&made) {
             self.disk.wait().await?;
         }
         made
@@ -409,7 +411,7 @@ impl Node {
         let is_waiting = self.commands.capacity() < self.commands.max_capacity();
         match is_waiting || self.commands.is_closed() {
             true => Err(write),
-            false => self.engine.try_write(write, driver::now()),
+            false => self.engine.try_write(write, now()),
         }
     }
 
@@ -421,7 +423,6 @@ impl Node {
         &self,
         writes: Vec<Write>,
     ) -> Result<Vec<Result<Accepted, WriteError>>, Closed> {
-        let stored: Vec<bool> = writes.iter().map(waits_for_disk).collect();
         let mut results = Vec::with_capacity(writes.len());
         let mut writes = writes.into_iter();
         loop {
@@ -431,18 +432,17 @@ impl Node {
             }
             results.extend(self.request(|to| Command::WriteMany(some, to)).await?);
         }
-        if stored.contains(&true)
+        if results.iter().any(waits_for_disk)
             && let Err(error) = self.disk.wait().await
         {
-            let results = results.iter_mut().zip(stored);
-            for (result, _) in results.filter(|(result, is_stored)| *is_stored && result.is_ok()) {
+            for result in results.iter_mut().filter(|it| waits_for_disk(it)) {
                 *result = Err(error.clone());
             }
         }
         Ok(results)
     }
 
-    /// Returns a visible entry, or the reason why there is none.
+    /// Returns a visible entry of one twin, or the reason why there is none.
     #[must_use]
     pub fn lookup(&self, network: &NetworkId, table: &TableName, key: &Key) -> Lookup {
         self.store.lookup(network, table, key)
@@ -471,13 +471,20 @@ impl Node {
     pub fn tables(&self, network: &NetworkId) -> Vec<TableName> {
         let tables = self.store.network(network);
         let tables = tables.map_or(Vec::new(), |tables| tables.tables());
-        tables.iter().map(|table| table.name().clone()).collect()
+        let names = tables.iter().map(|table| table.name().clone());
+        names.filter(|it| !it.is_internal()).collect()
     }
 
     /// Lists the networks that this node is attached to.
     #[must_use]
     pub fn networks(&self) -> Vec<NetworkId> {
         self.store.networks()
+    }
+
+    /// Lists the networks that any node is attached to, also one that is down.
+    #[must_use]
+    pub fn cluster_networks(&self) -> Vec<NetworkId> {
+        self.engine.lock().cluster_networks()
     }
 
     /// Lists the live members of the cluster, this node included, sorted by id.
@@ -561,7 +568,7 @@ impl Node {
     /// Replaces the nodes that cannot become members, although they have the gossip key. They can still open channels.
     pub fn set_barred(&self, barred: crate::engine::Barred) {
         self.engine
-            .change(|engine| engine.set_barred(barred, driver::now()));
+            .change(|engine| engine.set_barred(barred, now()));
     }
 
     /// Returns the gossip keys, now and after each change.

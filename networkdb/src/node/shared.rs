@@ -25,6 +25,8 @@ pub(crate) struct SharedEngine {
     direct_writes: AtomicBool,
     /// Signals that a direct write left outputs.
     outputs_ready: Notify,
+    /// Signals that another node has requested a copy of a network.
+    pub(super) copy_requested: Notify,
     /// The last result of `Engine::slowdown`, for readers that must not wait for the lock.
     slowdown: AtomicU32,
     /// The last result of `Engine::awaits_link`, for readers that must not wait for the lock.
@@ -37,6 +39,7 @@ impl SharedEngine {
             engine: Mutex::new(engine),
             direct_writes: AtomicBool::new(true),
             outputs_ready: Notify::new(),
+            copy_requested: Notify::new(),
             slowdown: AtomicU32::new(1),
             awaits_link: AtomicBool::new(false),
         }
@@ -77,6 +80,15 @@ impl SharedEngine {
         let result = change(&mut self.lock());
         self.outputs_ready.notify_one();
         result
+    }
+
+    /// Notifies the engine that the disk has all changes that were taken. Wakes the driver only if that leaves outputs.
+    pub(crate) fn note_saved(&self) {
+        let mut engine = self.lock();
+        engine.note_saved(super::driver::now());
+        if engine.outputs_waiting() > 0 {
+            self.outputs_ready.notify_one();
+        }
     }
 
     /// Tries to execute a write directly. Returns it as `Err(write)` if the driver has to execute it.

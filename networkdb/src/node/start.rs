@@ -22,8 +22,9 @@ use super::shared::SharedEngine;
 use super::source::Source;
 use super::state_dir::{LastRun, StateDirError};
 use super::table_limits::TableLimits;
+use super::watch::Watchers;
 use super::{BindError, Closed, Node, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
-use crate::config::CheckedConfig;
+use crate::config::{CheckedConfig, Storage};
 use crate::engine::{Engine, Identity};
 use crate::id::{NameError, NodeName};
 use crate::identity::NodeKey;
@@ -147,6 +148,13 @@ fn check(config: &NodeConfig) -> Result<CheckedConfig, StartError> {
     Ok(protocol)
 }
 
+fn storage_of(config: &NodeConfig, host: &Host) -> Storage {
+    let has_files = cfg!(feature = "disk") && config.state_dir.is_some();
+    // A test cluster keeps the records of its nodes in memory.
+    let has_disk = has_files || !matches!(host, Host::System);
+    config.protocol.storage.with_disk(has_disk)
+}
+
 fn new_engine(
     protocol: CheckedConfig,
     identity: &Identity,
@@ -206,8 +214,9 @@ impl Node {
     /// Starts a node on a host. Also returns the task of the driver.
     pub(super) async fn start_on(
         host: Host,
-        config: NodeConfig,
+        mut config: NodeConfig,
     ) -> Result<(Self, JoinHandle<()>), StartError> {
+        config.protocol.storage = storage_of(&config, &host);
         let protocol = check(&config)?;
         let advertised = address::choose_advertised(config.bind.ip(), config.advertise)
             .map_err(|error| StartError::setting("advertise", error))?;
@@ -301,6 +310,9 @@ fn spawn(
     );
     let socket = Arc::new(socket);
     let history = History::new(u64::from_le_bytes(host.random_bytes()));
+    let memory_max = config.protocol.memory_max;
+    let mut state = DriverState::default();
+    state.watchers = Watchers::within(memory_max);
     let context = Arc::new(tcp::Context {
         host,
         cluster,
@@ -346,8 +358,8 @@ fn spawn(
             driver::now(),
         ),
         duplicate: None,
-        history,
-        state: DriverState::default(),
+        history: history.within(memory_max),
+        state,
     };
     tasks::spawn("gossip", driver.run())
 }

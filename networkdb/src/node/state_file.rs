@@ -570,7 +570,8 @@ mod tests {
         let put = || WriteAction::Put("v".into());
         write(&mut engine, "k", put());
         let changes = changes(&mut engine);
-        let moved = WriteAction::Merged(Box::new(put()), crate::engine::Tenure::Lasting);
+        let lasting = TableOptions::default().stored().cluster_owned();
+        let moved = WriteAction::Merged(Box::new(put()), crate::engine::Tenure::Always(lasting));
         write(&mut engine, "k", moved);
         let saved = file.save(&changes, (engine.store(), engine.id()), UNIX);
         saved.unwrap();

@@ -49,8 +49,6 @@ pub(crate) const PENDING_MAX: usize = 65_536;
 pub(crate) const PENDING_BYTES_MAX: usize = 64 << 20;
 /// Number of entries in one chunk of a snapshot.
 const CHUNK_ENTRIES: usize = 1_024;
-/// Size of one chunk of a snapshot in bytes.
-const CHUNK_BYTES: usize = 1 << 20;
 /// Number of items for which an empty queue keeps its memory.
 const IDLE_CAPACITY: usize = 64;
 
@@ -204,6 +202,7 @@ impl Pending {
                 if let Some(merged) = queued.change_mut() {
                     merged.value.clone_from(&change.value);
                     merged.removal = change.removal;
+                    merged.lifespan = change.lifespan;
                     merged.removed_owner.clone_from(&change.removed_owner);
                     merged.version.clone_from(&change.version);
                 }
@@ -279,14 +278,20 @@ impl Pending {
         self.queue.is_empty() && (self.needs_resync || self.walk != Walk::Done)
     }
 
-    /// Queues the entries of the next chunk.
-    fn queue_entries(&mut self, filter: &WatchFilter, store: &Store, position: Position) {
+    /// Queues the entries of the next chunk, which has about `room` bytes.
+    fn queue_entries(
+        &mut self,
+        filter: &WatchFilter,
+        store: &Store,
+        position: Position,
+        room: usize,
+    ) {
         let mut walk = std::mem::take(&mut self.walk);
-        walk.advance(filter, store, |entries| {
+        walk.advance(filter, store, room, |entries| {
             for entry in entries {
                 self.enqueue(QueuedItem::Snapshot(WatchEvent::Change(entry)));
             }
-            self.queue.len() < CHUNK_ENTRIES && self.bytes < CHUNK_BYTES
+            self.queue.len() < CHUNK_ENTRIES && self.bytes < room
         });
         if walk == Walk::Done {
             self.queue.push_back(QueuedItem::Synced(position));
@@ -325,16 +330,15 @@ impl Watcher {
         Arc::strong_count(&self.shared) > 1
     }
 
-    /// Queues an event if the watch selects it. Returns the bytes by which the queue may have grown.
-    fn push(&self, event: &WatchEvent, number: u64) -> usize {
+    /// Queues an event if the watch selects it. Returns true if it does.
+    fn push(&self, event: &WatchEvent, number: u64) -> bool {
         let selected = self.shared.filter.select(event);
         let Some(event) = selected.filter(|_| self.is_watched()) else {
-            return 0;
+            return false;
         };
-        let bytes = bytes_of(&event);
         self.shared.pending.lock().push(event, number);
         self.shared.changed.notify_one();
-        bytes
+        true
     }
 
     /// Starts the watch: with the events after `from` if the history still has them, otherwise with a snapshot.
@@ -367,7 +371,12 @@ impl Watcher {
 
 impl Shared {
     /// Queues the next chunk of the snapshot, if one is due and the watcher has read the previous one.
-    pub(crate) fn queue_snapshot(&self, (store, roster): (&Store, &Roster), position: Position) {
+    pub(crate) fn queue_snapshot(
+        &self,
+        (store, roster): (&Store, &Roster),
+        position: Position,
+        room: usize,
+    ) {
         let mut pending = self.pending.lock();
         if !pending.needs_snapshot() {
             return;
@@ -381,7 +390,7 @@ impl Shared {
                 pending.enqueue(QueuedItem::Snapshot(WatchEvent::MemberUp { node, addr }));
             }
         }
-        pending.queue_entries(&self.filter, store, position);
+        pending.queue_entries(&self.filter, store, position, room);
         self.changed.notify_one();
     }
 }
@@ -475,6 +484,21 @@ impl Watch {
     /// This method is cancel safe.
     pub async fn next_told(&mut self) -> Option<WatchItem> {
         poll_fn(|context| self.poll_next_told(context)).await
+    }
+
+    /// Waits until the watch has something to report. Unlike [`Watch::next_told`], it copies no part of a snapshot.
+    ///
+    /// This method is cancel safe.
+    pub async fn readable(&mut self) {
+        let is_idle = |it: &Pending| it.queue.is_empty() && !it.is_closed && !it.needs_snapshot();
+        while is_idle(&self.shared.pending.lock()) {
+            let new = || Box::pin(wait(Arc::clone(&self.shared), None)) as Waiting;
+            let waited = self.waiting.get_or_insert_with(new).await;
+            self.waiting = None;
+            if waited.is_err() {
+                return;
+            }
+        }
     }
 
     /// Does the same as [`Watch::next_told`] for callers that implement a future.
@@ -590,6 +614,7 @@ mod tests {
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
         TableChange {
             audience: Audience::All,
+            lifespan: crate::engine::Lifespan::default(),
             network: NetworkId::new("n").unwrap(),
             table: TableName::new("t").unwrap(),
             key: Key::new(format!("k{key}")).unwrap(),

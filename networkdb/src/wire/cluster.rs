@@ -12,6 +12,7 @@ use super::{
     Answer, AttachmentRecord, Bytes, Call, Digest, LamportTime, NODE_RANGE_BITS_MAX, NetworkId,
     NodeDigests, NodeRanges, NodeRecord, Proof, PushPull, Stamp, WireError,
 };
+use crate::config::Storage;
 use crate::id::{Epoch, NodeName, NodeTag};
 use crate::identity::{NodeKey, NodeStatement, Signature, SignedNode, tag_of};
 
@@ -41,6 +42,7 @@ pub fn sign_node(statement: NodeStatement, key: &NodeKey, cluster: &str) -> Sign
         port: statement.addr.port().into(),
         left: statement.left,
         protocol: statement.protocol.into(),
+        storage: statement.storage as u32,
         trees: true,
         tells_all: true,
     };
@@ -72,6 +74,13 @@ fn signed(encoded: Bytes, signature: &[u8]) -> Converted<SignedNode> {
         addr: SocketAddr::new(ip, port),
         left: statement.left,
         protocol: u8::try_from(statement.protocol).or(invalid("protocol"))?,
+        storage: match statement.storage {
+            0 => Storage::Memory,
+            2 => Storage::Ephemeral,
+            3 => Storage::Offered,
+            4 => Storage::Volatile,
+            _ => Storage::Disk,
+        },
     };
     let signature: Signature = array(signature, "signature")?;
     Ok(SignedNode::new(statement, encoded, signature))

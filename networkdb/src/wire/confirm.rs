@@ -1,4 +1,4 @@
-//! Conversion of the messages that confirm tombstones, between protobuf and checked types.
+//! Conversion of the messages that confirm tombstones and request copies, between protobuf and checked types.
 
 use super::convert::{Converted, digest, digest_bytes, node_id};
 use super::sync::{halves, halves_bytes};
@@ -24,6 +24,8 @@ pub struct ConfirmRequest {
     pub until: LamportTime,
     /// Low half of the digest of the tombstones for each range of key hashes.
     pub digests: Vec<u64>,
+    /// True if the request is about lasting entries. The digests then cover all their records up to `until`.
+    pub is_lasting: bool,
 }
 
 /// Answer to a [`ConfirmRequest`] or a [`Release`].
@@ -52,6 +54,19 @@ pub struct Release {
     pub round: u64,
     /// One bit for each range that all nodes have confirmed.
     pub ranges: u64,
+    /// For lasting entries: the time up to which all nodes have had the same records in all ranges.
+    pub lasting_until: Option<LamportTime>,
+}
+
+/// Request to attach to a network, because its lasting entries have too few copies.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct CopyRequest {
+    /// The network.
+    pub network: NetworkId,
+    /// Id of the sender.
+    pub node: NodeId,
+    /// Memory that the tables of the network take on the sender.
+    pub bytes: usize,
 }
 
 pub(super) fn request(message: &proto::ConfirmRequest) -> Converted<ConfirmRequest> {
@@ -70,6 +85,7 @@ pub(super) fn request(message: &proto::ConfirmRequest) -> Converted<ConfirmReque
         after: LamportTime(message.after),
         until: LamportTime(message.until),
         digests,
+        is_lasting: message.lasting,
     })
 }
 
@@ -83,6 +99,7 @@ pub(super) fn request_of(request: &ConfirmRequest) -> proto::ConfirmRequest {
         after: request.after.0,
         until: request.until.0,
         digests: halves_bytes(&request.digests),
+        lasting: request.is_lasting,
     }
 }
 
@@ -113,6 +130,7 @@ pub(super) fn release(message: &proto::Release) -> Converted<Release> {
         node: node_id(&message.node_name, message.tag)?,
         round: message.round,
         ranges: message.ranges,
+        lasting_until: message.lasting.then_some(LamportTime(message.until)),
     })
 }
 
@@ -123,5 +141,24 @@ pub(super) fn release_of(release: &Release) -> proto::Release {
         tag: release.node.tag().0,
         round: release.round,
         ranges: release.ranges,
+        lasting: release.lasting_until.is_some(),
+        until: release.lasting_until.unwrap_or_default().0,
+    }
+}
+
+pub(super) fn copy_request(message: &proto::CopyRequest) -> Converted<CopyRequest> {
+    Ok(CopyRequest {
+        network: NetworkId::new(&message.network_id)?,
+        node: node_id(&message.node_name, message.tag)?,
+        bytes: usize::try_from(message.bytes).unwrap_or(usize::MAX),
+    })
+}
+
+pub(super) fn copy_request_of(request: &CopyRequest) -> proto::CopyRequest {
+    proto::CopyRequest {
+        network_id: request.network.to_string(),
+        node_name: request.node.to_string(),
+        tag: request.node.tag().0,
+        bytes: request.bytes as u64,
     }
 }

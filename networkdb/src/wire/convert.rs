@@ -24,6 +24,10 @@ use crate::record::{EXPIRED, EXTRA_BYTES_MAX, value_hash};
 
 pub(super) type Converted<T> = Result<T, WireError>;
 
+fn decode<T: prost::Message + Default>(data: Bytes) -> Converted<T> {
+    Ok(T::decode(data)?)
+}
+
 pub(super) fn from_proto(kind: MessageType, data: Bytes) -> Converted<Message> {
     Ok(match kind {
         MessageType::TableEvent => Message::Table(table_record(proto::TableEvent::decode(data)?)?),
@@ -77,13 +81,12 @@ pub(super) fn from_proto(kind: MessageType, data: Bytes) -> Converted<Message> {
         MessageType::SyncEnd => Message::SyncEnd {
             network: NetworkId::new(proto::SyncEnd::decode(data)?.network_id)?,
         },
-        MessageType::ConfirmRequest => {
-            Message::ConfirmRequest(confirm::request(&proto::ConfirmRequest::decode(data)?)?)
-        }
+        MessageType::ConfirmRequest => Message::ConfirmRequest(confirm::request(&decode(data)?)?),
         MessageType::ConfirmResponse => {
             Message::ConfirmResponse(confirm::response(&proto::ConfirmResponse::decode(data)?)?)
         }
         MessageType::Release => Message::Release(confirm::release(&proto::Release::decode(data)?)?),
+        MessageType::CopyRequest => Message::CopyRequest(confirm::copy_request(&decode(data)?)?),
         MessageType::StoreRequest => {
             Message::StoreRequest(consent::request(proto::StoreRequest::decode(data)?)?)
         }
@@ -180,9 +183,8 @@ pub(super) fn encode(message: &Message) -> Bytes {
             },
         ),
         Message::ConfirmRequest(request) => pack(MessageType::ConfirmRequest, &request_of(request)),
-        Message::ConfirmResponse(answer) => {
-            pack(MessageType::ConfirmResponse, &response_of(answer))
-        }
+        Message::ConfirmResponse(it) => pack(MessageType::ConfirmResponse, &response_of(it)),
+        Message::CopyRequest(it) => pack(MessageType::CopyRequest, &confirm::copy_request_of(it)),
         Message::Release(release) => pack(MessageType::Release, &release_of(release)),
         Message::StoreRequest(request) => {
             pack(MessageType::StoreRequest, &consent::request_of(request))

@@ -14,7 +14,7 @@ use prost::encoding::decode_varint;
 pub(crate) use batch::{BatchWriter, encode as encode_records};
 pub use cluster::sign_node;
 pub(crate) use compress::{compressed, decode_frame};
-pub use confirm::{ConfirmRequest, ConfirmResponse, Release};
+pub use confirm::{ConfirmRequest, ConfirmResponse, CopyRequest, Release};
 pub use consent::{Decision, StoreRequest, StoreResponse};
 pub use refusal::{Counted, Refusal};
 pub(crate) use route::{ROUTE_BYTES, Route, Tree};
@@ -126,6 +126,8 @@ pub enum Message {
     ConfirmResponse(ConfirmResponse),
     /// Notice that all attached nodes have confirmed tombstones.
     Release(Release),
+    /// Request to keep a copy of a network.
+    CopyRequest(CopyRequest),
     /// Request to hold a record.
     StoreRequest(StoreRequest),
     /// Answer to a request to hold a record.

@@ -25,6 +25,7 @@ enumeration! {
         ConfirmRequest = 120,
         ConfirmResponse = 121,
         Release = 122,
+        CopyRequest = 123,
         StoreRequest = 130,
         StoreResponse = 131,
     }
@@ -56,6 +57,7 @@ message! {
         protocol: u32 = single uint32 7,
         trees: bool = single bool 8,
         tells_all: bool = single bool 9,
+        storage: u32 = single uint32 10,
     }
 }
 
@@ -416,6 +418,7 @@ message! {
         until: u64 = single uint64 6,
         digests: Bytes = single bytes 7,
         tag: u64 = single fixed64 8,
+        lasting: bool = single bool 9,
     }
 }
 
@@ -437,6 +440,17 @@ message! {
         round: u64 = single fixed64 3,
         ranges: u64 = single fixed64 4,
         tag: u64 = single fixed64 5,
+        lasting: bool = single bool 6,
+        until: u64 = single uint64 7,
+    }
+}
+
+message! {
+    CopyRequest {
+        network_id: String = single string 1,
+        node_name: String = single string 2,
+        tag: u64 = single fixed64 3,
+        bytes: u64 = single uint64 4,
     }
 }
 

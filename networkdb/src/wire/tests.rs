@@ -23,6 +23,7 @@ impl NodeStatement {
             addr,
             left: false,
             protocol: Self::PROTOCOL,
+            storage: crate::config::Storage::Memory,
         }
     }
 
@@ -659,6 +660,12 @@ fn messages_about_confirmed_tombstones_survive_encoding_and_have_valid_ranges() 
         after: LamportTime(3),
         until: LamportTime(9),
         digests: vec![1, u64::MAX],
+        is_lasting: true,
+    };
+    let copy = CopyRequest {
+        network: network.clone(),
+        node: node.clone(),
+        bytes: 5,
     };
     let response = ConfirmResponse {
         network: network.clone(),
@@ -672,11 +679,13 @@ fn messages_about_confirmed_tombstones_survive_encoding_and_have_valid_ranges() 
         node,
         round: 2,
         ranges: 3,
+        lasting_until: Some(LamportTime(0)),
     };
     for message in [
         Message::ConfirmRequest(request.clone()),
         Message::ConfirmResponse(response),
         Message::Release(release),
+        Message::CopyRequest(copy),
     ] {
         assert_eq!(decode_single(message.encode()), message);
     }

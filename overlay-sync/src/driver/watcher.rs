@@ -36,6 +36,10 @@ const HIDDEN_PERIOD: Duration = Duration::from_secs(2);
 
 /// An event that the driver handles.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "handled at once, and never stored"
+)]
 pub(super) enum Event {
     Watch(WatchEvent),
     Tick,

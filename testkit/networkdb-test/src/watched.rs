@@ -94,6 +94,7 @@ mod tests {
             removal: value.is_none().then_some(Removal::Deleted),
             removed_owner: None,
             audience: Audience::All,
+            lifespan: Default::default(),
             version: Version {
                 time: LamportTime(1),
                 owner: NodeId::new(NodeName::new("n").unwrap(), NodeTag(1)),

@@ -171,6 +171,7 @@ impl Node {
                 | Output::DuplicateId { .. }
                 | Output::Persist
                 | Output::SaveRecords
+                | Output::CopyRequested
                 | Output::RenewBootId => {}
             }
         }

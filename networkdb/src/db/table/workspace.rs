@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Codec, Entry, Table, encode};
+use super::{Codec, End, Entry, Table, encode};
 use crate::engine::{
     ConsentError, ConsentRule, Decision, Proposal, SeenError, WriteAction, WriteError,
 };
@@ -98,7 +98,7 @@ impl<C: Codec> Table<C> {
         rule: impl Fn(&Entry<C::Value>, &[Entry<C::Value>]) -> Decision + Send + Sync + 'static,
     ) -> Result<(), Closed> {
         let decode = |(key, value, version): (Key, Vec<u8>, Version)| {
-            Entry::<C::Value>::decode::<C>(key, &value, version)
+            Entry::<C::Value>::decode::<C>(key, &value, version, End::default())
         };
         let rule = ConsentRule::new(move |new: &Proposal| {
             let entry = decode((new.key.clone(), new.value.to_vec(), new.version.clone()));

@@ -42,6 +42,12 @@ pub enum NetworkError {
         /// The network.
         network: NetworkId,
     },
+    /// This node has lasting entries or deletes that no other node is known to keep. It stays attached.
+    #[error("no other node that is up keeps all lasting entries of network {network}")]
+    LastCopy {
+        /// The network.
+        network: NetworkId,
+    },
     /// A limit of the configuration is reached.
     #[error("the cluster knows {limit} {what}, which is the limit")]
     Full {
@@ -298,6 +304,13 @@ impl ClusterState {
         digests.fold(Digest::default(), Digest::plus)
     }
 
+    /// Returns a digest that changes whenever a node attached to a network restarts.
+    pub(crate) fn runs_digest(&self, network: &NetworkId) -> Digest {
+        let attached = self.attachments.attached_to(network);
+        let digests = attached.filter_map(|node| self.nodes.digest(node));
+        digests.fold(Digest::default(), Digest::plus)
+    }
+
     /// Returns true if a node attached to a network is not up and may return with older entries.
     ///
     /// A failed node counts until its record expires. A node that was removed does not count. After a restart, this
@@ -321,6 +334,13 @@ impl ClusterState {
         };
         let attached = self.attachments.attached_to(network);
         attached.filter(may_be_there).cloned().collect()
+    }
+
+    /// Lists the networks with an attached node that is up or may return.
+    pub(crate) fn networks(&self) -> Vec<NetworkId> {
+        let networks = self.attachments.networks();
+        let used = networks.filter(|it| !self.attached_nodes(it).is_empty());
+        used.cloned().collect()
     }
 
     /// Lists the networks that one of the `nodes` is attached to, and no other node that may return.

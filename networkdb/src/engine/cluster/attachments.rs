@@ -80,6 +80,11 @@ impl Attachments {
         self.networks.len() >= networks_max && !self.networks.contains_key(network)
     }
 
+    /// Lists the networks that have an attachment, ended ones included.
+    pub(super) fn networks(&self) -> impl Iterator<Item = &NetworkId> {
+        self.networks.keys()
+    }
+
     /// Lists the networks of a node, ended attachments included.
     pub(super) fn networks_of(&self, node: &NodeId) -> Vec<NetworkId> {
         let networks = self.by_node.get(node).map(|of_node| &of_node.networks);

@@ -48,6 +48,7 @@ mod expiry;
 mod health;
 mod isolation;
 mod join;
+mod keepers;
 mod members;
 mod nodes;
 mod owners;
@@ -66,6 +67,7 @@ pub(crate) mod trees;
 pub use attach::NetworkError;
 pub use barring::Barred;
 pub(crate) use exchange::{LastFrame, Requested};
+pub(crate) use keepers::Keeper;
 #[cfg(feature = "node")]
 pub(crate) use members::MemberSummary;
 pub use members::{MemberState, MemberStatus};
@@ -149,6 +151,7 @@ impl ClusterState {
             addr: identity.advertise,
             left: false,
             protocol: NodeStatement::PROTOCOL,
+            storage: config.storage,
         };
         let own = wire::sign_node(statement, &identity.key, &config.cluster);
         let me = Node::up(own.clone()).member();
@@ -532,7 +535,7 @@ impl ClusterState {
         } else if before.and_then(Node::last_addr) != node.last_addr() {
             io.emit(Event::Output(Output::SaveRecords));
         }
-        match node.signed.protocol < NodeStatement::PROTOCOL && node.last_addr().is_some() {
+        match node.signed.is_outdated() && node.last_addr().is_some() {
             true => io.outdated.insert(id.tag()),
             false => io.outdated.remove(&id.tag()),
         };

@@ -117,6 +117,7 @@ impl InspectRequest {
             | Message::ConfirmRequest(_)
             | Message::ConfirmResponse(_)
             | Message::Release(_)
+            | Message::CopyRequest(_)
             | Message::StoreRequest(_)
             | Message::StoreResponse(_)
             | Message::Refusal(_) => false,

@@ -50,7 +50,7 @@ pub(super) fn differing(tables: &[Arc<Table>], offered: &[TableDigest]) -> Vec<T
     let mut differing = Vec::new();
     for theirs in offered {
         let Some(ours) = by_name.get(&theirs.table) else {
-            differing.push(whole(&theirs.table));
+            differing.extend((theirs.digest != Digest::default()).then(|| whole(&theirs.table)));
             continue;
         };
         if ours.digest() == theirs.digest {
@@ -72,6 +72,7 @@ pub(super) fn differing(tables: &[Arc<Table>], offered: &[TableDigest]) -> Vec<T
     }
     let offered: BTreeSet<_> = offered.iter().map(|it| &it.table).collect();
     let only_ours = tables.iter().filter(|ours| !offered.contains(ours.name()));
+    let only_ours = only_ours.filter(|ours| ours.digest() != Digest::default());
     differing.extend(only_ours.map(|ours| whole(ours.name())));
     differing
 }

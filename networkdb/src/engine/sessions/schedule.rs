@@ -81,6 +81,8 @@ pub(super) struct NetworkSync {
     unconfirmed_since: Option<Instant>,
     /// Time since which a peer is known to have different records.
     different_since: Option<Instant>,
+    /// Since when digests have differed while the memory was full. A sync does not end that.
+    full_since: Option<Instant>,
     repair: Deferral,
     pub progress: Progress,
     /// True if the attachment was restored from the state directory at the start.
@@ -114,7 +116,8 @@ impl Sessions {
             // A node without peers reports no difference, because no peer could ever confirm that the difference is
             // gone.
             let is_alone = io.roster.count(&Scope::Network(network.clone())) < 2;
-            let since = sync.different_since.filter(|_| !is_alone);
+            let since = sync.full_since.or(sync.different_since);
+            let since = since.filter(|_| !is_alone);
             let differs_for = since.map(|since| now.saturating_duration_since(since));
             (network, differs_for.unwrap_or_default())
         })
@@ -243,13 +246,15 @@ impl Sessions {
             return;
         };
         if view.tables.digest(network) == Some(digest) {
-            (sync.left_to_feeds, sync.repair) = Default::default();
+            (sync.left_to_feeds, sync.repair, sync.full_since) = Default::default();
             io.stats.digests_equal += 1;
             self.confirm(network, false, view.now);
             return;
         }
         io.stats.digests_different += 1;
         sync.different_since.get_or_insert(view.now);
+        let (used, limit) = view.tables.memory_and_limit();
+        sync.full_since = (used > limit).then(|| sync.full_since.unwrap_or(view.now));
         if sync.repair.defers(self.config.digest_period, view.now, io) {
             return;
         }

@@ -92,6 +92,7 @@ impl Selection {
                 continue;
             };
             // Stop within a bucket if necessary, because one bucket can hold more than a frame.
+            let mut tombstone = None;
             let next = table.walk_while(from, |held| {
                 if range_of(held.hash(), bits) != range_of(from.0, bits) {
                     return true;
@@ -99,10 +100,22 @@ impl Selection {
                 let record = tables.export(network, table.name(), held, now);
                 if let Some(record) = record.filter(|record| !has(&self.excluded, record)) {
                     bytes += record_bytes(&record);
+                    if record.version.tombstone && table.has_twins() {
+                        // The key may have moved. Its value must precede the tombstone, or that would look like a delete.
+                        tombstone = Some(record);
+                        return false;
+                    }
                     each(record);
                 }
                 bytes < FRAME_BYTES
             });
+            if let Some(tombstone) = tombstone {
+                if let Some(successor) = tables.successor_of(&tombstone, now) {
+                    bytes += record_bytes(&successor);
+                    each(successor);
+                }
+                each(tombstone);
+            }
             let is_inside = |(next, _): &(u64, usize)| end.is_none_or(|end| *next < end);
             match next.filter(is_inside) {
                 Some(next) => self.cursor.position = Some(next),

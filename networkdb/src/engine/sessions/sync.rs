@@ -143,7 +143,9 @@ impl Sync {
         let tables = view.tables.tables_of(&self.network);
         let mut narrow = Vec::new();
         let mut rest = Vec::new();
-        for differing in differing(&tables, &std::mem::take(&mut self.offered)) {
+        let mut all = differing(&tables, &std::mem::take(&mut self.offered));
+        let mut frames = self.released_frames(&mut all, view);
+        for differing in all {
             let table = view.tables.table(&self.network, &differing.table);
             match table.and_then(|table| narrowed(&table, &differing, NARROWINGS)) {
                 Some(narrowed) => narrow.push(narrowed),
@@ -151,11 +153,30 @@ impl Sync {
             }
         }
         if narrow.is_empty() {
-            return self.send_ranges(rest, view, io);
+            frames.extend(self.send_ranges(rest, view, io));
+            return frames;
         }
         self.phase = Phase::Narrow;
         self.selection.ranges = rest;
-        narrow_frames(&self.network, narrow)
+        frames.extend(narrow_frames(&self.network, narrow));
+        frames
+    }
+
+    /// Takes the times of released tombstones out of the differing tables. Returns their records if the opener has the
+    /// same lasting entries as this node. `tables/released.rs` has the reason.
+    fn released_frames(&self, differing: &mut Vec<TableRanges>, view: View<'_>) -> Vec<Bytes> {
+        let network = &self.network;
+        let times = differing.extract_if(.., |it| it.table.is_released());
+        let mut times = Selection::of(times.collect());
+        if differing.iter().any(|it| it.table.is_releasable(network)) {
+            return Vec::new();
+        }
+        let next = || {
+            let mut batch = BatchWriter::new(network.clone());
+            times.read_frame(network, view.tables, view.now, |it| batch.push(&it));
+            (batch.count() > 0).then(|| batch.finish())
+        };
+        std::iter::from_fn(next).collect()
     }
 
     /// Cuts the differing ranges once more, as the opener. Returns the frames of the answer.

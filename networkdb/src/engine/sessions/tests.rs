@@ -100,7 +100,10 @@ impl TestNode {
             action: WriteAction::Create("v".into()),
         };
         let stamp = self.cluster.own_stamp(&network(), &self.io);
-        let prepared = self.tables.prepare(write, stamp, now, &self.io).unwrap();
+        let prepared = self
+            .tables
+            .prepare(write, b"", stamp, now, &self.io)
+            .unwrap();
         self.io.clocks.table.tick();
         self.apply(&prepared.record, now);
     }

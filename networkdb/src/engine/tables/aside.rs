@@ -13,6 +13,8 @@
 //! * A node has times only for the values that it has held since it attached. So a new node vetoes nothing that it is
 //!   about to receive.
 //!
+//! Tombstones that are released early have forgotten times of their own; see `released.rs`.
+//!
 //! The times and the copies are records of *local* tables, which are stored and never sent. So they reach the disk in the
 //! same transaction as the records that they describe. Implements `docs/internals/protocol.md`, section "Stored tables".
 
@@ -25,7 +27,7 @@ use crate::id::{Key, LamportTime, NetworkId, TableName, Version};
 use crate::record::{Body, TableRecord, WriteKind, value_hash};
 
 /// Local table with the time of each writer's latest value that was replaced.
-const ENDED: &str = "ended";
+pub(super) const ENDED: &str = "ended";
 /// Local table with the time up to which the deletes of each writer's values may be forgotten.
 const FORGOTTEN: &str = "forgotten";
 
@@ -36,8 +38,13 @@ impl Tables {
         if !record.table.is_lasting() || record.version.tombstone {
             return None;
         }
-        let times = self.table(&record.network, &TableName::of_times(FORGOTTEN))?;
-        let forgotten = times.inspect(writer_key(&record.version).as_str(), |it| it.time())?;
+        let time_in = |table: TableName| {
+            let times = self.table(&record.network, &table)?;
+            times.inspect(writer_key(&record.version).as_str(), |it| it.time())
+        };
+        let is_releasable = record.table.is_releasable(&record.network);
+        let released = is_releasable.then(|| time_in(TableName::released()));
+        let forgotten = time_in(TableName::of_times(FORGOTTEN)).max(released.flatten())?;
         // An older tombstone may be the veto of an earlier value, which has returned first.
         let is_vacant = || {
             let table = self.table(&record.network, &record.table);
@@ -53,6 +60,7 @@ impl Tables {
         if !record.table.is_lasting() || !self.config.is_enabled(Rule::SetAside) {
             return Vec::new();
         }
+        let ended = || TableName::of_times(ENDED);
         let (new, aside) = (&record.version, record.table.set_aside());
         let mut traces = Vec::new();
         let copies = self.table(&record.network, &aside);
@@ -64,7 +72,7 @@ impl Tables {
             let old = held.version();
             // A later value of the same writer leaves a later time when it ends.
             if !old.tombstone && (new.tombstone || new.owner != old.owner) {
-                traces.push(time_record(&record.network, ENDED, &old, old.time));
+                traces.push(time_record(&record.network, ended(), &old, old.time));
             }
             let is_same = (new.time, &new.owner, new.stamp) == (old.time, &old.owner, old.stamp);
             if let Some(value) = held
@@ -79,17 +87,28 @@ impl Tables {
         traces
     }
 
+    /// Returns the record that sets the value under a key aside.
+    pub(super) fn copy_of(
+        &self,
+        (network, table, key): (&NetworkId, &TableName, &Key),
+    ) -> Option<TableRecord> {
+        let held = self.table(network, table)?.held(key)?;
+        let place = (network, table.set_aside(), key.clone());
+        Some(local_record(place, &held.version, held.value?))
+    }
+
     /// Returns the local records to write after tombstones of stored tables have faded.
     pub(crate) fn take_forgotten(&mut self) -> Vec<TableRecord> {
         let mut records = Vec::new();
         for (id, network) in &mut self.networks {
             let faded = network.stored_tombstones.take_latest_faded();
+            let faded = faded.max(network.lasting_tombstones.take_latest_faded());
             let ended = network.tables.table(&TableName::of_times(ENDED));
             if let Some((faded, ended)) = faded.zip(ended) {
                 ended.walk(|it| {
                     records.push(time_record(
                         id,
-                        FORGOTTEN,
+                        TableName::of_times(FORGOTTEN),
                         &it.version(),
                         it.time().min(faded),
                     ))
@@ -124,8 +143,13 @@ fn writer_key(version: &Version) -> Key {
 }
 
 /// Returns a record whose version is the time for a writer. The table keeps the highest version, and so the latest time.
-fn time_record(network: &NetworkId, table: &str, of: &Version, time: LamportTime) -> TableRecord {
-    let place = (network, TableName::of_times(table), writer_key(of));
+pub(super) fn time_record(
+    network: &NetworkId,
+    table: TableName,
+    of: &Version,
+    time: LamportTime,
+) -> TableRecord {
+    let place = (network, table, writer_key(of));
     local_record(place, &Version { time, ..of.clone() }, Bytes::new())
 }
 

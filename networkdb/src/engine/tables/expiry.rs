@@ -27,7 +27,8 @@ impl Tables {
         known.is_some_and(|known| known.is_faded)
     }
 
-    /// Gives a faded record its full retention time again, because an older live record was received for its key.
+    /// Gives a faded record its full retention time again, because an older live record was received for its key. Does the
+    /// same for a released tombstone that a peer still has.
     ///
     /// Returns the renewed record for the caller to send, `None` if there was nothing to renew.
     pub(crate) fn renew(
@@ -37,7 +38,7 @@ impl Tables {
         io: &mut Io,
     ) -> Option<WriteRef> {
         let is_live = matches!(older.body, Body::Value(_)) && older.residual.is_none();
-        if !is_live || !self.config.is_enabled(Rule::Renewal) {
+        if !(is_live || self.is_release_missed(older)) || !self.config.is_enabled(Rule::Renewal) {
             return None;
         }
         let expires_after = |keep| self.retention.expires_at(None, keep, now);
@@ -82,6 +83,10 @@ impl Tables {
             for (tombstones, keep) in [
                 (&mut network.tombstones, self.config.reap_interval),
                 (
+                    &mut network.lasting_tombstones,
+                    self.config.stored_reap_interval,
+                ),
+                (
                     &mut network.stored_tombstones,
                     self.config.stored_reap_interval,
                 ),
@@ -112,6 +117,7 @@ impl Network {
         retention: &Retention,
     ) -> &mut Tombstones {
         match retention.is_long(table) {
+            true if table.is_releasable(self.tables.id()) => &mut self.lasting_tombstones,
             true => &mut self.stored_tombstones,
             false => &mut self.tombstones,
         }

@@ -10,7 +10,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::table::{Change, RecordRef};
+use super::table::{Change, Lifespan, RecordRef};
 use super::{Network, Tables};
 use crate::engine::context::Io;
 use crate::engine::deadlines::Deadline;
@@ -120,6 +120,7 @@ impl Tables {
                 && let Some(all) = self.networks.get(&network)
             {
                 io.push(Output::Notify(TableChange {
+                    lifespan: Lifespan::new(&table, end),
                     audience: all.tables.audience(&held, &key),
                     network,
                     table,

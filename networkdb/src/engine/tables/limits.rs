@@ -1,10 +1,9 @@
 //! The limits on the numbers of entries and of tables in a network.
 //!
 //! A table counts while it has a value. Tables that hold only dead records have a higher limit of their own, because each
-//! of them makes every sync longer.
+//! of them makes every sync longer. The tables of users cannot keep out the records of the agents.
 
 use super::{Network, Tables, WriteError};
-use crate::engine::context::Io;
 use crate::id::TableName;
 
 /// Name of the limit on entries in [`WriteError::Full`].
@@ -21,8 +20,12 @@ impl Tables {
         network: &Network,
         table: &TableName,
         is_value: bool,
-        io: &Io,
     ) -> Result<(), WriteError> {
+        let id = network.tables.id();
+        if !id.is_of_agents() && table.is_of_agents(id) && network.tables.has_reserve(&self.config)
+        {
+            return Ok(());
+        }
         let full = |what, limit| Err(WriteError::Full { what, limit });
         if network.entries >= self.config.entries_max {
             return full(ENTRIES, self.config.entries_max);
@@ -34,11 +37,7 @@ impl Tables {
         if held.as_ref().is_some_and(|it| !is_value || it.has_values()) {
             return Ok(());
         }
-        // An outdated member counts emptied tables, and refuses a sync that offers more.
-        let all_max = match io.outdated.is_empty() {
-            true => self.config.all_tables_max(),
-            false => self.config.tables_max,
-        };
+        let all_max = self.config.all_tables_max();
         let tables = network.tables.tables();
         if is_value && tables.iter().filter(|it| it.has_values()).count() >= self.config.tables_max
         {

@@ -36,6 +36,7 @@ mod memory;
 mod merged;
 mod notify;
 mod refute;
+mod released;
 mod saved;
 mod state_hash;
 mod store;
@@ -44,6 +45,7 @@ mod tombstones;
 mod twins;
 mod write;
 
+pub use memory::Usage;
 pub use merged::{MergedStats, MergedTable};
 pub use saved::{RecordName, Unsaved};
 pub use store::{NetworkTables, Store};
@@ -55,7 +57,7 @@ use crate::wire::Message;
 use bytes::Bytes;
 use memory::Memory;
 use notify::notify_all_of;
-use table::{Applied, Expected, HeldRecord, Owner, RecordWrite, Table, WriteId};
+use table::{Applied, Expected, HeldRecord, Lifespan, Owner, RecordWrite, Table, WriteId};
 use tombstones::{TombstoneTimes, Tombstones};
 
 /// The tables of all networks. Only the methods of this type change a record.
@@ -71,10 +73,12 @@ pub(crate) struct Tables {
     lifetime_timer: Option<u64>,
     /// Changes that are not on disk yet. `None` if this node keeps no records on disk.
     unsaved: Option<Unsaved>,
+    /// True if records were derived from those on the disk, before changes were listed.
+    has_unlisted: bool,
 }
 
 /// The records of one network.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Network {
     tables: Arc<NetworkTables>,
     /// Number of records, dead ones included.
@@ -87,14 +91,14 @@ struct Network {
     /// Ends of times to live, in milliseconds since the engine started.
     lifetimes: BTreeSet<(u64, TableName, Key)>,
     tombstones: Tombstones,
-    /// Tombstones of stored tables, which are never removed early.
+    /// Tombstones of users' lasting entries.
+    lasting_tombstones: Tombstones,
+    /// Tombstones of the other stored tables, which are never removed early.
     stored_tombstones: Tombstones,
-    /// Values that a merged table does not show, because another twin has a newer record.
-    shadowed: BTreeSet<(TableName, Key)>,
     /// Table and owner of the last write, cached for the next write.
     latest: Option<Target>,
-    /// Time at which a record of another node was last refused, because there was no memory.
-    short_since: Option<Instant>,
+    /// End of the pause after a sync whose records were refused.
+    short_until: Option<Instant>,
 }
 
 /// An owner of stored records. An owner is one attachment of one node.
@@ -163,10 +167,11 @@ impl Target {
 impl Tables {
     pub(crate) fn new(config: CheckedConfig, retention: Retention) -> Self {
         Self {
+            store: Arc::new(Store::new(retention.started())),
             config,
             retention,
             networks: BTreeMap::new(),
-            store: Arc::default(),
+            has_unlisted: false,
             is_watched: false,
             lifetime_timer: None,
             unsaved: None,
@@ -187,8 +192,17 @@ impl Tables {
     pub(crate) fn open(&mut self, network: &NetworkId) {
         let memory = Memory::in_total(&self.store.memory);
         let new = Network {
-            tables: Arc::new(NetworkTables::new(memory)),
-            ..Network::default()
+            tables: Arc::new(NetworkTables::new(network.clone(), memory)),
+            entries: 0,
+            events: 0,
+            owners: BTreeMap::new(),
+            writers: BTreeMap::new(),
+            lifetimes: BTreeSet::new(),
+            tombstones: Tombstones::default(),
+            lasting_tombstones: Tombstones::default(),
+            stored_tombstones: Tombstones::default(),
+            latest: None,
+            short_until: None,
         };
         self.store.insert(network, &new.tables);
         self.networks.insert(network.clone(), new);
@@ -301,7 +315,7 @@ impl Tables {
             return false;
         }
         let is_value = matches!(record.body, Body::Value(_));
-        if let Err(full) = self.check_room(network, &record.table, is_value, io)
+        if let Err(full) = self.check_room(network, &record.table, is_value)
             && !self.is_held(record)
         {
             full.count(&mut io.stats);
@@ -446,8 +460,9 @@ impl Tables {
                 self.update_lifetime(record, expires, change, now, io);
             }
             self.note_unsaved(record, change.tag_before, io);
-            if !is_local {
-                self.notify_change((target, record), change, merged, io);
+            if !record.table.is_internal() {
+                let lifespan = Lifespan::new(&record.table, expires);
+                self.notify_change((target, record), (change, lifespan), merged, io);
             }
         }
         applied

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::table::{Change, Owner, Table};
+use super::merged::newest;
+use super::table::{Change, Lifespan, Owner, Table};
 use super::{NetworkTables, Tables, Target};
 use crate::engine::context::Io;
 use crate::engine::io::{Audience, LostEntry, Output, Removal, TableChange};
-use crate::id::{Key, NetworkId, NodeId, TableName};
+use crate::id::{Key, NetworkId, NodeId};
 use crate::record::TableRecord;
 
 impl Tables {
@@ -38,7 +39,7 @@ impl Tables {
     pub(super) fn notify_change(
         &self,
         (target, record): (&Target, &TableRecord),
-        change: &Change,
+        (change, lifespan): (&Change, Lifespan),
         merged: Option<(Bytes, NodeId)>,
         io: &mut Io,
     ) {
@@ -73,6 +74,7 @@ impl Tables {
                 },
                 removed_owner: owner.map(|it| Box::new(it.clone())),
                 version: record.version.clone(),
+                lifespan,
                 audience,
             }));
         };
@@ -87,50 +89,13 @@ impl Tables {
             notify(previous, owner.as_ref(), Audience::Merged);
         }
     }
-
-    /// Remembers a value that the merged table does not show, because another twin has a newer record.
-    pub(super) fn note_shadowed(&mut self, network: &NetworkId, twin: TableName, key: &Key) {
-        if let Some(network) = self.networks.get_mut(network) {
-            network.shadowed.insert((twin, key.clone()));
-        }
-    }
-
-    /// Notifies the watchers of merged tables of values that they see again, because a newer record was forgotten.
-    pub(crate) fn notify_unshadowed(&mut self, io: &mut Io) {
-        for (id, network) in &mut self.networks {
-            let tables = &network.tables;
-            network.shadowed.retain(|(twin, key)| {
-                let table = tables.table(twin);
-                let Some((held, table)) = table.and_then(|it| Some((it.held(key)?, it))) else {
-                    return false;
-                };
-                if !tables.is_newest(&table, key) {
-                    return held.value.is_some();
-                }
-                if self.is_watched && table.is_visible(key.as_str()) {
-                    io.push(Output::Notify(TableChange {
-                        network: id.clone(),
-                        table: twin.clone(),
-                        key: key.clone(),
-                        previous: None,
-                        value: held.value,
-                        removal: None,
-                        removed_owner: None,
-                        version: held.version,
-                        audience: Audience::Merged,
-                    }));
-                }
-                false
-            });
-        }
-    }
 }
 
 impl NetworkTables {
     /// Returns true if no other twin has a newer record under a key of `table`.
     fn is_newest(&self, table: &Table, key: &Key) -> bool {
-        let newest = || self.merged(table.name()).newest(key.as_str());
-        !table.has_twins() || newest().is_some_and(|(_, twin)| twin.name() == table.name())
+        let is_it = |twin: &Arc<Table>| twin.name() == table.name();
+        !table.has_twins() || newest(&self.twins(table.name()), key.as_str()).is_some_and(is_it)
     }
 
     /// Returns the watchers for which an entry of `table` appears or disappears without a new record.
@@ -152,6 +117,9 @@ pub(super) fn notify_all_of(
     io: &mut Io,
 ) {
     for table in tables.tables() {
+        if table.name().is_internal() {
+            continue;
+        }
         // Collect first, because the search in the twins locks this table again.
         let mut entries = Vec::new();
         table.walk(|record| {
@@ -159,10 +127,11 @@ pub(super) fn notify_all_of(
                 && let Some(value) = record.value_of_owner()
             {
                 let key = Key::new(record.key()).expect("written from a key");
-                entries.push((key, Bytes::copy_from_slice(value), record.version()));
+                let value = Bytes::copy_from_slice(value);
+                entries.push((key, value, record.version(), record.lifespan(table.name())));
             }
         });
-        for (key, value, version) in entries {
+        for (key, value, version, lifespan) in entries {
             let (previous, value) = match removal {
                 None => (None, Some(value)),
                 Some(_) => (Some(value), None),
@@ -177,6 +146,7 @@ pub(super) fn notify_all_of(
                 removal,
                 removed_owner: None,
                 version,
+                lifespan,
             }));
         }
     }

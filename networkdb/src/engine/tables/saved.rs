@@ -83,10 +83,20 @@ impl Tables {
     /// Begins to list changes of the records that this node keeps on disk.
     pub(crate) fn list_unsaved(&mut self, is_all: bool, io: &mut Io) {
         self.unsaved = Some(Unsaved {
-            is_all,
+            is_all: is_all || self.has_unlisted,
             ..Unsaved::default()
         });
         self.announce_unsaved(io);
+    }
+
+    /// Notes that a record was derived from others, which may happen while they are restored.
+    pub(crate) fn note_derived(&mut self) {
+        self.has_unlisted |= self.unsaved.is_none();
+    }
+
+    /// Returns true if this node keeps records on disk.
+    pub(crate) fn is_saving(&self) -> bool {
+        self.unsaved.is_some()
     }
 
     /// Returns true if the list has a change that this node has made.
@@ -114,9 +124,7 @@ impl Tables {
     ) {
         let me = io.me.tag();
         if let Some(unsaved) = &mut self.unsaved
-            && (record.version.owner.tag() == me
-                || before == Some(me)
-                || record.table.options().is_stored)
+            && (record.version.owner.tag() == me || before == Some(me) || record.table.is_stored())
         {
             unsaved.add((
                 record.network.clone(),
@@ -138,7 +146,7 @@ impl Tables {
         table: &Table,
         io: &mut Io,
     ) {
-        let is_stored = table.name().options().is_stored;
+        let is_stored = table.name().is_stored();
         let Some(unsaved) = self.unsaved.as_mut().filter(|_| is_stored) else {
             return;
         };
@@ -149,6 +157,14 @@ impl Tables {
             }
         });
         self.announce_unsaved(io);
+    }
+
+    /// Marks a record of a stored table as unsaved, because it was removed.
+    pub(super) fn note_removed(&mut self, name: RecordName, io: &mut Io) {
+        if let Some(unsaved) = &mut self.unsaved {
+            unsaved.add(name);
+            self.announce_unsaved(io);
+        }
     }
 
     /// Marks all records as unsaved, because this node has left a network.
@@ -223,7 +239,7 @@ fn saved_form(
     now: u64,
 ) -> Option<TableRecord> {
     let owner = held.owner();
-    let is_stored = table.name().options().is_stored;
+    let is_stored = table.name().is_stored();
     let is_live = owner.standing() == Standing::Live;
     if !is_stored && (owner.node != *me || !is_live) {
         return None;

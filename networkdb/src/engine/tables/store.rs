@@ -5,22 +5,31 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
-use super::memory::{Memory, OWNER_BYTES};
-use super::table::{Lookup, Table};
+use super::memory::{Memory, OWNER_BYTES, Share, Totals};
+use super::table::{Lifespan, Lookup, Table};
 use crate::id::{Key, NetworkId, TableName};
 use crate::record::{Digest, Standing};
 use crate::sync::RwLock;
 
 /// All tables of the networks that this node is attached to. The engine writes them, any thread reads them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Store {
     networks: RwLock<BTreeMap<NetworkId, Arc<NetworkTables>>>,
     /// Bytes that all tables use.
-    pub(super) memory: Arc<AtomicUsize>,
+    pub(super) memory: Arc<Totals>,
+    /// The start of the engine, from which the times in its tables count.
+    started: Instant,
 }
 
 impl Store {
+    /// Returns the time at which an entry expires, if it has a time to live.
+    pub(crate) fn expires(&self, lifespan: Lifespan) -> Option<Instant> {
+        self.started
+            .checked_add(Duration::from_millis(lifespan.end()?))
+    }
+
     /// Returns the tables of a network, `None` when this node is not attached to it.
     #[must_use]
     pub fn network(&self, network: &NetworkId) -> Option<Arc<NetworkTables>> {
@@ -36,10 +45,22 @@ impl Store {
     /// Returns the bytes that the tables of all networks use.
     #[must_use]
     pub(crate) fn memory(&self) -> usize {
-        self.memory.load(Ordering::Relaxed)
+        self.memory.all()
     }
 
-    /// Looks up a key as readers see it.
+    /// Returns true if this node has a lasting entry of a user in a network.
+    #[must_use]
+    pub fn has_lasting_entries(&self, network: &NetworkId) -> bool {
+        let is_of_user = |table: &Arc<Table>| {
+            let id = network.as_str();
+            let is_reserved = table.name().is_reserved(network, id) && table.is_visible(id);
+            table.name().is_lasting() && table.stats().entries > usize::from(is_reserved)
+        };
+        let tables = self.network(network).filter(|_| !network.is_of_agents());
+        tables.is_some_and(|it| it.tables().iter().any(is_of_user))
+    }
+
+    /// Looks up a key in one twin.
     #[must_use]
     pub fn lookup(&self, network: &NetworkId, table: &TableName, key: &Key) -> Lookup {
         let networks = self.networks.read();
@@ -53,6 +74,14 @@ impl Store {
 }
 
 impl Store {
+    pub(super) fn new(started: Instant) -> Self {
+        Self {
+            networks: RwLock::default(),
+            memory: Arc::default(),
+            started,
+        }
+    }
+
     pub(super) fn insert(&self, network: &NetworkId, tables: &Arc<NetworkTables>) {
         let mut networks = self.networks.write();
         networks.insert(network.clone(), Arc::clone(tables));
@@ -63,10 +92,18 @@ impl Store {
     }
 }
 
+/// The tables of one name.
+pub(crate) type Twins = Arc<[Arc<Table>]>;
+
 /// The tables of one network.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct NetworkTables {
+    id: NetworkId,
     tables: RwLock<BTreeMap<TableName, Arc<Table>>>,
+    /// The same tables by their names without options.
+    twins: RwLock<BTreeMap<Box<str>, Twins>>,
+    /// Held by a reader for each step over several twins. See `merged.rs`.
+    pub(super) steps: RwLock<()>,
     pub(super) memory: Arc<Memory>,
     /// Number of owners whose entries are hidden.
     hidden_owners: AtomicUsize,
@@ -121,8 +158,15 @@ impl NetworkTables {
             .fold(Digest::default(), |sum, table| sum.plus(table.digest()))
     }
 
-    pub(super) fn new(memory: Memory) -> Self {
+    pub(super) fn id(&self) -> &NetworkId {
+        &self.id
+    }
+
+    pub(super) fn new(id: NetworkId, memory: Memory) -> Self {
         Self {
+            id,
+            twins: RwLock::default(),
+            steps: RwLock::default(),
             tables: RwLock::default(),
             memory: Arc::new(memory),
             hidden_owners: AtomicUsize::new(0),
@@ -164,17 +208,17 @@ impl NetworkTables {
         if let Some(table) = tables.get(name) {
             return Arc::clone(table);
         }
-        let table = Arc::new(Table::new(name.clone(), &self.memory));
+        let share = Share::of(&self.id, name);
+        let table = Arc::new(Table::new(name.clone(), &self.memory, share));
         tables.insert(name.clone(), Arc::clone(&table));
-        mark_twins(&tables, name);
+        self.list_twins(&tables, name);
         table
     }
 
-    /// Returns those of some tables that exist.
-    pub(super) fn tables_named(&self, names: &[TableName]) -> Vec<Arc<Table>> {
-        let tables = self.tables.read();
-        let found = names.iter().filter_map(|name| tables.get(name));
-        found.cloned().collect()
+    /// Returns the tables of a name. The options of `name` do not matter.
+    pub(crate) fn twins(&self, name: &TableName) -> Twins {
+        let twins = self.twins.read();
+        twins.get(name.as_str()).cloned().unwrap_or_default()
     }
 
     /// Removes tables without records.
@@ -184,15 +228,21 @@ impl NetworkTables {
         for table in empty.cloned().collect::<Vec<_>>() {
             tables.remove(table.name());
             table.retire();
-            mark_twins(&tables, table.name());
+            self.list_twins(&tables, table.name());
         }
     }
-}
 
-/// Notes in the tables of a name whether there are several of them.
-fn mark_twins(tables: &BTreeMap<TableName, Arc<Table>>, name: &TableName) {
-    let twins: Vec<_> = name.twins().filter_map(|it| tables.get(&it)).collect();
-    for twin in &twins {
-        twin.set_has_twins(twins.len() > 1);
+    /// Updates the list of the tables of a name, and notes in each whether there are several.
+    fn list_twins(&self, tables: &BTreeMap<TableName, Arc<Table>>, name: &TableName) {
+        let found = name.twins().filter_map(|it| tables.get(&it));
+        let found: Twins = found.cloned().collect();
+        for twin in found.iter() {
+            twin.set_has_twins(found.len() > 1);
+        }
+        let mut twins = self.twins.write();
+        match found.is_empty() {
+            true => twins.remove(name.as_str()),
+            false => twins.insert(name.as_str().into(), found),
+        };
     }
 }

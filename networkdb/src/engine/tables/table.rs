@@ -17,10 +17,10 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use self::slots::{Kind, Slot, Slots, new_slot};
-use super::memory::Memory;
+use super::memory::{Memory, Share, Usage};
 use super::tombstones::TombstoneTimes;
 use crate::id::{Key, LamportTime, NodeId, NodeTag, TableName, Version};
-use crate::record::{Body, Digest, Standing, key_hash};
+use crate::record::{Body, Digest, Standing, key_hash, range_of};
 use crate::sync::{AtomicBool, RwLock};
 
 mod copies;
@@ -32,6 +32,7 @@ mod ranges;
 mod recent;
 mod slots;
 
+pub(crate) use copies::{Each, Rest, copies};
 pub use count::TableStats;
 pub use order::KeyRange;
 pub use owner::Owner;
@@ -88,8 +89,10 @@ pub(crate) enum Applied {
     Newer(Change),
     /// The same record is held.
     Equal,
-    /// A newer record is held, or the record was refused.
+    /// A newer record is held, or the record has ended.
     Older,
+    /// The record is beyond a limit of this node.
+    Refused,
     /// The key is not in the state that the write requires.
     Unexpected,
 }
@@ -129,6 +132,32 @@ pub enum Lookup {
     Absent,
 }
 
+/// The kind and the expiry of an entry.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Lifespan {
+    is_lasting: bool,
+    end: u64,
+}
+
+impl Lifespan {
+    /// Returns the lifespan of an entry in a twin. `end` is 0 if the entry does not expire.
+    pub(crate) fn new(twin: &TableName, end: u64) -> Self {
+        let is_lasting = twin.is_lasting();
+        Self { is_lasting, end }
+    }
+
+    /// Returns true if the entry outlasts the node that has written it.
+    #[must_use]
+    pub fn is_lasting(self) -> bool {
+        self.is_lasting
+    }
+
+    /// Returns the end of the time to live, in milliseconds since the engine started.
+    pub(super) fn end(self) -> Option<u64> {
+        Some(self.end).filter(|end| *end > 0)
+    }
+}
+
 /// A record in a table, for syncs and walks.
 #[derive(Debug)]
 pub struct RecordRef<'a> {
@@ -163,7 +192,8 @@ impl RecordRef<'_> {
     }
 
     /// Returns the record as readers see it.
-    pub(super) fn lookup(&self) -> Lookup {
+    #[must_use]
+    pub fn lookup(&self) -> Lookup {
         let slot = self.slot;
         match (slot.kind, slot.owner.standing()) {
             (Kind::Value | Kind::Timed, Standing::Live) => Lookup::Visible {
@@ -252,6 +282,12 @@ impl RecordRef<'_> {
         }
     }
 
+    /// Returns what ends the entry. `twin` is the table that holds it.
+    #[must_use]
+    pub fn lifespan(&self, twin: &TableName) -> Lifespan {
+        Lifespan::new(twin, self.lifetime_end().unwrap_or(0))
+    }
+
     /// Returns the end of a value's time to live, in milliseconds since the engine started.
     pub(crate) fn lifetime_end(&self) -> Option<u64> {
         self.slot.lifetime_end()
@@ -263,6 +299,7 @@ impl RecordRef<'_> {
 pub struct Table {
     name: TableName,
     memory: Arc<Memory>,
+    share: Share,
     slots: RwLock<Slots>,
     /// True if the table is no longer part of the store.
     is_retired: AtomicBool,
@@ -272,15 +309,16 @@ pub struct Table {
 
 impl Drop for Table {
     fn drop(&mut self) {
-        let bytes = self.slots.read().counted_bytes;
-        self.memory.resize(bytes, 0);
+        let usage = self.usage();
+        self.memory.count(self.share, usage, Usage::default());
     }
 }
 
 impl Table {
-    pub(super) fn new(name: TableName, memory: &Arc<Memory>) -> Self {
+    pub(super) fn new(name: TableName, memory: &Arc<Memory>, share: Share) -> Self {
         Self {
             name,
+            share,
             memory: Arc::clone(memory),
             slots: RwLock::new(Slots::new()),
             is_retired: AtomicBool::new(false),
@@ -299,7 +337,7 @@ impl Table {
         self.is_retired.store(true, Ordering::Release);
     }
 
-    pub(super) fn has_twins(&self) -> bool {
+    pub(crate) fn has_twins(&self) -> bool {
         self.has_twins.load(Ordering::Acquire)
     }
 
@@ -311,6 +349,11 @@ impl Table {
     #[must_use]
     pub fn name(&self) -> &TableName {
         &self.name
+    }
+
+    /// Returns the memory of the table.
+    pub(crate) fn usage(&self) -> Usage {
+        self.slots.read().counted
     }
 
     /// Returns the number of records, dead ones included.
@@ -411,6 +454,18 @@ impl Table {
     #[must_use]
     pub(crate) fn range_digests(&self, bits: u8) -> Vec<Digest> {
         self.digests_within(0, 0, bits)
+    }
+
+    /// Works like [`Table::range_digests`] for the records up to a time. It visits all slots, but hashes only later ones.
+    pub(super) fn digests_until(&self, bits: u8, until: LamportTime) -> Vec<Digest> {
+        let mut digests = self.range_digests(bits);
+        let slots = self.slots.read();
+        let all = slots.buckets.iter().flat_map(|bucket| &bucket.slots);
+        for slot in all.filter(|slot| slot.time > until && slot.is_exchanged) {
+            let digest = &mut digests[range_of(slot.hash(), bits)];
+            *digest = digest.minus(self.digest_of(slot));
+        }
+        digests
     }
 
     /// Splits one of 2^`bits` ranges of hashes into 2^`step` parts, and returns the digest of each part.
@@ -522,9 +577,12 @@ impl Table {
 
     /// Updates the memory counter by the amount that the table has grown or shrunk.
     fn count_memory(&self, slots: &mut Slots) {
-        let bytes = slots.bytes();
-        let before = std::mem::replace(&mut slots.counted_bytes, bytes);
-        self.memory.resize(before, bytes);
+        let usage = Usage {
+            bytes: slots.bytes(),
+            tombstone_bytes: slots.counts.tombstone_bytes,
+        };
+        let before = std::mem::replace(&mut slots.counted, usage);
+        self.memory.count(self.share, before, usage);
     }
 
     fn split_while_full(&self, slots: &mut Slots, hash: u64) {
@@ -542,7 +600,8 @@ impl Table {
         let stamp = crate::id::Stamp::default();
         let owner = Arc::new(Owner::new(NodeId::of_test("n"), stamp));
         owner.set_standing(Standing::Live);
-        let table = Self::new(TableName::new("t").expect("a valid name"), &Arc::default());
+        let name = TableName::new("t").expect("a valid name");
+        let table = Self::new(name, &Arc::default(), Share::Other);
         for (key, value) in values {
             let value = Bytes::copy_from_slice(value.as_bytes());
             let version = Version {

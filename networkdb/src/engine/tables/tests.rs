@@ -243,9 +243,9 @@ fn key_that_is_deleted_repeatedly_has_one_tombstone() {
         tables.apply(&record("z", 2 * round, Some("v")), LIVE);
         tables.apply(&record("z", 2 * round + 1, None), LIVE);
     }
-    assert_eq!(tables.part.tombstones(&network()), 1);
+    assert_eq!(tables.part.tombstones(&network(), false), 1);
     tables.apply(&record("z", 1_000, Some("v")), LIVE);
-    assert_eq!(tables.part.tombstones(&network()), 0);
+    assert_eq!(tables.part.tombstones(&network(), false), 0);
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn tombstones_of_stored_tables_are_kept_for_30_days_and_fade_in_the_last_4_hours
     };
     tables.apply(&deleted, LIVE);
     assert_eq!(
-        tables.part.tombstones(&network()),
+        tables.part.tombstones(&network(), false),
         0,
         "none to remove early"
     );

@@ -13,14 +13,17 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::table::Table;
-use super::{NetworkTables, Tables};
+use super::table::{RecordRef, Table};
+use super::{Network, NetworkTables, Tables};
+use crate::engine::context::Io;
 use crate::id::{Key, LamportTime, NetworkId, NodeId, TableName};
-use crate::record::{Body, key_hash, range_of};
+use crate::record::{Body, TableRecord, key_hash, range_of};
 use crate::wire::{ConfirmRequest, Release};
 
 /// Number of ranges in which tombstones are compared, as a power of two.
-const RANGE_BITS: u32 = 6;
+const RANGE_BITS: u8 = 6;
+/// Digest rounds in which a release reaches all nodes, and syncs that began before it end.
+const RELEASE_ROUNDS: usize = 2;
 
 /// Times of a tombstone.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -36,12 +39,9 @@ pub(crate) struct TombstoneTimes {
 struct Confirmed {
     by: NodeId,
     round: u64,
-    after: LamportTime,
-    until: LamportTime,
-    bits: u32,
-    /// One bit for each range. The bit is set if both nodes had the same tombstones in the range, and no tombstone was
-    /// added to the range since.
-    ranges: u64,
+    bits: u8,
+    /// The tombstones in the ranges that were equal on both nodes. One that is replaced leaves the set.
+    tombstones: BTreeSet<(LamportTime, TableName, Key)>,
 }
 
 /// Index of the tombstones of one network.
@@ -68,8 +68,7 @@ fn lowest_names() -> (TableName, Key) {
 }
 
 /// Returns the index of the range that contains a key, if the hashes are divided into 2^`bits` ranges.
-fn range_of_key(key: &Key, bits: u32) -> usize {
-    let bits = u8::try_from(bits).expect("at most 6");
+fn range_of_key(key: &Key, bits: u8) -> usize {
     range_of(key_hash(key.as_str()), bits)
 }
 
@@ -98,12 +97,6 @@ impl Tombstones {
 
     pub(super) fn insert(&mut self, table: &TableName, key: &Key, times: TombstoneTimes) {
         let TombstoneTimes { time, expires } = times;
-        if let Some(confirmed) = &mut self.confirmed
-            && confirmed.after < time
-            && time <= confirmed.until
-        {
-            confirmed.ranges &= !(1 << range_of_key(key, confirmed.bits));
-        }
         let table = table.clone();
         let key = key.clone();
         self.by_expiry.insert((expires, table.clone(), key.clone()));
@@ -116,7 +109,11 @@ impl Tombstones {
         let key = key.clone();
         self.by_expiry
             .remove(&(expires, table.clone(), key.clone()));
-        self.by_time.remove(&(time, table, key));
+        let name = (time, table, key);
+        self.by_time.remove(&name);
+        if let Some(confirmed) = &mut self.confirmed {
+            confirmed.tombstones.remove(&name);
+        }
     }
 
     /// Takes tombstones out of digests and syncs if they expire at or before `until`.
@@ -176,7 +173,7 @@ impl Tombstones {
     fn digests(
         &self,
         (after, until): (LamportTime, LamportTime),
-        bits: u32,
+        bits: u8,
         tables: &NetworkTables,
     ) -> Vec<u64> {
         let mut digests = vec![0_u64; 1 << bits];
@@ -204,10 +201,10 @@ impl Tombstones {
         let Some(confirmed) = self.confirmed.take_if(is_it) else {
             return 0;
         };
-        let ranges = confirmed.ranges & release.ranges;
-        let is_confirmed = |key: &Key| ranges >> range_of_key(key, confirmed.bits) & 1 == 1;
-        let all = self.within(confirmed.after, confirmed.until);
-        let due: Vec<_> = all.filter(|(.., key)| is_confirmed(key)).cloned().collect();
+        let due = confirmed.tombstones.into_iter().filter(|(time, _, key)| {
+            release.ranges >> range_of_key(key, confirmed.bits) & 1 == 1
+                && release.lasting_until.is_none_or(|until| *time <= until)
+        });
         let mut released = Vec::new();
         for (time, table, key) in due {
             let held = tables.table(&table);
@@ -225,83 +222,100 @@ impl Tombstones {
         count
     }
 
-    /// Begins a digest round. Removes the tombstones that were released more than `keep` rounds ago, and returns how many.
-    fn begin_round(&mut self, keep: usize, tables: &NetworkTables) -> usize {
+    /// Begins a digest round. Removes the tombstones that were released more than `keep` rounds ago, and returns them.
+    fn begin_round(&mut self, keep: usize, tables: &NetworkTables) -> Vec<(u64, TableName, Key)> {
         if self.released.iter().all(Vec::is_empty) {
             self.released.clear();
-            return 0;
+            return Vec::new();
         }
         self.released.push_back(Vec::new());
         if self.released.len() <= keep + 1 {
-            return 0;
+            return Vec::new();
         }
-        let due = self.released.pop_front().into_iter().flatten();
-        let removed =
-            due.filter_map(|(expires, table, key)| remove_from(tables, &table, &key, expires));
-        removed.count()
+        let mut due = self.released.pop_front().unwrap_or_default();
+        due.retain(|(expires, table, key)| remove_from(tables, table, key, *expires).is_some());
+        due
+    }
+}
+
+impl Network {
+    /// Returns the index of the tombstones of lasting entries, or of owned ones.
+    fn index(&self, is_lasting: bool) -> &Tombstones {
+        match is_lasting {
+            true => &self.lasting_tombstones,
+            false => &self.tombstones,
+        }
+    }
+
+    fn index_mut(&mut self, is_lasting: bool) -> &mut Tombstones {
+        match is_lasting {
+            true => &mut self.lasting_tombstones,
+            false => &mut self.tombstones,
+        }
     }
 }
 
 impl Tables {
-    /// Returns the number of tombstones of a network that were not released.
-    pub(crate) fn tombstones(&self, network: &NetworkId) -> usize {
+    /// Returns the number of tombstones of a network that can be released, and were not.
+    pub(crate) fn tombstones(&self, network: &NetworkId, is_lasting: bool) -> usize {
         let network = self.networks.get(network);
-        network.map_or(0, |network| network.tombstones.len())
+        network.map_or(0, |network| network.index(is_lasting).len())
     }
 
     /// Returns the table time up to which the window (`after`, `until`] contains its `max` oldest tombstones. If the
     /// window has fewer tombstones, returns the time of the newest one. Returns `None` if the window has none.
     pub(crate) fn tombstones_until(
         &self,
-        network: &NetworkId,
+        (network, is_lasting): (&NetworkId, bool),
         (after, until): (LamportTime, LamportTime),
         max: usize,
     ) -> Option<LamportTime> {
-        let tombstones = &self.networks.get(network)?.tombstones;
+        let tombstones = self.networks.get(network)?.index(is_lasting);
         let last = tombstones.within(after, until).take(max).last();
         last.map(|(time, ..)| *time)
     }
 
-    /// Returns one digest for each range of key hashes. A digest covers the range's tombstones in a window of table
-    /// time, and is truncated to its low half.
-    pub(crate) fn tombstone_digests(
-        &self,
-        network: &NetworkId,
-        window: (LamportTime, LamportTime),
-    ) -> Vec<u64> {
-        let network = self.networks.get(network);
-        network.map_or(Vec::new(), |network| {
-            let tombstones = &network.tombstones;
-            tombstones.digests(window, RANGE_BITS, &network.tables)
-        })
+    /// Returns this node's digests for the ranges of a request.
+    pub(crate) fn request_digests(&self, request: &ConfirmRequest) -> Vec<u64> {
+        let bits = bits_of(request);
+        match self.networks.get(&request.network) {
+            None => Vec::new(),
+            Some(_) if request.is_lasting => {
+                self.lasting_digests(&request.network, request.until, bits)
+            }
+            Some(network) => {
+                let window = (request.after, request.until);
+                network.tombstones.digests(window, bits, &network.tables)
+            }
+        }
     }
 
-    /// Compares the tombstones of a request with ours. Returns a bit mask of the ranges in which both nodes have the
-    /// same tombstones, and remembers these ranges for [`Self::release`]. Returns 0 if the request covers more than
-    /// `max` tombstones.
+    /// Compares the digests of a request with ours. Returns a bit mask of the equal ranges, and remembers the
+    /// tombstones in them for [`Self::release`], up to `max`.
     pub(crate) fn confirm(&mut self, request: &ConfirmRequest, max: usize) -> u64 {
-        let Some(network) = self.networks.get_mut(&request.network) else {
+        let Some(network) = self.networks.get(&request.network) else {
             return 0;
         };
-        let after = request.after;
-        let until = request.until;
-        let bits = request.digests.len().ilog2();
-        let tombstones = &mut network.tombstones;
-        if tombstones.within(after, until).nth(max).is_some() {
+        let index = network.index(request.is_lasting);
+        let within = || index.within(request.after, request.until);
+        if within().nth(max).is_some() {
             return 0;
         }
-        let ours = tombstones.digests((after, until), bits, &network.tables);
+        let ours = self.request_digests(request);
         let pairs = ours.iter().zip(&request.digests).zip(0..);
         let equal = pairs.filter(|((ours, theirs), _)| ours == theirs);
         let ranges = equal.fold(0, |ranges, (_, range)| ranges | 1 << range);
-        tombstones.confirmed = Some(Confirmed {
+        let bits = bits_of(request);
+        let tombstones = within().filter(|(.., key)| ranges >> range_of_key(key, bits) & 1 == 1);
+        let confirmed = Confirmed {
             by: request.node.clone(),
             round: request.round,
-            after,
-            until,
             bits,
-            ranges,
-        });
+            tombstones: tombstones.cloned().collect(),
+        };
+        if let Some(network) = self.networks.get_mut(&request.network) {
+            network.index_mut(request.is_lasting).confirmed = Some(confirmed);
+        }
         ranges
     }
 
@@ -309,18 +323,54 @@ impl Tables {
     pub(crate) fn release(&mut self, release: &Release) -> usize {
         let network = self.networks.get_mut(&release.network);
         network.map_or(0, |network| {
-            network.tombstones.release(release, &network.tables)
+            let tables = Arc::clone(&network.tables);
+            let index = network.index_mut(release.lasting_until.is_some());
+            index.release(release, &tables)
         })
     }
 
-    /// Begins a digest round. Removes the tombstones that were released more than `keep` rounds ago, and returns how many.
-    pub(crate) fn remove_released(&mut self, keep: usize) -> u64 {
-        let mut removed = 0;
-        for network in self.networks.values_mut() {
-            let count = network.tombstones.begin_round(keep, &network.tables);
-            network.entries -= count;
-            removed += count as u64;
+    /// Returns true if a record is a tombstone that this node has released some rounds ago. Its sender has missed that
+    /// release, or has restarted since.
+    pub(super) fn is_release_missed(&self, record: &TableRecord) -> bool {
+        let Some(network) = self.networks.get(&record.network) else {
+            return false;
+        };
+        let index = network.index(record.table.is_releasable(&record.network));
+        let mut latest = index.released.iter().rev().take(RELEASE_ROUNDS);
+        if !record.version.tombstone || index.released.is_empty() || !latest.all(Vec::is_empty) {
+            return false;
         }
-        removed
+        let is_released = |held: &RecordRef<'_>| {
+            let has_faded = held.body().1 <= Some(index.faded);
+            held.version() == record.version && !held.is_exchanged() && !has_faded
+        };
+        let table = network.tables.table(&record.table);
+        table.is_some_and(|it| it.inspect(record.key.as_str(), is_released) == Some(true))
     }
+
+    /// Begins a digest round. Removes the tombstones that were released more than `keep` rounds ago, and returns how many.
+    pub(crate) fn remove_released(&mut self, keep: usize, io: &mut Io) -> u64 {
+        let mut count = 0;
+        let mut stored = Vec::new();
+        for (id, network) in &mut self.networks {
+            let owned = network.tombstones.begin_round(keep, &network.tables);
+            let lasting = network
+                .lasting_tombstones
+                .begin_round(keep, &network.tables);
+            network.entries -= owned.len() + lasting.len();
+            count += owned.len() + lasting.len();
+            let names = lasting.into_iter();
+            stored.extend(names.map(|(_, table, key)| (id.clone(), table, key)));
+        }
+        for name in stored {
+            self.note_removed(name, io);
+        }
+        count as u64
+    }
+}
+
+/// Returns the number of ranges in a request, as a power of two. A request that is being built gets the most.
+fn bits_of(request: &ConfirmRequest) -> u8 {
+    let bits = request.digests.len().checked_ilog2();
+    bits.map_or(RANGE_BITS, |it| u8::try_from(it).expect("at most 6"))
 }

@@ -1,8 +1,11 @@
 //! Keeps a key in one twin of a name: decides the writes to a merged table, and which values a newer record ends.
 //!
-//! A value that was written to the merged table has a mark in its extra fields. If two twins have a key, and one of the
-//! two records is marked, every node ends the older value with a tombstone. Otherwise that value would return when the
-//! newer record is forgotten. Unmarked records do not end each other, because the library's twins are different tables.
+//! If two twins have a key, every node ends the older value with a tombstone. Otherwise that value would return when the
+//! newer record is forgotten. Each node derives this tombstone itself. None is broadcast, and a sync sends the newer
+//! value first, so no reader takes it for a delete.
+//!
+//! A value that was written to the merged table has a mark in its extra fields. An older value without the mark is set
+//! aside, unless a marked one has replaced it: its writer kept the twins apart, and did not mean to lose it.
 //!
 //! Invariant: an ending tombstone is newer than the value that it ends, and older than the record that causes it. So it
 //! never beats that record, in whichever order they reach a node.
@@ -13,27 +16,37 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::merged::newest;
 use super::table::{Expected, RecordRef, Table};
-use super::{Prepared, Tables, Write, WriteAction, WriteError, unexpected};
+use super::{Network, Prepared, Tables, Write, WriteAction, WriteError, unexpected};
 use crate::engine::context::Io;
 use crate::id::{LamportTime, NetworkId, Stamp, TableName, TableOptions, Version};
-use crate::record::{Body, TableRecord, WriteKind, value_hash};
+use crate::record::{Body, TableRecord, WriteKind};
 
 /// Extra fields of a value that was written to a merged table: field 1 is true, in the encoding of protobuf.
 const MARK: &[u8] = &[0x08, 0x01];
 
-/// Selects the twin for a write to a merged table.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+/// Selects the kind of entry for a write to a merged table, by the options of a twin.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Tenure {
-    /// A visible entry stays in its twin, and a new entry is owned.
-    #[default]
-    Unchanged,
-    /// The twin without options: the entry ends with the attachment of its writer.
-    Owned,
-    /// The stored, cluster-owned twin: only a delete ends the entry.
-    Lasting,
-    /// The twin with these options.
-    In(TableOptions),
+    /// A visible entry keeps its kind, and a new one has this kind.
+    IfNew(TableOptions),
+    /// The entry gets this kind.
+    Always(TableOptions),
+}
+
+impl Tenure {
+    /// Returns the options of the twin for a value. `held` are those of the visible entry.
+    fn options(self, held: Option<TableOptions>) -> TableOptions {
+        let (Self::IfNew(asked) | Self::Always(asked)) = self;
+        let Some(held) = held else { return asked };
+        let is_moved = match (held.is_cluster_owned, asked.is_cluster_owned) {
+            (true, true) => false,
+            (false, false) => asked.is_stored,
+            (true, false) | (false, true) => matches!(self, Self::Always(_)),
+        };
+        if is_moved { asked } else { held }
+    }
 }
 
 /// The record under a key in one twin.
@@ -69,20 +82,45 @@ impl TableRecord {
     }
 }
 
+impl Network {
+    /// Returns true if a write can go to the table of the last one without a look at the twins.
+    fn is_only_twin(&self, write: &Write, tenure: Tenure) -> bool {
+        let latest = self.latest.as_ref();
+        latest.is_some_and(|it| *it.table.name() == write.table && !it.has_twins())
+            && tenure.options(None) == write.table.options()
+            && write.action != WriteAction::DeleteKept
+    }
+}
+
 impl Tables {
-    /// Turns a write to a merged table into a record of one twin, or refuses it. Also returns the tombstones that end
-    /// the key in the other twins. The caller applies them after the record.
+    /// Turns a write to a merged table into a record of one twin, or refuses it. For the delete of a hidden entry, also
+    /// returns a tombstone for the lasting twin.
+    #[inline(always)]
     pub(crate) fn prepare_merged(
+        &self,
+        (write, tenure): (Write, Tenure),
+        stamp: Option<Stamp>,
+        now: Instant,
+        io: &Io,
+    ) -> Result<(Prepared, Option<TableRecord>), WriteError> {
+        let network = self.networks.get(&write.network);
+        if write.table.is_reserved(&write.network, write.key.as_str()) {
+            return Ok((self.prepare(write, b"", stamp, now, io)?, None));
+        }
+        let is_allowed = || !write.table.is_lasting() || self.is_staying(&write.network);
+        if network.is_none_or(|it| it.is_only_twin(&write, tenure) && is_allowed()) {
+            return Ok((self.prepare(write, MARK, stamp, now, io)?, None));
+        }
+        self.prepare_among_twins((write, tenure), stamp, now, io)
+    }
+
+    fn prepare_among_twins(
         &self,
         (mut write, tenure): (Write, Tenure),
         stamp: Option<Stamp>,
         now: Instant,
         io: &Io,
-    ) -> Result<(Prepared, Vec<TableRecord>), WriteError> {
-        if stamp.is_none() {
-            let network = write.network;
-            return Err(WriteError::NotAttached { network });
-        }
+    ) -> Result<(Prepared, Option<TableRecord>), WriteError> {
         let held = self.held_in_twins(&write.network, &write.table, write.key.as_str());
         let newest = held.last();
         let visible = newest.filter(|it| it.is_visible);
@@ -92,112 +130,113 @@ impl Tables {
         );
         write.action = unconditional(&write, newest)?;
         let is_delete = write.action == WriteAction::DeleteKept;
-        let kept = if is_delete { newest } else { visible };
-        write.table = match (tenure, kept) {
-            (Tenure::Unchanged, Some(kept)) => kept.twin.clone(),
-            (_, Some(kept)) if is_delete => kept.twin.clone(),
-            (Tenure::Unchanged | Tenure::Owned, _) => TableName::new(write.table.as_str())?,
-            (Tenure::Lasting, _) => lasting_twin(&write.table)?,
-            (Tenure::In(options), _) => TableName::with_options(write.table.as_str(), options)?,
-        };
-        let mut prepared = self.prepare(write, stamp, now, io)?;
+        let options = tenure.options(visible.map(|it| it.twin.options()));
+        match newest {
+            Some(it) if is_delete || it.twin.options() == options => write.table = it.twin.clone(),
+            _ if write.table.options() == options => {}
+            _ => write.table = TableName::with_options(write.table.as_str(), options)?,
+        }
+        if write.table.is_lasting() && !self.is_staying(&write.network) {
+            let network = write.network;
+            return Err(WriteError::Detaching { network });
+        }
+        let mut prepared = self.prepare(write, MARK, stamp, now, io)?;
         let record = &mut prepared.record;
-        if let Some(visible) = visible.filter(|_| is_update && tenure != Tenure::Lasting) {
-            record.lifetime =
-                self.lifetime_left((&record.network, &visible.twin, &record.key), now);
+        if let Some(visible) = visible {
+            let place = (&record.network, &visible.twin, &record.key);
+            if is_update {
+                record.lifetime = self.lifetime_left(place, now);
+            }
+            if !is_delete {
+                record.kind = WriteKind::Update;
+            }
         }
-        // Leave one tick free for the ending tombstones.
-        let after = newest.map(|it| it.version.time.next());
-        record.version.time = record.version.time.max(after.unwrap_or_default()).next();
-        if let Body::Value(value) = &record.body {
-            record.extra = Bytes::from_static(MARK);
-            record.version.value_hash = value_hash(MARK, value);
-            record.kind = visible.map_or(WriteKind::Create, |_| WriteKind::Update);
+        if let Some(other) = newest.filter(|it| it.twin != record.table) {
+            // Leave one tick free for the ending tombstone.
+            record.version.time = record.version.time.max(other.version.time.next().next());
         }
-        let others = held.iter().filter(|it| it.twin != record.table);
-        let others = others.filter(|it| it.has_value());
-        let mut endings: Vec<_> = others
-            .filter_map(|it| self.ending(record, &record.version, it))
-            .collect();
-        let blind = self.blind_ending(record, newest, io);
-        endings.extend(blind.filter(|it| endings.iter().all(|other| other.table != it.table)));
-        Ok((prepared, endings))
+        let is_hidden = newest.is_some_and(|it| it.is_hidden);
+        let lasting = (is_delete && is_hidden).then(|| self.lasting_tombstone(record));
+        Ok((prepared, lasting.flatten()))
     }
 
-    /// Returns a tombstone for a twin in which this node holds no value, if the write needs one.
-    fn blind_ending(
-        &self,
-        record: &TableRecord,
-        before: Option<&Held>,
-        io: &Io,
-    ) -> Option<TableRecord> {
-        let is_delete = record.version.tombstone;
-        let was_lasting = before.is_some_and(|it| it.is_visible && it.twin.is_lasting());
-        let twin = if record.table.is_lasting() && (is_delete || !was_lasting) {
-            // A node that does not merge twins may have an entry that has not arrived here.
-            TableName::new(record.table.as_str())
-        } else if is_delete && before.is_some_and(|it| it.is_hidden) {
-            // The owner may return after the tombstone in its own twin has expired.
-            lasting_twin(&record.table)
-        } else {
-            return None;
-        };
-        let twin = twin.ok()?;
+    /// Returns a second tombstone for the delete of a hidden entry. Its owner may return after the first has expired.
+    fn lasting_tombstone(&self, delete: &TableRecord) -> Option<TableRecord> {
+        let twin = delete.table.lasting().ok()?;
         // Other nodes would refuse a record beyond the limits.
-        let network = self.networks.get(&record.network)?;
-        self.check_room(network, &twin, false, io).ok()?;
+        let network = self.networks.get(&delete.network)?;
+        self.check_room(network, &twin, false).ok()?;
         let keep = self.retention.of_tombstones(&twin);
-        Some(tombstone(record, twin, just_before(&record.version), keep))
+        Some(tombstone(delete, twin, just_before(&delete.version), keep))
     }
 
-    /// Returns the tombstones for the values that a newer record in another twin ends. Call it after `record` was
-    /// applied to a table that has twins.
-    pub(crate) fn end_older_twins(&mut self, record: &TableRecord) -> Vec<TableRecord> {
-        let mut held = self.held_in_twins(&record.network, &record.table, record.key.as_str());
-        let Some(newest) = held.pop() else {
+    /// Returns the records that end the older values under the key of `record`, and that set them aside. Call it after
+    /// `record` was applied to a table that has twins.
+    pub(crate) fn end_older_twins(&self, record: &TableRecord) -> Vec<TableRecord> {
+        let (network, key) = (&record.network, record.key.as_str());
+        let mut held = self.held_in_twins(network, &record.table, key);
+        let newest = held.pop();
+        let Some(newest) = newest.filter(|_| !record.table.is_reserved(network, key)) else {
             return Vec::new();
         };
-        let mut endings = Vec::new();
+        let mut records = Vec::new();
         for older in held.into_iter().filter(Held::has_value) {
-            let ending = self.ending(record, &newest.version, &older);
-            match ending.filter(|_| newest.is_marked || older.is_marked) {
-                Some(ending) => endings.push(ending),
-                None => self.note_shadowed(&record.network, older.twin, &record.key),
+            if !older.is_marked && !newest.is_marked {
+                records.extend(self.copy_of((network, &older.twin, &record.key)));
             }
+            let version = ending_version(&newest.version, &older);
+            let keep = self.retention.of_delete(&older.twin, older.is_hidden);
+            records.push(tombstone(record, older.twin, version, keep));
         }
-        endings
+        if !records.is_empty() {
+            // Wait for the readers that may have missed the newer record.
+            drop(self.networks[network].tables.steps.write());
+        }
+        records
     }
 
-    /// Returns the tombstone that ends `older` under the key of `record`. Returns `None` if no version fits in between.
-    fn ending(&self, record: &TableRecord, newer: &Version, older: &Held) -> Option<TableRecord> {
-        let order = |it: &Version| (it.time, it.owner.clone(), it.stamp);
-        let mut version = just_before(newer);
-        if order(&version) <= order(&older.version) {
-            // An owner would refute a tombstone in its name, but entries of the cluster have none.
-            version = Version {
-                stamp: Stamp(older.version.stamp.0.next()),
-                tombstone: true,
-                value_hash: 0,
-                ..older.version.clone()
-            };
-            if !older.twin.options().is_cluster_owned || order(&version) >= order(newer) {
-                return None;
-            }
-        }
-        let keep = self.retention.of_delete(&older.twin, older.is_hidden);
-        Some(tombstone(record, older.twin.clone(), version, keep))
+    /// Returns the value that has replaced a tombstone of `table` in another twin, as it is sent.
+    pub(crate) fn successor_of(
+        &self,
+        tombstone: &TableRecord,
+        now: Instant,
+    ) -> Option<TableRecord> {
+        let (network, key) = (&tombstone.network, tombstone.key.as_str());
+        let twins = self.networks.get(network)?.tables.twins(&tombstone.table);
+        let twin = newest(&twins, key).filter(|it| *it.name() != tombstone.table)?;
+        let record = twin.inspect(key, |held| self.export(network, twin.name(), held, now))??;
+        matches!(record.body, Body::Value(_)).then_some(record)
     }
 
     /// Returns the records of all twins under a key, the newest one last.
     fn held_in_twins(&self, network: &NetworkId, name: &TableName, key: &str) -> Vec<Held> {
         let network = self.networks.get(network);
-        let twins = network.map_or(Vec::new(), |it| it.tables.merged(name).twins());
+        let twins = network.map(|it| it.tables.twins(name)).unwrap_or_default();
         let held = twins
             .iter()
             .filter_map(|twin| twin.inspect(key, |record| Held::of(twin, record)));
         let mut held: Vec<Held> = held.collect();
         held.sort_by(|a, b| a.version.cmp(&b.version));
         held
+    }
+}
+
+/// Returns the version of the tombstone that ends `older`.
+fn ending_version(newer: &Version, older: &Held) -> Version {
+    let order = |it: &Version| (it.time, it.owner.clone(), it.stamp);
+    let version = just_before(newer);
+    if order(&version) > order(&older.version) {
+        return version;
+    }
+    Version {
+        // A tombstone with the very version of a lasting value would set that aside.
+        stamp: match older.twin.is_lasting() {
+            true => Stamp(older.version.stamp.0.next()),
+            false => older.version.stamp,
+        },
+        tombstone: true,
+        value_hash: 0,
+        ..older.version.clone()
     }
 }
 
@@ -228,11 +267,6 @@ fn unconditional(write: &Write, newest: Option<&Held>) -> Result<WriteAction, Wr
         }
         (_, _) => Err(unexpected(place, Expected::Visible)),
     }
-}
-
-fn lasting_twin(name: &TableName) -> Result<TableName, crate::id::NameError> {
-    let options = TableOptions::default().stored().cluster_owned();
-    TableName::with_options(name.as_str(), options)
 }
 
 /// Returns the version of a tombstone that the writer of `version` could have written one tick earlier.

@@ -72,7 +72,7 @@ pub enum WriteAction {
         /// The versions that may be deleted.
         versions: Vec<VersionTag>,
     },
-    /// Applies an action to the [merged table](super::MergedTable), and ends the key in all twins but one.
+    /// Applies an action to the [merged table](super::MergedTable), whatever the options of [`Write::table`] are.
     Merged(Box<Self>, Tenure),
     /// Applies an action, and gives its value this time to live. So a conditional write can set one. It goes inside
     /// [`WriteAction::Merged`], and never around it.
@@ -86,8 +86,10 @@ pub struct Accepted {
     pub kind: WriteKind,
     /// The new version of the entry or of its tombstone.
     pub version: Version,
-    /// True if the write went to a stored, cluster-owned table.
-    pub is_lasting: bool,
+    /// The twin to which the write went.
+    pub table: TableName,
+    /// The time to live of the entry, if it has one.
+    pub ttl: Option<Duration>,
 }
 
 /// Why a local write has failed. State is unchanged except in the case of [`WriteError::NotStored`].
@@ -127,6 +129,12 @@ pub enum WriteError {
     /// This node is not attached to the network; `join_network` attaches it.
     #[error("this node is not attached to network {network}, join the network first")]
     NotAttached {
+        /// The network.
+        network: NetworkId,
+    },
+    /// This node is about to detach from the network, so it could not hand a lasting entry over.
+    #[error("this node is detaching from network {network}, so it takes no lasting entries")]
+    Detaching {
         /// The network.
         network: NetworkId,
     },
@@ -212,12 +220,13 @@ impl Tables {
 
     /// Turns a write of this node into a record, or refuses it.
     ///
-    /// `stamp` is the stamp of this node's attachment, `None` if it is not attached.
+    /// `extra` are the extra fields of a value. `stamp` is the stamp of this node's attachment, `None` if it is not attached.
     // Otherwise each write copies its large arguments and its result several times.
     #[inline(always)]
     pub(crate) fn prepare(
         &self,
         write: Write,
+        extra: &'static [u8],
         stamp: Option<Stamp>,
         now: Instant,
         io: &Io,
@@ -269,9 +278,9 @@ impl Tables {
             WriteKind::Delete if is_hidden => Expected::Anything,
             WriteKind::Update | WriteKind::Delete => Expected::Visible,
         };
-        self.check_place(network, place, expected, io)?;
+        self.check_place(network, place, expected)?;
         self.check_memory(place, &body)?;
-        let version = self.next_version((place, &body), stamp, amended, io);
+        let version = self.next_version((place, &body, extra), stamp, amended, io);
         let keep = || self.retention.of_delete(&write.table, is_hidden);
         let record = TableRecord {
             residual: version.tombstone.then(keep),
@@ -279,7 +288,7 @@ impl Tables {
             table: write.table,
             key: write.key,
             lifetime,
-            extra: Bytes::new(),
+            extra: Bytes::from_static(if version.tombstone { b"" } else { extra }),
             version,
             kind,
             body,
@@ -290,7 +299,7 @@ impl Tables {
     /// Returns the version of a write. An amendment follows the version that it amends directly.
     fn next_version(
         &self,
-        (place, body): ((&NetworkId, &TableName, &Key), &Body),
+        (place, body, extra): ((&NetworkId, &TableName, &Key), &Body, &[u8]),
         stamp: Stamp,
         amended: Option<Version>,
         io: &Io,
@@ -308,7 +317,7 @@ impl Tables {
             stamp,
             tombstone: *body == Body::Tombstone,
             value_hash: match body {
-                Body::Value(value) => value_hash(b"", value),
+                Body::Value(value) => value_hash(extra, value),
                 Body::Stub | Body::Tombstone => 0,
             },
         }
@@ -381,7 +390,6 @@ impl Tables {
         network: &Network,
         place: (&NetworkId, &TableName, &Key),
         expected: Expected,
-        io: &Io,
     ) -> Result<(), WriteError> {
         let (_, table, key) = place;
         let latest = network.latest.as_ref();
@@ -390,7 +398,7 @@ impl Tables {
             return Ok(());
         }
         let room = match expected {
-            Expected::NotVisible => self.check_room(network, table, true, io),
+            Expected::NotVisible => self.check_room(network, table, true),
             Expected::Anything | Expected::Visible => Ok(()),
         };
         if has_table && room.is_ok() {

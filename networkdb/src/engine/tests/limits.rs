@@ -159,7 +159,11 @@ fn node_without_memory_neither_syncs_in_circles_nor_misses_anything_in_the_end()
     assert!(net.stats(1).refused_memory > 0);
     let before = net.stats(1).sync_records_received;
     net.run(120_000);
-    assert_eq!(net.stats(1).sync_records_received, before, "it syncs again");
+    let received = net.stats(1).sync_records_received - before;
+    assert!(
+        received <= 100 * 120 / 9,
+        "more than a sync in 9 s: {received}"
+    );
 
     for number in 10..100 {
         let (table, key) = (

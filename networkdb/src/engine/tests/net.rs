@@ -188,6 +188,7 @@ impl Net {
             | Output::DuplicateId { .. }
             | Output::Persist
             | Output::SaveRecords
+            | Output::CopyRequested
             | Output::RenewBootId) => self.notices.push((from, notices)),
         }
     }

@@ -38,6 +38,7 @@ fn gist(message: &Message) -> Option<(&'static str, usize)> {
         | Message::ConfirmRequest(_)
         | Message::ConfirmResponse(_)
         | Message::Release(_)
+        | Message::CopyRequest(_)
         | Message::StoreRequest(_)
         | Message::StoreResponse(_)
         | Message::Refusal(_) => None,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::net::Net;
+use super::net::{Net, addr};
 use super::rules::{REAP, Rig, dead, live, other, stamp};
 use super::*;
 use crate::id::{Key, TableName, TableOptions};
@@ -13,6 +13,14 @@ use crate::wire::Message;
 const OWNED: usize = 0;
 const CLUSTER_OWNED: usize = 2;
 const LASTING: usize = 3;
+
+const PLAIN: TableOptions = TableOptions {
+    is_stored: false,
+    is_cluster_owned: false,
+};
+const KEEP_KIND: Tenure = Tenure::IfNew(PLAIN);
+const AS_OWNED: Tenure = Tenure::Always(PLAIN);
+const AS_LASTING: Tenure = Tenure::Always(PLAIN.stored().cluster_owned());
 
 fn twin(options: usize) -> TableName {
     place("k").0.twins().nth(options).unwrap()
@@ -45,7 +53,11 @@ fn text(found: Lookup) -> Option<String> {
 /// Returns the value of a key in the merged table.
 fn shown(engine: &Engine, key: &str) -> Option<String> {
     let tables = engine.store().network(&network()).unwrap();
-    text(tables.merged(&twin(OWNED)).lookup(key).0)
+    text(
+        tables
+            .merged(&twin(OWNED))
+            .inspect(key, |_, it| it.lookup())?,
+    )
 }
 
 /// Returns the value of the key `k` in one twin.
@@ -84,13 +96,13 @@ impl Rig {
 #[test]
 fn write_without_a_choice_keeps_the_twin_of_a_visible_entry() {
     let mut rig = Rig::new();
-    let unchanged = |value| merged(put(value), Tenure::Unchanged);
+    let unchanged = |value| merged(put(value), KEEP_KIND);
     rig.write(CLUSTER_OWNED, put("10")).unwrap();
     let accepted = rig.write(OWNED, unchanged("50")).unwrap();
     assert_eq!(accepted.kind, WriteKind::Update);
     assert_eq!(shown_in(&rig.engine, CLUSTER_OWNED).unwrap(), "50");
     assert_eq!(shown_in(&rig.engine, OWNED), None);
-    let delete = merged(WriteAction::DeleteKept, Tenure::Unchanged);
+    let delete = merged(WriteAction::DeleteKept, KEEP_KIND);
     rig.write(OWNED, delete).unwrap();
     assert_eq!(shown_in(&rig.engine, CLUSTER_OWNED), None);
     let accepted = rig.write(OWNED, unchanged("new")).unwrap();
@@ -103,7 +115,7 @@ fn conditions_apply_to_the_newest_record() {
     let mut rig = Rig::new();
     let old = rig.write(OWNED, put("old")).unwrap().version.tag();
     let new = rig.write(LASTING, put("new")).unwrap().version.tag();
-    let mut attempt = |action| rig.write(OWNED, merged(action, Tenure::Owned));
+    let mut attempt = |action| rig.write(OWNED, merged(action, AS_OWNED));
     let created = attempt(WriteAction::Create("v".into()));
     assert!(matches!(created, Err(WriteError::Exists { .. })));
     let delete = |version| WriteAction::DeleteIf {
@@ -119,16 +131,18 @@ fn conditions_apply_to_the_newest_record() {
 
 #[test]
 fn conditional_write_keeps_an_expiry() {
-    let mut rig = Rig::new();
-    let timed = WriteAction::PutFor {
-        value: "1".into(),
-        lifetime: REAP,
-    };
-    rig.write(CLUSTER_OWNED, timed).unwrap();
-    let update = merged(WriteAction::Update("2".into()), Tenure::Unchanged);
-    rig.write(OWNED, update).unwrap();
-    rig.engine.end_lifetimes(rig.now + REAP);
-    assert_eq!(shown(&rig.engine, "k"), None);
+    for tenure in [KEEP_KIND, AS_LASTING, AS_OWNED] {
+        let mut rig = Rig::new();
+        let timed = WriteAction::PutFor {
+            value: "1".into(),
+            lifetime: REAP,
+        };
+        rig.write(CLUSTER_OWNED, timed).unwrap();
+        let update = merged(WriteAction::Update("2".into()), tenure);
+        assert_eq!(rig.write(OWNED, update).unwrap().ttl, Some(REAP));
+        rig.engine.end_lifetimes(rig.now + REAP);
+        assert_eq!(shown(&rig.engine, "k"), None, "{tenure:?}");
+    }
 }
 
 #[test]
@@ -141,8 +155,8 @@ fn longest_name_has_no_lasting_twin() {
         };
         rig.engine.perform(write, rig.now)
     };
-    assert!(matches!(attempt(Tenure::Lasting), Err(WriteError::Name(_))));
-    assert!(attempt(Tenure::Owned).is_ok());
+    assert!(matches!(attempt(AS_LASTING), Err(WriteError::Name(_))));
+    assert!(attempt(AS_OWNED).is_ok());
 }
 
 #[test]
@@ -150,7 +164,7 @@ fn moved_key_is_one_update_on_every_node() {
     for bytes in [1, 5_000] {
         let mut net = Net::attached(3, &Config::lan());
         net.engines.iter_mut().for_each(|it| it.set_watching(true));
-        let tenures = [Tenure::Owned, Tenure::Lasting, Tenure::Lasting];
+        let tenures = [AS_OWNED, AS_LASTING, AS_LASTING];
         for (step, tenure) in tenures.into_iter().cycle().take(7).enumerate() {
             let value = step.to_string().repeat(bytes);
             net.clear_messages();
@@ -173,7 +187,7 @@ fn lasting_value_that_was_overwritten_elsewhere_does_not_return() {
     // A node that counts its writes takes the very next tick.
     for ticks in [0, 1, 2, 1_000] {
         let mut rig = Rig::with_peer();
-        let lasting = rig.write(OWNED, merged(put("old"), Tenure::Lasting));
+        let lasting = rig.write(OWNED, merged(put("old"), AS_LASTING));
         let time = lasting.unwrap().version.time.0 + ticks;
         rig.receive(&Message::Table(live("z", stamp(1), time, "k", "new")));
         assert_eq!(shown(&rig.engine, "k").unwrap(), "new", "{ticks}");
@@ -186,37 +200,65 @@ fn lasting_value_that_was_overwritten_elsewhere_does_not_return() {
 #[test]
 fn lasting_write_ends_an_entry_that_arrives_later() {
     let mut rig = Rig::with_peer();
-    rig.write(OWNED, merged(put("new"), Tenure::Lasting))
-        .unwrap();
-    assert_eq!(rig.lookup("k"), Lookup::Deleted);
-    rig.pass(2 * REAP);
-    assert_eq!(rig.lookup("k"), Lookup::Absent);
+    rig.write(OWNED, merged(put("new"), AS_LASTING)).unwrap();
+    assert_eq!(rig.engine.network_stats(&network()).unwrap().entries, 1);
     rig.receive(&Message::Table(live("z", stamp(1), 3, "k", "stale")));
     assert_eq!(rig.lookup("k"), Lookup::Deleted);
     assert_eq!(shown(&rig.engine, "k").unwrap(), "new");
 }
 
 #[test]
-fn twins_of_the_library_do_not_end_each_other() {
-    let mut rig = Rig::with_peer();
-    rig.write(LASTING, put("first")).unwrap();
-    rig.write(OWNED, put("second")).unwrap();
-    rig.write(OWNED, WriteAction::Delete).unwrap();
-    assert_eq!(shown_in(&rig.engine, LASTING).unwrap(), "first");
-    assert_eq!(shown(&rig.engine, "k"), None);
-    rig.outputs();
-    rig.pass(2 * REAP);
-    assert_eq!(shown(&rig.engine, "k").unwrap(), "first");
-    let changes = merged_changes(&rig.outputs());
-    let values: Vec<_> = changes.into_iter().map(|it| it.value).collect();
-    assert_eq!(values, [Some("first".into())]);
+fn older_of_two_values_from_before_the_upgrade_is_set_aside() {
+    for (older, newer) in [(LASTING, OWNED), (OWNED, CLUSTER_OWNED), (1, LASTING)] {
+        let mut rig = Rig::with_peer();
+        rig.write(older, put("first")).unwrap();
+        rig.write(newer, put("second")).unwrap();
+        assert_eq!(shown(&rig.engine, "k").unwrap(), "second");
+        rig.write(newer, WriteAction::Delete).unwrap();
+        rig.pass(2 * REAP);
+        assert_eq!(shown(&rig.engine, "k"), None);
+        let aside = twin(OWNED).set_aside();
+        let found = rig.engine.store().lookup(&network(), &aside, &place("k").1);
+        assert_eq!(text(found).unwrap(), "first");
+    }
+}
+
+#[test]
+fn moved_key_is_no_delete_for_a_node_that_gets_it_by_sync_or_refuses_it() {
+    for (first, second) in [(AS_OWNED, AS_LASTING), (AS_LASTING, AS_OWNED)] {
+        for is_full in [false, true] {
+            let mut net = Net::attached(1, &Config::lan());
+            net.add(&Config {
+                memory_max: 512 << 10,
+                ..Config::lan()
+            });
+            net.engines[1].join(addr(0), 0, net.now);
+            net.run(100);
+            net.engines[1].join_network(&network(), net.now).unwrap();
+            let large = "x".repeat(60_000);
+            let put_all = |net: &mut Net, value: &str, tenure| {
+                for key in 0..if is_full { 40 } else { 8 } {
+                    let write = write(OWNED, &key.to_string(), merged(put(value), tenure));
+                    net.engines[0].perform(write, net.now).unwrap();
+                }
+                net.run(30_000);
+            };
+            put_all(&mut net, "old", first);
+            net.engines[1].set_watching(true);
+            put_all(&mut net, &large, second);
+            let changes = merged_changes(net.notices.iter().map(|it| &it.1));
+            assert!(changes.len() >= 8, "{} changes", changes.len());
+            assert!(changes.iter().all(|it| it.value.is_some()), "{second:?}");
+            assert_eq!(net.stats(1).refused_memory > 0, is_full);
+        }
+    }
 }
 
 #[test]
 fn deleted_hidden_entry_does_not_return_with_its_owner() {
     let entry = Message::Table(live("z", stamp(1), 60, "k", "v"));
     let of_library = WriteAction::DeleteKept;
-    for delete in [of_library.clone(), merged(of_library, Tenure::Unchanged)] {
+    for delete in [of_library.clone(), merged(of_library, KEEP_KIND)] {
         let mut rig = Rig::with_peer();
         rig.receive(&entry);
         rig.lose(&other(1));
@@ -266,10 +308,10 @@ proptest! {
             let value = step.to_string();
             let action = match kind {
                 0 => put(&value),
-                1 => merged(put(&value), Tenure::Owned),
-                2 => merged(put(&value), Tenure::Lasting),
-                3 => merged(put(&value), Tenure::Unchanged),
-                _ => merged(WriteAction::DeleteKept, Tenure::Unchanged),
+                1 => merged(put(&value), AS_OWNED),
+                2 => merged(put(&value), AS_LASTING),
+                3 => merged(put(&value), KEEP_KIND),
+                _ => merged(WriteAction::DeleteKept, KEEP_KIND),
             };
             if let Ok(made) = net.engines[node].perform(write(OWNED, "k", action), net.now) {
                 written.insert(made.version, (kind < 4).then_some(value));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Cluster, Saved};
 use crate::db::Db;
 use crate::engine::Persistent;
-use crate::id::{Epoch, NodeName, TableOptions};
+use crate::id::{Epoch, NodeName};
 use crate::identity::NodeKey;
 use crate::node::fabric::Fabric;
 use crate::node::state_dir::State;
@@ -25,9 +25,8 @@ impl Disk {
     /// Returns the disk as it is after the loss of the node's key. If `name` is given, the node is also renamed.
     #[must_use]
     pub fn with_new_key(mut self, secret: [u8; 32], name: Option<NodeName>) -> Self {
-        let is_shared = |it: TableOptions| it.is_stored && it.is_cluster_owned;
         let records = &mut self.saved.records;
-        records.retain(|it| is_shared(it.table.options()));
+        records.retain(|it| it.table.options().is_cluster_owned);
         if let Some(last) = &mut self.state.last_run {
             last.epoch = Epoch(0);
             let is_kept = |network: &_| records.iter().any(|it| it.network == *network);

@@ -82,7 +82,7 @@ impl WatchFilter {
     /// Lists the tables of a network that the watch selects, sorted by name. They need not exist.
     pub(super) fn tables_of(&self, tables: &NetworkTables) -> Vec<TableName> {
         if let Some(only) = &self.table {
-            return Vec::from_iter(self.shown(only).filter(|it| !it.is_local()));
+            return Vec::from_iter(self.shown(only).filter(|it| !it.is_internal()));
         }
         let tables = tables.tables();
         let names = tables.iter().filter_map(|it| self.shown(it.name()));
@@ -96,7 +96,7 @@ impl WatchFilter {
     fn shown(&self, table: &TableName) -> Option<TableName> {
         if !self.is_merged {
             let is_selected = self.table.as_ref().is_none_or(|only| only == table);
-            return is_selected.then(|| table.clone());
+            return (is_selected && !table.is_internal()).then(|| table.clone());
         }
         let only = self.table.as_ref();
         let is_selected = only.is_none_or(|only| only.as_str() == table.as_str());

@@ -23,6 +23,8 @@ struct Rig {
     engine: Engine,
     history: History,
     exact_max: usize,
+    /// Size of a chunk of the snapshot.
+    room: usize,
     keys: KeyFilter,
     /// The client's end, without which the watcher gets no events.
     watch: Option<Watch>,
@@ -45,6 +47,7 @@ impl Rig {
             engine,
             history: History::new(7),
             exact_max,
+            room: usize::MAX,
             keys: KeyFilter::All,
             watch: None,
             watcher: None,
@@ -110,7 +113,7 @@ impl Rig {
         let tables = (&**self.engine.store(), &**self.engine.roster());
         watcher
             .shared
-            .queue_snapshot(tables, self.history.position());
+            .queue_snapshot(tables, self.history.position(), self.room);
         let item = watcher.shared.pending.lock().pop();
         let (event, position) = match item {
             None => return false,
@@ -195,11 +198,12 @@ proptest! {
     #[test]
     fn watch_of_some_keys_equals_them_after_writes_between_the_chunks_of_its_snapshot(
         steps in prop::collection::vec((0..2_400_u32, any::<bool>(), 0..40_usize), 150),
+        room in prop_oneof![Just(usize::MAX), 0..40_usize],
     ) {
         let exact = KeyFilter::Exact(key_of(steps[149].0));
         for keys in [KeyFilter::All, KeyFilter::Prefix("k1".to_owned()), exact] {
             let mut rig = Rig::new(PENDING_EXACT);
-            rig.keys = keys;
+            (rig.keys, rig.room) = (keys, room);
             (0..2_200).for_each(|key| rig.run(&Step::Put(key)));
             for (key, is_put, count) in steps.iter().copied() {
                 rig.run(&Step::Read(count));

@@ -43,11 +43,12 @@ impl Walk {
     }
 
     /// Passes the next entries to `queue`, until that returns false or the snapshot is done. Also pauses while the keys
-    /// of a table are being sorted.
+    /// of a table are being sorted. One call of `queue` gets at most `room` bytes of values, or one entry.
     pub(super) fn advance(
         &mut self,
         filter: &WatchFilter,
         store: &Store,
+        room: usize,
         mut queue: impl FnMut(Vec<TableChange>) -> bool,
     ) {
         for network in filter.networks_of(store) {
@@ -60,18 +61,17 @@ impl Walk {
                     Self::At(at, of, place) if (&network, name) == (at, of) => place.clone(),
                     Self::At(..) | Self::NotStarted | Self::Done => Place::Start,
                 };
-                let table = match filter.is_merged {
-                    true => tables.merged(name),
-                    false => tables.unmerged(name),
-                };
+                let table = tables.view(name, filter.is_merged);
                 while place != Place::End {
                     let mut entries = Vec::new();
-                    let next = place.step(&table, &filter.keys, |record| {
-                        entries.extend(creation(&network, name, record));
+                    let next = place.step(&table, &filter.keys, |twin, record| {
+                        entries.extend(creation(&network, name, twin, record));
                     });
                     let is_sorting = next == place;
-                    place = next;
-                    if !queue(entries) || is_sorting {
+                    let cut = cut(&mut entries, &filter.keys, room);
+                    let is_full = cut.is_some();
+                    place = cut.unwrap_or(next);
+                    if !queue(entries) || is_sorting || is_full {
                         *self = Self::At(network, name.clone(), place);
                         return;
                     }
@@ -97,9 +97,8 @@ impl Place {
         &self,
         table: &MergedTable<'_>,
         keys: &KeyFilter,
-        mut each: impl FnMut(&RecordRef<'_>),
+        mut each: impl FnMut(&TableName, &RecordRef<'_>),
     ) -> Self {
-        let mut each = |_: &TableName, record: &RecordRef<'_>| each(record);
         match keys {
             KeyFilter::Exact(key) => {
                 table.inspect(key.as_str(), each);
@@ -132,8 +131,37 @@ impl Place {
     }
 }
 
+/// Drops the last entries of a step if its values have more than `room` bytes. Returns the place after the others.
+fn cut(entries: &mut Vec<TableChange>, keys: &KeyFilter, room: usize) -> Option<Place> {
+    let bytes = |entry: &TableChange| entry.value.as_ref().map_or(0, |it| it.len());
+    if entries.iter().map(bytes).sum::<usize>() <= room {
+        return None;
+    }
+    let is_by_key = matches!(keys, KeyFilter::Prefix(prefix) if !prefix.is_empty());
+    if !is_by_key {
+        entries.sort_unstable_by_key(|it| key_position(&it.key));
+    }
+    let mut sum = 0;
+    let last = entries.windows(2).position(|pair| {
+        sum += bytes(&pair[0]);
+        let has_gap = is_by_key || key_position(&pair[0].key) < key_position(&pair[1].key);
+        has_gap && sum + bytes(&pair[1]) > room
+    })?;
+    let place = match is_by_key {
+        true => Place::AfterKey(entries[last].key.clone()),
+        false => Place::BeforeHash(key_position(&entries[last + 1].key)),
+    };
+    entries.truncate(last + 1);
+    Some(place)
+}
+
 /// Returns the change that creates a visible entry.
-fn creation(network: &NetworkId, table: &TableName, record: &RecordRef<'_>) -> Option<TableChange> {
+fn creation(
+    network: &NetworkId,
+    table: &TableName,
+    twin: &TableName,
+    record: &RecordRef<'_>,
+) -> Option<TableChange> {
     Some(TableChange {
         value: Some(record.value()?.to_vec().into()),
         network: network.clone(),
@@ -143,6 +171,7 @@ fn creation(network: &NetworkId, table: &TableName, record: &RecordRef<'_>) -> O
         removal: None,
         removed_owner: None,
         version: record.version(),
+        lifespan: record.lifespan(twin),
         audience: Audience::All,
     })
 }

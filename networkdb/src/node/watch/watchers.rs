@@ -5,19 +5,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{KeyFilter, PENDING_BYTES_MAX, WatchEvent, WatchFilter, Watcher};
+use super::{KeyFilter, PENDING_BYTES_MAX, WatchEvent, WatchFilter, Watcher, bytes_of};
 
 /// A byte that no UTF-8 text has.
 const SEPARATOR: u8 = 0xff;
 
 /// Events between two removals of ended watches, for each open one.
 const EVENTS_PER_WATCHER: usize = 8;
-/// Maximum size of all queues together. Above it, the longest queues are dropped until half of it is left. A value
-/// counts in each queue that has it.
-const QUEUED_BYTES_MAX: usize = 8 * PENDING_BYTES_MAX;
+/// Bounds of the size of all queues together.
+const QUEUED_BYTES: (usize, usize) = (2 << 20, 8 * PENDING_BYTES_MAX);
+/// Largest size of one chunk of a snapshot.
+const CHUNK_BYTES_MAX: usize = 256 << 10;
+/// Size of an event without its key and values.
+const EVENT_BYTES: usize = size_of::<WatchEvent>();
 
 /// All watchers of a node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Watchers {
     by_path: BTreeMap<Vec<u8>, Vec<Watcher>>,
     /// The lengths that the keys of `by_path` have.
@@ -27,9 +30,36 @@ pub(crate) struct Watchers {
     until_sweep: usize,
     /// Size of all queues when they were last added up, plus that of the events since.
     queued_bytes: usize,
+    /// Maximum of `queued_bytes`. Above it, the longest queues are dropped until half of it is left.
+    budget: usize,
+    /// Number of watchers, with those that have ended since the last sweep.
+    count: usize,
+}
+
+impl Default for Watchers {
+    fn default() -> Self {
+        Self::within(usize::MAX)
+    }
 }
 
 impl Watchers {
+    /// Returns no watchers, with their share of the memory that the tables may use.
+    pub(crate) fn within(memory_max: usize) -> Self {
+        Self {
+            by_path: BTreeMap::new(),
+            lengths: BTreeSet::new(),
+            until_sweep: 0,
+            queued_bytes: 0,
+            budget: (memory_max / 8).clamp(QUEUED_BYTES.0, QUEUED_BYTES.1),
+            count: 0,
+        }
+    }
+
+    /// Returns the size of the next chunk of a snapshot.
+    pub(crate) fn chunk_bytes(&self) -> usize {
+        CHUNK_BYTES_MAX.min(self.budget / 4 / (self.count + 1))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.by_path.is_empty()
     }
@@ -37,32 +67,47 @@ impl Watchers {
     pub(crate) fn add(&mut self, watcher: Watcher) {
         let path = path_of(&watcher.shared.filter);
         self.lengths.insert(path.len());
+        self.count += 1;
         self.by_path.entry(path).or_default().push(watcher);
         self.sweep_if_due();
     }
 
     /// Queues an event for each watcher that selects it.
     pub(crate) fn push(&mut self, event: &WatchEvent, number: u64) {
-        let mut bytes = self.queued_bytes;
-        self.each_candidate(event, |watcher| bytes += watcher.push(event, number));
-        self.queued_bytes = bytes;
-        if bytes > QUEUED_BYTES_MAX {
+        let mut queues = 0;
+        self.each_candidate(event, |it| queues += usize::from(it.push(event, number)));
+        if queues > 0 {
+            // The queues share the values.
+            self.queued_bytes += bytes_of(event) + (queues - 1) * EVENT_BYTES;
+        }
+        if self.queued_bytes > self.budget {
             self.drop_longest_queues();
         }
         self.sweep_if_due();
     }
 
+    /// Adds up the queues from the shortest one on, and drops those beyond half of the budget. The queues of one path
+    /// have the same last events, so their values count once.
     fn drop_longest_queues(&mut self) {
-        let mut queues = Vec::from_iter(self.by_path.values().flatten().map(|it| &it.shared));
-        queues.sort_by_cached_key(|it| it.pending.lock().bytes);
+        let paths = self.by_path.values().enumerate();
+        let queues = paths.flat_map(|(path, all)| all.iter().map(move |it| (path, &it.shared)));
+        let mut queues = Vec::from_iter(queues);
+        queues.sort_by_cached_key(|it| it.1.pending.lock().bytes);
+        let mut counted = vec![0; self.by_path.len()];
         self.queued_bytes = 0;
-        for shared in queues {
+        for (path, shared) in queues {
             let mut pending = shared.pending.lock();
-            if self.queued_bytes + pending.bytes > QUEUED_BYTES_MAX / 2 {
+            let events = pending.queue.len() * EVENT_BYTES;
+            let values = pending.bytes.saturating_sub(events);
+            let more = events + values.saturating_sub(counted[path]);
+            // A single event is no sign of a slow watcher.
+            if self.queued_bytes + more > self.budget / 2 && pending.queue.len() > 1 {
                 pending.resync();
                 shared.changed.notify_one();
+            } else {
+                self.queued_bytes += more;
+                counted[path] = values.max(counted[path]);
             }
-            self.queued_bytes += pending.bytes;
         }
     }
 
@@ -88,8 +133,8 @@ impl Watchers {
                 !watchers.is_empty()
             });
             self.lengths = self.by_path.keys().map(Vec::len).collect();
-            let watchers = self.by_path.values().map(Vec::len).sum::<usize>();
-            self.until_sweep = EVENTS_PER_WATCHER * watchers;
+            self.count = self.by_path.values().map(Vec::len).sum();
+            self.until_sweep = EVENTS_PER_WATCHER * self.count;
         }
     }
 }
@@ -188,7 +233,7 @@ mod tests {
 
     #[test]
     fn many_stalled_watchers_are_resynced_and_one_that_reads_is_not() {
-        let mut watchers = Watchers::default();
+        let mut watchers = Watchers::within(64 << 20);
         let watches = Vec::from_iter((0..100).map(|_| add(&mut watchers, WatchFilter::default())));
         let pending = |number: usize| watches[number].shared.pending.lock();
         (0..100).for_each(|number| pending(number).walk = Walk::Done);
@@ -197,9 +242,9 @@ mod tests {
         for number in 0..30 {
             watchers.push(&WatchEvent::Change(large.clone()), number);
             assert!(pending(0).pop().is_some());
-            assert!((0..100).map(|it| pending(it).bytes).sum::<usize>() <= QUEUED_BYTES_MAX);
+            assert!((0..100).all(|it| pending(it).bytes <= 8 << 20));
+            assert_eq!((1..100).all(|it| pending(it).needs_resync), number >= 7);
         }
-        assert!((1..100).any(|it| pending(it).needs_resync));
     }
 
     #[test]

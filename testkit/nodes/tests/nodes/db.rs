@@ -308,25 +308,20 @@ async fn value_that_cannot_be_decoded_stops_no_reader() {
 }
 
 #[tokio::test]
-async fn tables_with_other_options_are_other_tables() {
+async fn only_owned_entries_end_with_their_writer() {
     let [(_, first), (second_db, second)] = nodes().await;
     let options = TableOptions::default().cluster_owned();
-    let kept = first.table_with::<u32>("t", options).unwrap();
-    let plain = numbers(&first);
-    let written = second.table_with::<u32>("t", options).unwrap();
-    written.put("k", &1).await.unwrap();
-    let written = numbers(&second);
-    written.put("k", &2).await.unwrap();
-    wait_for("both entries", || {
-        value(&kept, "k") == Some(1) && value(&plain, "k") == Some(2)
-    })
-    .await;
-    let mut watch = plain.watch("").await.unwrap();
-    assert_eq!(next_put(&mut watch).await, ("k".to_owned(), 2));
+    let lasting = second.table_with::<u32>("t", options).unwrap();
+    lasting.put("kept", &1).await.unwrap();
+    numbers(&second).put("owned", &2).await.unwrap();
+    let table = numbers(&first);
+    wait_for("both entries", || table.len() == 2).await;
+    let mut watch = table.watch("owned").await.unwrap();
+    assert_eq!(next_put(&mut watch).await, ("owned".to_owned(), 2));
     second_db.close().await;
     let removed = next_removed(&mut watch).await;
-    assert_eq!(removed, ("k".to_owned(), Removal::OwnerLeft));
-    assert_eq!(value(&kept, "k"), Some(1));
+    assert_eq!(removed, ("owned".to_owned(), Removal::OwnerLeft));
+    assert_eq!(value(&table, "kept"), Some(1));
 }
 
 #[tokio::test]

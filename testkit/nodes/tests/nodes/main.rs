@@ -7,6 +7,7 @@ mod db;
 mod first_read;
 mod format_1;
 mod identity;
+mod kinds;
 mod members;
 mod node;
 mod operating;

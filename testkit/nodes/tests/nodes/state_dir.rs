@@ -177,6 +177,7 @@ async fn confirmed_write_is_in_the_files_of_the_next_start() {
     let second = Db::builder().state_dir(&dir).start().await;
     assert!(second.unwrap_err().to_string().contains("is locked"));
     fs::write(dir.join("key"), "other").unwrap();
+    db.attached("net").unwrap().discard().await.unwrap();
     db.leave().await;
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "only the lock");
 }

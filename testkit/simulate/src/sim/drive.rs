@@ -153,6 +153,8 @@ impl Sim {
                 }
             }
             Output::SaveRecords => self.schedule(self.now + SAVE_DELAY, number, Event::Save),
+            // No simulated node offers a copy.
+            Output::CopyRequested => {}
             Output::RenewBootId => {
                 let random = self.rng.random();
                 self.nodes[number].seal.renew(random);

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use networkdb::internal::Storage;
 use networkdb::internal::engine::{
     AttachmentRecord, Body, Decision, Digest, Input, Member, NodeRecord, StreamId, TableRecord,
     WriteKind, forged_packet, value_hash,
@@ -168,6 +169,7 @@ impl Hostile<'_> {
                 after: LamportTime(0),
                 until: LamportTime(self.number(1_000)),
                 digests: vec![0; 1 << self.rng.random_range(0..=6)],
+                is_lasting: round == 1,
             }),
             1 => Message::ConfirmResponse(ConfirmResponse {
                 network,
@@ -181,6 +183,7 @@ impl Hostile<'_> {
                 node,
                 round,
                 ranges: u64::MAX,
+                lasting_until: (round == 1).then_some(LamportTime(u64::MAX)),
             }),
         }
     }
@@ -246,6 +249,7 @@ impl Hostile<'_> {
             addr,
             left: self.rng.random_bool(0.3),
             protocol: self.rng.random(),
+            storage: Storage::Offered,
         };
         let cluster = &self.sim.setup.config.cluster;
         NodeRecord {
@@ -266,6 +270,7 @@ impl Hostile<'_> {
             addr: self.sim.nodes[node].addr,
             left: false,
             protocol: 2,
+            storage: Storage::Memory,
         };
         let key = if self.rng.random_bool(0.5) {
             // With the right key this is the node's own statement.

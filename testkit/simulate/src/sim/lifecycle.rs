@@ -132,6 +132,7 @@ impl Sim {
             });
             all.expect("nothing can fail");
         }
+        self.with(number, Engine::note_saved);
     }
 
     /// Returns the changes that are not on the disk of a node, and would be lost in a crash.

@@ -55,6 +55,8 @@ pub(super) struct Counts {
     /// Records that have a value, elapsed ones included.
     values: usize,
     tombstones: usize,
+    /// Memory of the tombstones.
+    pub(super) tombstone_bytes: usize,
     stubs: usize,
 }
 
@@ -69,6 +71,9 @@ struct Owned {
 impl Counts {
     pub(super) fn insert(&mut self, slot: &Slot) {
         self.values += usize::from(slot.has_value());
+        if slot.is_tombstone() {
+            self.tombstone_bytes += slot.bytes();
+        }
         match slot.kind {
             Kind::Value | Kind::Timed => {
                 let owned = self.owners.entry(Arc::as_ptr(&slot.owner).addr());
@@ -87,6 +92,9 @@ impl Counts {
 
     pub(super) fn remove(&mut self, slot: &Slot) {
         self.values -= usize::from(slot.has_value());
+        if slot.is_tombstone() {
+            self.tombstone_bytes -= slot.bytes();
+        }
         match slot.kind {
             Kind::Value | Kind::Timed => {
                 let address = Arc::as_ptr(&slot.owner).addr();

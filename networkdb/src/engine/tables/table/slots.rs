@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::count::Counts;
 use super::order::Order;
 use super::{HeldRecord, Owner, RecordWrite, TombstoneTimes};
-use crate::engine::tables::memory::record_bytes;
+use crate::engine::tables::memory::{Usage, record_bytes};
 use crate::id::{LamportTime, TableName, Version};
 use crate::record::{
     Body, Digest, EXPIRED, Standing, fixed_digest_part, key_hash, range_of, record_digest_of,
@@ -183,7 +183,7 @@ impl Slot {
     }
 
     /// Returns the memory of the record.
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         let places = match self.kind {
             Kind::Value | Kind::Stub => 0,
             Kind::Timed | Kind::Elapsed => 1,
@@ -299,7 +299,7 @@ pub(super) struct Slots {
     /// Memory of all records.
     record_bytes: usize,
     /// Memory of the table when it was last counted.
-    pub(super) counted_bytes: usize,
+    pub(super) counted: Usage,
 }
 
 pub(super) fn new_slot(hash: u64, write: &RecordWrite<'_>) -> Slot {
@@ -349,7 +349,7 @@ impl Slots {
             digest: Digest::default(),
             sums: Vec::new(),
             record_bytes: 0,
-            counted_bytes: 0,
+            counted: Usage::default(),
         }
     }
 

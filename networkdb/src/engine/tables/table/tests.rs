@@ -51,7 +51,7 @@ fn value(text: &str) -> Body {
 }
 
 fn table() -> Table {
-    Table::new(TableName::new("t").unwrap(), &Arc::default())
+    Table::new(TableName::new("t").unwrap(), &Arc::default(), Share::Other)
 }
 
 fn sum(digests: &[Digest]) -> Digest {
