@@ -15,13 +15,11 @@ pub struct Holder(usize);
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Reader(usize);
 
-/// A key of a table.
+/// A key of the table that all clients of a network use.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Place {
     /// The network.
     pub network: &'static str,
-    /// True for the table that the cluster owns and stores, false for the ordinary one.
-    pub is_lasting: bool,
     /// The key.
     pub key: String,
 }
@@ -42,11 +40,36 @@ pub enum Action {
 pub(crate) struct Write {
     pub place: Place,
     pub action: Action,
+    /// True if the entry that was written or deleted is lasting.
+    pub is_lasting: bool,
+    /// Number of restarts and ends of nodes before the write.
+    pub losses: usize,
     pub holder: Holder,
     pub began: Duration,
     pub ended: Duration,
     /// The last write of the key that the node had made or shown before.
     pub after: Option<WriteId>,
+}
+
+/// The fate of a holder.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Fate {
+    Stays,
+    /// Its node has got the state of a backup. Its entries from before may be there or not.
+    Restored,
+    /// Its node has detached, has left the cluster, or has lost its state.
+    Ended,
+}
+
+/// A watch has reported that a value was deleted.
+#[derive(Clone, Debug)]
+pub(crate) struct ShownDelete {
+    pub by: Reader,
+    pub value: WriteId,
+    /// Number of writes by then.
+    pub writes: usize,
+    /// Number of restarts and ends of nodes by then.
+    pub losses: usize,
 }
 
 /// The state of a cluster some time after its last fault.
@@ -71,11 +94,16 @@ pub struct History {
     pub set_aside: BTreeSet<WriteId>,
     /// The state at the end.
     pub settled: Settled,
+    /// The answers in which two interfaces of one node have differed, or an entry had the wrong kind.
+    pub mismatches: Vec<String>,
+    /// The networks that had too few copies in a calm cluster.
+    pub missing_copies: Vec<String>,
     pub(crate) writes: Vec<Write>,
+    pub(crate) shown_deletes: Vec<ShownDelete>,
+    losses: usize,
     /// For each reader its name, its holder, and the writes that it has shown or made, in order.
     pub(crate) readers: Vec<(String, Holder, Vec<WriteId>)>,
-    /// For each holder, true if it has detached, left the cluster or lost its state.
-    pub(crate) has_ended: Vec<bool>,
+    pub(crate) fates: Vec<Fate>,
     /// For each write, the number of writes that had begun when a holder first showed it.
     pub(crate) first_shown: Vec<BTreeMap<Holder, usize>>,
     /// The entries that the readers show at the end.
@@ -86,13 +114,38 @@ pub struct History {
 impl History {
     /// Records that a node attaches to a network.
     pub fn attach(&mut self) -> Holder {
-        self.has_ended.push(false);
-        Holder(self.has_ended.len() - 1)
+        self.fates.push(Fate::Stays);
+        Holder(self.fates.len() - 1)
     }
 
     /// Records that a node has detached, has left the cluster, or has lost its state.
     pub fn end(&mut self, holder: Holder) {
-        self.has_ended[holder.0] = true;
+        self.fates[holder.0] = Fate::Ended;
+        self.losses += 1;
+    }
+
+    /// Records that a node restarts, and so loses the entries that other nodes own.
+    pub fn restart(&mut self) {
+        self.losses += 1;
+    }
+
+    /// Records that a node gets the state of a backup. Returns the holder that it is from then on.
+    pub fn restore(&mut self, holder: Holder) -> Holder {
+        self.fates[holder.0] = Fate::Restored;
+        self.attach()
+    }
+
+    /// Records that the holders of a network have agreed. So each has all lasting writes and deletes that one had.
+    pub fn agree(&mut self, network: &str, holders: &[Holder]) {
+        let begun = self.writes.len();
+        for (write, shown) in self.writes.iter().zip(&mut self.first_shown) {
+            let is_held = holders.iter().any(|it| shown.contains_key(it));
+            if write.place.network == network && write.is_lasting && is_held {
+                for holder in holders {
+                    shown.entry(*holder).or_insert(begun);
+                }
+            }
+        }
     }
 
     /// Adds a reader.
@@ -107,13 +160,21 @@ impl History {
         self.writes.len()
     }
 
-    /// Records a write that the node of a reader has confirmed.
-    pub fn confirm(&mut self, by: Reader, place: Place, action: Action, times: [Duration; 2]) {
+    /// Records a write that the node of a reader has confirmed. `is_lasting` is the kind of its entry.
+    pub fn confirm(
+        &mut self,
+        by: Reader,
+        place: Place,
+        (action, is_lasting): (Action, bool),
+        times: [Duration; 2],
+    ) {
         let holder = self.readers[by.0].1;
         self.writes.push(Write {
             after: self.last_shown.get(&(holder, place.clone())).copied(),
             place,
             action,
+            is_lasting,
+            losses: self.losses,
             holder,
             began: times[0],
             ended: times[1],
@@ -131,6 +192,16 @@ impl History {
         let place = self.writes[value].place.clone();
         let last = self.last_shown.entry((*holder, place)).or_insert(value);
         *last = value.max(*last);
+    }
+
+    /// Records that a watch has reported the delete of a value.
+    pub fn show_delete(&mut self, by: Reader, value: WriteId) {
+        self.shown_deletes.push(ShownDelete {
+            by,
+            value,
+            writes: self.writes.len(),
+            losses: self.losses,
+        });
     }
 
     /// Records all entries of a network that a reader shows at the end.
@@ -151,13 +222,16 @@ impl History {
     }
 
     pub(crate) fn has_ended(&self, holder: Holder) -> bool {
-        self.has_ended[holder.0]
+        self.fate(holder) != Fate::Stays
+    }
+
+    pub(crate) fn fate(&self, holder: Holder) -> Fate {
+        self.fates[holder.0]
     }
 }
 
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let table = if self.is_lasting { "lasting" } else { "owned" };
-        write!(f, "{}/{table}/{}", self.network, self.key)
+        write!(f, "{}/{}", self.network, self.key)
     }
 }

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 
-use crate::record::{Action, History, Holder, Place, WriteId};
+use crate::record::{Action, Fate, History, Holder, Place, ShownDelete, WriteId};
 
 /// A line of the manual's table of guarantees.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Guarantee {
+    /// All interfaces of a node show the same entries, a write keeps the kind of an entry unless it names one, and a change of
+    /// the kind is no delete.
+    OneTable,
     /// A confirmed write stays until a later write, a delete, its expiry or the end of its owner.
     Stays,
     /// Of two writes that are further apart than the clocks differ, the later one wins. So does a write whose node had shown
@@ -43,7 +46,8 @@ struct Writes<'a> {
 
 impl Guarantee {
     /// All guarantees, each with its name in the manual.
-    pub const ALL: [(Self, &str); 6] = [
+    pub const ALL: [(Self, &str); 7] = [
+        (Self::OneTable, "A name is one table"),
         (Self::Stays, "A confirmed write stays"),
         (Self::LaterWins, "The later write wins"),
         (Self::NoReturn, "A deleted entry does not return"),
@@ -86,6 +90,13 @@ impl History {
         for (name, _, shown) in &self.readers {
             found.extend(self.judge_order(name, shown, &places));
         }
+        for shown in &self.shown_deletes {
+            found.extend(places[&self.writes[shown.value].place].judge_delete(shown));
+        }
+        let mismatches = self.mismatches.iter().cloned();
+        found.extend(mismatches.map(|it| Guarantee::OneTable.broken(it)));
+        let missing = self.missing_copies.iter().cloned();
+        found.extend(missing.map(|it| Guarantee::Stays.broken(it)));
         let settled = &self.settled;
         let unequal = settled.differing.iter().chain(&settled.busy);
         found.extend(unequal.map(|it| Guarantee::Converges.broken(it.clone())));
@@ -152,8 +163,8 @@ impl History {
     fn show_write(&self, id: WriteId) -> String {
         let write = &self.writes[id];
         format!(
-            "write {id} ({:?} {} at {:.3?})",
-            write.action, write.place, write.began
+            "write {id} ({:?} {} at {:.3?}, lasting: {})",
+            write.action, write.place, write.began, write.is_lasting
         )
     }
 }
@@ -190,6 +201,28 @@ impl Writes<'_> {
         )))
     }
 
+    /// Checks that a client has deleted a value whose delete a watch has reported.
+    ///
+    /// An owned entry that has replaced the value is a reason too, if the node that reports that can have lost it since.
+    fn judge_delete(&self, shown: &ShownDelete) -> Option<Violation> {
+        let history = self.history;
+        let explains = |id: &WriteId| {
+            let write = &history.writes[*id];
+            let is_lost = !write.is_lasting && write.losses < shown.losses;
+            *id < shown.writes
+                && !self.is_before(*id, shown.value)
+                && (write.action != Action::Put || is_lost)
+        };
+        let is_explained = history.forgets_deletes || self.ids.iter().any(explains);
+        (!is_explained).then(|| {
+            Guarantee::OneTable.broken(format!(
+                "{} reports that {} is deleted",
+                history.name_of(shown.by),
+                history.show_write(shown.value)
+            ))
+        })
+    }
+
     /// Returns true if the manual promises that `later` wins over `earlier`.
     fn is_before(&self, earlier: WriteId, later: WriteId) -> bool {
         let History { writes, skew, .. } = self.history;
@@ -199,11 +232,11 @@ impl Writes<'_> {
 
     /// Returns true if a write cannot have ended together with the nodes that held it.
     ///
-    /// Every node that has shown a lasting entry stores it. An ordinary entry is stored only by its owner, and only until another
+    /// Every node that has shown a lasting entry stores it. An owned entry is stored only by its owner, and only until another
     /// node replaces it.
     fn is_kept(&self, id: WriteId) -> bool {
         let history = self.history;
-        if history.writes[id].place.is_lasting {
+        if history.writes[id].is_lasting {
             return history.holders_of(id).any(|(it, _)| !history.has_ended(it));
         }
         let mut rivals = self.ids.iter().filter(|it| !self.is_before(**it, id));
@@ -214,7 +247,7 @@ impl Writes<'_> {
     fn has_run_out(&self, id: WriteId) -> bool {
         let write = &self.history.writes[id];
         write.action == Action::PutFor
-            || !write.place.is_lasting && self.history.has_ended(write.holder)
+            || !write.is_lasting && self.history.fate(write.holder) == Fate::Ended
     }
 
     /// Returns true if the key may have no entry although this write has won.
@@ -225,8 +258,9 @@ impl Writes<'_> {
             let mut others = history.writes.iter().enumerate();
             others.any(|(other, it)| it.action == Action::Delete && !self.is_before(other, id))
         };
-        history.writes[id].action == Action::Delete
-            || self.has_run_out(id)
+        let write = &history.writes[id];
+        write.action != Action::Put
+            || !write.is_lasting && history.has_ended(write.holder)
             || history.forgets_deletes && history.set_aside.contains(&id) && may_be_deleted()
     }
 
@@ -270,7 +304,7 @@ mod tests {
     use super::*;
 
     /// Judges the history of the nodes `a` and `b`, whose clocks differ by a second. A step is `NODE SECOND put|delete`,
-    /// `NODE shows VALUE` or `NODE ends`. At the end `b` shows `last`.
+    /// `NODE shows|misses VALUE` or `NODE ends|restores|agrees`. At the end `b` shows `last`.
     fn judge(is_lasting: bool, steps: &str, last: Option<WriteId>) -> Vec<Guarantee> {
         let mut history = History::default();
         history.skew = Duration::from_secs(1);
@@ -278,7 +312,6 @@ mod tests {
         let readers = holders.map(|it| history.reader(String::new(), it));
         let place = Place {
             network: "net",
-            is_lasting,
             key: "k".to_owned(),
         };
         for step in steps.split(", ") {
@@ -286,6 +319,9 @@ mod tests {
             let node = usize::from(words[0] == "b");
             match words[1..] {
                 ["ends"] => history.end(holders[node]),
+                ["restores"] => _ = history.restore(holders[node]),
+                ["agrees"] => history.agree("net", &holders),
+                ["misses", value] => history.show_delete(readers[node], value.parse().unwrap()),
                 ["shows", value] => history.show(readers[node], value.parse().unwrap()),
                 [second, action] => {
                     let action = if action == "put" {
@@ -294,7 +330,12 @@ mod tests {
                         Action::Delete
                     };
                     let time = Duration::from_secs(second.parse().unwrap());
-                    history.confirm(readers[node], place.clone(), action, [time; 2]);
+                    history.confirm(
+                        readers[node],
+                        place.clone(),
+                        (action, is_lasting),
+                        [time; 2],
+                    );
                 }
                 _ => panic!("{step}"),
             }
@@ -310,7 +351,7 @@ mod tests {
 
     #[test]
     fn each_rule_accepts_what_is_promised_and_nothing_else() {
-        use Guarantee::{Forwards, LaterWins, NoReturn, Stays};
+        use Guarantee::{Forwards, LaterWins, NoReturn, OneTable, Stays};
         for (is_lasting, steps, last, broken) in [
             (false, "a 0 put", Some(0), None),
             (false, "a 0 put", None, Some(Stays)),
@@ -319,6 +360,21 @@ mod tests {
             (false, "a 0 put, a ends, b 5 put", None, Some(Stays)),
             (true, "a 0 put, a ends", None, None),
             (true, "a 0 put, b shows 0, a ends", None, Some(Stays)),
+            (true, "a 0 put, a agrees, a ends", None, Some(Stays)),
+            (true, "a 0 put, a 1 delete, a restores", Some(0), None),
+            (
+                true,
+                "a 0 put, a 1 delete, a agrees, a restores",
+                Some(0),
+                Some(NoReturn),
+            ),
+            (
+                true,
+                "a 0 put, a 1 put, b misses 0",
+                Some(1),
+                Some(OneTable),
+            ),
+            (true, "a 0 put, a 1 delete, b misses 0", None, None),
             (true, "a 0 put, b 1 put", Some(0), None),
             (true, "a 0 put, b 2 put", Some(0), Some(LaterWins)),
             (

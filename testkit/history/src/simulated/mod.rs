@@ -3,15 +3,17 @@
 //! The nodes are those of [`networkdb::test::Cluster`], so the history includes the driver and its watches.
 
 mod node;
+mod replacing;
 mod settle;
 mod steps;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use networkdb::internal::{Config, Node, NodeConfig, Rule};
+use networkdb::internal::test::Disk;
+use networkdb::internal::{Config, Node, NodeConfig, Rule, Storage};
 use networkdb::test::Cluster;
-use networkdb::{NetworkError, NodeName};
+use networkdb::{Db, NetworkError, NodeName};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -24,6 +26,8 @@ use node::{Client, network_id};
 const NETWORKS: [&str; 2] = ["main", "side"];
 /// Time for which deletes are kept in the seeds that outlast it.
 const SHORT_RETENTION: Duration = Duration::from_secs(30);
+/// With this setting, each tombstone of a lasting entry is released early, and none of an owned entry.
+const CONFIRM_FROM: usize = 16;
 /// Shortest time until a process runs again.
 const RESTART: Duration = Duration::from_millis(100);
 /// Errors of wall clocks in seconds: slightly wrong, in another time zone, at 1970, and a century ahead.
@@ -47,6 +51,8 @@ struct Host {
     is_paused: bool,
     holders: BTreeMap<&'static str, Holder>,
     clients: BTreeMap<&'static str, Client>,
+    /// A copy of the disk from the time of the present attachments.
+    backup: Option<Disk>,
 }
 
 #[derive(Debug)]
@@ -88,6 +94,8 @@ impl World {
         let mut history = History::default();
         let mut protocol = Config {
             disabled_rules: without.to_vec(),
+            storage: Storage::Offered,
+            confirm_from: CONFIRM_FROM,
             ..Config::lan()
         };
         if rng.random_ratio(1, 5) {
@@ -175,6 +183,11 @@ impl World {
         self.set_clock(host);
         self.log(format!("h{host} restarts"));
         let db = self.cluster.restart(&self.hosts[host].name).await;
+        self.resume(host, db).await;
+    }
+
+    async fn resume(&mut self, host: usize, db: Db) {
+        self.history.restart();
         self.hosts[host].db = Some(db.into_node());
         for (network, holder) in self.hosts[host].holders.clone() {
             self.add_client(host, network, holder).await;
@@ -208,6 +221,7 @@ impl World {
             matches!(joined, Ok(()) | Err(NetworkError::Incomplete { .. })),
             "{joined:?}"
         );
+        self.hosts[host].backup = None;
         let holder = self.history.attach();
         self.hosts[host].holders.insert(network, holder);
         self.add_client(host, network, holder).await;
@@ -220,6 +234,7 @@ impl World {
         let left = db.leave_network(&network_id(network)).await;
         left.expect("it is attached");
         host.clients.remove(network);
+        host.backup = None;
         self.history
             .end(host.holders.remove(network).expect("it is attached"));
     }

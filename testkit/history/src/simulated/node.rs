@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use networkdb::internal::Node;
-use networkdb::internal::engine::{ConsentRule, Decision};
+use networkdb::internal::engine::{ConsentRule, Decision, Tenure, Write, WriteAction};
 use networkdb::internal::node::{Position, Watch, WatchEvent, WatchFilter, WatchItem};
-use networkdb::{NetworkId, Table, TableName, TableOptions};
-use tokio::task::JoinSet;
+use networkdb::{Db, Entry, NetworkId, Removal, Table, TableName, TableOptions, WriteError};
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 
 use crate::{Action, History, Holder, Place, Reader, WriteId};
 
+/// The table of all clients.
+const TABLE: &str = "t";
 /// Time to live of the entries that have one.
 const TTL: Duration = Duration::from_secs(4);
 
@@ -34,14 +36,43 @@ pub(super) fn network_id(network: &str) -> NetworkId {
     NetworkId::new(network).expect("a short name")
 }
 
-pub(super) fn table_name(is_lasting: bool) -> TableName {
-    let name = match is_lasting {
-        true => {
-            TableName::with_options("lasting", TableOptions::default().stored().cluster_owned())
+/// An interface through which a client writes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Interface {
+    /// A table of the library with these options, or a lasting table.
+    Library(Option<TableOptions>),
+    /// The calls with which `/v1` writes, with the value of its parameter `lasting`.
+    Api(Option<bool>),
+}
+
+impl Interface {
+    /// Returns all interfaces.
+    pub(super) fn all() -> [Self; 7] {
+        let plain = TableOptions::default();
+        [
+            Self::Library(Some(plain)),
+            Self::Library(Some(plain.stored())),
+            Self::Library(Some(plain.cluster_owned())),
+            Self::Library(None),
+            Self::Api(None),
+            Self::Api(Some(false)),
+            Self::Api(Some(true)),
+        ]
+    }
+
+    /// Returns true if the manual says that a write makes a lasting entry. `held` is the kind of the visible one.
+    pub(super) fn is_lasting(self, held: Option<bool>) -> bool {
+        match self {
+            Self::Library(options) => {
+                options.is_none_or(|it| it.is_cluster_owned) || held == Some(true)
+            }
+            Self::Api(named) => named.or(held).unwrap_or(true),
         }
-        false => TableName::new("owned"),
-    };
-    name.expect("a short name")
+    }
+}
+
+fn table_name() -> TableName {
+    TableName::new(TABLE).expect("a short name")
 }
 
 /// Returns the table whose entries need the consent of all nodes.
@@ -91,54 +122,132 @@ impl Client {
         });
     }
 
-    fn table(&self, is_lasting: bool) -> Table<WriteId> {
-        self.db
-            .typed_table(&network_id(self.network), &table_name(is_lasting))
+    fn table(&self, options: Option<TableOptions>) -> Table<WriteId> {
+        let network = Db::from(self.db.clone()).attached(self.network);
+        let network = network.expect("it is attached");
+        let table = match options {
+            Some(options) => network.table_with(TABLE, options),
+            None => network.lasting_table(TABLE),
+        };
+        table.expect("a short name")
     }
 
-    fn place(&self, is_lasting: bool, key: &str) -> Place {
+    fn place(&self, key: &str) -> Place {
         Place {
             network: self.network,
-            is_lasting,
             key: key.to_owned(),
         }
+    }
+
+    /// Returns the value under a key and true if it is lasting, as `/v1` reads them. The value of a hidden entry is `None`.
+    fn get(&self, key: &str) -> Option<(Option<WriteId>, bool)> {
+        let tables = self.db.store().network(&network_id(self.network))?;
+        let table = tables.merged(&table_name());
+        table.inspect(key, |twin, record| {
+            (record.value().map(parse_value), twin.is_lasting())
+        })
     }
 
     /// Makes a write. Returns false if the node has refused it.
     pub(super) async fn write(
         &self,
-        (is_lasting, key): (bool, &str),
+        (interface, key): (Interface, &str),
         action: Action,
         clock: impl Fn() -> Duration,
         history: &mut History,
     ) -> bool {
-        let (table, value, began) = (self.table(is_lasting), history.next_write(), clock());
-        if let Ok(Some(before)) = table.get(key) {
-            history.show(self.reader, before.value);
+        // Yield first, so that no other task runs between the read and the write.
+        yield_now().await;
+        let (value, began) = (history.next_write(), clock());
+        let before = self.get(key);
+        let visible = before.and_then(|(value, is_lasting)| Some((value?, is_lasting)));
+        if let Some((before, _)) = visible {
+            history.show(self.reader, before);
         }
-        let written = match action {
-            Action::Put => table.put(key, &value).await,
-            Action::PutFor => table.put_for(key, &value, TTL).await,
-            Action::Delete => table.delete(key).await,
+        if self.perform((interface, key), action, value).await.is_err() {
+            return false;
+        }
+        let is_lasting = match action {
+            Action::Delete => before.is_some_and(|it| it.1),
+            Action::Put | Action::PutFor => interface.is_lasting(visible.map(|it| it.1)),
         };
-        if written.is_ok() {
-            history.confirm(
-                self.reader,
-                self.place(is_lasting, key),
-                action,
-                [began, clock()],
-            );
+        if self.get(key) == Some((Some(value), !is_lasting)) {
+            let what = format!("write {value} through {interface:?} has the wrong kind");
+            history.mismatches.push(what);
         }
-        written.is_ok()
+        let (place, times) = (self.place(key), [began, clock()]);
+        history.confirm(self.reader, place, (action, is_lasting), times);
+        true
     }
 
-    /// Reads all entries.
-    pub(super) fn read(&self) -> BTreeMap<Place, WriteId> {
-        let entries = |is_lasting| {
-            let entries = self.table(is_lasting).iter();
-            entries.map(move |it| (self.place(is_lasting, it.key.as_str()), it.value))
+    async fn perform(
+        &self,
+        (interface, key): (Interface, &str),
+        action: Action,
+        value: WriteId,
+    ) -> Result<(), WriteError> {
+        let named = match interface {
+            Interface::Api(named) => named,
+            Interface::Library(options) => {
+                let table = self.table(options);
+                let written = match action {
+                    Action::Put => table.put(key, &value).await,
+                    Action::PutFor => table.put_for(key, &value, TTL).await,
+                    Action::Delete => table.delete(key).await,
+                };
+                return written.map(drop);
+            }
         };
-        entries(false).chain(entries(true)).collect()
+        let (value, lifetime) = (value.to_string().into(), TTL);
+        let action = match action {
+            Action::Put => WriteAction::Put(value),
+            Action::PutFor => WriteAction::PutFor { value, lifetime },
+            Action::Delete => WriteAction::DeleteKept,
+        };
+        let lasting = TableOptions::default().stored().cluster_owned();
+        let tenure = match named {
+            None => Tenure::IfNew(lasting),
+            Some(true) => Tenure::Always(lasting),
+            Some(false) => Tenure::Always(TableOptions::default()),
+        };
+        let write = Write {
+            network: network_id(self.network),
+            table: table_name(),
+            key: key.parse()?,
+            action: WriteAction::Merged(Box::new(action), tenure),
+        };
+        self.db.perform(write).await.map(drop)
+    }
+
+    /// Reads all entries, and records the interfaces that show others.
+    pub(super) fn read(&self, history: &mut History) -> BTreeMap<Place, WriteId> {
+        let mut entries = BTreeMap::new();
+        let tables = self.db.store().network(&network_id(self.network));
+        tables
+            .expect("it is attached")
+            .merged(&table_name())
+            .walk(|_, record| {
+                let value = record.value().map(parse_value);
+                entries.extend(value.map(|it| (self.place(record.key()), it)));
+            });
+        for interface in Interface::all() {
+            let Interface::Library(options) = interface else {
+                continue;
+            };
+            let table = self.table(options);
+            let entry = |it: Entry<WriteId>| (self.place(it.key.as_str()), it.value);
+            let got = entries.keys().filter_map(|it| table.get(&it.key).ok()?);
+            let reads = [
+                BTreeMap::from_iter(table.iter().map(entry)),
+                BTreeMap::from_iter(table.prefix("").map(entry)),
+                BTreeMap::from_iter(got.map(entry)),
+            ];
+            if reads.iter().any(|it| *it != entries) || table.len() != entries.len() {
+                let what = format!("{interface:?} reads {reads:?} instead of {entries:?}");
+                history.mismatches.push(what);
+            }
+        }
+        entries
     }
 
     pub(super) fn disconnect(&mut self) {
@@ -176,6 +285,7 @@ impl Client {
         }
         let filter = WatchFilter {
             network: Some(network_id(self.network)),
+            is_merged: true,
             ..WatchFilter::default()
         };
         let watch = self.db.watch_from(filter, self.position).await;
@@ -185,7 +295,13 @@ impl Client {
     fn apply(&mut self, event: WatchEvent, history: &mut History) {
         match event {
             WatchEvent::Change(change) if change.table != claims() => {
-                let place = self.place(change.table == table_name(true), change.key.as_str());
+                let place = self.place(change.key.as_str());
+                if let Some(previous) = change
+                    .previous
+                    .filter(|_| change.removal == Some(Removal::Deleted))
+                {
+                    history.show_delete(self.watcher, parse_value(&previous));
+                }
                 match change.value.as_deref().map(parse_value) {
                     Some(value) => {
                         history.show(self.watcher, value);
@@ -205,7 +321,8 @@ impl Client {
     /// Records what the reads and the watch show at the end.
     pub(super) async fn finish(&mut self, history: &mut History) {
         self.watch(usize::MAX, history).await;
-        history.show_finally(self.reader, self.network, &self.read());
+        let entries = self.read(history);
+        history.show_finally(self.reader, self.network, &entries);
         history.show_finally(self.watcher, self.network, &self.watched);
     }
 }

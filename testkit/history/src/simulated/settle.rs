@@ -20,8 +20,8 @@ fn repairs(stats: &Stats) -> u64 {
 }
 
 impl World {
-    /// Ends all faults, and records the final state. Far links and wrong clocks remain.
-    pub(super) async fn settle(&mut self) {
+    /// Ends all faults. Far links and wrong clocks remain.
+    pub(super) async fn end_faults(&mut self) {
         self.heal();
         for host in 0..self.hosts.len() {
             match (&self.hosts[host].db, self.hosts[host].is_paused) {
@@ -30,6 +30,11 @@ impl World {
                 (Some(_), false) => {}
             }
         }
+    }
+
+    /// Ends all faults, and records the final state.
+    pub(super) async fn settle(&mut self) {
+        self.end_faults().await;
         sleep(RECOVERY).await;
         if self.history.forgets_deletes {
             // Records that expire differ between the nodes for a moment.

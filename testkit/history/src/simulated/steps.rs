@@ -6,6 +6,7 @@ use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use tokio::time::sleep;
 
+use super::node::Interface;
 use super::{NETWORKS, SHORT_RETENTION, World};
 use crate::Action;
 
@@ -29,10 +30,13 @@ enum Step {
     CutLink,
     LosePackets,
     Heal,
+    BackUp,
+    Restore,
+    Replace,
 }
 
 /// The steps with their weights.
-const STEPS: [(Step, u32); 15] = [
+const STEPS: [(Step, u32); 18] = [
     (Step::Write(Action::Put), 26),
     (Step::Write(Action::PutFor), 2),
     (Step::Write(Action::Delete), 8),
@@ -48,6 +52,9 @@ const STEPS: [(Step, u32); 15] = [
     (Step::CutLink, 1),
     (Step::LosePackets, 1),
     (Step::Heal, 3),
+    (Step::BackUp, 4),
+    (Step::Restore, 3),
+    (Step::Replace, 1),
 ];
 
 impl World {
@@ -89,7 +96,7 @@ impl World {
             Step::Burst => self.burst(host, network).await,
             Step::Read => {
                 let client = &self.hosts[host].clients[network];
-                for value in client.read().into_values() {
+                for value in client.read(&mut self.history).into_values() {
                     self.history.show(client.reader, value);
                 }
             }
@@ -127,6 +134,9 @@ impl World {
                 self.cluster.set_loss(0.2);
             }
             Step::Heal => self.heal(),
+            Step::BackUp => self.back_up(host),
+            Step::Restore => self.restore(host).await,
+            Step::Replace => self.replace(host).await,
         }
     }
 
@@ -150,7 +160,9 @@ impl World {
         times: usize,
     ) {
         let is_long = self.history.forgets_deletes;
-        let is_lasting = is_long || self.rng.random();
+        let interfaces = Interface::all().into_iter();
+        let interfaces = interfaces.filter(|it| !is_long || it.is_lasting(None));
+        let interface = interfaces.choose(&mut self.rng).expect("some are lasting");
         let action = if is_long && action == Action::PutFor {
             Action::Put
         } else {
@@ -162,7 +174,7 @@ impl World {
         for _ in 0..times {
             is_confirmed |= client
                 .write(
-                    (is_lasting, key),
+                    (interface, key),
                     action,
                     || started.elapsed(),
                     &mut self.history,
@@ -174,9 +186,8 @@ impl World {
             }
         }
         if is_confirmed {
-            let table = if is_lasting { "lasting" } else { "owned" };
             self.log(format!(
-                "h{host}: write {first}, {action:?} {network}/{table}/{key}, {times} times"
+                "h{host}: write {first}, {action:?} {network}/{key} through {interface:?}, {times} times"
             ));
         }
     }

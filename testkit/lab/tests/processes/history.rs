@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use ::history::{Action, History, Holder, Place, Reader, WriteId};
 use anyhow::{Context as _, Result, ensure};
-use diagnostic::api::{Base64, Page};
+use diagnostic::api::{Base64, Entry, Page};
 use lab::e2e::agent::Agent;
 use lab::e2e::http::Connection;
 use lab::e2e::process::{SOON, Signal, binary, now, until};
@@ -17,6 +17,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 const NETWORK: &str = "main";
+const TABLE: &str = "t";
 const HOSTS: usize = 3;
 
 struct Host {
@@ -58,32 +59,107 @@ fn clients_of_real_agents_get_what_the_manual_guarantees() -> Result<()> {
     Ok(())
 }
 
-fn table(is_lasting: bool) -> &'static str {
-    if is_lasting { "lasting" } else { "owned" }
+fn path(key: &str) -> String {
+    format!("/v1/networks/{NETWORK}/tables/{TABLE}/entries/{key}")
 }
 
-fn place(is_lasting: bool, key: &str) -> Place {
+fn place(key: &str) -> Place {
     Place {
         network: NETWORK,
-        is_lasting,
         key: key.to_owned(),
     }
 }
 
+/// An interface through which a client writes, with the kind that it names.
+#[derive(Clone, Copy, Debug)]
+enum Interface {
+    Api(Option<bool>),
+    Shell(Option<bool>),
+    Docker,
+}
+
 impl Host {
     fn read(&self) -> Result<BTreeMap<Place, WriteId>> {
-        let mut entries = BTreeMap::new();
-        for is_lasting in [false, true] {
-            let page = Page::get(NETWORK, table(is_lasting), 1_000);
-            for entry in Connection::open(self.agent.diagnostic)?
-                .call(&page)?
-                .entries
-            {
-                let value = str::from_utf8(&entry.value.0)?.parse()?;
-                entries.insert(place(is_lasting, entry.key.as_str()), value);
-            }
+        let page = Page::get(NETWORK, TABLE, 1_000);
+        let entries = Connection::open(self.agent.diagnostic)?
+            .call(&page)?
+            .entries;
+        let entry = |it: &Entry| {
+            Ok((
+                place(it.key.as_str()),
+                str::from_utf8(&it.value.0)?.parse()?,
+            ))
+        };
+        entries.iter().map(entry).collect()
+    }
+
+    fn read_as_docker(&self) -> Result<BTreeMap<Place, WriteId>> {
+        let listed = self
+            .agent
+            .get(&format!("/gettable?nid={NETWORK}&tname={TABLE}&unsafe"))?;
+        let rows = listed
+            .lines()
+            .skip(2)
+            .map(|it| Vec::from_iter(it.split('`')));
+        rows.map(|it| Ok((place(it[1]), it[3].parse()?))).collect()
+    }
+
+    /// Returns the value under a key, and true if it is lasting.
+    fn get(&self, key: &str) -> Result<Option<(WriteId, bool)>> {
+        let reply = Connection::open(self.agent.diagnostic)?.send("GET", &path(key), "")?;
+        if reply.status == 404 {
+            return Ok(None);
         }
-        Ok(entries)
+        let entry: Entry = serde_json::from_str(&reply.body)?;
+        Ok(Some((
+            str::from_utf8(&entry.value.0)?.parse()?,
+            entry.is_lasting,
+        )))
+    }
+
+    /// Writes a value, or deletes the entry. Returns false if there was none to update or delete, or one to create.
+    fn write(&self, interface: Interface, key: &str, value: Option<WriteId>) -> Result<bool> {
+        let mut connection = Connection::open(self.agent.diagnostic)?;
+        let reply = match (interface, value) {
+            (Interface::Api(_), None) => connection.send("DELETE", &path(key), "")?,
+            (Interface::Api(named), Some(value)) => {
+                let query = named.map(|it| format!("?lasting={it}")).unwrap_or_default();
+                let body = json!({"value": Base64(value.to_string().into())});
+                connection.send("PUT", &(path(key) + &query), &body.to_string())?
+            }
+            (Interface::Docker, _) => {
+                let call = match (value, self.get(key)?) {
+                    (None, _) => "deleteentry",
+                    (Some(_), None) => "createentry",
+                    (Some(_), Some(_)) => "updateentry",
+                };
+                let value = value.unwrap_or_default();
+                let target =
+                    format!("/{call}?nid={NETWORK}&tname={TABLE}&key={key}&value={value}&unsafe");
+                let is_done = connection.send("GET", &target, "")?.body.starts_with("OK");
+                // Docker's calls do not wait for the disk, but an attach does.
+                connection.send("PUT", &format!("/v1/networks/{NETWORK}"), "")?;
+                return Ok(is_done);
+            }
+            (Interface::Shell(named), _) => {
+                let mut command = Command::new(binary()?);
+                command.args(["table", value.map_or("rm", |_| "put"), NETWORK, TABLE, key]);
+                command.args(value.map(|it| it.to_string()));
+                let flag = |it| if it { "--lasting" } else { "--owned" };
+                command.args(value.and(named).map(flag));
+                let output = command
+                    .arg(format!("--agent={}", self.agent.diagnostic))
+                    .output()?;
+                ensure!(output.status.success() || value.is_none(), "{output:?}");
+                return Ok(output.status.success());
+            }
+        };
+        ensure!(
+            reply.status / 100 == 2 || reply.status == 404,
+            "{}",
+            reply.body
+        );
+        Ok(reply.status != 404)
     }
 
     fn set_paused(&mut self, is_paused: bool) -> Result<()> {
@@ -138,25 +214,33 @@ impl Run {
             (false, 0..2) => self.hosts[at].set_paused(true),
             (false, 2..4) => self.restart(at, at == 0 && rng.random()),
             (false, 4..7) => {
-                for value in self.hosts[at].read()?.into_values() {
+                let entries = match rng.random() {
+                    true => self.hosts[at].read()?,
+                    false => self.hosts[at].read_as_docker()?,
+                };
+                for value in entries.into_values() {
                     self.history.show(self.hosts[at].reader, value);
                 }
                 Ok(())
             }
             (false, kind) => {
-                // The first host is replaced now and then, and could take the only copy of a lasting entry along.
-                let place = place(
-                    at > 0 && rng.random(),
-                    ["a", "b", "c"][rng.random_range(0..3)],
-                );
+                let named = [None, Some(false), Some(true)][rng.random_range(0..3)];
+                // The shell waits for the copies of a paused host.
+                let is_calm = self.hosts.iter().all(|it| !it.is_paused);
+                let interface = match rng.random_range(0..4) {
+                    0 => Interface::Docker,
+                    1 if is_calm => Interface::Shell(named),
+                    _ => Interface::Api(named),
+                };
+                let action = if kind < 10 {
+                    Action::Delete
+                } else {
+                    Action::Put
+                };
                 self.write(
-                    at,
-                    place,
-                    if kind < 10 {
-                        Action::Delete
-                    } else {
-                        Action::Put
-                    },
+                    (at, interface),
+                    ["a", "b", "c"][rng.random_range(0..3)],
+                    action,
                 )
             }
         }
@@ -166,6 +250,7 @@ impl Run {
     fn restart(&mut self, at: usize, is_replaced: bool) -> Result<()> {
         let mut old = self.hosts.remove(at);
         old.kill()?;
+        self.history.restart();
         let new = if is_replaced {
             self.history.end(old.holder);
             self.start_new()?
@@ -176,30 +261,30 @@ impl Run {
         Ok(())
     }
 
-    fn write(&mut self, at: usize, place: Place, action: Action) -> Result<()> {
-        let Place {
-            is_lasting, key, ..
-        } = &place;
-        let path = format!(
-            "/v1/networks/{NETWORK}/tables/{}/entries/{key}",
-            table(*is_lasting)
-        );
-        let body = json!({"value": Base64(self.history.next_write().to_string().into())});
-        let mut connection = Connection::open(self.hosts[at].agent.diagnostic)?;
-        let began = now() - self.started;
-        let reply = match action {
-            Action::Delete => connection.send("DELETE", &path, "")?,
-            Action::Put | Action::PutFor => connection.send(
-                "PUT",
-                &format!("{path}?lasting={is_lasting}"),
-                &body.to_string(),
-            )?,
-        };
-        if action != Action::Delete || reply.status != 404 {
-            ensure!(reply.status / 100 == 2, "{path}: {}", reply.body);
+    fn write(
+        &mut self,
+        (at, interface): (usize, Interface),
+        key: &str,
+        action: Action,
+    ) -> Result<()> {
+        let host = &self.hosts[at];
+        let value = (action == Action::Put).then(|| self.history.next_write());
+        let (before, began) = (host.get(key)?, now() - self.started);
+        if host.write(interface, key, value)? {
+            for shown in [host.read()?, host.read_as_docker()?] {
+                let shown = shown.get(&place(key)).copied();
+                if value.is_some() && shown != value {
+                    let what =
+                        format!("write {value:?} through {interface:?} is read as {shown:?}");
+                    self.history.mismatches.push(what);
+                }
+            }
+            // A write whose kind is not known counts as owned, which promises less.
+            let after = host.get(key)?.filter(|it| Some(it.0) == value);
+            let is_lasting = value.map_or(before, |_| after).is_some_and(|it| it.1);
             let times = [began, now() - self.started];
             self.history
-                .confirm(self.hosts[at].reader, place, action, times);
+                .confirm(host.reader, place(key), (action, is_lasting), times);
         }
         Ok(())
     }
@@ -229,6 +314,8 @@ impl Run {
         for host in &self.hosts {
             self.history
                 .show_finally(host.reader, NETWORK, &host.read()?);
+            self.history
+                .show_finally(host.reader, NETWORK, &host.read_as_docker()?);
             let mut create = Command::new(binary()?);
             create.args(["network", "create", &host.agent.id, "--agent"]);
             let created = create.arg(host.agent.diagnostic.to_string()).output()?;
