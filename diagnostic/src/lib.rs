@@ -81,7 +81,7 @@ pub mod api {
         JsonBody, KeyDifference, Member, Members, Network, NetworkPath, Networks, NoQuery, Node,
         OutcomeName, Page, PathParams, Peer, Peers, QueryParams, Readiness, ReadyState, Seen,
         SeenBy, Span, StateName, Stats, Sync, Syncs, Table, Tables, Timeout, Ttl, attach,
-        check_copied, is_agent_network, no_query, parse_duration,
+        check_copied, no_query, parse_duration,
     };
     pub use utoipa_axum::router::OpenApiRouter;
 }

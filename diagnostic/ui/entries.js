@@ -2,7 +2,7 @@
 
 import { Gone, get, path, Refused } from "./api.js";
 import { networkOf, stateOf } from "./cluster.js";
-import { byId, bytes, h, name, number, plain, setText, Table } from "./dom.js";
+import { byId, bytes, h, name, number, plain, setText, span, Table } from "./dom.js";
 import { hostNames, networkNames } from "./names.js";
 import { fromHash, toHash } from "./route.js";
 import { preview, sizeOf, view } from "./value.js";
@@ -122,6 +122,7 @@ const entriesTable = new Table(byId("entries-table"), {
     },
     { title: "Value", class: "value", text: (it) => preview(place.table, it.value) },
     { title: "Owner", class: "id owner", text: (it) => (it.is_lasting ? "(cluster)" : hostNames.label(it.owner)), hint: (it) => it.owner },
+    { title: "Expires", class: "number minor", text: (it) => (it.ttl === undefined ? "" : `in ${span(Math.ceil(it.ttl))}`) },
     { title: "Time", class: "number minor", text: (it) => number(it.time), hint: () => "Lamport time" },
     { title: "Size", class: "number minor", text: (it) => bytes(sizeOf(it.value)) },
     { title: "Version", class: "code", text: (it) => it.version.slice(0, 8), hint: (it) => it.version },
@@ -297,7 +298,8 @@ function showEntry({ network, table, key }, entry, owner) {
     ["Table", name(table)],
     ["Network", name(networkNames.label(network))],
     [entry.is_lasting ? "Written by" : "Owner", owned],
-    ...(entry.is_lasting ? [["Lasts", "until it is deleted"]] : []),
+    ...(entry.is_lasting && entry.ttl === undefined ? [["Lasts", "until it is deleted"]] : []),
+    ...(entry.ttl === undefined ? [] : [["Expires", `in ${span(Math.ceil(entry.ttl))}`]]),
     ["Lamport time", number(entry.time)],
     ["Version", h("code", {}, entry.version)],
     ["Size", `${number(sizeOf(entry.value))} bytes`],

@@ -1,8 +1,8 @@
 //! Endpoints that write and read entries.
 
 use networkdb::internal::Node;
-use networkdb::internal::engine::{Write, WriteAction};
-use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
+use networkdb::internal::engine::{Lookup, Tenure, Write, WriteAction};
+use networkdb::{Key, NetworkId, Raw, TableName, TableOptions, WriteError};
 
 use super::failure::Failure;
 use super::params::Params;
@@ -63,7 +63,7 @@ async fn write(
         network: address.network,
         table: address.table,
         key: address.key,
-        action,
+        action: WriteAction::Merged(Box::new(action), Tenure::IfNew(TableOptions::default())),
     };
     db.perform(write).await.map_err(|error| failure(&error))?;
     Ok(Reply::done())
@@ -72,8 +72,12 @@ async fn write(
 /// Handles `/getentry`.
 pub(crate) async fn get(db: Node, params: Params) -> Result<Reply, Failure> {
     let address = EntryAddress::from_params(&params)?;
-    let found = db.lookup(&address.network, &address.table, &address.key);
-    let value = Failure::read(&address, found)?;
+    let tables = db.store().network(&address.network);
+    let found = tables.and_then(|tables| {
+        let table = tables.of_programs(&address.table);
+        table.inspect(address.key.as_str(), |_, record| record.lookup())
+    });
+    let value = Failure::read(&address, found.unwrap_or(Lookup::Absent))?;
     Ok(Reply::entry(address.key, value))
 }
 
@@ -83,11 +87,15 @@ pub(crate) async fn table(db: Node, params: Params) -> Result<Reply, Failure> {
     let table = params.name("tname")?;
     let mut entries = 0;
     let mut bytes = 0;
-    db.walk(&network, &table, |key, value, _| {
-        entries += 1;
-        bytes += key.len() + value.len();
-    });
-    let table = db.typed_table::<Raw>(&network, &table);
+    if let Some(tables) = db.store().network(&network) {
+        tables.of_programs(&table).walk(|_, record| {
+            if let Some(value) = record.value() {
+                entries += 1;
+                bytes += record.key().len() + value.len();
+            }
+        });
+    }
+    let table = db.merged_table::<Raw>(&network, &table);
     if bytes > WHOLE_BYTES_MAX {
         return Ok(Reply::large_table(table, entries));
     }

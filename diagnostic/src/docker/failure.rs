@@ -104,6 +104,7 @@ impl Failure {
                 format!("could not find network {network} while trying to leave")
             }
             NetworkError::Full { .. }
+            | NetworkError::LastCopy { .. }
             | NetworkError::Incomplete { .. }
             | NetworkError::Name(_)
             | NetworkError::Closed => error.to_string(),

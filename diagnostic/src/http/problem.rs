@@ -293,7 +293,9 @@ impl From<WriteError> for Problem {
                 "the change is made, but it is not on the disk of this node, which keeps trying: {reason}"
             )),
             WriteError::Name(_) => Self::name(error),
-            WriteError::Encode { .. } | WriteError::Closed | _ => Self::closed(error),
+            WriteError::Detaching { .. } | WriteError::Encode { .. } | WriteError::Closed | _ => {
+                Self::closed(error)
+            }
         }
     }
 }
@@ -304,6 +306,7 @@ impl From<NetworkError> for Problem {
             NetworkError::AlreadyAttached { .. } => Self::exists(error),
             NetworkError::Unknown { .. } => Self::not_attached(error),
             NetworkError::Full { .. } => Self::limit(error),
+            NetworkError::LastCopy { .. } => Self::last_copy(error),
             NetworkError::Incomplete { .. } | NetworkError::Name(_) | NetworkError::Closed | _ => {
                 Self::closed(error)
             }

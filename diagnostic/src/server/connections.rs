@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use crate::access::Remote;
+use crate::http::endless::Endless;
 
 /// Largest number of open connections, without those of watches.
 pub(crate) const CONNECTIONS_MAX: usize = 512;
@@ -177,6 +178,15 @@ impl Connection {
     /// Starts a phase.
     pub(crate) fn enter(&self, phase: Phase) {
         self.all.0.lock().enter(self.id, phase);
+    }
+
+    /// Starts an endless response, whose endpoint can close this connection.
+    pub(crate) fn watch(&self, endless: &Endless) {
+        let mut open = self.all.0.lock();
+        open.enter(self.id, Phase::Watching);
+        if let Some(task) = open.slots.get(&self.id).and_then(|it| it.task.clone()) {
+            endless.set_task(task);
+        }
     }
 
     /// Records that the server has read everything that the client has sent so far. From now on, the connection may be

@@ -64,10 +64,10 @@ impl Site {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(CONNECTION, close);
         }
-        connection.enter(match response.extensions().get::<Endless>() {
-            Some(Endless) => Phase::Watching,
-            None => Phase::Sending,
-        });
+        match response.extensions().get::<Endless>() {
+            Some(endless) => connection.watch(endless),
+            None => connection.enter(Phase::Sending),
+        }
         Ok(response.map(|body| Body::new(SentBody { body, connection })))
     }
 

@@ -38,10 +38,10 @@ struct BatchWrite {
     value: Option<Base64>,
     /// For `update` and `delete`: the version that the entry must have.
     version: Option<Version>,
-    /// True writes a lasting entry, and false one that this node owns. Without it, a visible entry stays what it is, and
-    /// a new one is owned. A `delete` must not have it.
+    /// True writes a lasting entry, and false one that this node owns. Without it, a visible entry keeps its kind, and
+    /// a new one is lasting. A `delete` must not have it.
     lasting: Option<bool>,
-    /// Instead of `lasting`: writes into the table that a Rust program has opened with only this option.
+    /// Another way to name the kind; use `lasting` instead.
     #[schema(inline)]
     table_option: Option<TableOption>,
     /// Time after which the entry is removed, unless it is written again. A `delete` must not have it.

@@ -1,13 +1,15 @@
 //! Endpoints for single entries.
 
+use std::time::Duration;
+
 use axum::extract::{Request, State};
 use axum::http::header::{ACCEPT, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use networkdb::internal::Version;
-use networkdb::internal::engine::{Write, WriteAction, WriteKind};
-use networkdb::{Key, NodeName};
+use networkdb::internal::engine::{Lifespan, Lookup, RecordRef, Write, WriteAction, WriteKind};
+use networkdb::internal::{Node, Version};
+use networkdb::{Key, NodeName, TableName};
 use serde::{Deserialize, Serialize};
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{KnownFormat, ObjectBuilder, Schema, SchemaFormat, Type};
@@ -48,10 +50,10 @@ pub(crate) struct PutQuery {
     #[param(inline)]
     raw: Flag,
     /// `true` or no value writes a lasting entry, which outlives this node. `false` writes an entry that this node owns.
-    /// Without the parameter, a visible entry stays what it is, and a new one is owned.
+    /// Without the parameter, a visible entry keeps its kind, and a new one is lasting.
     #[param(inline)]
     lasting: Option<Flag>,
-    /// Instead of `lasting`: writes into the table that a Rust program has opened with only this option.
+    /// Another way to name the kind; use `lasting` instead.
     #[param(inline)]
     table_option: Option<TableOption>,
     /// Time after which the entry is removed, unless it is written again.
@@ -99,6 +101,10 @@ pub struct Entry {
     #[serde(default)]
     #[schema(required = true)]
     pub is_lasting: bool,
+    /// Seconds until the entry expires; absent if it does not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub ttl: Option<f64>,
 }
 
 /// Result of a successful write.
@@ -110,6 +116,10 @@ pub(crate) struct WriteResult {
     version: String,
     /// True if only a delete or its expiry ends the entry.
     is_lasting: bool,
+    /// Seconds until the entry expires; absent if it does not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    ttl: Option<f64>,
     /// True if the entry is on the disk of this node; false if the node has no state directory.
     is_stored: bool,
     /// With `seen_by`: the number of other nodes that have confirmed the write.
@@ -127,16 +137,28 @@ pub(crate) struct NewValue {
 }
 
 impl Entry {
-    pub(crate) fn new(key: Key, value: Bytes, version: &Version, is_lasting: bool) -> Self {
+    pub(crate) fn new(
+        db: &Node,
+        key: Key,
+        value: Bytes,
+        version: &Version,
+        lifespan: Lifespan,
+    ) -> Self {
         Self {
             key,
             value: Base64(value),
             owner: version.owner.name().clone(),
             time: version.time.0,
             version: version.tag().to_string(),
-            is_lasting,
+            is_lasting: lifespan.is_lasting(),
+            ttl: db.store().time_left(lifespan).map(seconds),
         }
     }
+}
+
+/// Returns a time to live in seconds, in whole milliseconds. So a write accepts it again.
+pub(super) fn seconds(ttl: Duration) -> f64 {
+    (ttl.as_secs_f64() * 1_000.0).round().max(1.0) / 1_000.0
 }
 
 /// Returns true if `Accept` lists the media type of raw values.
@@ -152,7 +174,8 @@ fn accepts_raw(headers: &HeaderMap) -> bool {
     params(EntryPath, RawQuery, IfNoneMatch),
     responses(
     (status = 200, description = "The entry, or only its raw value with `?raw` or `Accept: application/octet-stream`.",
-        headers(("ETag" = String, description = "The version, in quotes.")),
+        headers(("ETag" = String, description = "The version, in quotes."),
+            ("Networkdb-Ttl" = f64, description = "With a raw value that expires: the seconds until then.")),
         content((Entry = "application/json"), (Raw = "application/octet-stream"))),
     (status = 304, description = "The entry still has a version of `If-None-Match`.",
         headers(("ETag" = String, description = "The version, in quotes."))),
@@ -166,18 +189,23 @@ pub(crate) async fn get(
 ) -> Result<Response, Problem> {
     let known = tags(&headers, &IF_NONE_MATCH)?;
     let tables = networks::tables_in(&api.db, &names.network)?;
-    let (found, is_lasting) = tables.merged(&names.table).lookup(names.key.as_str());
+    let read = |twin: &TableName, it: &RecordRef<'_>| (it.lookup(), it.lifespan(twin));
+    let found = tables
+        .merged(&names.table)
+        .inspect(names.key.as_str(), read);
+    let (found, lifespan) = found.unwrap_or((Lookup::Absent, Lifespan::default()));
     let (value, version) = Problem::read(found)?;
     let tag = version.tag();
     let etag = [(ETAG, etag(tag))];
     if known.is_some_and(|known| known.contains(tag)) {
         return Ok((StatusCode::NOT_MODIFIED, etag).into_response());
     }
+    let entry = Entry::new(&api.db, names.key, value, &version, lifespan);
     if query.raw.is_on() || accepts_raw(&headers) {
         let raw = [(CONTENT_TYPE, HeaderValue::from_static(RAW))];
-        return Ok((etag, raw, value).into_response());
+        let ttl = entry.ttl.map(|it| [("networkdb-ttl", it.to_string())]);
+        return Ok((etag, raw, ttl, entry.value.0).into_response());
     }
-    let entry = Entry::new(names.key, value, &version, is_lasting);
     Ok((etag, Json(entry)).into_response())
 }
 
@@ -235,7 +263,8 @@ pub(crate) async fn put(
     let result = WriteResult {
         seen_by: seen.await.map_err(with_version)?,
         version: tag.to_string(),
-        is_lasting: accepted.is_lasting,
+        is_lasting: accepted.table.is_lasting(),
+        ttl: accepted.ttl.map(seconds),
         is_stored: api.db.keeps_records(),
     };
     Ok((status, [(ETAG, etag(tag))], Json(result)).into_response())

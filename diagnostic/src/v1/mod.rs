@@ -33,6 +33,7 @@ mod readiness;
 mod seen;
 mod span;
 mod watch;
+mod watch_budget;
 mod watch_slots;
 mod writes;
 
@@ -53,7 +54,6 @@ pub use prefix::Deleted;
 pub use readiness::{Readiness, ReadyState};
 pub use seen::{Seen, SeenBy};
 pub use span::{Span, Timeout, Ttl, parse_duration};
-pub use writes::is_agent_network;
 
 /// State shared by all handlers.
 #[derive(Clone, Debug)]
@@ -61,6 +61,8 @@ pub(crate) struct Api {
     db: networkdb::internal::Node,
     /// Slots for open watches.
     watches: Arc<watch_slots::WatchSlots>,
+    /// Memory for the events that are being sent.
+    budget: Arc<watch_budget::Budget>,
     /// Slots for requests that wait for other nodes.
     waits: Arc<seen::WaitSlots>,
     /// Slots for consistency checks.
@@ -100,6 +102,7 @@ pub(crate) fn router(
     let api = Api {
         db: db.clone(),
         watches: Arc::default(),
+        budget: Arc::new(watch_budget::Budget::within(db.protocol().memory_max)),
         waits: Arc::default(),
         checks: Arc::new(Semaphore::new(consistency::CHECKS_MAX)),
         stopped,

@@ -7,13 +7,12 @@ use axum::http::StatusCode;
 use networkdb::internal::Node;
 use networkdb::internal::engine::{JoinProgress, MergedTable, NetworkTables};
 use networkdb::internal::node::Leaving;
-use networkdb::{NetworkError, NetworkId, NodeName, Raw, TableName};
+use networkdb::{NetworkError, NetworkId, NodeId, NodeName, Raw, TableName};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{NetworkPath, PathParams, QueryParams, TablePath};
-use super::writes::is_definition;
-use super::{Api, Json, is_agent_network, run_blocking};
+use super::{Api, Json, run_blocking};
 use crate::client::Call;
 use crate::http::Problem;
 
@@ -26,13 +25,32 @@ pub struct Networks {
     /// Ids of the networks, sorted.
     #[schema(value_type = Vec<String>)]
     pub networks: Vec<NetworkId>,
+    /// Ids of the networks that only other nodes are attached to, sorted, without those of the agents themselves.
+    #[serde(default)]
+    #[schema(value_type = Vec<String>, required = true)]
+    pub elsewhere: Vec<NetworkId>,
+    /// False if `elsewhere` may lack networks, because a host has been down since before this node started.
+    #[schema(required = true, nullable = false)]
+    pub is_complete: Option<bool>,
 }
 
-/// The nodes that have a copy of a network.
+/// The nodes that are attached to a network.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct Holders {
     /// Their ids, sorted.
     pub nodes: Vec<String>,
+    /// Those that are up and have a disk. Each is a copy of the lasting entries.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub copies: Vec<String>,
+    /// Number of copies that the cluster keeps while the network has lasting entries: 3, or one on each node that can.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub copies_wanted: usize,
+    /// True if this node has lasting entries of users in the network.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub has_lasting_entries: bool,
 }
 
 /// A network that this node is attached to.
@@ -140,6 +158,10 @@ pub struct Table {
     pub tombstones: usize,
     /// Number of stubs: entries whose value was dropped because their owner has left.
     pub stubs: usize,
+    /// Bytes that the table takes of the memory limit.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub memory_bytes: usize,
 }
 
 /// Options of a detach.
@@ -173,6 +195,14 @@ impl Syncs {
     #[must_use]
     pub fn get() -> Call<Self> {
         Call::get(&["sync"])
+    }
+}
+
+impl Holders {
+    /// Requests the nodes attached to a network.
+    #[must_use]
+    pub fn get(network: &str) -> Call<Self> {
+        Call::get(&["networks", network, "holders"])
     }
 }
 
@@ -242,7 +272,7 @@ pub(crate) fn tables_in(db: &Node, network: &NetworkId) -> Result<Arc<NetworkTab
 async fn tables_of(db: &Node, network: &NetworkId) -> Result<Vec<Table>, Problem> {
     let tables = tables_in(db, network)?;
     let me = db.id().clone();
-    let count = move |table: &MergedTable<'_>| {
+    let count = move |tables: &NetworkTables, table: &MergedTable<'_>| {
         let stats = table.stats(&me);
         Table {
             table: table.name().clone(),
@@ -253,9 +283,17 @@ async fn tables_of(db: &Node, network: &NetworkId) -> Result<Vec<Table>, Problem
             hidden: stats.all.hidden,
             tombstones: stats.all.tombstones,
             stubs: stats.all.stubs,
+            memory_bytes: tables.usage(table.name()).bytes,
         }
     };
-    Ok(run_blocking(move || tables.merged_tables().iter().map(count).collect()).await)
+    Ok(run_blocking(move || {
+        tables
+            .merged_tables()
+            .iter()
+            .map(|it| count(&tables, it))
+            .collect()
+    })
+    .await)
 }
 
 /// Attaches this node to a network until a caller detaches it. An agent that is attached only to keep the lasting
@@ -277,7 +315,7 @@ pub async fn check_copied(
     network: &NetworkId,
     name: &str,
 ) -> Result<Option<Leaving>, Problem> {
-    let is_of_agents = is_agent_network(network.as_str());
+    let is_of_agents = network.is_of_agents();
     let is_ignored = |table: &TableName, key: &str| !is_of_user(network, table, key);
     let what = match db.prepare_leave(network, is_ignored).await {
         Ok(leaving) => return Ok(Some(leaving)),
@@ -313,7 +351,7 @@ pub(crate) async fn check_detach(
 fn is_of_user(network: &NetworkId, table: &TableName, key: &str) -> bool {
     match network.as_str() {
         "_cluster" => ["networks", "services"].contains(&table.as_str()),
-        other => !is_agent_network(other) && !is_definition(network, table, key),
+        _ => !table.is_reserved(network, key),
     }
 }
 
@@ -351,7 +389,13 @@ async fn network_of(db: &Node, network: NetworkId) -> Result<Network, Problem> {
 ))]
 pub(crate) async fn list(State(api): State<Api>) -> Json<Networks> {
     let networks = api.db.networks();
-    Json(Networks { networks })
+    let mut elsewhere = api.db.cluster_networks();
+    elsewhere.retain(|it| !it.is_of_agents() && !api.db.is_attached(it));
+    Json(Networks {
+        networks,
+        elsewhere,
+        is_complete: Some(!api.db.has_forgotten_hosts()),
+    })
 }
 
 /// Returns the state of a network on this node.
@@ -396,7 +440,7 @@ pub(crate) async fn put(
 /// Detaches this node from a network.
 ///
 /// The entries that this node owns there are removed on all nodes. Lasting entries stay on the other attached nodes. If
-/// none of those that are up has them all, the request is refused.
+/// none of those that are up has them all, the request is refused. Until it answers, writes of lasting entries get 503.
 #[utoipa::path(delete, path = "/v1/networks/{network}", tag = "networks", operation_id = "leaveNetwork",
     params(NetworkPath, DetachQuery), responses(
     (status = 204, description = "The node is detached."), (status = 404, response = Problem),
@@ -445,8 +489,14 @@ pub(crate) async fn holders(
     PathParams(names): PathParams<NetworkPath>,
 ) -> Result<Json<Holders>, Problem> {
     let nodes = api.db.attached_nodes(&names.network).await?;
-    let nodes = nodes.iter().map(|it| it.as_str().to_owned()).collect();
-    Ok(Json(Holders { nodes }))
+    let copies = api.db.copies(&names.network);
+    let ids = |nodes: &[NodeId]| nodes.iter().map(|it| it.as_str().to_owned()).collect();
+    Ok(Json(Holders {
+        nodes: ids(&nodes),
+        copies: ids(&copies.up),
+        copies_wanted: copies.wanted,
+        has_lasting_entries: api.db.store().has_lasting_entries(&names.network),
+    }))
 }
 
 /// Returns the digest of all records of a network.

@@ -7,6 +7,7 @@ use std::ops::Bound;
 
 use axum::extract::State;
 use networkdb::Key;
+use networkdb::internal::Node;
 use networkdb::internal::engine::{KeyRange, MergedTable, RecordRef};
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::task::yield_now;
@@ -117,7 +118,7 @@ impl PageQuery {
 }
 
 /// Reads a page. Lets other tasks run while it sorts the keys, or passes over entries that it does not list.
-async fn page(table: &MergedTable<'_>, mut range: KeyRange, query: &PageQuery) -> Page {
+async fn page(db: &Node, table: &MergedTable<'_>, mut range: KeyRange, query: &PageQuery) -> Page {
     let limit = usize::from(query.limit.unwrap_or(LIMIT));
     let (mut entries, mut bytes) = (Vec::<Entry>::new(), 0);
     loop {
@@ -130,7 +131,13 @@ async fn page(table: &MergedTable<'_>, mut range: KeyRange, query: &PageQuery) -
             let entry = table.inspect(key.as_str(), |twin, record| {
                 let value = query.value_of(record)?.to_vec().into();
                 let version = record.version();
-                Some(Entry::new(key.clone(), value, &version, twin.is_lasting()))
+                Some(Entry::new(
+                    db,
+                    key.clone(),
+                    value,
+                    &version,
+                    record.lifespan(twin),
+                ))
             });
             let Some(entry) = entry.flatten() else {
                 continue;
@@ -173,7 +180,7 @@ pub(crate) async fn list(
         return Ok(Json(Page { entries, next }));
     }
     Ok(Json(
-        page(&tables.merged(&names.table), range, &query).await,
+        page(&api.db, &tables.merged(&names.table), range, &query).await,
     ))
 }
 

@@ -33,7 +33,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(1);
 pub struct Readiness {
     /// The state of the copy.
     pub state: ReadyState,
-    /// Tables all of whose records are stored or cluster-owned.
+    /// Tables all of whose records every attached node stores.
     #[schema(value_type = Vec<String>)]
     pub tables_with_options: Vec<TableName>,
     /// True if entries may be hidden, because their owners are down.
@@ -105,7 +105,10 @@ async fn state_of(api: &Api, network: &NetworkId) -> Result<ReadyState, Problem>
         (false, false) => return Ok(ReadyState::Syncing),
         (false, true) => {}
     }
-    if db.peer_count(network) == 1 && db.attached_nodes(network).await?.len() > 1 {
+    if db.peer_count(network) == 1
+        && (db.attached_nodes(network).await?.len() > 1
+            || db.has_forgotten_hosts() && !network.is_of_agents())
+    {
         return Ok(ReadyState::Alone);
     }
     // `progress.is_done` is also true if no sync has begun yet. A node that has just started therefore compares its

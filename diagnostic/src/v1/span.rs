@@ -23,6 +23,11 @@ pub type Ttl = Span<{ 10 * 365 * 24 * 3_600 }>;
 /// The timeout of a wait for other nodes. It ends before clients and proxies give up, which many do after a minute.
 pub type Timeout = Span<50>;
 
+impl<const SECONDS_MAX: u64> Span<SECONDS_MAX> {
+    /// The longest duration.
+    pub const MAX: Duration = Duration::from_secs(SECONDS_MAX);
+}
+
 /// Parses a number of seconds, or numbers with units, such as `1m30s`.
 pub fn parse_duration(text: &str, limit: Duration) -> Result<Duration, String> {
     if text.trim().len() > TEXT_BYTES_MAX {
@@ -44,7 +49,7 @@ impl<const SECONDS_MAX: u64> FromStr for Span<SECONDS_MAX> {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match parse_duration(text, Duration::from_secs(SECONDS_MAX))? {
+        match parse_duration(text, Self::MAX)? {
             time if time.as_millis() == 0 => Err("the shortest time is 1ms".to_owned()),
             time => Ok(Self(time)),
         }

@@ -13,6 +13,7 @@
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Frame;
-use networkdb::internal::engine::short_hash;
+use networkdb::internal::engine::{Lifespan, Store, short_hash};
 use networkdb::internal::node::{KeyFilter, Position, Watch, WatchEvent, WatchFilter, WatchItem};
 use networkdb::{Key, Removal};
 use serde::{Deserialize, Serialize};
@@ -32,7 +33,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
 
+use super::entries::seconds;
 use super::extract::{Base64, NetworkPath, PathParams, QueryParams, TablePath, check_prefix};
+use super::watch_budget::{self, Budget};
 use super::{Api, networks};
 use crate::http::Problem;
 use crate::http::endless::Endless;
@@ -44,8 +47,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(15);
 const ID_BYTES_MAX: usize = 128;
 /// Size up to which events are combined in one chunk.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Chunks buffered for a slow client. Further events stay in the watch.
-const CHUNKS_WAITING: usize = 2;
+/// Longest wait for the first event of a chunk, after the watch has announced one.
+const FILL_MAX: Duration = Duration::from_millis(100);
 
 /// Options of a watch.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -135,6 +138,14 @@ pub(crate) struct Change {
     /// The version of the value, as for `If-Match`. For a removal, the version of the record that causes it.
     #[schema(pattern = "^[0-9a-f]{32}$")]
     version: String,
+    /// True if only a delete or its expiry ends the entry; absent if the entry was removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    is_lasting: Option<bool>,
+    /// Seconds until the entry expires; absent if it does not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    ttl: Option<f64>,
     /// Why the entry was removed; only in `delete`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false, inline)]
@@ -199,6 +210,7 @@ pub(crate) struct MemberChange {
 /// Writes server-sent events.
 #[derive(Debug)]
 struct Events {
+    store: Arc<Store>,
     /// Identifies the path and the keys of this watch. Event ids are valid only for these.
     scope: u64,
     /// False if the client omitted the snapshot.
@@ -256,7 +268,12 @@ impl Events {
                 };
                 let owner = change.removed_owner.as_deref();
                 let owner = owner.unwrap_or(&change.version.owner);
+                let lifespan = change.value.as_ref().map(|_| change.lifespan);
                 let data = Change {
+                    is_lasting: lifespan.map(Lifespan::is_lasting),
+                    ttl: lifespan
+                        .and_then(|it| self.store.time_left(it))
+                        .map(seconds),
                     network: change.network.into(),
                     table: change.table.into(),
                     key: change.key.into(),
@@ -332,6 +349,8 @@ struct Pump {
     follows: bool,
     /// Requests to probe the client.
     probes: watch::Receiver<()>,
+    budget: Arc<Budget>,
+    connection: Endless,
 }
 
 impl Pump {
@@ -350,43 +369,60 @@ impl Pump {
         // Send an empty comment at once, so that the client sees that the watch is open.
         self.events.text.push_str(":\n\n");
         loop {
-            let is_last = self.fill_chunk().await;
+            let has_events = self.await_events().await;
+            let memory = self.budget.reserve().await;
+            let is_last = has_events && self.fill_chunk().await;
             let text = std::mem::take(&mut self.events.text);
-            if self.chunks.send(text.into()).await.is_err() || is_last {
+            if !text.is_empty() {
+                let (chunk, sent) = watch_budget::chunk(text, memory);
+                if self.chunks.send(chunk).await.is_err() {
+                    return;
+                }
+                if !self.budget.await_sent(sent).await {
+                    return self.connection.close();
+                }
+            }
+            if is_last {
                 return;
             }
         }
     }
 
-    /// Waits for an event, then collects all available ones. Returns true if the stream ends after them.
+    /// Waits until there is something to send. Returns false if that is only a comment.
+    async fn await_events(&mut self) -> bool {
+        if !self.events.text.is_empty() {
+            return true;
+        }
+        let has_events = tokio::select! {
+            biased;
+            ready = timeout(KEEP_ALIVE, self.watch.readable()) => ready.is_ok(),
+            // The sender lives as long as the server, so this is always a probe request.
+            _ = self.probes.changed() => false,
+        };
+        if !has_events {
+            self.events.text.push_str(": keep-alive\n\n");
+        }
+        has_events
+    }
+
+    /// Collects the available events. Returns true if the stream ends after them.
     async fn fill_chunk(&mut self) -> bool {
         while self.events.text.len() < CHUNK_BYTES {
             // Wait for an event only while there is nothing to send. The items of an omitted snapshot add no text, so
             // the loop keeps waiting after such an item.
-            let wait_max = if self.events.text.is_empty() {
-                KEEP_ALIVE
-            } else {
-                Duration::ZERO
+            let wait_max = match self.events.text.is_empty() {
+                true => FILL_MAX,
+                false => Duration::ZERO,
             };
-            let item = tokio::select! {
-                biased;
-                item = timeout(wait_max, self.watch.next_told()) => item.ok(),
-                // The sender lives as long as the server, so this is always a probe request.
-                _ = self.probes.changed() => None,
-            };
-            match item {
-                Some(Some(item)) => {
+            match timeout(wait_max, self.watch.next_told()).await {
+                Ok(Some(item)) => {
                     let is_synced = self.events.write_item(item);
                     if is_synced && !self.follows {
                         return true;
                     }
                 }
-                Some(None) => return true,
-                None if self.events.text.is_empty() => {
-                    self.events.text.push_str(": keep-alive\n\n");
-                    return false;
-                }
-                None => return false,
+                Ok(None) => return true,
+                Err(_) => return false,
             }
         }
         false
@@ -425,6 +461,7 @@ async fn open(
     };
     let watch = api.db.watch_from(filter, from).await?;
     let mut events = Events {
+        store: Arc::clone(api.db.store()),
         scope,
         sends_snapshot: query.snapshot.unwrap_or(true),
         has_id: false,
@@ -433,8 +470,11 @@ async fn open(
     if is_unknown {
         events.event(WatchEvent::Resync, None, true);
     }
-    let (chunks, receiver) = mpsc::channel(CHUNKS_WAITING);
+    let (chunks, receiver) = mpsc::channel(1);
+    let connection = Endless::default();
     let pump = Pump {
+        budget: api.budget,
+        connection: connection.clone(),
         watch,
         events,
         chunks,
@@ -447,7 +487,7 @@ async fn open(
         _slot: slot,
     };
     let mut response = Response::new(Body::new(stream.boxed_unsync()));
-    response.extensions_mut().insert(Endless);
+    response.extensions_mut().insert(connection);
     let headers = response.headers_mut();
     let content_type = HeaderValue::from_static("text/event-stream; charset=utf-8");
     headers.insert(CONTENT_TYPE, content_type);

@@ -2,7 +2,7 @@
 
 use networkdb::internal::Node;
 use networkdb::internal::engine::{Accepted, Tenure, Write, WriteAction};
-use networkdb::{NetworkId, TableName, TableOptions, WriteError};
+use networkdb::{TableOptions, WriteError};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -12,17 +12,18 @@ use crate::http::Problem;
 /// The client's choice of what ends an entry.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) struct Lifetime {
-    tenure: Tenure,
+    /// `None` if the client names no kind.
+    tenure: Option<Tenure>,
     ttl: Option<Ttl>,
 }
 
-/// The one option of a table that a Rust program has opened. A table with both options is lasting.
+/// A kind of entry, named like the option of the library.
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum TableOption {
-    /// Each node stores the entries, but they end with their owner.
+    /// An owned entry that each attached node stores.
     Stored,
-    /// The entries outlive their writer, but the other nodes keep them only in memory.
+    /// A lasting entry.
     ClusterOwned,
 }
 
@@ -33,43 +34,32 @@ impl Lifetime {
         ttl: Option<Ttl>,
     ) -> Result<Self, &'static str> {
         let plain = TableOptions::default();
-        let tenure = match (lasting, option) {
-            (None, None) => Tenure::Unchanged,
-            (Some(false), None) => Tenure::Owned,
-            (Some(true), None) => Tenure::Lasting,
-            (None, Some(TableOption::Stored)) => Tenure::In(plain.stored()),
-            (None, Some(TableOption::ClusterOwned)) => Tenure::In(plain.cluster_owned()),
+        let options = match (lasting, option) {
+            (None, None) => None,
+            (Some(false), None) => Some(plain),
+            (Some(true), None) => Some(plain.stored().cluster_owned()),
+            (None, Some(TableOption::Stored)) => Some(plain.stored()),
+            (None, Some(TableOption::ClusterOwned)) => Some(plain.cluster_owned()),
             (Some(_), Some(_)) => return Err("lasting and table_option cannot be combined"),
         };
+        let tenure = options.map(Tenure::Always);
         Ok(Self { tenure, ttl })
     }
 }
 
-/// Returns true for a network in which the agents keep their own state.
-#[must_use]
-pub fn is_agent_network(network: &str) -> bool {
-    network == "_cluster" || network.starts_with("_host-")
-}
-
-/// Returns true for the key under which the agents keep a copy of a network's definition in that network.
-pub(super) fn is_definition(network: &NetworkId, table: &TableName, key: &str) -> bool {
-    table.as_str() == "definition" && key == network.as_str()
-}
-
-/// Directs a write to the merged table.
+/// Directs a write to the merged table. A new entry is lasting, except in the tables that the agents read.
 ///
-/// A write to the state of the agents reaches only tables without options, and ends no entry of a twin.
+/// A write to the state of the agents reaches only tables without options.
 pub(super) fn direct(db: &Node, mut write: Write, lifetime: Lifetime) -> Result<Write, Problem> {
     let Lifetime { tenure, ttl } = lifetime;
+    let plain = TableOptions::default();
     if let Some(ttl) = ttl {
         write.action = WriteAction::Expiring(Box::new(write.action), ttl.0);
     }
-    if is_agent_network(write.network.as_str())
-        || is_definition(&write.network, &write.table, write.key.as_str())
-    {
+    if write.table.is_reserved(&write.network, write.key.as_str()) {
         let mut tables = db.tables(&write.network).into_iter();
         let has_twin = tables.any(|it| it != write.table && it.as_str() == write.table.as_str());
-        if has_twin || !matches!(tenure, Tenure::Unchanged | Tenure::Owned) {
+        if has_twin || tenure.is_some_and(|it| it != Tenure::Always(plain)) {
             return Err(Problem::read_only(format!(
                 "only the agents write stored entries in table {} of network {}",
                 write.table, write.network
@@ -77,6 +67,11 @@ pub(super) fn direct(db: &Node, mut write: Write, lifetime: Lifetime) -> Result<
         }
         return Ok(write);
     }
+    let new = match write.table.is_read_by_agents(&write.network) {
+        true => plain,
+        false => plain.stored().cluster_owned(),
+    };
+    let tenure = tenure.unwrap_or(Tenure::IfNew(new));
     let action = WriteAction::Merged(Box::new(write.action), tenure);
     Ok(Write { action, ..write })
 }
@@ -88,9 +83,8 @@ pub(super) async fn perform(
     lifetime: Lifetime,
 ) -> Result<Accepted, Problem> {
     let write = direct(db, write, lifetime)?;
-    let needs_flush = needs_flush(&write);
     let accepted = db.perform(write).await?;
-    if needs_flush {
+    if !accepted.table.is_lasting() {
         db.flush_to_disk().await?;
     }
     Ok(accepted)
@@ -101,17 +95,11 @@ pub(super) async fn perform_all(
     db: &Node,
     writes: Vec<Write>,
 ) -> Result<Vec<Result<Accepted, WriteError>>, Problem> {
-    let needs_flush = writes.iter().any(needs_flush);
-    let mut results = db.write_batch(writes).await?;
-    if needs_flush && let Err(error) = db.flush_to_disk().await {
+    let mut results = db.unsynced().write_batch(writes).await?;
+    if let Err(error) = db.flush_to_disk().await {
         for result in results.iter_mut().filter(|it| it.is_ok()) {
             *result = Err(error.clone());
         }
     }
     Ok(results)
-}
-
-/// Returns true if the node does not wait for the disk by itself.
-fn needs_flush(write: &Write) -> bool {
-    !matches!(write.action, WriteAction::Merged(..))
 }

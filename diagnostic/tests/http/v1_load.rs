@@ -83,7 +83,7 @@ impl Rig {
     async fn count_up(&self) -> bool {
         let table = TableName::new("t").expect("a name");
         let network = NetworkId::new("net").expect("a name");
-        let table = self.db.typed_table::<Raw>(&network, &table);
+        let table = self.db.merged_table::<Raw>(&network, &table);
         let entry = table.get("counter").expect("this node is attached");
         let entry = entry.expect("it is there");
         let count: u32 = String::from_utf8_lossy(&entry.value)

@@ -222,6 +222,7 @@ async fn delete_by_prefix_takes_owned_and_lasting_entries_and_no_others() {
 async fn confirmed_change_is_on_the_other_node() {
     let rig = Rig::start().await;
     assert_eq!(rig.put("alone?seen_by=all").await.1["seen_by"], 0);
+    rig.delete("entries/alone").await;
     let peer = rig.peer().await;
     let lasting = table(&peer, TableOptions::default().stored().cluster_owned());
     // The other node has to fetch such values, which takes longer than a response.

@@ -20,7 +20,12 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     let writes = mode.pick(4, 100, 500);
     report.times("append and sync of a file", &file_syncs(writes)?);
     let runtime = cluster::runtime()?;
-    for (tenure, entry) in [(Tenure::Owned, "owned"), (Tenure::Lasting, "lasting")] {
+    let plain = networkdb::TableOptions::default();
+    for (options, entry) in [
+        (plain, "owned"),
+        (plain.stored().cluster_owned(), "lasting"),
+    ] {
+        let tenure = Tenure::Always(options);
         for (clients, who) in [(1, "1 client"), (32, "32 clients")] {
             let (times, rate) = runtime.block_on(measure(tenure, clients, writes))?;
             report.times(format!("{entry} write, {who}"), &times);
@@ -68,7 +73,8 @@ async fn measure(tenure: Tenure, clients: u64, writes: usize) -> Result<(Vec<Dur
                     action: WriteAction::Merged(Box::new(WriteAction::Put(value)), tenure),
                 };
                 let start = now();
-                node.perform(write).await?;
+                node.unsynced().perform(write).await?;
+                node.flush_to_disk().await?;
                 times.push(start.elapsed());
             }
             anyhow::Ok(times)

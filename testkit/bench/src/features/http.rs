@@ -72,12 +72,16 @@ impl V1 {
     }
 
     fn put(&mut self, key: &str, query: &str) -> Result<()> {
-        self.send("PUT", &format!("/entries/{key}{query}"), &self.body())
-            .map(drop)
+        self.send(
+            "PUT",
+            &format!("/entries/{key}?lasting=false{query}"),
+            &self.body(),
+        )
+        .map(drop)
     }
 
     fn batch(&mut self, group: usize, count: usize) -> Result<()> {
-        let put = |key| json!({ "op": "put", "key": key, "value": self.value });
+        let put = |key| json!({ "op": "put", "key": key, "value": self.value, "lasting": false });
         let body = json!({ "writes": Vec::from_iter(keys_from(group, count).map(put)) });
         let results: Value =
             serde_json::from_str(&self.send("POST", "/batch", &body.to_string())?)?;
@@ -154,7 +158,7 @@ impl Subject for V1 {
             Op::WatchKey => drop(self.watch(&format!("key={first}"), 1)?),
             Op::WatchPrefix => drop(self.watch(&format!("prefix={}", prefix(group)), GROUP)?),
             Op::Put => self.put(&first, "")?,
-            Op::PutExpiring => self.put(&first, "?ttl=3600")?,
+            Op::PutExpiring => self.put(&first, "&ttl=3600")?,
             Op::PutLasting => {
                 let target = format!("/v1/networks/bench/tables/lasting/entries/{first}?lasting");
                 let body = self.body();
@@ -183,7 +187,9 @@ impl Subject for V1 {
                 );
             }
             Op::Confirmed => {
-                let target = format!("/v1/networks/pair/tables/table/entries/{first}?seen_by=1");
+                let target = format!(
+                    "/v1/networks/pair/tables/table/entries/{first}?lasting=false&seen_by=1"
+                );
                 let body = self.body();
                 send(&mut self.connection, "PUT", &target, &body)?;
             }
