@@ -154,9 +154,9 @@ pub(crate) enum Command {
     Table(tables::TableArgs),
     /// List, restore and discard what this host has set aside after a long absence
     ///
-    /// Deletes are kept for 30 days. A host that returns later sets aside the networks, services and entries that the others have
-    /// removed. Exit codes: 0 done; 1 refused or not finished; 2 wrong usage; 3 agent not reachable, or the change is made but not on
-    /// the disk.
+    /// A host that returns after more than 30 days, or from a backup, sets aside the networks, services and entries that the others
+    /// have removed. Exit codes: 0 done; 1 refused or not finished; 2 wrong usage; 3 agent not reachable, or the change is made but
+    /// not on the disk.
     #[command(subcommand)]
     Aside(aside::AsideAction),
     /// Attach a container of this host to a network, and print its address

@@ -15,6 +15,7 @@ pub(crate) mod events;
 pub(crate) mod expose;
 mod grants;
 pub(crate) mod host;
+mod input;
 pub(crate) mod key;
 pub(crate) mod leave;
 pub(crate) mod network;

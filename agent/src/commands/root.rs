@@ -18,7 +18,7 @@ use diagnostic::default_socket;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::geteuid;
 
-use super::args::tables::TableAction;
+use super::args::tables::{ImportArgs, TableAction, TableArgs};
 use super::args::{self, ApplyArgs};
 
 /// The socket of an agent that runs as a service.
@@ -79,7 +79,10 @@ pub(crate) fn reach_agent(command: &args::Command) -> Result<()> {
     }
     let mut input = Stdio::inherit();
     // sudo closes the descriptor of `<(…)`, so pass such a file on stdin.
-    if let args::Command::Apply(ApplyArgs { file, .. }) = command
+    if let args::Command::Apply(ApplyArgs { file, .. })
+    | args::Command::Table(TableArgs {
+        action: TableAction::Import(ImportArgs { file, .. }),
+    }) = command
         && (file.starts_with("/dev/fd") || file.starts_with("/proc/self"))
     {
         let opened = File::open(file).with_context(|| file.display().to_string())?;

@@ -1,6 +1,7 @@
 //! Commands for the tables of the database.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::Subcommand;
 use diagnostic::api::{SeenBy, Timeout, Ttl};
@@ -17,7 +18,7 @@ pub(crate) struct TableArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum TableAction {
-    /// List the networks of this host, the tables of a network, or the entries of a table with their owners
+    /// List the networks of this host with their copies, the tables of a network, or the entries of a table with their owners
     ///
     /// Shortens long values; `get` prints them whole. Shows the records of endpoint_table and overlay_peer_table decoded.
     #[command(alias = "list")]
@@ -28,10 +29,10 @@ pub(crate) enum TableAction {
     /// per line, with a tab after the key; a key or value that is not printable text is in quotes, with escapes. The records of
     /// endpoint_table and overlay_peer_table are decoded.
     Get(GetArgs),
-    /// Create or replace an entry. It lasts until it is deleted or expires
+    /// Create or replace an entry. A new one lasts until it is deleted or expires, and an existing one keeps its kind
     ///
-    /// Attaches this host to the network if necessary, and returns when it and up to two other hosts have stored the entry. The
-    /// cluster owns the entry, and each attached host stores it. An agent without a state directory keeps it only in memory.
+    /// Attaches this host to the network if necessary, and returns when it and up to two other hosts have stored a lasting entry.
+    /// An agent without a state directory keeps it only in memory.
     #[command(alias = "set")]
     Put(PutArgs),
     /// Delete entries, also those of hosts that are down, and print their number
@@ -46,8 +47,18 @@ pub(crate) enum TableAction {
     /// Detach this host from a network after `put` or --attach, and say what that discards
     ///
     /// Entries that this host owns are deleted on all hosts. Lasting entries stay on the other attached hosts. Refused if none of
-    /// them is up and has all lasting entries.
+    /// them is up and has all lasting entries. The host attaches again by itself if the network then lacks a copy.
     Detach(DetachArgs),
+    /// Print the entries of all networks, of one network or of one table, as a file for `import`
+    ///
+    /// The file has the kind and the expiry of each entry. It has no definitions of networks and services; for those, see
+    /// `networkdb export`.
+    Export(ExportArgs),
+    /// Write the entries of a file as lasting entries
+    ///
+    /// Reads a file of `table export`, a .env file, a JSON object, or the output of `etcdctl get -w json` or `consul kv export`.
+    /// Skips owned and expired entries, and keys that exist. A file with an error changes nothing.
+    Import(ImportArgs),
 }
 
 /// Flags of all commands.
@@ -153,8 +164,11 @@ pub(crate) struct PutArgs {
     /// Let this host own the entry: it is hidden while the host is down, and ends when the host leaves the network
     #[arg(long)]
     pub(crate) owned: bool,
-    /// Write into the table that a Rust program has opened with only this option
-    #[arg(long, value_name = "OPTION", value_parser = ["stored", "cluster-owned"], conflicts_with = "owned")]
+    /// Make the entry lasting, also if it exists and a host owns it
+    #[arg(long, conflicts_with = "owned")]
+    pub(crate) lasting: bool,
+    /// Name the kind like the library: `stored` is an owned entry that all hosts store, and `cluster-owned` a lasting one
+    #[arg(long, value_name = "OPTION", value_parser = ["stored", "cluster-owned"], conflicts_with_all = ["owned", "lasting"])]
     pub(crate) table_option: Option<String>,
     /// Remove the entry after this time, such as 30s, unless it is written again
     #[arg(long, value_name = "DURATION")]
@@ -162,7 +176,7 @@ pub(crate) struct PutArgs {
     /// Only create the entry; fail if this host has one with the key
     #[arg(long, conflicts_with = "if_version")]
     pub(crate) if_absent: bool,
-    /// Only replace the entry if it has this version, which -o json shows. It keeps its lifetime, unless other flags set it
+    /// Only replace the entry if it has this version, which -o json shows. It keeps its expiry, unless --ttl sets one
     #[arg(long, value_name = "VERSION")]
     pub(crate) if_version: Option<VersionTag>,
     #[command(flatten)]
@@ -225,11 +239,53 @@ pub(crate) struct DetachArgs {
     pub(crate) server: ServerArgs,
 }
 
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ExportArgs {
+    /// Name or id of the network [default: all networks of the cluster]
+    pub(crate) network: Option<NetworkId>,
+    /// Name of the table [default: all tables]
+    pub(crate) table: Option<TableName>,
+    /// Attach this host to networks if necessary. It stays attached to those with lasting entries
+    #[arg(long)]
+    pub(crate) attach: bool,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ImportArgs {
+    /// The file, or - for standard input
+    pub(crate) file: PathBuf,
+    /// The network for the entries. From a file of `table export`, import only this network
+    pub(crate) network: Option<NetworkId>,
+    /// The table for the entries. From a file of `table export`, import only this table
+    pub(crate) table: Option<TableName>,
+    /// Also change the keys that exist
+    #[arg(long)]
+    pub(crate) replace: bool,
+    /// Format of the file [default: recognized by its content]
+    #[arg(long)]
+    pub(crate) format: Option<ImportFormat>,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+/// Format of a file with entries.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
+pub(crate) enum ImportFormat {
+    Export,
+    Env,
+    Json,
+    Etcd,
+    Consul,
+}
+
 impl PutArgs {
     /// Returns the arguments of the same command with its value on standard input, for the agent of this host.
     pub(crate) fn words_without_value(&self) -> Vec<String> {
         let flags = [
             ("--owned", self.owned),
+            ("--lasting", self.lasting),
             ("--if-absent", self.if_absent),
             ("--force", self.force),
             ("--output=json", self.common.output == OutputFormat::Json),

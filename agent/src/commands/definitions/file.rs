@@ -2,11 +2,9 @@
 //! reads all forms into them.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::path::Path;
 
-use base::input::{SmallFile, decode};
 use base::quote::shorten;
 use base::secret::{SECRET_REFUSED, has_secret};
 use daemon::api::definitions::EndpointMode;
@@ -23,6 +21,7 @@ use overlay_sync::model::record::PortConfig;
 use serde::de::IgnoredAny;
 use serde::{Deserialize as _, Serialize};
 
+use crate::commands::input::read_text;
 /// Limit on the size of a file.
 const BYTES_MAX: usize = 8 << 20;
 /// Limit on the number of networks in a file.
@@ -138,10 +137,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 impl File {
     /// Reads a file, or standard input for `-`.
     pub(super) fn read(path: &Path) -> Result<Self, String> {
-        let text = match path == Path::new("-") {
-            true => read_input(),
-            false => SmallFile::open(path).and_then(|it| it.limit(BYTES_MAX).text()),
-        };
+        let text = read_text(path, BYTES_MAX);
         Self::parse(&text.map_err(|error| error.to_string())?)
     }
 
@@ -238,20 +234,6 @@ fn with_key(path: &str, reason: &str) -> String {
         Some((name, form)) => format!("{path}: {reason}; the form is {name}: {form}"),
         None if [".", "?"].contains(&path) => reason,
         None => format!("{path}: {reason}"),
-    }
-}
-
-fn read_input() -> io::Result<String> {
-    let mut bytes = Vec::new();
-    io::stdin()
-        .take(BYTES_MAX as u64 + 1)
-        .read_to_end(&mut bytes)?;
-    match bytes.len() > BYTES_MAX {
-        true => Err(io::Error::other(format!(
-            "it is larger than {} MiB",
-            BYTES_MAX >> 20
-        ))),
-        false => decode(&bytes),
     }
 }
 

@@ -512,7 +512,7 @@ impl PortKeys {
         let published =
             published.ok_or("the key `published` is missing; a service gets no random port")?;
         let protocol = self.protocol.unwrap_or(Protocol::Tcp);
-        if let (None, Ok(published_port), Ok(target_port)) =
+        if let (None, Ok(published_port @ 1..), Ok(target_port @ 1..)) =
             (&self.address, published.parse(), target.parse())
         {
             let name = self.name;

@@ -5,7 +5,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use diagnostic::api::{Entry, is_agent_network};
+use diagnostic::api::Entry;
 use overlay_sync::model::isolation::Access;
 use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
 use serde_json::Value;
@@ -41,10 +41,10 @@ pub(super) enum Detail {
 pub(super) fn entry(entry: &Entry, (network, table): (&str, &str), detail: Detail) -> Value {
     let mut json = serde_json::to_value(entry).unwrap_or_default();
     let own = own_record(table, &entry.value.0);
-    let has_key = detail == Detail::UserData || own.is_some() || is_agent_network(network);
+    let has_key = detail == Detail::UserData || own.is_some() || is_of_agents(network);
     let value = match detail {
         // The agents' own tables have keys and other secrets.
-        _ if is_agent_network(network) => None,
+        _ if is_of_agents(network) => None,
         Detail::Redacted => None,
         Detail::Own => own,
         Detail::UserData => Some(entry.value.0.to_vec()),
@@ -216,6 +216,10 @@ fn without_check_paths(line: &str) -> String {
         clean.push_str(rest);
     }
     clean
+}
+
+fn is_of_agents(network: &str) -> bool {
+    networkdb::NetworkId::new(network).is_ok_and(|it| it.is_of_agents())
 }
 
 #[cfg(test)]

@@ -40,6 +40,9 @@ pub(super) struct Change {
     value: Option<Base64>,
     pub(super) owner: Option<String>,
     pub(super) version: Option<String>,
+    pub(super) is_lasting: Option<bool>,
+    /// Seconds until the entry expires, as the agent has written them.
+    pub(super) ttl: Option<serde_json::Number>,
     /// Why the entry was removed.
     pub(super) reason: Option<String>,
 }

@@ -5,7 +5,10 @@
 //!
 //! Tests: `processes table`.
 
+mod export;
 mod fold;
+mod formats;
+mod import;
 mod network;
 mod read;
 mod show;
@@ -65,6 +68,8 @@ pub(crate) async fn run(args: &TableArgs) -> Result<ExitCode> {
         TableAction::Rm(args) => &args.common.server,
         TableAction::Watch(args) => &args.common.server,
         TableAction::Detach(args) => &args.server,
+        TableAction::Export(args) => &args.server,
+        TableAction::Import(args) => &args.server,
     };
     let client = server.client()?;
     let done = match &args.action {
@@ -74,6 +79,8 @@ pub(crate) async fn run(args: &TableArgs) -> Result<ExitCode> {
         TableAction::Rm(args) => write::remove(&client, args).await,
         TableAction::Watch(args) => watch::run(&client, args).await,
         TableAction::Detach(args) => write::detach(&client, args).await,
+        TableAction::Export(args) => export::run(&client, args).await,
+        TableAction::Import(args) => import::run(&client, args).await,
     };
     Ok(match done {
         Ok(()) => ExitCode::SUCCESS,

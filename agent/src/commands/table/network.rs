@@ -105,7 +105,7 @@ impl<'a> Network<'a> {
 
     /// Lists the attached nodes, including those that are down.
     async fn holders(&self) -> Result<Vec<String>, ClientError> {
-        let call = self.call::<api::Holders>(Method::GET, &["holders"]);
+        let call = api::Holders::get(self.id.as_str());
         Ok(self.client.call(&call).await?.nodes)
     }
 
@@ -123,7 +123,7 @@ impl<'a> Network<'a> {
 
     /// Returns true for a network in which the agents keep their own state.
     pub(super) fn is_internal(&self) -> bool {
-        api::is_agent_network(self.id.as_str())
+        self.id.is_of_agents()
     }
 
     /// Returns a request for a path below the network.

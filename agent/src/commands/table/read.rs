@@ -1,13 +1,15 @@
 //! `networkdb table ls` and `get`.
 
+use std::collections::BTreeSet;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::time::Duration;
 
 use base::quote::shell_word;
 use daemon::process::print_error;
 use daemon::text::directory;
-use diagnostic::api::{Entry, Networks, Page, Tables};
+use diagnostic::api::{Entry, Holders, Networks, Page, Tables};
 use diagnostic::{Client, Method};
-use networkdb::{Key, TableName};
+use networkdb::{Key, NetworkId, TableName};
 use serde::Serialize;
 use serde_json::json;
 
@@ -38,6 +40,8 @@ struct JsonRow<'a> {
     owner: &'a str,
     version: &'a str,
     lasting: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl: Option<f64>,
 }
 
 /// Prints networks, tables or entries.
@@ -60,7 +64,11 @@ pub(super) async fn list(client: &Client, args: &LsArgs) -> Result<(), Failure> 
         let owner = directory.host(row.owner.as_str());
         let owner = if row.is_lasting { "(cluster)" } else { owner };
         let record = show::record(name.as_str(), &row.value.0);
-        let value = record.unwrap_or_else(|| shortened(&row.value.0));
+        let mut value = record.unwrap_or_else(|| shortened(&row.value.0));
+        if let Some(ttl) = row.ttl {
+            let ttl = humantime::format_duration(Duration::from_secs_f64(ttl.ceil()));
+            value += &format!("  (expires in {ttl})");
+        }
         [show::text(row.key.as_str()), show::text(owner), value]
     };
     let print = async |rows: &[Entry]| Ok(columns.print(rows.iter().map(cells))?);
@@ -107,13 +115,41 @@ pub(super) async fn get(client: &Client, args: &GetArgs) -> Result<(), Failure> 
 async fn list_networks(client: &Client, args: &LsArgs) -> Result<(), Failure> {
     let ids = client.call(&Networks::get()).await?.networks;
     let directory = directory::load(client).await;
-    let named = ids.iter().map(|id| (directory.network(id.as_str()), id));
+    let mut all = Vec::new();
+    for id in &ids {
+        let holders = match args.quiet {
+            true => None,
+            false => lasting_holders(client, id).await?,
+        };
+        all.push((directory.network(id.as_str()), id, holders));
+    }
     if args.common.output == OutputFormat::Json {
-        let all = named.map(|(name, id)| json!({"name": name, "id": id}));
+        let all = all.iter().map(|(name, id, holders)| {
+            let holders = holders.as_ref();
+            let (copies, wanted) = holders.map(|it| (&it.copies, it.copies_wanted)).unzip();
+            json!({"name": name, "id": id, "copies": copies, "copies_wanted": wanted})
+        });
         return Ok(show::write_json(io::stdout(), &all.collect::<Vec<_>>())?);
     }
-    let rows = named.map(|(name, id)| [name, id.as_str()].map(show::text));
-    Ok(Columns::new(["NETWORK", "ID"], args.quiet).print(rows)?)
+    let rows = all.iter().map(|(name, id, holders)| {
+        let copies = shown_copies(holders.as_ref());
+        [show::text(name), show::text(id.as_str()), copies]
+    });
+    Ok(Columns::new(["NETWORK", "ID", "COPIES"], args.quiet).print(rows)?)
+}
+
+/// Returns the holders of a network if it has lasting entries of users.
+async fn lasting_holders(client: &Client, id: &NetworkId) -> Result<Option<Holders>, Failure> {
+    let holders = client.call(&Holders::get(id.as_str())).await?;
+    Ok(Some(holders).filter(|it| it.has_lasting_entries))
+}
+
+/// Returns the number of copies that are up and the wanted one, or a dash without lasting entries.
+fn shown_copies(holders: Option<&Holders>) -> String {
+    let holders = holders.filter(|it| it.has_lasting_entries);
+    holders.map_or("-".to_owned(), |it| {
+        format!("{}/{}", it.copies.len(), it.copies_wanted)
+    })
 }
 
 async fn list_tables(network: &Network<'_>, args: &LsArgs) -> Result<(), Failure> {
@@ -125,12 +161,22 @@ async fn list_tables(network: &Network<'_>, args: &LsArgs) -> Result<(), Failure
     if args.common.output == OutputFormat::Json {
         return Ok(show::write_json(io::stdout(), &tables)?);
     }
+    let holders = Holders::get(network.id.as_str());
+    let holders = network.client.call(&holders).await?;
     let rows = tables.iter().map(|it| {
-        let [entries, hidden, bytes] =
-            [it.entries, it.hidden, it.value_bytes].map(|it| it.to_string());
-        [show::text(it.table.as_str()), entries, hidden, bytes]
+        let [entries, hidden, bytes, memory] =
+            [it.entries, it.hidden, it.value_bytes, it.memory_bytes].map(|it| it.to_string());
+        let copies = shown_copies((it.lasting > 0).then_some(&holders));
+        [
+            show::text(it.table.as_str()),
+            entries,
+            hidden,
+            bytes,
+            memory,
+            copies,
+        ]
     });
-    let head = ["TABLE", "ENTRIES", "HIDDEN", "BYTES"];
+    let head = ["TABLE", "ENTRIES", "HIDDEN", "BYTES", "MEMORY", "COPIES"];
     Ok(Columns::new(head, args.quiet).print(rows)?)
 }
 
@@ -180,7 +226,7 @@ impl<'a> Table<'a> {
 
     /// Calls `each` for every page of entries, and at least once. The entries are sorted by key. Warns if entries may
     /// be missing.
-    async fn for_each_page(
+    pub(super) async fn for_each_page(
         &self,
         keys: &Keys,
         mut each: impl AsyncFnMut(&[Entry]) -> Result<(), Failure>,
@@ -212,15 +258,20 @@ impl<'a> Table<'a> {
         Ok(self.network.client.call(&call).await?)
     }
 
-    async fn warn_of_hidden(&self, keys: &Keys) -> Result<(), Failure> {
-        let (mut hidden, mut cursor) = (0, None);
+    pub(super) async fn hidden_keys(&self, keys: &Keys) -> Result<BTreeSet<Key>, Failure> {
+        let (mut hidden, mut cursor) = (BTreeSet::new(), None);
         let mut has_more = self.replica.may_hide;
         while has_more {
             let page = self.page(keys, true, cursor).await?;
-            hidden += page.entries.len();
+            hidden.extend(page.entries.into_iter().map(|it| it.key));
             cursor = page.next;
             has_more = cursor.is_some();
         }
+        Ok(hidden)
+    }
+
+    async fn warn_of_hidden(&self, keys: &Keys) -> Result<(), Failure> {
+        let hidden = self.hidden_keys(keys).await?.len();
         if hidden > 0 {
             print_error(&format!(
                 "warning: entries of this table are hidden, because their owners are down: {hidden}"
@@ -257,6 +308,7 @@ impl<'a> JsonRow<'a> {
             owner: entry.owner.as_str(),
             version: &entry.version,
             lasting: entry.is_lasting,
+            ttl: entry.ttl,
         }
     }
 }

@@ -50,6 +50,9 @@ enum Line<'a> {
         value: JsonValue<'a>,
         owner: Option<&'a str>,
         version: Option<&'a str>,
+        lasting: Option<bool>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        ttl: Option<&'a serde_json::Number>,
     },
     Delete {
         table: &'a str,
@@ -165,6 +168,8 @@ impl Watcher<'_> {
                     value,
                     owner,
                     version,
+                    lasting: change.is_lasting,
+                    ttl: change.ttl.as_ref(),
                 })
             }
             (OutputFormat::Json, None) => self.print_json(&Line::Delete {

@@ -13,8 +13,7 @@ use diagnostic::{Call, Client, ClientError, Method};
 use libnetwork::store::COPY_TABLE;
 use networkdb::internal::Config;
 use networkdb::{Key, NodeName, TableName};
-use overlay_sync::driver::{CONFIG_TABLE, IDLE_TABLE};
-use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE};
+use overlay_sync::model::record::PEER_TABLE;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -24,19 +23,11 @@ use super::{Failure, Keys, code, show};
 use crate::commands::args::OutputFormat;
 use crate::commands::args::tables::{DetachArgs, PutArgs, RmArgs, WaitArgs};
 
-/// Tables that the agent reads in every network.
-const AGENT_TABLES: [&str; 5] = [
-    IDLE_TABLE,
-    PEER_TABLE,
-    ENDPOINT_TABLE,
-    CONFIG_TABLE,
-    libnetwork::discovery::TABLE,
-];
-
 #[derive(Debug, Deserialize)]
 struct Written {
     version: String,
     is_lasting: bool,
+    ttl: Option<f64>,
     is_stored: bool,
 }
 
@@ -46,16 +37,16 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
     let network = Network::find(client, &args.network).await?;
     // The agent reads only the entries of its tables that hosts own.
     let is_of_agent = belongs_to_agent(&network, &args.table);
-    let lasting = match args.owned || is_of_agent {
-        _ if args.table_option.is_some() => None,
-        true => Some(false),
-        false => args.if_version.is_none().then_some(true),
-    };
     let table = open_for_change(network, &args.table, args.force, true).await?;
     let before = match table.get(&args.entry).await {
         Ok(entry) => Some(entry),
         Err(Failure::Refused(_) | Failure::Unknown(_)) => None,
         Err(failure) => return Err(failure),
+    };
+    let lasting = match args.owned || is_of_agent {
+        _ if args.table_option.is_some() => None,
+        true => Some(false),
+        false => (args.lasting || before.is_none()).then_some(true),
     };
     let me = client.call(&Node::get()).await?.id;
     let mut call = table
@@ -69,8 +60,8 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
     let written = client
         .call(&call.with_body(&json!({"value": value})))
         .await?;
-    if let Some(before) = before.filter(|_| args.table_option.is_none()) {
-        report_takeover(client, &before, (&me, written.is_lasting), args).await;
+    if let Some(before) = before {
+        report_takeover(client, &before, &me, &written).await;
     }
     if is_of_agent && !args.owned {
         print_error("this host owns the entry, as in all tables of the agent");
@@ -95,18 +86,17 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
         "stored": written.is_stored,
         "copies": copies,
     });
-    // Wait after `copy`, which can attach the hosts that count.
+    if let Some(ttl) = written.ttl {
+        json["ttl"] = ttl.into();
+    }
+    // Wait after `copy`, because more hosts may attach until then.
     report_seen(await_seen(&table, args).await?, &mut json);
     print(args.common.output, "OK", &json)
 }
 
 /// Says so if a write has taken an entry from another owner.
-async fn report_takeover(
-    client: &Client,
-    before: &Entry,
-    (me, is_lasting): (&NodeName, bool),
-    args: &PutArgs,
-) {
+async fn report_takeover(client: &Client, before: &Entry, me: &NodeName, written: &Written) {
+    let is_lasting = written.is_lasting;
     let owner = match before.is_lasting {
         true if !is_lasting => "the cluster".to_owned(),
         false if before.owner != *me => {
@@ -118,11 +108,7 @@ async fn report_takeover(
         true => "it is deleted",
         false => "this host leaves the network",
     };
-    let expiry = match (args.ttl, args.if_version) {
-        (Some(_), _) => "it expires or ",
-        (None, Some(_)) => "its time to live is over, if it had one, or ",
-        (None, None) => "",
-    };
+    let expiry = written.ttl.map_or("", |_| "it expires or ");
     print_error(&format!(
         "the entry belonged to {owner}; now it exists until {expiry}{end}"
     ));
@@ -144,8 +130,8 @@ async fn await_seen(table: &Table<'_>, args: &PutArgs) -> Result<Option<usize>, 
     }
 }
 
-/// Lets other hosts store a lasting entry, and returns their node ids.
-async fn copy(table: &Table<'_>, key: &Key) -> Result<Vec<String>, Failure> {
+/// Waits until the other copies have stored a lasting entry, and returns their node ids.
+pub(super) async fn copy(table: &Table<'_>, key: &Key) -> Result<Vec<String>, Failure> {
     let request = CopyRequest {
         table: table.name.clone(),
         key: key.clone(),
@@ -311,7 +297,7 @@ impl Discarded {
 }
 
 /// Returns true if the node owns a record of an endpoint or a balancer.
-async fn has_endpoints(network: &Network<'_>) -> Result<bool, Failure> {
+pub(super) async fn has_endpoints(network: &Network<'_>) -> Result<bool, Failure> {
     let call = Tables::get(network.id.as_str());
     let tables = network.client.call(&call).await?.tables;
     Ok(tables
@@ -320,7 +306,7 @@ async fn has_endpoints(network: &Network<'_>) -> Result<bool, Failure> {
 }
 
 fn belongs_to_agent(network: &Network<'_>, table: &TableName) -> bool {
-    network.is_internal() || AGENT_TABLES.contains(&table.as_str())
+    table.is_read_by_agents(&network.id)
 }
 
 /// Opens a table, unless the user may not change it.
@@ -394,4 +380,30 @@ fn print(format: OutputFormat, text: &str, json: &Value) -> Result<(), Failure> 
         OutputFormat::Text => writeln!(io::stdout(), "{text}"),
         OutputFormat::Json => show::write_json(io::stdout(), json),
     }?)
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_sync::driver::{CONFIG_TABLE, IDLE_TABLE};
+    use overlay_sync::model::record::ENDPOINT_TABLE;
+
+    use super::*;
+
+    #[test]
+    fn database_knows_the_tables_of_the_agent() {
+        let network = "app".parse().unwrap();
+        let name = |text: &str| TableName::new(text).unwrap();
+        let discovery = libnetwork::discovery::TABLE;
+        for table in [
+            IDLE_TABLE,
+            PEER_TABLE,
+            ENDPOINT_TABLE,
+            CONFIG_TABLE,
+            discovery,
+        ] {
+            assert!(name(table).is_read_by_agents(&network), "{table}");
+        }
+        assert!(name(COPY_TABLE).is_reserved(&network, "app"));
+        assert!(!name("config").is_read_by_agents(&network));
+    }
 }

@@ -1,6 +1,9 @@
 //! `networkdb table` with real agents.
 
+mod backup;
+mod copies;
 mod lasting;
+mod memory;
 mod options;
 mod watchers;
 
@@ -118,7 +121,7 @@ fn any_key_and_value_reach_another_node_unchanged() -> Result<()> {
     assert_eq!(run(two, "get n other -o json")?.json()?, json!([]));
     run(two, "get n t none")?.fails(1, "does not exist")?;
 
-    let taken = run(two, "put n t big -1")?;
+    let taken = run(two, "put n t big -1 --lasting")?;
     ensure!(taken.stderr.contains("belonged to n1"), "{taken:?}");
     wait_for(one, "get n t big", "-1")?;
     assert_eq!(run(two, "rm n t ..")?.text()?, "1\n");
@@ -231,7 +234,7 @@ fn watch_prints_only_the_difference_after_a_restart_and_a_detach() -> Result<()>
     ];
     let mut reader = Agent::start("reader", &args)?;
     for key in ["a-stays", "a-goes", "a-changes"] {
-        run(&writer, &format!("put n t {key} 1"))?.text()?;
+        run(&writer, &format!("put n t {key} 1 --owned"))?.text()?;
     }
     wait_for(&reader, "get n t a-changes --attach", "1")?;
     let watch = Process::start_command(command(&reader, "watch n t a- --prefix -o json")?)?;
@@ -245,8 +248,8 @@ fn watch_prints_only_the_difference_after_a_restart_and_a_detach() -> Result<()>
         }
     };
     assert_eq!(next()?, "synced");
-    run(&writer, "put n t other 1")?.text()?;
-    run(&writer, "put n t a-new 1")?.text()?;
+    run(&writer, "put n t other 1 --owned")?.text()?;
+    run(&writer, "put n t a-new 1 --owned")?.text()?;
     assert_eq!(next()?, "put a-new 1");
 
     reader.process.signal(Signal::KILL)?;

@@ -23,8 +23,8 @@ fn read(agent: &Agent, path: &str) -> Result<Value> {
     Ok(request(agent, "GET", path, &Value::Null)?.1)
 }
 
-/// Writes a lasting entry into table `t`, and asks no other host to store it.
-fn put_single_copy(agent: &Agent, key: &str, base64: &str) -> Result<()> {
+/// Writes a lasting entry into table `t`, and does not wait for other hosts.
+fn put_at_once(agent: &Agent, key: &str, base64: &str) -> Result<()> {
     let path = format!("/tables/t/entries/{key}?lasting");
     let (status, body) = request(agent, "PUT", &path, &json!({"value": base64}))?;
     ensure!(status == 201, "{body}");
@@ -79,42 +79,37 @@ fn killed_agent_has_every_confirmed_write() -> Result<()> {
 
 #[test]
 fn entry_outlives_its_writer_and_the_last_copy_is_not_dropped() -> Result<()> {
-    let agents = Agent::start_chain(3, &["--preset", "fast"])?;
-    let [one, two, three] = &agents[..] else {
-        unreachable!("three were started");
-    };
-    let written = run(one, "put n t owned 2 --owned")?;
+    let one = Agent::start("n1", &["--preset=fast"])?;
+    let written = run(&one, "put n t owned 2 --owned")?;
     ensure!(written.stderr.contains("only in memory"), "{written:?}");
-    put_single_copy(one, "lasting", "MQ==")?;
-    run(one, "detach n")?.fails(1, "1 lasting entry")?;
-    ensure!(request(one, "DELETE", "", &Value::Null)?.0 == 409);
+    put_at_once(&one, "lasting", "MQ==")?;
+    run(&one, "detach n")?.fails(1, "1 lasting entry")?;
+    ensure!(request(&one, "DELETE", "", &Value::Null)?.0 == 409);
     let send = |method, target| Connection::open(one.diagnostic)?.send(method, target, "");
     ensure!(send("POST", "/v1/leave")?.status == 409);
     for target in ["/leave", "/leavenetwork?nid=n"] {
         let said = send("GET", target)?.body;
         ensure!(said.contains("1 lasting entry"), "{said}");
     }
-    wait_for(two, "get n t --attach", "lasting\t1\nowned\t2\n")?;
-    let said = run(one, "detach n")?.stderr;
+    let two = Agent::start("n2", &["--preset=fast", &format!("--join={}", one.gossip)])?;
+    wait_for(&two, "get n t", "lasting\t1\nowned\t2\n")?;
+    let said = run(&one, "detach n")?.stderr;
     let expected = "deleted on all hosts: 1; lasting entries that stay on other hosts: 1";
     ensure!(said.contains(expected), "{said}");
-    wait_for(two, "get n t", "lasting\t1\n")?;
+    wait_for(&two, "get n t", "lasting\t1\n")?;
 
-    // A host that attaches while the only holder is down does not claim to know the table.
-    two.process.signal(Signal::STOP)?;
-    until("the failure", SOON, || Ok(three.members()? == ["n1", "n3"]))?;
-    run(three, "get n t lasting --attach")?.fails(3, "reaches no other host")?;
-    put_single_copy(three, "other", "Mw==")?;
-    run(three, "detach n")?.fails(1, "--force")?;
-    two.process.signal(Signal::CONT)?;
-    wait_for(three, "get n t", "lasting\t1\nother\t3\n")?;
-
-    run(three, "detach n")?.text()?;
+    // A copy that is down does not count.
+    wait_for(&one, "get n t", "lasting\t1\n")?;
+    one.process.signal(Signal::STOP)?;
+    until("the failure", SOON, || Ok(two.members()? == ["n2"]))?;
+    run(&two, "get n t other")?.fails(3, "reaches no other host")?;
+    put_at_once(&two, "other", "Mw==")?;
+    run(&two, "detach n")?.fails(1, "--force")?;
     let leave = ["leave", "--agent", &two.diagnostic.to_string()];
     let refused = Command::new(binary()?).args(leave).output()?;
     let said = String::from_utf8(refused.stderr)?;
     ensure!(said.contains("2 lasting entries in network n"), "{said}");
-    let said = run(two, "detach n --force")?.stderr;
+    let said = run(&two, "detach n --force")?.stderr;
     ensure!(said.contains("lasting entries discarded"), "{said}");
     Ok(())
 }
@@ -137,18 +132,21 @@ fn entry_is_on_two_other_disks_when_put_returns() -> Result<()> {
     })?;
     run(&writer, "put n t k old")?.text()?;
     let written = run(&writer, "put n t k new -o json")?.json()?;
-    assert_eq!(written["copies"], json!(["n3", "n4"]));
-    ensure!(!is_attached(&ephemeral)? && !is_attached(&five)?);
+    let copies: Vec<String> = serde_json::from_value(written["copies"].clone())?;
+    for agent in [&ephemeral, &three, &four, &five] {
+        assert_eq!(is_attached(agent)?, copies.contains(&agent.id));
+    }
+    ensure!(copies.len() == 2 && !is_attached(&ephemeral)?);
     for agent in [writer, ephemeral, three, four, five] {
         kill(agent)?;
     }
-    let four = start(4, &[])?;
-    assert_eq!(read(&four, "/tables/t/entries/k")?["value"], "bmV3");
+    let copy = start(copies[1][1..].parse()?, &[])?;
+    assert_eq!(read(&copy, "/tables/t/entries/k")?["value"], "bmV3");
     Ok(())
 }
 
 #[test]
-fn hosts_drop_their_copies_with_the_last_entry_unless_they_were_attached() -> Result<()> {
+fn hosts_keep_their_copies_for_the_delete_of_the_last_entry() -> Result<()> {
     let agents = Agent::start_chain(3, &["--preset", "fast"])?;
     let [one, two, three] = &agents[..] else {
         unreachable!("three were started");
@@ -157,10 +155,10 @@ fn hosts_drop_their_copies_with_the_last_entry_unless_they_were_attached() -> Re
     run(one, "put n t k v")?.text()?;
     assert_eq!(run(two, "get n t k")?.text()?, "v");
     run(one, "detach n")?.text()?;
+    until("the third copy", SOON, || is_attached(one))?;
     run(three, "put n t own v --owned")?.text()?;
     run(three, "rm n t k")?.text()?;
-    until("the host to leave", SOON, || Ok(!is_attached(two)?))?;
-    stays("the host to stay", 2 * PAUSE, || is_attached(three))?;
+    stays("the host to stay", 4 * PAUSE, || is_attached(two))?;
     assert_eq!(run(three, "get n t")?.text()?, "own\tv\n");
 
     for agent in [one, two] {
@@ -176,8 +174,7 @@ fn hosts_drop_their_copies_with_the_last_entry_unless_they_were_attached() -> Re
 fn name_leads_to_the_same_tables_after_a_network_has_taken_it() -> Result<()> {
     let agents = Agent::start_chain(2, &["--preset", "fast"])?;
     let (one, two) = (&agents[0], &agents[1]);
-    one.join_network("n")?;
-    put_single_copy(one, "k", "dg==")?;
+    run(one, "put n t k v --owned")?.text()?;
     let holds = || Ok(read(two, "/holders")?["nodes"] == json!(["n1"]));
     until("the attachment", SOON, holds)?;
     let address = format!("--agent={}", two.diagnostic);
@@ -198,7 +195,7 @@ fn host_at_its_memory_limit_does_not_call_an_entry_missing() -> Result<()> {
     let large = Agent::start("large", &["--memory-max=64M"])?;
     large.join_network("n")?;
     for number in 0..400 {
-        put_single_copy(&large, &format!("k{number}"), &"A".repeat(80_000))?;
+        put_at_once(&large, &format!("k{number}"), &"A".repeat(80_000))?;
     }
     let seed = format!("--join={}", large.gossip);
     let small = Agent::start("small", &["--memory-max=16M", &seed])?;
@@ -223,7 +220,9 @@ fn hosts_that_detach_together_keep_a_copy() -> Result<()> {
             let other = scope.spawn(move || detach(other));
             anyhow::Ok([detach(agents[0].diagnostic)?, other.join().unwrap()?])
         })?;
-        ensure!(statuses.contains(&409), "round {round}: {statuses:?}");
+        // Both detach only if the first one has attached again for a copy.
+        let read = run(&agents[0], &format!("get n{round} t k --attach"))?;
+        ensure!(read.stdout == b"v", "round {round}: {statuses:?} {read:?}");
     }
     Ok(())
 }
@@ -236,8 +235,10 @@ fn api_and_commands_see_one_table() -> Result<()> {
     agent.create(("n", "t"), "k", "1")?;
     let watch = Process::start_command(command(&agent, "watch n t --existing")?)?;
     watch.line("PUT", 2)?;
-    run(&agent, "put n t k 2")?.text()?;
-    agent.wait_for_entries(("n", "t"), &[("docker", "d")])?;
+    run(&agent, "put n t k 2 --lasting")?.text()?;
+    agent.wait_for_entries(("n", "t"), &[("docker", "d"), ("k", "2")])?;
+    let created = agent.get("/createentry?nid=n&tname=t&key=k&value=dg==")?;
+    ensure!(created.contains("already exists"), "{created}");
     let put = |query: &str, value: &str| {
         let path = format!("/tables/t/entries/k{query}");
         let (status, body) = request(&agent, "PUT", &path, &json!({"value": value}))?;
