@@ -130,7 +130,7 @@ pub enum Kind {
     Flapping,
     /// This node gets too little CPU time, so its timers fire late.
     Late,
-    /// The state of this node is not stored.
+    /// The state of this node is not stored, or lasting entries have too few copies.
     Disk,
     /// The tables use most of the memory that they may use.
     Memory,

@@ -268,10 +268,16 @@ libnetwork::codes! {
         tell("stop the agent, and start it again").when("without systemd");
     podman_plugin_missing() in "disk" after 10:
         "Podman starts no containers in networks of the cluster, because its plugin networkdb was removed", run("networkdb up");
-    memory_nearly_full(used: Number, limit: Number) in "memory":
-        "the tables use {used} MiB of {limit} MiB (--memory-max); at the limit writes are refused",
-        tell("delete entries"),
+    memory_nearly_full(used: Number, limit: Number, largest: Phrase, has_deletes: Flag) in "memory":
+        "the tables use {used} MiB of {limit} MiB (--memory-max), and at the limit writes of users are refused; the largest: {largest}",
+        tell("delete entries").unless("has_deletes"),
+        tell("start or remove the hosts that are down, and upgrade all, because deleted entries take memory until every host has confirmed them").only("has_deletes"),
         run("networkdb config set memory-max SIZE").when("if all are needed, to raise the limit").on("each host");
+    copies_missing(network: Id, copies: Number, wanted: Number, has_down: Flag) in "disk" after 1:
+        "network {network}: only {copies} of {wanted} copies of its lasting entries are on hosts that are up",
+        tell("start the hosts that are down; after ten minutes, other hosts with room take their copies").only("has_down"),
+        run("networkdb node prune").when("only if they will not return").only("has_down"),
+        run("networkdb config set memory-max SIZE").when("if this lasts, to make room for a copy").on("another host").unless("has_down");
     writes_refused(limit: Phrase, request: Command) in "limit":
         "writes are refused, because a limit is reached: {limit}",
         tell("delete entries of the network that grows"),
@@ -288,7 +294,7 @@ libnetwork::codes! {
 
     // Definitions and addresses.
     entries_set_aside(names: Phrase) in "definition":
-        "this host has set aside what the other hosts removed while it was away: {names}",
+        "this host has set aside what was removed or replaced on other hosts: {names}",
         run("networkdb aside ls").when("to see all of it"),
         run("networkdb aside restore NAME").when("if it is still needed"),
         run("networkdb aside discard --all").when("if it is not");

@@ -10,9 +10,9 @@ use libnetwork::hosts::list::is_up;
 use libnetwork::hosts::membership::address::AddressState;
 use libnetwork::keys::rotation::Mismatch;
 use networkdb::internal::NodeTag;
-use networkdb::internal::engine::{JoinProgress, MemberState, MemberStatus};
+use networkdb::internal::engine::{Copies, JoinProgress, MemberState, MemberStatus, Usage};
 use networkdb::internal::node::NodeStatus;
-use networkdb::{NetworkId, NodeId};
+use networkdb::{NetworkId, NodeId, TableName};
 use overlay_sync::kernel::firewall::ways::{Block, Closed};
 use overlay_sync::kernel::firewall::{Obstacle, Refused};
 use overlay_sync::kernel::wireguard;
@@ -76,6 +76,10 @@ pub struct Facts {
     pub(super) syncs: Vec<(NetworkId, JoinProgress)>,
     /// For each network, the time for which a peer has held different data.
     pub(super) differing: Vec<(NetworkId, Duration)>,
+    /// The networks with lasting entries of users that have too few copies.
+    pub(super) copies: Vec<(NetworkId, Copies)>,
+    /// The tables with their memory, the largest one first. Empty unless the memory is nearly full.
+    pub(super) usages: Vec<(Usage, NetworkId, TableName)>,
     /// Limits of the tables that have refused writes within the last half minute.
     pub(super) limits: Vec<&'static str>,
     pub(super) tables: TableFacts,

@@ -91,6 +91,8 @@ pub(super) fn facts() -> Facts {
         },
         syncs: Vec::new(),
         differing: Vec::new(),
+        copies: Vec::new(),
+        usages: Vec::new(),
         limits: Vec::new(),
         tables: TableFacts::default(),
         machine: MachineFacts::default(),

@@ -1,7 +1,7 @@
 //! Finds what only this host has, before it leaves, and what only other hosts have, before they are removed.
 
 use base::quote::{abridged, shell_word};
-use diagnostic::api::{check_copied, is_agent_network};
+use diagnostic::api::check_copied;
 use libnetwork::fault::shown;
 use libnetwork::store::set_aside;
 use networkdb::internal::node::Leaving;
@@ -21,7 +21,7 @@ pub(crate) async fn check_own(parts: &Parts) -> Result<Vec<Leaving>, String> {
         let name = shell_word(&name_of(parts, &network));
         match check_copied(&parts.db, &network, &name).await {
             Ok(copied) => leaving.extend(copied),
-            Err(_) if is_agent_network(network.as_str()) => losses.push(definitions(parts)),
+            Err(_) if network.is_of_agents() => losses.push(definitions(parts)),
             Err(problem) => losses.push(format!(
                 "{problem}. To keep them, on another host run `networkdb table ls {name} --attach`"
             )),
@@ -44,7 +44,7 @@ pub(crate) async fn check_own(parts: &Parts) -> Result<Vec<Leaving>, String> {
 /// Returns the names of the networks whose tables only the `nodes` hold.
 pub(crate) fn held_only_by(parts: &Parts, nodes: &[NodeId]) -> Vec<String> {
     let networks = parts.db.networks_only_of(nodes).into_iter();
-    let networks = networks.filter(|it| !is_agent_network(it.as_str()));
+    let networks = networks.filter(|it| !it.is_of_agents());
     networks.map(|it| name_of(parts, &it)).collect()
 }
 

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base::input::SmallFile;
 use libnetwork::fault::shown;
 use libnetwork::hosts::membership::address::AddressSettings;
-use networkdb::internal::{Config, NodeConfig};
+use networkdb::internal::{Config, NodeConfig, Storage};
 use networkdb::{Keyring, NetworkId};
 use overlay_sync::kernel::firewall::can_rewrite_headers;
 use serde_json::Value;
@@ -99,6 +99,7 @@ impl Settings {
                 .is_none()
                 .then_some(protocol.node_reap_interval),
         };
+        protocol.storage = expiry.map_or(Storage::Offered, |_| Storage::Ephemeral);
         let data_path = data_path_settings(&args)?;
         let can_relay = data_path.is_none() || can_rewrite_headers();
         Ok(Self {

@@ -1,6 +1,7 @@
 //! Lists, restores and discards what this host has set aside.
 //!
-//! A host sets an entry aside if the others removed it while the host was away for longer than deletes are kept. Only
+//! A host sets an entry aside if the others removed it while the host was away for longer than deletes are kept,
+//! or if a key had two values. Only
 //! entries that a person has stored are listed. The records that the agents keep for themselves are discarded.
 
 use networkdb::internal::Node;
@@ -131,7 +132,10 @@ impl Definitions {
                 self.service_store.create(service, vip).await.map(drop)
             }
             AsideKind::Entry => {
-                let table = self.node.typed_table::<Raw>(place, &entry.table).unsynced();
+                let table = self
+                    .node
+                    .unsynced()
+                    .merged_table::<Raw>(place, &entry.table);
                 let created = table
                     .create(entry.key.as_str(), &entry.value.to_vec())
                     .await;

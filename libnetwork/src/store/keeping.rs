@@ -1,20 +1,24 @@
 //! Keeps this host attached to a network while it holds lasting entries of users there.
 //!
 //! A host that has no other use for such a network is *idle* in it: it has no data path there, and does not restore the
-//! definition. It leaves when the last lasting entry is deleted, and the last one that it has set aside. A host becomes
-//! idle after its last endpoint, or on the request of another host to keep a copy.
+//! definition. A host becomes idle after its last endpoint, or when a network lacks a copy.
+//!
+//! It leaves if enough other copies exist, or if it has no room for a whole one. It stays for deletes too, because another
+//! host or a backup can still have those entries. Only an unused network for containers is given up with its deletes, so
+//! that it can be removed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use networkdb::internal::engine::Digest;
+use futures_util::future::join_all;
+use networkdb::internal::engine::{Copies, Digest, RecordRef};
+use networkdb::internal::node::CheckOutcome;
 use networkdb::{Key, NetworkError, NetworkId, NodeId, TableName, WriteError};
 use overlay_sync::driver::{is_idle, set_idle};
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
-use tracing::info;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tracing::{info, warn};
 
-use super::copies::COPY_TABLE;
 use super::{ChangeError, NetworkStore};
 use crate::model::networks::NetworkDefinition;
 
@@ -23,6 +27,12 @@ const ARRIVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Pause between two looks for that write.
 const ARRIVAL_PAUSE: Duration = Duration::from_millis(10);
+
+/// Longest wait for the answer of a peer about its records.
+const ANSWER_MAX: Duration = Duration::from_secs(1);
+
+/// Interval between two searches for copies that are not needed.
+const SPARE_PERIOD: Duration = Duration::from_secs(30);
 
 /// A write of a lasting entry.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -48,16 +58,6 @@ pub enum KeepError {
     Missing,
 }
 
-/// A host that could keep a copy. The best one sorts first.
-#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct Keeper {
-    is_down: bool,
-    /// The host is ephemeral, or has no state directory.
-    expires: bool,
-    is_detached: bool,
-    id: NodeId,
-}
-
 impl NetworkStore {
     /// Returns the latest write that this host has of a lasting entry. That can be its delete.
     #[must_use]
@@ -67,32 +67,104 @@ impl NetworkStore {
         table: &TableName,
         key: &Key,
     ) -> Option<LastingWrite> {
-        let tables = self.node.store().network(network)?.tables();
-        let mut lasting = tables.iter().filter(|it| it.name().is_lasting());
-        let twin = lasting.find(|it| it.name().as_str() == table.as_str())?;
+        let tables = self.node.store().network(network)?;
+        let time = |twin: &TableName, it: &RecordRef<'_>| twin.is_lasting().then(|| it.time().0);
         Some(LastingWrite {
-            time: twin.inspect(key.as_str(), |it| it.version().time.0)?,
+            time: tables.merged(table).inspect(key.as_str(), time)??,
             network: network.clone(),
             table: table.clone(),
             key: key.clone(),
         })
     }
 
-    /// Returns the other hosts, beginning with the best place for a copy of a network.
-    pub async fn keepers(&self, network: &NetworkId) -> Result<Vec<NodeId>, networkdb::Closed> {
-        let map = self.membership.refresh().await?;
-        let records = BTreeMap::from_iter(map.lives().records());
-        let attached = self.node.peers(network);
-        let hosts = map.hosts();
-        let others = hosts.iter().filter(|it| it.id != *self.node.id());
-        let mut all = Vec::from_iter(others.map(|host| Keeper {
-            is_down: !host.is_up,
-            expires: (records.get(&host.id)).is_none_or(|it| it.expires_after.is_some()),
-            is_detached: attached.iter().all(|it| it.id != host.id),
-            id: host.id.clone(),
-        }));
-        all.sort();
-        Ok(all.into_iter().map(|it| it.id).collect())
+    /// Attaches this host to the networks for which other nodes request a copy, and leaves those that have enough other
+    /// copies. Returns when the node stops.
+    pub(super) async fn keep_copies(&self) {
+        let mut tick = interval(SPARE_PERIOD);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.node.stopped() => return,
+                requests = self.node.copy_requests() => self.take_copies(requests).await,
+                _ = tick.tick() => self.leave_spare().await,
+            }
+        }
+    }
+
+    /// Reports to the database whether a host is down that it has forgotten, and that may have lasting entries.
+    pub(super) fn note_forgotten_hosts(&self) {
+        let map = self.membership.map();
+        let is_forgotten = |(id, _)| map.lives().is_forgotten(id);
+        self.node
+            .set_forgotten_hosts(map.lives().down().any(is_forgotten));
+    }
+
+    /// Becomes idle in the networks for which this host has room. `requests` has the memory of each.
+    async fn take_copies(&self, mut requests: BTreeMap<NetworkId, usize>) {
+        let Ok(status) = self.node.status().await else {
+            return;
+        };
+        if status.has_left || status.store_error.is_some() {
+            return;
+        }
+        let mut room = status.room();
+        requests.retain(|network, bytes| {
+            let is_taken = !self.node.is_attached(network) && *bytes < room;
+            room -= if is_taken { *bytes } else { 0 };
+            is_taken
+        });
+        let attach = async |network| {
+            if let Err(error) = self.attach_idle(network).await {
+                warn!(%network, %error, "cannot keep a copy of the lasting entries");
+            }
+        };
+        join_all(requests.keys().map(attach)).await;
+    }
+
+    /// Leaves the idle networks that have enough other copies, for example after a host has returned.
+    async fn leave_spare(&self) {
+        let networks = self.node.networks();
+        for network in networks.iter().filter(|it| self.is_spare(it)) {
+            let is_copy = |table: &TableName, key: &str| table.is_reserved(network, key);
+            let Ok(_leaving) = self.node.prepare_leave(network, is_copy).await else {
+                continue;
+            };
+            let _keeping = self.keeping.lock(network.as_str()).await;
+            if self.is_spare(network) && self.node.leave_network(network).await.is_ok() {
+                info!(%network, "detached, because other hosts keep the lasting entries");
+            }
+        }
+    }
+
+    /// Returns true if this host is idle in a network, and the network has all its copies on nodes that stay. Of several
+    /// idle hosts, those with the lowest ids stay. A copy that lacks entries makes way for a whole one.
+    fn is_spare(&self, network: &NetworkId) -> bool {
+        if !self.is_idle(network) || self.has_own_entries(network) {
+            return false;
+        }
+        let (me, map) = (self.node.id(), self.membership.map());
+        let stays = |other: &&NodeId| {
+            let can_expire = [other, me].map(|it| map.lives().can_expire(it));
+            let is_idle = is_idle(self.node.store(), other, network);
+            (can_expire[0], is_idle, *other) < (can_expire[1], true, me)
+        };
+        let copies = self.node.copies(network);
+        copies.up.iter().filter(stays).count() >= Copies::MAX || self.node.is_short(network)
+    }
+
+    /// Returns true if a user has entries in a network that would end with a detach: owned ones, or ones that are set aside.
+    fn has_own_entries(&self, network: &NetworkId) -> bool {
+        let mut aside = self.node.set_aside(network).into_iter();
+        let tables = self.node.store().network(network);
+        aside.any(|it| !it.table.is_reserved(network, it.key.as_str()))
+            || tables.is_some_and(|tables| {
+                let all = tables.merged_tables();
+                let mut of_users = all
+                    .iter()
+                    .filter(|it| !it.name().is_read_by_agents(network));
+                of_users.any(|it| it.stats(self.node.id()).own > 0)
+            })
     }
 
     /// Returns when the disk of this host has a write of another host, or a later one. If this host is not attached to
@@ -149,35 +221,50 @@ impl NetworkStore {
     /// Leaves a network that this host no longer uses, or becomes idle in it.
     pub(crate) async fn release(&self, network: &NetworkId) -> Result<(), WriteError> {
         let _keeping = self.keeping.lock(network.as_str()).await;
-        if !self.leave_unless_lasting(network) {
+        if !self.leave_unless_lasting(network, false) {
             info!(%network, "staying attached, because the network has lasting entries");
             set_idle(&self.node, network, true).await?;
         }
         Ok(())
     }
 
-    /// Leaves the idle networks that have no lasting entry left. Skips those that still have the digest in `checked`,
-    /// because a check reads all entries.
-    pub(super) async fn leave_emptied(&self, checked: &mut BTreeMap<NetworkId, Digest>) {
+    /// Leaves the idle networks that have no lasting entry left. Skips those that still have the digest and the number of
+    /// peers in `checked`, because a check reads all entries.
+    pub(super) async fn leave_emptied(&self, checked: &mut BTreeMap<NetworkId, (Digest, usize)>) {
         let before = std::mem::take(checked);
         for network in self.node.networks().iter().filter(|it| self.is_idle(it)) {
             let digest = self.node.digest(network);
-            if digest.as_ref() != before.get(network) {
+            let state = digest.map(|it| (it, self.node.peer_count(network)));
+            if state.as_ref() != before.get(network)
+                && !self.node.store().has_lasting_entries(network)
+                && !self.has_own_entries(network)
+            {
+                let may_forget = self.is_unused(network).await;
                 let _keeping = self.keeping.lock(network.as_str()).await;
-                if self.is_idle(network) && self.leave_unless_lasting(network) {
+                if self.is_idle(network) && self.leave_unless_lasting(network, may_forget) {
                     continue;
                 }
             }
-            checked.extend(digest.map(|it| (network.clone(), it)));
+            checked.extend(state.map(|it| (network.clone(), it)));
         }
     }
 
-    fn leave_unless_lasting(&self, network: &NetworkId) -> bool {
-        let is_copy =
-            |table: &TableName, key: &str| table.as_str() == COPY_TABLE && key == network.as_str();
+    /// Returns true for a network for containers in which all hosts are idle, and have the deletes of this one.
+    async fn is_unused(&self, network: &NetworkId) -> bool {
+        let attached = self.node.attached_nodes(network).await.unwrap_or_default();
+        let is_idle = |it: &NodeId| is_idle(self.node.store(), it, network);
+        if self.known().get(network).is_none() || !attached.iter().all(is_idle) {
+            return false;
+        }
+        let checks = self.node.check(network, None, ANSWER_MAX).await;
+        checks.is_ok_and(|all| all.iter().all(|it| it.outcome == CheckOutcome::Equal))
+    }
+
+    fn leave_unless_lasting(&self, network: &NetworkId, may_forget: bool) -> bool {
+        let is_copy = |table: &TableName, key: &str| table.is_reserved(network, key);
         let mut aside = self.node.set_aside(network).into_iter();
         aside.all(|it| is_copy(&it.table, it.key.as_str()))
-            && self.node.leave_unless_lasting(network, is_copy)
+            && self.node.leave_unless_lasting(network, may_forget, is_copy)
     }
 }
 
@@ -211,5 +298,32 @@ mod tests {
         let mut checked = BTreeMap::new();
         definitions.network_store.leave_emptied(&mut checked).await;
         assert!(!node.is_attached(&network));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_host_stays_for_a_delete_and_for_an_entry_that_it_owns() {
+        let cluster = Cluster::new(1);
+        let db = cluster.start("a").await;
+        let node = db.clone().into_node();
+        let store = Definitions::open(&node).await.unwrap().network_store;
+        for name in ["deleted", "owned"] {
+            let id = NetworkId::new(name).unwrap();
+            store.attach_idle(&id).await.unwrap();
+            let network = db.attached(name).unwrap();
+            if name == "owned" {
+                network
+                    .table::<u8>("t")
+                    .unwrap()
+                    .put("k", &1)
+                    .await
+                    .unwrap();
+            } else {
+                let table = network.lasting_table::<u8>("t").unwrap();
+                table.put("k", &1).await.unwrap();
+                table.delete("k").await.unwrap();
+            }
+            store.leave_emptied(&mut BTreeMap::new()).await;
+            assert!(node.is_attached(&id), "{name}");
+        }
     }
 }

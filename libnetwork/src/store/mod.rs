@@ -196,7 +196,7 @@ impl Definitions {
     /// stops.
     pub async fn maintain(self) {
         let hosts = self.membership.clone().run_unless_started();
-        tokio::join!(biased; upkeep::run(&self), hosts);
+        tokio::join!(biased; upkeep::run(&self), hosts, self.network_store.keep_copies());
     }
 
     /// Returns a copy of the records of networks. Wait for its changes, and read the networks again.

@@ -65,6 +65,7 @@ pub(super) async fn run(all: &Definitions) {
             Err(Closed) => return,
         };
         let uptime = status.uptime;
+        networks.note_forgotten_hosts();
         resumed.retain(|network| uptime < RESUME_TIME && all.node.is_attached(network));
         let attached = all.membership.attach().await;
         report(&all.faults, "get the definitions of the cluster", &attached);

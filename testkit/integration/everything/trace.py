@@ -165,7 +165,7 @@ for tag, record in entries("_cluster", "members"):
     member = json.loads(record)
     NAMES[tag] = NAMES[member["node"]] = re.sub(r"^host(\d).*", r"HOST\1", member["name"])
 for line in output("networkdb table ls").splitlines()[1:]:
-    name, network_id = line.split()
+    name, network_id, _ = line.split()
     if name != network_id:
         NAMES[network_id] = NAMES[network_id[:24]] = name
 PATTERN = re.compile(r"(?<![0-9a-z.])(" + "|".join(map(re.escape, sorted(NAMES, key=len, reverse=True))) + r")(?![0-9a-z])")

@@ -21,12 +21,6 @@ revive() {
     on "$1" networkdb up 3>&- || true
 }
 
-# Writes a lasting entry that no other host stores: put_single_copy HOST
-put_single_copy() {
-    api "$1" PUT networks/own
-    api "$1" PUT 'networks/own/tables/config/entries/size?lasting' --json '{"value": "Nw=="}'
-}
-
 # Succeeds if host 1 neither lists a host nor sees its container: is_out HOST
 is_out() {
     prints_no "${ADDRESS[$1]} " on 1 networkdb node ls && prints_no "^c$1 " on 1 networkdb ps
@@ -38,7 +32,9 @@ is_out() {
     on 3 sh -c "$used" 3>&-
     containers 1 2 3
     on 1 networkdb table put app config color blue
-    put_single_copy 3
+    api 3 PUT networks/own
+    on_switch 'ip link set p3 down'
+    api 3 PUT 'networks/own/tables/config/entries/size?raw' --data-binary 7
     die 3
     eventually warns_of own 3
     on 1 networkdb table put app config color red
@@ -142,7 +138,7 @@ prunes() {
 
 @test "a rotation names the entries that only the removed host has" {
     form_cluster on 1 2
-    put_single_copy 2
+    api 2 PUT networks/own
     on 1 networkdb key rotate --remove "${ADDRESS[2]}" 2>&1 | grep 'attached to network own,'
 }
 
@@ -150,7 +146,7 @@ prunes() {
     form_cluster on 1 2 3
     containers 1
     on 1 networkdb service create --network app shop
-    put_single_copy 1
+    on 1 networkdb table put own config size 7
     on 3 networkdb leave
     die 2
     for step in 'the other host is down' 'it is removed'; do

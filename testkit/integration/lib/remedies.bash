@@ -85,6 +85,12 @@ api() {
     ask_agent "$1" -sS --fail-with-body -X "$2" "${@:4}" "localhost/v1/$3"
 }
 
+# Writes entries of 40 kB to the network `large`, until one is refused: fill HOST COUNT
+fill() {
+    head -c 40000 /dev/zero >"$BATS_TEST_TMPDIR/value"
+    api "$1" PUT "networks/large/tables/t/entries/[1-$2]?raw" --fail-early --data-binary "@$BATS_TEST_TMPDIR/value" >/dev/null
+}
+
 # Writes a shell script from standard input as a program in $BATS_TEST_TMPDIR/bin: stand_in NAME
 stand_in() {
     mkdir -p "$BATS_TEST_TMPDIR/bin"

@@ -96,12 +96,11 @@ docker_is_healthy() {
 @test "leave --disconnect with a running container keeps the only copy of an entry" {
     install_copy
     join_with_containers
-    root networkdb table ls notes --attach
-    root curl -sSf --unix-socket /run/networkdb/networkdb.sock -X PUT --json '{"value": "bWluZQ=="}' \
-        'localhost/v1/networks/notes/tables/t/entries/k?lasting'
+    on 2 networkdb down
+    root networkdb table put notes t k mine
     fails_with 'has a full copy' root networkdb leave --disconnect
     root docker exec web ping -c 1 web
-    on 2 networkdb table ls notes --attach
+    on 2 networkdb up 3>&-
     eventually root networkdb leave --disconnect
     [ "$(on 2 networkdb table get notes t k)" = mine ]
     root docker exec web hostname

@@ -9,12 +9,6 @@ load ../lib/remedies
 
 S=/var/lib/networkdb
 
-# Writes entries of 40 kB to the network `large`, until one is refused: fill HOST COUNT
-fill() {
-    head -c 40000 /dev/zero >"$BATS_TEST_TMPDIR/value"
-    api "$1" PUT "networks/large/tables/t/entries/[1-$2]?raw" --fail-early --data-binary "@$BATS_TEST_TMPDIR/value" >/dev/null
-}
-
 @test "a clock is wrong" {
     # The clock of the agent is five minutes ahead while a file exists.
     cc -shared -fPIC -o "$BATS_TEST_TMPDIR/clock.so" -x c - <<END
@@ -77,8 +71,7 @@ END
     PATIENCE=180 await_remedy 'peer-differs' on 2
     on 2 sh -ec "$REMEDY" | grep -E '"key": *"[0-9]+"'
     await_remedy 'memory-nearly-full' on 2
-    configure 2 '{"memory-max": "64M"}'
-    on 2 sh -ec "$REMEDY" 3>&-
+    on 2 sh -ec "${REMEDY/SIZE/64M}" 3>&-
     are_equal() { [ "$(api 1 GET networks/large/digest)" = "$(api 2 GET networks/large/digest)" ]; }
     patiently are_equal
     works 1 2

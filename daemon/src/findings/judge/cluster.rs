@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use libnetwork::fault::{foreign, shown};
+use libnetwork::fault::{Coded, foreign, shown};
 use libnetwork::hosts::membership::address::Trouble;
 use libnetwork::keys::rotation::Mismatch;
 use libnetwork::store::CLUSTER;
@@ -27,6 +27,9 @@ const REFUSED_TIME: Duration = Duration::from_secs(15);
 
 /// Time for which a peer may hold different data.
 const DIFFERING_TIME: Duration = Duration::from_secs(60);
+
+/// Number of tables that a finding about memory names at most.
+const LARGEST_TABLES: usize = 3;
 
 /// Time that the first sync of a network may take.
 const SYNC_TIME: Duration = Duration::from_secs(10);
@@ -375,6 +378,27 @@ fn clocks(others: &[&MemberStatus], own: IpAddr, causes: &mut Vec<Cause>) {
     }
 }
 
+/// Names the tables that take the most memory.
+fn nearly_full(facts: &Facts) -> Coded {
+    let (used, limit) = (facts.node.memory, facts.node.memory_max);
+    let mib = |bytes: usize| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
+    let large = facts.usages.iter().take(LARGEST_TABLES).enumerate();
+    let large = large.filter(|(at, it)| *at == 0 || it.0.bytes >= used / 20);
+    let named = large.map(|(_, (usage, network, table))| {
+        format!(
+            "table {} of network {} with {}, including {} for deleted entries",
+            shown(table.as_str()),
+            shown(network.as_str()),
+            mib(usage.bytes),
+            mib(usage.tombstone_bytes)
+        )
+    });
+    let deletes = facts.usages.iter().map(|it| it.0.tombstone_bytes);
+    let has_deletes = deletes.sum::<usize>() > used / 2;
+    let largest = Vec::from_iter(named).join("; ");
+    codes::memory_nearly_full((used + (1 << 19)) >> 20, limit >> 20, largest, has_deletes)
+}
+
 /// Finds causes in the state of this node and its tables.
 pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
     let node = &facts.node;
@@ -386,10 +410,15 @@ pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
     if let Some(error) = node.store_error.as_ref().filter(|_| !is_known) {
         add("", super::machine::not_stored(error, facts));
     }
-    let used = node.memory;
-    let limit = node.memory_max;
-    if used >= limit / 5 * 4 {
-        add("", codes::memory_nearly_full(used >> 20, limit >> 20));
+    if node.room() == 0 {
+        add("", nearly_full(facts));
+    }
+    for (network, copies) in &facts.copies {
+        let (id, has_down) = (network.as_str(), copies.has_down);
+        add(
+            id,
+            codes::copies_missing(id, copies.up.len(), copies.wanted, has_down),
+        );
     }
     // Only the tables of the cluster need the consent of this host.
     if node.unready.iter().any(|it| it.as_str() == CLUSTER) {

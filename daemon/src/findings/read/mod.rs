@@ -197,6 +197,11 @@ impl Reader {
             called: self.called(&map, &node),
             differing: self.db.timings().await?.differing,
             limits: self.read_limits().await?,
+            copies: self.db.missing_copies(),
+            usages: match node.room() {
+                0 => self.db.store().usages(),
+                _ => Vec::new(),
+            },
             tables: self.tables.clone(),
             is_full,
             mismatches,
