@@ -63,6 +63,7 @@ fn hosts_behind_routers_return_and_keep_their_identity() {
 }
 
 #[test]
+#[ignore = "takes long; a nightly step runs it"]
 fn copy_of_a_host_without_its_tables_founds_no_cluster() {
     assert_eq!(
         run_years(431, None, STEPS, false).err().map(|it| it.why),

@@ -94,6 +94,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
+    #[ignore = "takes long; a nightly step runs it"]
     fn each_line_is_true_of_the_history(
         steps in prop::collection::vec(steps(), 1..14),
         lags in prop::collection::vec(1..5_usize, HOSTS),

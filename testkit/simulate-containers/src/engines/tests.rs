@@ -56,11 +56,13 @@ fn seeds_that_have_found_faults_of_services_pass() {
 }
 
 #[test]
+#[ignore = "takes long; a nightly step runs it"]
 fn leases_from_before_a_loss_of_state_do_not_keep_an_address_shared() {
     assert_eq!(run_engines(14_548, None, 40).err().map(|it| it.why), None);
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes long; a nightly step runs it"]
 async fn container_that_loses_its_address_takes_no_other_one_out_of_the_service() {
     for deaf in 0..2 {
         let cluster = Cluster::new(4);
@@ -126,6 +128,7 @@ async fn container_that_started_during_a_crash_keeps_its_address() {
 }
 
 #[test]
+#[ignore = "takes long; a nightly step runs it"]
 fn lists_follow_the_balancer_in_the_first_seeds() {
     for seed in 1..=2 {
         assert_eq!(run_programs(seed, None, 20).err().map(|it| it.why), None);

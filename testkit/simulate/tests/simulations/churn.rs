@@ -6,6 +6,7 @@ use simulate::churn::Churn;
 
 /// If every tombstone were kept for its retention time, the limit would be reached after a minute.
 #[test]
+#[ignore = "takes long; a nightly step runs it"]
 fn steady_creates_and_deletes_stay_below_the_memory_limit() {
     let churn = Churn {
         nodes: 3,
