@@ -15,7 +15,7 @@ use crate::hosts::life::{End, Profile};
 use crate::hosts::list::HostRecord;
 use crate::hosts::peers::Statement;
 use crate::model::changes::Change;
-use crate::model::claims::{Claim, Decision};
+use crate::model::claims::{Claim, Decision, withheld_by};
 use crate::model::networks::{NetworkDefinition, record};
 use crate::model::services::ServiceDefinition;
 use crate::store::Trouble;
@@ -148,8 +148,15 @@ fn claims_to_names_are_read_whole() {
     let claims = assert_kept::<Claim>("_cluster/name-claims");
     let holders = claims.iter().filter(|it| it.name == "store" && it.holds());
     assert_eq!(Vec::from_iter(holders.map(|it| &it.container)), ["first"]);
-    let decisions = assert_kept::<Decision>("_host/docker-names");
+    let decisions = entries("_host/docker-names").into_iter();
+    let decisions = decisions.map(|(_, it)| serde_json::from_str::<Decision>(it).unwrap());
+    let decisions = Vec::from_iter(decisions);
     assert_eq!(decisions.len(), claims.len());
+    let withheld = |name: &str| {
+        let own = decisions.iter().filter(|it| it.claim.container == name);
+        withheld_by(own).contains("store")
+    };
+    assert!(withheld("second") && !withheld("first"));
 }
 
 #[test]

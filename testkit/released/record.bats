@@ -129,12 +129,11 @@ start_database() {
     old table rm shop kinds deleted
     old service create --network secret --publish 0.0.0.0:8400:80 families
     own=$(answers networks '_host-[0-9a-f]*' | head -n 1)
-    # The second database does not get the name of the first, and that of another project gets it only for its own clients.
+    # The database of another project has the name for its own clients.
     start_database first mall
     eventually has_stored _cluster name-claims first
-    start_database second mall
     start_database third market
-    eventually has_stored "$own" docker-names second
+    eventually has_stored _cluster name-claims third
     at 1 /usr/bin/docker run -d --name crashing --network secret --restart always --label networkdb.service=broken box sh -c 'exit 3'
     eventually has_stored "$own" docker-crashes crashing
     join_as 2 home

@@ -257,7 +257,7 @@ impl<'a> Observed<'a> {
             }
             Resolved::Addresses(_) if let Some(to) = self.flow.withheld_from() => {
                 let text = format!(
-                    "{} does not get the name {name}, because it belongs to other data",
+                    "{} does not get the name {name}, because other data had it first",
                     to.name
                 );
                 let remedy = format!("on {} run: networkdb status", shown(self.host(to)));

@@ -10,6 +10,7 @@
 pub mod cni;
 pub mod docker;
 pub mod links;
+mod mounts;
 pub mod plugged;
 pub mod podman;
 mod shared;

@@ -1,9 +1,5 @@
 //! Decisions about a container that are the same for all engines.
 
-use std::path::Path;
-
-use libnetwork::engine::Volume;
-
 /// Limit on the ends of runs that wait for the reconciler. Further ones are not counted as crashes.
 pub(super) const EXITS_MAX: usize = 256;
 
@@ -30,45 +26,7 @@ const REFUSALS: [&str; 8] = [
     "plugin \"networkdb\"",
 ];
 
-/// Folders that programs write to, but in which no database keeps its data.
-const WITHOUT_DATA: [&str; 7] = [
-    "/dev", "/etc", "/proc", "/run", "/sys", "/var/log", "/var/run",
-];
-
 /// Returns true if an engine's error shows that our driver has kept a container from starting.
 pub(super) fn names_our_driver(error: &str) -> bool {
     REFUSALS.iter().any(|it| error.contains(it))
-}
-
-/// Returns the volumes and folders in which a container keeps data. `written` yields the host paths that the container
-/// can write to.
-pub(super) fn volumes<'a>(written: impl Iterator<Item = &'a str>) -> Vec<Volume> {
-    let may_have_data = |path: &&str| {
-        let path = Path::new(path);
-        path.is_absolute() && !WITHOUT_DATA.iter().any(|it| path.starts_with(it))
-    };
-    written
-        .filter(may_have_data)
-        .filter_map(Volume::at)
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_folder_with_data_counts_as_a_volume() {
-        let folder = env!("CARGO_MANIFEST_DIR");
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
-        for (path, count) in [
-            (folder, 1),
-            ("/not/created/yet", 1),
-            (file, 0),
-            ("/var/run/docker.sock", 0),
-            ("", 0),
-        ] {
-            assert_eq!(volumes([path].into_iter()).len(), count, "{path}");
-        }
-    }
 }

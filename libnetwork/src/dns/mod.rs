@@ -45,6 +45,7 @@ pub(crate) use self::server::{file_of, text_of};
 pub(crate) use self::view::{Origin, Source, View};
 pub(crate) use self::zone::{
     Zone, add_project, line_of, line_of_reserved, lines_at, lines_of_service, near_lines,
+    oldest_lines,
 };
 pub(crate) use self::zone_text::ZoneText;
 

@@ -192,6 +192,34 @@ pub(crate) fn lines_at(endpoint: &EndpointRecord, is_local: bool) -> BTreeSet<St
     lines
 }
 
+/// Returns the lines that put the oldest container with a name first, unless the host `me` has one itself. `namesakes` has
+/// the hosts of each name, the oldest first.
+pub(crate) fn oldest_lines<'a>(
+    records: impl Iterator<Item = (&'a NodeId, &'a EndpointRecord)>,
+    namesakes: &BTreeMap<String, Vec<NodeId>>,
+    me: &NodeId,
+) -> Vec<String> {
+    let mut by_name = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
+    for (host, record) in records.take_while(|_| !namesakes.is_empty()) {
+        let name = record.name.to_ascii_lowercase();
+        let mut hosts = namesakes.get(&name).into_iter().flatten();
+        if let Some(age) = hosts.position(|it| it == host) {
+            let ranks = by_name.entry(name).or_default();
+            let rank = ranks.entry((host != me, age)).or_default();
+            rank.push(record.endpoint_ip);
+        }
+    }
+    let mut lines = Vec::new();
+    for (name, ranks) in by_name {
+        let first = ranks.into_values().next().unwrap_or_default();
+        let first = first
+            .into_iter()
+            .filter_map(|it| line_of(it, [name.clone()]));
+        lines.extend(first.map(|it| format!("{NEAR} {it}")));
+    }
+    lines
+}
+
 /// Adds the project, if known, to the record of an endpoint in an isolated network. Aliases with `@` are removed, so
 /// that no alias can pose as a name in another project.
 pub(crate) fn add_project(record: &mut EndpointRecord, access: &Access) {
@@ -246,7 +274,7 @@ pub(crate) fn lines_of_service(service: ServiceDefinition) -> impl Iterator<Item
     vip.into_iter().chain([known])
 }
 
-/// Returns the line for a name that belongs to data. Queries for it are not forwarded while its container does not run.
+/// Returns the line for a name whose queries must not reach other data, even while its container does not run.
 pub(crate) fn line_of_reserved(name: &str) -> Option<String> {
     let rank = match name.contains('@') {
         true => String::new(),

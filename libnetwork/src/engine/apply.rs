@@ -51,8 +51,7 @@ impl Reconciler {
             Action::Hold(network) => controller.hold(name, &network).await?,
             Action::Unhold(network) => controller.unhold(name, &network).await?,
             Action::HoldService(key, is_held) => backends.hold_service(name, &key, is_held).await?,
-            Action::Decide(key, decision) => self.decide(&key, decision.as_deref()).await?,
-            Action::EndUpgrade => self.end_upgrade().await?,
+            Action::Claim(key, claim) => self.store_claim(&key, claim.as_deref()).await?,
             Action::Reclaim(network, (address, mac), namespace) => {
                 controller.check_path(&namespace)?;
                 controller
@@ -273,9 +272,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
             codes::engine_network_not_removed(name, engine, error)
         }
         Action::HoldService(..) => codes::labels_not_applied(name, error),
-        Action::Decide(..) | Action::EndUpgrade => {
-            codes::upkeep_failed("store which data a name leads to", error)
-        }
+        Action::Claim(..) => codes::upkeep_failed("store which Compose services it runs", error),
         Action::Undefine(..) => codes::network_not_removed(name, error),
         Action::ForgetRequest(_)
         | Action::StopWithholding(_)

@@ -11,7 +11,7 @@
 //! | `plan` | decides the steps, without I/O |
 //! | `notes` | finds settings and labels that lack their usual effect, without I/O |
 //! | `apply` | performs a step |
-//! | `claims` | stores which data a name leads to |
+//! | `claims` | refuses a second set of data for a Compose service |
 //! | `reconciler` | the loop |
 //! | `requests` | what an engine asks while it creates a network, or starts or stops a container |
 //! | `asker` | finds the container that such a request is for |
@@ -41,6 +41,9 @@ use std::net::IpAddr;
 use async_trait::async_trait;
 
 #[doc(hidden)]
+#[doc(hidden)]
+pub use self::claims::SECOND_DATA;
+#[doc(hidden)]
 pub use self::plan::{Move, MoveFacts, Rights, copy_conflict};
 pub use self::reconciler::Reconciler;
 pub use self::requests::{NetworkRequest, RequestError};
@@ -54,7 +57,7 @@ pub use self::{
 };
 use crate::NetworkDefinition;
 #[doc(hidden)]
-pub use crate::model::claims::Volume;
+pub use crate::model::claims::{Data, Mounts};
 
 /// A container engine of this host. Networks and containers are given by their ids in the engine.
 #[async_trait]

@@ -202,7 +202,7 @@ impl Reconciler {
                 Some(ended) = running.join_next() => self.finish(ended),
                 () = self.0.wake.notified() => {}
                 Ok(()) = keys.changed() => {}
-                Ok(()) = claims.changed(), if !self.0.claims.decisions.is_empty() => {}
+                Ok(()) = claims.changed() => {}
                 () = self.0.engine.changed() => {}
                 () = sleep(next.saturating_sub(self.now())) => {}
             }
@@ -285,9 +285,6 @@ impl Reconciler {
         }
         let endpoints = self.with_phases(state, &snapshot);
         state.memory.observe(&snapshot, now);
-        if state.pools.is_none() {
-            state.memory.upgraded = shared.claims.upgraded(engine, &snapshot);
-        }
         let requested = shared.requested.iter();
         // The published services are needed only if a container may have several networks to publish its ports in.
         let containers = snapshot.containers.iter();
@@ -324,7 +321,7 @@ impl Reconciler {
             published: &published,
             listings: &controller.own_listings(endpoints.iter().map(|(it, _)| it)),
             with_ipv6: &with_ipv6.map(|it| it.id.clone()).collect(),
-            claims: &self.claims_for(&snapshot, &definitions),
+            claims: &self.all_claims(),
             memory: &state.memory,
         });
         super::notes::add(engine, &snapshot, &definitions, &mut plan);

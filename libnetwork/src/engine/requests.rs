@@ -428,7 +428,7 @@ impl Reconciler {
         if let Some(definition) = self.0.definitions.network_store.known().get(network) {
             // The engine describes the volumes of the container only after its start.
             let name = definition.name.as_str();
-            let claims = self.claims([name].into_iter());
+            let claims = self.claims_in(name);
             request.withheld = claims.doubtful(name, &request.plug.container, request.names.iter());
         }
         let endpoint = controller.plug(network.as_str(), request).await?;

@@ -10,7 +10,7 @@ use overlay_sync::Mac;
 
 use crate::controller::PublishedPort;
 use crate::model::addresses::{Subnets, overlap};
-use crate::model::claims::Volume;
+use crate::model::claims::Mounts;
 use crate::model::networks::{Name, NetworkDefinition, NetworkDraft, NetworkOptions};
 use crate::model::services::access::{Claimed, USER_PROJECT};
 use crate::model::services::image::Inherited;
@@ -212,9 +212,9 @@ pub struct Container {
     /// The ports that an engine without a plugin has published for it.
     #[doc(hidden)]
     pub host_ports: Vec<PublishedPort>,
-    /// The volumes and folders of its host in which the container keeps data.
+    /// The volumes and folders of its host that the container uses.
     #[doc(hidden)]
-    pub volumes: Vec<Volume>,
+    pub mounts: Mounts,
     /// The engine has only listed the container so far, so its aliases, labels and volumes are not known.
     #[doc(hidden)]
     pub is_undescribed: bool,

@@ -32,10 +32,6 @@ const STAY_PLAIN: Advice =
     run("networkdb up --encrypted=false").when("if the hosts share a trusted network or a VPN");
 const WITH_COMPOSE: Advice = run("docker compose up -d --force-recreate")
     .when("with Compose, in the directory of its project");
-const AS_REPLICAS: Advice =
-    tell("create each of them again with the same label networkdb.service=NAME")
-        .when("if they are replicas, or members of one cluster");
-
 crate::codes! {
     pub
     // The start of the controller and of engines.
@@ -332,7 +328,7 @@ crate::codes! {
         RETRIED,
         run("{engine} rm {target}").when("if it is no longer needed"),
         run("{engine} update --restart no {target}").when("if it should stay stopped");
-    container_crashing(container: Text, code: Word, engine: Word, target: Word) in "note":
+    container_crashing(container: Text, code: Word, engine: Word, target: Word) in "endpoint":
         "container {container} keeps crashing, with exit code {code}",
         tell("correct the cause and start the container again, or remove it").only("target"),
         run("{engine} logs --tail 20 {target}").when("to see why it exits").only("target"),
@@ -348,29 +344,23 @@ crate::codes! {
     address_not_freed(container: Text, error: Text) in "endpoint" after 1:
         "the address of the exited container {container} is not released: {error}", RETRIED;
 
-    // The names of containers with data.
-    volume_on_several_hosts(service: Phrase, hosts: Phrase, effect: Phrase) in "note":
-        "{service} runs on {hosts}, and each has its own volume or folder; {effect}",
-        AS_REPLICAS,
-        tell("remove it with its volume, and start the services that depend on it with --no-deps").when("if one was started by mistake, and has no data that you need"),
-        tell("give them different names and aliases").when("if they are unrelated");
-    name_withheld(container: Text, names: Phrase, network: Text) in "note":
-        "container {container} does not get the names {names} in network {network}, because they belonged to other data, which have no container now",
-        tell("start the container with those data again"),
-        tell("create this container again without its present volumes and folders, or with the label networkdb.service=NAME").when("to give it the names instead");
-    name_passed(names: Phrase, network: Text, container: Text, holder: Phrase) in "note":
-        "in network {network}, the names {names} have passed from the removed container {container} to {holder}, which has other data",
-        tell("remove that container, and create {container} again").when("unless you have moved the data"),
-        tell("remove the volumes of {container}").when("if you no longer need its data");
-    name_reserved(names: Phrase, network: Text, container: Text) in "note":
-        "in network {network}, the names {names} lead nowhere for the project of the removed container {container}, because its data still exist",
-        tell("create {container} again"),
-        tell("remove the volumes of {container}").when("to let its project reach the container of another project instead");
-    name_lost(container: Text, names: Phrase, network: Text, holder: Phrase) in "endpoint" after 1:
-        "container {container} has lost the names {names} in network {network} to {holder}, so clients do not see its data",
-        tell("remove this container").when("if the data have moved"),
-        tell("remove the other container, and then create this one again").when("if this one has the right data"),
-        AS_REPLICAS;
+    // Containers with data.
+    volume_on_several_hosts(container: Text, network: Text, hosts: Phrase) in "note":
+        "containers with the name {container} in network {network} have separate volumes or folders on {hosts}; a client gets the one on its own host first, and otherwise the oldest",
+        tell("remove one, or rename it").when("if they are meant to be one database"),
+        tell("create each of them again with the label networkdb.service=NAME").when("if they are replicas");
+    volume_not_shared(volume: Text, project: Text, places: Phrase) in "note":
+        "the services of project {project} do not see each other's files in volume {volume}, because each host has its own: {places}",
+        tell("run these services on one host, or put the volume on a file server");
+    name_withheld(container: Text, names: Phrase, network: Text) in "endpoint" after 1:
+        "container {container} lacks the names {names} in network {network}, because an earlier release gave them to other data",
+        tell("remove this container").when("if it was started by mistake"),
+        tell("create it again").when("otherwise");
+    name_lost(container: Text, network: Text, service: Phrase, holder: Phrase) in "endpoint" after 1:
+        "container {container} lacks its names in network {network}, because the Compose service {service} was on {holder} first, with separate data",
+        tell("remove this container, and start the services that depend on it with --no-deps").when("if it was started by mistake"),
+        tell("remove the other container").when("if this one has the right data"),
+        tell("create it again with the label networkdb.service=NAME").when("only if they are replicas");
 
     // Swarm.
     swarm_role_unknown(engine: Word, error: Text) in "endpoint" after 1:

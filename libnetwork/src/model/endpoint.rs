@@ -150,7 +150,7 @@ pub struct Endpoint {
     /// engine counts as not known yet, and any other container is identified by its name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) claimed: Option<Claimed>,
-    /// The names that are not in DNS for this endpoint, because they lead to other data.
+    /// The names that are not in DNS as usual, because other data have them too.
     #[serde(default, skip_serializing_if = "Withheld::is_empty")]
     pub(crate) withheld: Withheld,
 }

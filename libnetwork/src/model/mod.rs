@@ -7,7 +7,7 @@
 //! | `changes`, `protection` | the merge of concurrent commands; the settings that outlast the removal of a network |
 //! | `addresses`, `ipam` | the layout of subnets, and the rules by which hosts share their addresses |
 //! | `local_network`, `endpoint`, `ports` | the networks of this host, the containers in them, and their published ports |
-//! | `claims` | the names of containers with data |
+//! | `claims` | the hosts that run a Compose service |
 //! | `tables` | the tables that all hosts store |
 //! | `plugin` | the messages of Docker's protocol for network plugins |
 //! | `unknown`, `text_form`, `locks` | helpers: fields of later releases, types that are stored as text, locks by name |

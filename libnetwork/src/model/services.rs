@@ -59,16 +59,6 @@ pub enum ServiceConflict {
         /// The port with its protocol.
         port: String,
     },
-    /// A new alias would lead both to the data of the service and to other data.
-    #[error(
-        "container {container} has the name {alias} for other data; remove that container, or choose another alias"
-    )]
-    Data {
-        /// The alias.
-        alias: Name,
-        /// Name of the container.
-        container: String,
-    },
     /// The service's ports conflict with each other, or do not fit the service's network.
     #[error(transparent)]
     Ports(#[from] PortsError),

@@ -13,15 +13,11 @@ use super::commands::{Checked, Proposal, Run};
 use super::leases::{Known, name_user, reach, unasked_owner};
 use super::service_index::{ServiceIndex, ServiceWatch};
 use super::{ChangeError, CreateError, Created, NetworkStore, Undefined, network_in, service_in};
-use crate::fault::foreign;
 use crate::model::changes::{Mergeable as _, Set};
-use crate::model::claims;
 use crate::model::ipam::allocation::{Allocation, Reach};
 use crate::model::ipam::pool::FixedAddressError;
 use crate::model::networks::{Gains, Name, NetworkDefinition};
-use crate::model::services::{
-    ENDPOINT_MODE, Handover, Ports, ServiceConflict, ServiceDefinition, VIP,
-};
+use crate::model::services::{ENDPOINT_MODE, Handover, Ports, ServiceDefinition, VIP};
 
 /// The services of the cluster. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -146,7 +142,6 @@ impl ServiceStore {
                 return Err(conflict.into());
             }
             self.check(&Ports::default(), &service)?;
-            self.check_aliases(&[], &service)?;
             let mut change = change.lock();
             change.named = service.settings().into_keys().collect();
             change
@@ -193,7 +188,6 @@ impl ServiceStore {
             after.is_from_labels = false;
             edit(after);
             self.check(&before.ports, after)?;
-            self.check_aliases(&before.aliases, after)?;
             Ok(Checked {
                 gains: Gains::default(),
                 halfway: None,
@@ -275,25 +269,6 @@ impl ServiceStore {
             networks.get(&after.network),
             others,
         )?)
-    }
-
-    /// Refuses a new alias that would lead to two sets of data. In an isolated network, the ranks of names prevent that.
-    fn check_aliases(&self, held: &[Name], after: &ServiceDefinition) -> Result<(), CreateError> {
-        let added = Vec::from_iter(after.aliases.iter().filter(|it| !held.contains(it)));
-        let networks = self.networks.known();
-        let network = networks.get(&after.network);
-        let Some(network) = network.filter(|it| !added.is_empty() && !it.is_isolated()) else {
-            return Ok(());
-        };
-        let holders = claims::holders(&self.node, network.name.as_str());
-        for alias in added {
-            if let Some(claim) = claims::rival_of_alias(&holders, &after.name, alias) {
-                let alias = alias.clone();
-                let container = foreign(&claim.container);
-                return Err(ServiceConflict::Data { alias, container }.into());
-            }
-        }
-        Ok(())
     }
 
     /// Reads the addresses of a network.

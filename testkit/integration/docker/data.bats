@@ -1,160 +1,162 @@
-# The name `db` leads to one database, although both hosts start one. The cases build on each other.
+# Compose starts one database on three hosts, and as many replicas as its user declares. The cases build on each other.
 # shellcheck disable=SC2034 # data.bash reads RUNNER.
 
 # bats file_tags=nightly, also:newer-dockers
 
 load ../lib/helpers
-load ../lib/engine
-load ../lib/system
 load ../lib/profiles
+load ../lib/engine
+load ../lib/stack
 load ../lib/data
 
-RUNNER=in_system
+RUNNER='at'
+LOGS='volumes: ["./logs:/logs"]'
 
 setup_file() {
     export HOSTS
-    testkit hosts up "$HOSTS" --hosts 2 >/dev/null
-    for host in 1 2; do
-        prepare_system $host
-        boot $host
-        in_system $host systemctl enable --quiet --now docker
-        image | in_system $host docker import - box
+    testkit hosts up "$HOSTS" --hosts 3 >/dev/null
+    for host in 1 2 3; do
+        start_engine $host
         write_shop $host
     done
-    form_cluster in_system 1 2
+    form_cluster at 1 2 3
 }
 
 teardown_file() {
-    remove_systems 1 2
+    stop_engines 1 2 3
     testkit hosts down "$HOSTS"
 }
 
 teardown() {
-    [ -n "${BATS_TEST_COMPLETED:-}" ] || for host in 1 2; do
-        in_system $host sh -c 'networkdb status --all; docker ps --all; journalctl -o cat -u networkdb | grep -v audit | tail -n 8' || true
-    done
+    [ -n "${BATS_TEST_COMPLETED:-}" ] || for host in 1 2 3; do report $host; done
 }
 
-all_rows_go_to_the_first() {
-    gets_rows 1 1 2 && [ "$(rows 2)" = 0 ]
+# Requires that `up` is refused on a host, and sets STEP to the end of the line with some words: refused HOST WORDS [SERVICE...]
+refused() {
+    run ! shop "$1" up -d "${@:3}"
+    echo "$output"
+    STEP=$(grep -m 1 -F -- "$2" <<<"$output" | sed -E 's/^[^:]*: //; s/^sudo //')
+    [ -n "$STEP" ]
 }
 
-# Waits until host 2 has tried to send further rows, and requires that its own database has got none.
-second_stays_empty() {
-    rises attempts 2 && [ "$(rows 2)" = 0 ]
+# Prints the addresses of a name for a new container, one on each line: addresses HOST NETWORK NAME
+addresses() {
+    at "$1" docker run --rm --network "$2" box nslookup -type=a "$3." | sed -n 's/^Address: \([0-9.]*\)$/\1/p'
 }
 
-shut_down() {
-    in_system "$1" systemctl poweroff
-    eventually ended "$(cat "$BATS_FILE_TMPDIR/system$1.system")"
-    clear_kernel "$1"
+# Succeeds if a name has a number of addresses: has_addresses COUNT HOST NETWORK NAME
+has_addresses() {
+    [ "$(addresses "${@:2}" | wc -l)" = "$1" ]
 }
 
-@test "all rows go to the first database when the second starts" {
+@test "an accidental second database is refused, and gets no row" {
     shop 1 up -d
     gets_rows 1 1
-    eventually in_system 2 docker network inspect shop_default
-    shop 2 up -d web
-    all_rows_go_to_the_first
-    eventually reports volume-on-several-hosts 0
-    in_system 2 networkdb status | grep 'service "shop/db" runs on host1, host2.* on host1 has the names db, shop.db.1'
-    in_system 2 networkdb status | grep 'networkdb.service.*--no-deps'
-    in_system 1 networkdb check web@host2 db:80 | grep -E '^ok +port +shop.db.1 accepts connections on 80/tcp$'
-    fails_with 'does not get the name db' in_system 1 networkdb check web@host1 db@host2:80
-}
-
-@test "all rows go to the first database while it restarts" {
-    shop 1 stop db
-    second_stays_empty
-    shop 2 restart db
-    second_stays_empty
-    shop 1 start db
-    all_rows_go_to_the_first
-}
-
-@test "all rows go to the first database while it is created again" {
-    shop 1 up -d --force-recreate db
-    all_rows_go_to_the_first
-    shop 1 down
-    eventually reports name-withheld 0
-    second_stays_empty
-    shop 2 up -d --force-recreate
-    second_stays_empty
-    shop 1 up -d
-    all_rows_go_to_the_first
-}
-
-@test "all rows go to the first database after down on both hosts, and up on the second first" {
-    shop 1 down
-    shop 2 down
-    eventually prints_no shop_default in_system 1 networkdb network ls
-    shop 2 up -d
-    second_stays_empty
-    eventually in_system 1 docker network inspect shop_default
-    shop 1 up -d
-    all_rows_go_to_the_first
-}
-
-@test "all rows go to the first database after both hosts reboot in either order" {
-    for first in 2 1; do
-        shut_down 1
-        shut_down 2
-        boot $first
-        eventually --within 90 is_at_least 1 attempts $first
-        rises attempts $first
-        boot $((3 - first))
-        all_rows_go_to_the_first
-    done
-}
-
-@test "the database moves as in the Compose guide, and the former one is not silent when it returns" {
-    shop 2 stop web
-    shop 1 stop web
-    shop 1 rm --stop --force db
-    shop 2 rm --stop --force db
-    in_system 2 docker volume rm --force shop_data
-    shop 2 up -d db
-    before=$(rows 1)
-    shop 2 up -d
-    shop 1 up -d --no-deps web
-    gets_rows 2 1 2
-    eventually reports name-passed 0
-    has_no_note
-    shop 1 up -d
-    eventually reports name-lost 1
-    gets_rows 2 1 2
-    [ "$(rows 1)" = "$before" ]
-    shop 1 rm --stop --force db
-    eventually has_no_note
-}
-
-@test "the label makes replicas of both, and answers the finding" {
-    for host in 1 2; do
-        write_shop $host 'labels: {networkdb.service: store}'
-        shop $host up -d
-    done
+    for host in 2 3; do eventually has_networks $host shop_default; done
+    refused 2 --no-deps
+    [[ $output == *'"shop/db" has a container on host1'* ]]
+    shop 2 up -d --no-deps web
     gets_rows 1 1 2
-    gets_rows 2 1 2
+    shop 1 stop db
+    refused 2 --no-deps db
+    shop 1 up -d --force-recreate db
+    gets_rows 1 1 2
+    [ "$(rows 2)" = 0 ]
+    prints_no db at 2 docker ps --format '{{.Names}}'
+    eventually at 1 networkdb status --all
+}
+
+@test "a web tier with a log folder is refused on a further host, and works on all after the printed step" {
+    for host in 1 2 3; do write_shop $host "$LOGS"; done
+    for host in 1 2; do shop $host up -d --no-deps web; done
+    refused 3 'Only if these are replicas' --no-deps web
+    write_shop 3 "$LOGS" "labels: {$STEP}"
+    shop 3 up -d --no-deps web
+    gets_rows 1 1 2 3
+    # These two have shared the service before it had the folder.
+    shop 2 down
+    shop 2 up -d --no-deps web
+    gets_rows 1 2
+}
+
+@test "the database moves by the printed step, and the former one is refused" {
+    refused 2 'To move the service' db
+    at 1 sh -c "$STEP"
+    shop 2 up -d db
+    gets_rows 2 1 2 3
+    refused 1 'on host2' db
+}
+
+@test "the database replaces that of a dead host, which returns without its name" {
+    at 2 networkdb down
+    on_switch 'ip link set p2 down'
+    refused 3 'will not return' db
+    eventually --within 90 at 3 sh -c "$STEP"
+    shop 3 up -d db
+    gets_rows 3 1 3
+    on_switch 'ip link set p2 up'
+    at 2 sh -c "$(at 1 networkdb invite)" 3>&-
+    eventually --within 90 reports name-lost 1
+    gets_rows 3 1 2
+    eventually has_addresses 1 2 shop_default db
+    shop 2 down
     eventually has_no_note
 }
 
-@test "a host that is down keeps its name, and has lost it when it returns after its removal" {
-    in_system 1 networkdb network create app
-    for host in 1 2; do eventually in_system $host docker network inspect app; done
-    serve=(--name mail --network app --restart always --stop-signal KILL box nc -ll -p 80 -e hostname)
-    ask=(in_system 1 docker run --rm --network app box nc -w 2 mail 80)
-    in_system 2 docker run -d -h first -v one:/data "${serve[@]}"
-    eventually "${ask[@]}"
-    shut_down 2
-    in_system 1 docker run -d -h second -v one:/data "${serve[@]}"
-    eventually --within 90 in_system 1 networkdb node rm host2
-    eventually reports name-withheld 0
-    fails_with "bad address 'mail'" "${ask[@]}"
-    in_system 1 docker rm -f mail
-    in_system 1 docker run -d -h third -v two:/data "${serve[@]}"
-    [ "$("${ask[@]}")" = third ]
-    boot 2
-    in_system 2 sh -c "$(in_system 1 networkdb invite)" 3>&-
-    eventually --within 90 reports name-lost 1
-    for _ in {1..6}; do [ "$("${ask[@]}")" = third ]; done
+@test "a volume of services on different hosts is noted" {
+    for host in 1 2; do
+        launch $host "part$host" shop_default --volume wiki_files:/files --label com.docker.compose.project=wiki --label com.docker.compose.service=part$host
+    done
+    eventually reports volume-not-shared 0
+    for host in 1 2; do at $host docker rm -f "part$host"; done
+}
+
+@test "containers of one host share their names as on a bridge" {
+    at 1 docker network create plain
+    for network in plain shop_default; do
+        for name in old new next; do
+            launch 1 "$network-$name" $network --network-alias site --volume /cache --volume shared:/shared \
+                --label com.docker.compose.project=site --label com.docker.compose.service=site
+        done
+        eventually has_addresses 3 1 $network site
+        at 1 docker stop "$network-old"
+        eventually has_addresses 2 1 $network site
+    done
+}
+
+@test "containers outside Compose share a name, with the own host first and then the oldest" {
+    for host in 2 1; do
+        at $host docker run -d --name proxy --network shop_default --volume config:/config --stop-signal KILL box nc -ll -p 80 -e echo "on$host"
+        eventually has_addresses $((3 - host)) 3 shop_default proxy
+    done
+    eventually reports volume-on-several-hosts 0
+    for _ in {1..4}; do
+        [ "$(addresses 1 shop_default proxy | head -n 1)" = "$(at 1 docker inspect -f '{{.NetworkSettings.Networks.shop_default.IPAddress}}' proxy)" ]
+        [ "$(addresses 3 shop_default proxy | head -n 1)" = "$(at 2 docker inspect -f '{{.NetworkSettings.Networks.shop_default.IPAddress}}' proxy)" ]
+    done
+}
+
+@test "two projects in one network each reach their own database" {
+    for project in blog wiki; do
+        launch 1 "$project-sql" shop_default --network-alias sql --volume "$project:/data" --label "com.docker.compose.project=$project" --label com.docker.compose.service=sql
+        launch 2 "$project-app" shop_default --label "com.docker.compose.project=$project" --label com.docker.compose.service=app
+    done
+    eventually has_addresses 2 2 shop_default sql
+    eventually answers 2 wiki-app wiki-sql sql
+    for _ in {1..10}; do
+        answers 2 blog-app blog-sql sql
+        answers 2 wiki-app wiki-sql sql
+    done
+    at 1 docker stop wiki-sql
+    eventually fails_with "bad address 'sql'" at 2 docker exec wiki-app nc -w 2 sql 80
+}
+
+@test "engine move obeys the same rule" {
+    ledger=(--volume ledger:/data --label com.docker.compose.project=books --label com.docker.compose.service=ledger)
+    at 2 docker network create later
+    launch 2 ledger later "${ledger[@]}"
+    at 1 networkdb network create later
+    eventually has_networks 1 later
+    launch 1 ledger later "${ledger[@]}"
+    eventually fails_with 'has a container on host1' at 2 networkdb engine move later --dry-run
 }

@@ -1,7 +1,7 @@
-# A Compose application on hosts 1 and 2, whose `web` keeps sending rows to `db`. RUNNER is `at` or `in_system`.
+# A Compose application on some hosts, whose `web` keeps sending rows to `db`. RUNNER is `at` or `in_system`.
 # shellcheck disable=SC2016 # The shells of the containers and hosts expand the commands.
 
-# Writes the Compose file of a host: write_shop HOST [SETTING-OF-DB]
+# Writes the Compose file of a host: write_shop HOST [SETTING-OF-WEB...]
 write_shop() {
     "$RUNNER" "$1" sh -c 'mkdir -p /var/lib/shop; cat >/var/lib/shop/compose.yaml' <<END
 services:
@@ -10,14 +10,15 @@ services:
     restart: always
     stop_signal: SIGKILL
     depends_on: [db]
-    command: [sh, -c, 'while :; do echo host$1 | nc -w 1 db 80 || echo failed; sleep 0.1; done']
+    command: [sh, -c, 'nc -ll -p 80 -e true & while :; do echo host$1 | nc -w 1 db 80 || echo failed; sleep 0.1; done']
+    ${2:-}
+    ${3:-}
   db:
     image: box
     restart: always
     stop_signal: SIGKILL
     volumes: ["data:/data"]
     command: [nc, -ll, -p, "80", -e, sh, -c, 'read -r row && echo \$\$row >>/data/rows; echo stored']
-    ${2:-}
 volumes:
   data:
 networks:
@@ -70,5 +71,5 @@ reports() {
 
 # Succeeds if the cluster is good, and has no note about names.
 has_no_note() {
-    prints_no '"(volume-on-several-hosts|name-(withheld|lost))"' "$RUNNER" 1 networkdb status --all -o json
+    prints_no '"(volume-(on-several-hosts|not-shared)|name-(withheld|lost))"' "$RUNNER" 1 networkdb status --all -o json
 }

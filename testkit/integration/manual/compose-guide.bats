@@ -109,16 +109,11 @@ counts_on() {
     counts_on 'version 1, visit 38' 1
 }
 
-is_doubled() {
-    as_reader 1 'sudo networkdb status --all' | grep 'note: .*"shop/db" runs on host1, host2'
-}
-
 in_second_host() {
     case $1 in
     echo*)
         # The mistake that the page warns of, and its remedy.
-        typed 2 'docker compose up -d --wait'
-        eventually is_doubled
+        fails_with '"shop/db" has a container on host1' typed 2 'docker compose up -d --wait'
         typed 2 'docker compose rm --stop --force db'
         typed 2 'docker compose down'
         ;;
@@ -133,7 +128,7 @@ in_second_host() {
     prints_no db typed 2 'docker compose ps --all --services'
     eventually prints_no Compose as_reader 2 'sudo networkdb status --all'
     # The nginx of host 1 has started before the second web server, but uses it too.
-    eventually as_reader 1 "sudo networkdb service ls | grep '^shop .* 2/2'"
+    eventually as_reader 1 "sudo networkdb service ls | grep '^web .* 2/2'"
     counts_on 'version 1, visit 43' 1 1
     typed 1 "docker compose exec -T db psql -U postgres -Atc 'select count(distinct server) from (select * from visits offset 43) last'" | grep -x 2
 }

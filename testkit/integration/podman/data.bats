@@ -1,4 +1,4 @@
-# The name `db` leads to one set of data among the containers of root's Podman, its pods and a rootless user.
+# Podman describes its mounts only after a start, so a second database of Compose runs without its name.
 
 # bats file_tags=nightly, also:other-podmans
 
@@ -10,21 +10,18 @@ load ../lib/podman
 
 setup_file() {
     export HOSTS
-    testkit hosts up "$HOSTS" --hosts 1 >/dev/null
-    PODMAN_ROOT=$("$BATS_TEST_DIRNAME/../../../.ci/extend" "${TESTKIT_SUITE:-trixie}" "${FOR_ROOTLESS[@]}" podman-compose) start_podman 1
+    testkit hosts up "$HOSTS" --hosts 2 >/dev/null
+    for host in 1 2; do start_podman $host; done
     copy_program 1
-    init_cluster in_system 1
+    copy_program 2
+    form_cluster in_system 1 2
     in_system 1 networkdb network create app
-    add_podman_user 1 deploy
-    in_system 1 networkdb engine grant deploy app
-    eventually root network exists app
-    root run -d --name client --network app box sleep 1000
-    database root first --network app --network-alias db
-    eventually prints first ask db
+    for host in 1 2; do eventually in_system $host podman network exists app; done
+    in_system 2 podman run -d --name client --network app box sleep 1000
 }
 
 teardown_file() {
-    remove_systems 1
+    remove_systems 1 2
     testkit hosts down "$HOSTS"
 }
 
@@ -32,61 +29,29 @@ teardown() {
     [ -n "${BATS_TEST_COMPLETED:-}" ] || in_system 1 sh -c 'networkdb status --all; podman ps --all' || true
 }
 
-root() {
-    in_system 1 podman "$@"
-}
-
-user() {
-    as_user 1 deploy podman "$@"
-}
-
-# Starts a container with a volume that answers with its name: database root|user NAME OPTION...
+# Starts a container of the Compose service `shop/db` that answers with its name: database HOST NAME
 database() {
-    "$1" run -d --name "$2" --volume "$2:/data" "${@:3}" box nc -ll -p 80 -e sh -c "echo $2"
-}
-
-ask() {
-    root exec client nc -w 2 "$1" 80
+    in_system "$1" podman run -d --name "$2" --network app --network-alias db --volume "$2:/data" --stop-signal KILL \
+        --label com.docker.compose.project=shop --label com.docker.compose.service=db box nc -ll -p 80 -e sh -c "echo $2"
 }
 
 # Prints the number of addresses that `db` has. A client would sort them, and try only the first.
 count_addresses() {
-    root exec client nslookup -type=a db. | grep -c '^Address: 10\.'
+    in_system 2 podman exec client nslookup -type=a db. | grep -c '^Address: 10\.'
 }
 
-# Succeeds if `db` leads only to the first database, and the status has a text: has_only_first TEXT
-has_only_first() {
-    eventually in_system 1 sh -c "networkdb status | grep '$1'" || return
-    prints 1 count_addresses && prints first ask db
+ask() {
+    in_system 2 podman exec client nc -w 2 db 80
 }
 
-@test "a second container does not get the name, also while the first is stopped or removed" {
-    database root second --network app --network-alias db
-    has_only_first 'only first on host1 has the names db'
-    prints second ask second
-    root stop first
-    root restart second
-    eventually prints second ask second
-    fails_with "bad address 'db'" ask db
-    root rm first
-    eventually in_system 1 sh -c "networkdb status | grep 'second does not get the names db'"
-    fails_with "bad address 'db'" ask db
-    database root first --network app --network-alias db
-    has_only_first 'only first on host1 has the names db'
-    root rm --force second
-}
-
-@test "a pod has the data of its members" {
-    root pod create --name pod --network app --network-alias db
-    database root member --pod pod
-    eventually prints member ask pod
-    has_only_first 'only first on host1 has the names db'
-    root pod rm --force pod
-}
-
-@test "a rootless container does not get the name, unless it has no data" {
-    database user third --network app --network-alias db
-    has_only_first 'user deploy: .*only first on host1 has the names db'
-    user run -d --name plain --network app --network-alias db box nc -ll -p 80 -e sh -c 'echo plain'
-    eventually prints 2 count_addresses
+@test "a second database gets the name only when the first is removed" {
+    database 1 first
+    eventually prints first ask
+    database 2 second
+    eventually fails_with 'container second lacks its names' in_system 2 networkdb status
+    prints 1 count_addresses
+    prints first ask
+    in_system 1 podman rm --force first
+    eventually prints second ask
+    eventually in_system 2 networkdb status
 }

@@ -87,12 +87,14 @@ shows() {
     eventually in_system 1 networkdb status --all
 }
 
-@test "a container in no service is a note, and a repeated job is none" {
+@test "a container in no service is a problem too, and a repeated job is none" {
     launch 1 docker job 'exit 0'
     launch 1 docker worker 'sleep 1; exit 5'
     await_remedy 'container-crashing' in_system 1 'container worker keeps crashing, with exit code 5'
     in_system 1 sh -c "$REMEDY"
-    prints_no 'container job' in_system 1 networkdb status
+    run -1 in_system 1 networkdb status
+    [[ $output != *'container job'* ]]
+    in_system 1 docker rm -f worker
 }
 
 # Installs and starts a unit that runs a new container after each exit: unit HOST ENGINE NAME SCRIPT

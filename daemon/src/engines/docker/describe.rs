@@ -11,15 +11,16 @@ use bollard::models::{
 use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
 use libnetwork::controller::PublishedPort;
-use libnetwork::engine::{Attachment, Container, Health, Network, Settings, Task};
+use libnetwork::engine::{Attachment, Container, Health, Mounts, Network, Settings, Task};
 use libnetwork::model::services::image::SWARM_SERVICE;
 use libnetwork::model::services::is_own_label;
 use overlay_sync::kernel::firewall::Assigned;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::swarm::PLUGIN;
 use super::{DRIVER, options, placeholders, process};
-use crate::engines::shared::volumes;
+use crate::engines::mounts::{self, Mount};
 
 /// The bridge that Docker adds to each container whose networks have no gateway.
 const GATEWAY: &str = "docker_gwbridge";
@@ -282,18 +283,6 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> Cont
     container.task = task(&container.labels);
     container.labels.retain(|key, _| is_own_label(key));
     container.host_ports = host_ports(settings.ports.into_iter().flatten());
-    let written = found
-        .mounts
-        .iter()
-        .flatten()
-        .filter(|it| it.rw == Some(true));
-    let written = written.filter(|it| {
-        it.driver
-            .as_deref()
-            .is_none_or(|it| ["", "local"].contains(&it))
-    });
-    let sources = written.filter_map(|it| it.source.as_deref());
-    container.volumes = volumes(sources);
     container.attachments = attachments(settings.networks.into_iter().flatten());
     if container.is_running && container.details.shares.is_none() {
         let key = settings.sandbox_key.unwrap_or_default();
@@ -302,6 +291,37 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> Cont
         container.error = container.namespace.is_none().then(error);
     }
     container
+}
+
+/// Reads the mounts of an inspected container. The volumes are only needed for a container of Compose.
+pub(super) async fn read_mounts(api: &bollard::Docker, found: &ContainerInspectResponse) -> Mounts {
+    let all = mounts(found.mounts.as_ref());
+    let labels = found.config.as_ref().and_then(|it| it.labels.as_ref());
+    let is_composed = labels.is_some_and(|it| it.contains_key("com.docker.compose.project"));
+    let mut read = Mounts::default();
+    read.data = mounts::data(&all).await;
+    for name in mounts::named_volumes(&all)
+        .into_iter()
+        .filter(|_| is_composed)
+    {
+        // Docker looks at the folder of a volume, which may be on a file server.
+        let volume = timeout(mounts::ANSWER_MAX, api.inspect_volume(&name)).await;
+        if volume.is_ok_and(|it| it.is_ok_and(|it| it.options.is_empty())) {
+            read.volumes.insert(name);
+        }
+    }
+    read
+}
+
+/// Describes the mounts of a container.
+pub(super) fn mounts(found: Option<&Vec<models::MountPoint>>) -> Vec<Mount<'_>> {
+    let all = found.into_iter().flatten().map(|it| Mount {
+        name: it.name.as_deref().unwrap_or_default(),
+        driver: it.driver.as_deref().unwrap_or_default(),
+        source: it.source.as_deref().unwrap_or_default(),
+        is_writable: it.rw == Some(true),
+    });
+    all.collect()
 }
 
 /// Returns true if a container has `CAP_NET_ADMIN`.

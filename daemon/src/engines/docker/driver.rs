@@ -13,11 +13,12 @@ use bollard::query_parameters::ListContainersOptions;
 use ipnet::IpNet;
 use libnetwork::controller::Endpoint;
 use libnetwork::dns;
-use libnetwork::engine::{Engine as _, NetworkRequest};
+use libnetwork::engine::{Container, Engine as _, NetworkRequest};
 use libnetwork::model::plugin::{
     CreateEndpoint, CreateNetwork, CreatedEndpoint, EndpointInterface, InterfaceName, Join, Joined,
 };
 use libnetwork::model::services::access::Claimed;
+use libnetwork::model::services::is_own_label;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::firewall::needs_advertisements;
 use overlay_sync::kernel::routes::RouteWatch;
@@ -29,6 +30,7 @@ use tracing::{debug, warn};
 
 use super::observer::Observer;
 use super::{DRIVER, Docker, describe, options, process};
+use crate::engines::mounts;
 
 /// Key in a request's options that holds the options of `docker network create -o`.
 const GENERIC: &str = "com.docker.network.generic";
@@ -204,9 +206,12 @@ impl Docker {
         });
         let labels = timeout(CLAIM_MAX, self.read_access(&request)).await;
         match labels.context("Docker does not answer").flatten() {
-            Ok((id, name, networks, claimed)) => {
-                self.reconciler.set_holder(&endpoint, &name).await?;
-                let container = (id.as_str(), &networks[..]);
+            Ok((container, networks, claimed)) => {
+                self.reconciler.check_data(&endpoint, &container).await?;
+                self.reconciler
+                    .set_holder(&endpoint, &container.name)
+                    .await?;
+                let container = (container.id.as_str(), &networks[..]);
                 self.reconciler.claim(&endpoint, container, claimed).await?;
             }
             Err(error) => debug!(%error, "the labels of a container count only after its start"),
@@ -223,9 +228,9 @@ impl Docker {
         })
     }
 
-    /// Returns the id, the name, the networks and the access labels of a joining container. They come from the container list,
+    /// Returns a joining container, its networks and its access labels. They come from the container list,
     /// because Docker does not answer an inspection while it starts the container.
-    async fn read_access(&self, request: &Join) -> Result<(String, String, Vec<String>, Claimed)> {
+    async fn read_access(&self, request: &Join) -> Result<(Container, Vec<String>, Claimed)> {
         let daemon = self.client.daemon()?;
         let name = name_of(&daemon, request).await?;
         let options = ListContainersOptions {
@@ -237,7 +242,7 @@ impl Docker {
         let listed_name = format!("/{name}");
         let found = listed.find(|it| it.names.iter().flatten().any(|it| *it == listed_name));
         let found = found.context("Docker does not list the container")?;
-        let mut labels = found.labels.into_iter().flatten().collect();
+        let mut labels: BTreeMap<_, _> = found.labels.into_iter().flatten().collect();
         let image = [found.image_id, found.image].map(Option::unwrap_or_default);
         let (claimed, _) = daemon
             .images
@@ -245,9 +250,22 @@ impl Docker {
             .await?;
         let networks = found.network_settings.and_then(|it| it.networks);
         let networks = networks.into_iter().flatten().map(|(name, _)| name);
-        let id = found.id.unwrap_or_default();
         let claimed = claimed.named(&name);
-        Ok((id, name, networks.collect(), claimed))
+        let mut container = Container::default();
+        container.id = found.id.unwrap_or_default();
+        container.name = name;
+        container.details.labels.clone_from(&labels);
+        labels.retain(|key, _| is_own_label(key));
+        container.labels = labels;
+        container.claimed = Some(claimed.clone());
+        if container
+            .details
+            .labels
+            .contains_key("com.docker.compose.service")
+        {
+            container.mounts.data = mounts::data(&describe::mounts(found.mounts.as_ref())).await;
+        }
+        Ok((container, networks.collect(), claimed))
     }
 
     /// Adds the multicast routes of a container as soon as Docker has moved the interface into it, because a program

@@ -45,7 +45,7 @@ impl Docker {
         is_dry_run: bool,
     ) -> Result<Vec<String>> {
         self.settle().await;
-        self.reconciler.add_holders(target, &mut facts);
+        self.reconciler.add_claims(target, &mut facts);
         let mut before = BTreeMap::new();
         for look in 0..LOOKS_MAX {
             let snapshot = self.snapshot_for_move().await?;

@@ -360,7 +360,9 @@ impl Observer {
                 let commands = || Commands::read(&found, &self.process);
                 let verdict = restarts::judge(&found, &earlier, commands);
                 let is_exhausted = restarts::is_exhausted(&found, commands);
+                let mounts = describe::read_mounts(&self.api, &found).await;
                 let mut container = describe::inspected(found, &self.process);
+                container.mounts = mounts;
                 container.restarts.is_exhausted = is_exhausted;
                 container.is_refused = verdict.is_due;
                 container.left_stopped.clone_from(&verdict.left_stopped);

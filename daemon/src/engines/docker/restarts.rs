@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use bollard::models::ContainerInspectResponse;
+use libnetwork::engine::SECOND_DATA;
 use serde::Deserialize;
 
 use crate::engines::shared::names_our_driver;
@@ -79,7 +80,14 @@ pub(super) fn judge(
     };
     let failed = state.filter(|it| it.running != Some(true) && stopped.has_policy());
     let error = failed.and_then(|it| it.error.as_deref());
-    if let Some(error) = error.filter(|it| !it.is_empty()) {
+    if let Some(error) = error.filter(|it| it.contains(SECOND_DATA)) {
+        // Only its user decides to start it. A container that has never run needs no report.
+        stopped.error = error
+            .lines()
+            .next()
+            .filter(|_| run.is_some())
+            .unwrap_or_default();
+    } else if let Some(error) = error.filter(|it| !it.is_empty()) {
         stopped.is_refused = names_our_driver(error);
         // The user has seen why a new container does not start.
         if run.is_some() || stopped.is_refused {
@@ -111,6 +119,7 @@ mod tests {
     const NEVER: &str = "0001-01-01T00:00:00Z";
     const ONCE: &str = "2026-01-01T00:00:00Z";
     const OURS: &str = "remote: networkdb agent: no address could be requested";
+    const SECOND: &str = "remote: networkdb agent: this one would have separate data";
     const PORT: &str = "port is already allocated";
 
     #[test]
@@ -141,6 +150,8 @@ mod tests {
             (ONCE, PORT, 1, stop, false),
             (ONCE, PORT, 1, restart, false),
             (ONCE, "", 1, none, false),
+            (NEVER, SECOND, 0, None, false),
+            (ONCE, SECOND, 1, none, false),
         ] {
             let found = verdict((started, error, restarts), &Verdict::default(), commands);
             let case = format!("{started} {error} {restarts} {commands:?}");

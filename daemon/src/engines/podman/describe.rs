@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
-use libnetwork::engine::{self, Attachment, Container, Health, Settings, Volume};
+use libnetwork::engine::{self, Attachment, Container, Health, Mounts, Settings};
 use libnetwork::model::networks::Networks;
 use libnetwork::model::services::access::Claimed;
 use libnetwork::model::services::image::Inherited;
@@ -17,7 +17,9 @@ use serde::de::IgnoredAny;
 
 use super::markers::Markers;
 use super::network::{DRIVER, Network, PortMapping, or_default};
-use crate::engines::shared::{names_our_driver, volumes};
+use super::service::Api;
+use crate::engines::mounts;
+use crate::engines::shared::names_our_driver;
 use crate::engines::stopped::{Stopped, has_no_restart_left};
 
 /// Id of Podman's default network, whatever its name is.
@@ -25,9 +27,6 @@ const DEFAULT_NETWORK: &str = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557
 
 /// Limit on the networks of a user's container.
 const NETWORKS_MAX: usize = 32;
-
-/// Limit on the mounts of a container that are looked at.
-const MOUNTS_MAX: usize = 32;
 
 /// Part of Podman's error for a container whose pod could not start.
 const POD_FAILED: &str = "starting some containers";
@@ -94,11 +93,21 @@ pub(super) struct Inspected {
     config: Config,
     #[serde(deserialize_with = "or_default")]
     mounts: Vec<Mount>,
+    #[serde(skip)]
+    read: Mounts,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Volume {
+    #[serde(deserialize_with = "or_default")]
+    options: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Mount {
+    name: String,
     source: String,
     driver: String,
     #[serde(rename = "RW")]
@@ -110,6 +119,8 @@ struct Mount {
 struct Config {
     #[serde(deserialize_with = "or_default")]
     exposed_ports: BTreeMap<String, IgnoredAny>,
+    #[serde(deserialize_with = "or_default")]
+    labels: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -186,10 +197,27 @@ impl Inspected {
         self.state.pid > 0
     }
 
-    fn volumes(&self) -> Vec<Volume> {
-        let is_local = |it: &&Mount| it.is_writable && ["", "local"].contains(&it.driver.as_str());
-        let written = self.mounts.iter().filter(is_local).take(MOUNTS_MAX);
-        volumes(written.map(|it| it.source.as_str()))
+    /// Finds out what the container has mounted.
+    pub(super) async fn read_mounts(&mut self, api: &Api) {
+        let all = self.mounts.iter().map(|it| mounts::Mount {
+            name: &it.name,
+            driver: &it.driver,
+            source: &it.source,
+            is_writable: it.is_writable,
+        });
+        let all = Vec::from_iter(all);
+        self.read.data = mounts::data(&all).await;
+        let is_composed = self
+            .config
+            .labels
+            .contains_key("com.docker.compose.project");
+        let named = mounts::named_volumes(&all).into_iter();
+        for name in named.filter(|it| is_composed && Name::try_from(it.clone()).is_ok()) {
+            let volume = api.get::<Volume>(&format!("/volumes/{name}/json")).await;
+            if volume.is_ok_and(|it| it.is_some_and(|it| it.options.is_empty())) {
+                self.read.volumes.insert(name);
+            }
+        }
     }
 
     pub(super) fn is_stopped_by_user(&self) -> bool {
@@ -343,9 +371,8 @@ pub(super) fn containers(
                 .collect();
             add_members(&mut container, &members);
             let described = members.iter().filter_map(|it| inspected.get(&it.id));
-            container
-                .volumes
-                .extend(described.flat_map(Inspected::volumes));
+            let data = described.map(|it| it.read.data).max();
+            container.mounts.data = container.mounts.data.max(data.unwrap_or_default());
         }
         container.health = container.health.filter(|_| container.is_running);
         container.is_ready =
@@ -405,7 +432,7 @@ fn container(listed: &Listed, inspected: &Inspected) -> Container {
         .collect();
     let ports = listed.ports.iter().flat_map(PortMapping::texts);
     container.ports = ports.filter_map(|it| it.parse().ok()).collect();
-    container.volumes = inspected.volumes();
+    container.mounts = inspected.read.clone();
     for name in &listed.networks {
         let found = network_settings
             .networks

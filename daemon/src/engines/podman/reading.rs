@@ -151,8 +151,15 @@ impl Reading {
             let matters = networks.iter().any(|it| shared.contains(it))
                 || !shared.is_empty() && (listed.may_share() || listed.is_member());
             if matters && !self.inspected.contains_key(id) {
-                match api.get(&format!("/containers/{id}/json")).await {
-                    Ok(found) => self.inspected.extend(found.map(|it| (id.clone(), it))),
+                match api
+                    .get::<Inspected>(&format!("/containers/{id}/json"))
+                    .await
+                {
+                    Ok(Some(mut found)) => {
+                        found.read_mounts(api).await;
+                        self.inspected.insert(id.clone(), found);
+                    }
+                    Ok(None) => {}
                     // The container is being removed.
                     Err(EngineError::Refused(error)) if error.ends_with("no such container") => {}
                     // Podman can refuse an inspection, for example after a refused `network connect`. The container is

@@ -3,6 +3,7 @@
 //! One task watches each network in which this host has a container. After a restart, the task keeps the names from the
 //! earlier run until the names of all hosts are known again.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,7 +131,7 @@ async fn follow(
     let mut of_services = lines_of_services(services.as_ref());
     let prefix = claims::prefix(network.name.as_str());
     let mut claims = claims::table(&names.db).mirror(&prefix).await.ok();
-    let mut reserved = reserved_lines(claims.as_ref(), names.db.id());
+    let (mut reserved, mut namesakes) = read_claims(claims.as_ref(), names.db.id());
     let earlier = names.earlier.lock().remove(&network.id);
     let mut earlier = earlier.unwrap_or_default();
     let mut text = ZoneText::new();
@@ -148,6 +149,8 @@ async fn follow(
         let current = records.as_ref().map(Mirror::current).unwrap_or_default();
         let all = current.values();
         let own = names.db.id();
+        let hosted = current.values().map(|it| (&it.owner, &it.value));
+        lines.extend(dns::oldest_lines(hosted, &namesakes, own));
         is_published &= !text.set(all, |it| dns::lines_at(&it.value, it.owner == *own), lines);
         drop(current);
         if !is_published {
@@ -163,11 +166,7 @@ async fn follow(
         }
         is_known.send_replace(true);
         let count = text.lines().len();
-        let pause = LINE_PAUSE * u32::try_from(count).unwrap_or(u32::MAX);
-        // Shorter pauses are skipped, because a timer takes at least a millisecond.
-        if pause.as_millis() > 0 {
-            sleep(pause).await;
-        }
+        pause_after(count).await;
         // If the names come from records, local endpoints do not affect them. The loop then wakes only when the last
         // endpoint is removed.
         let has_records = records.is_some();
@@ -180,7 +179,7 @@ async fn follow(
         tokio::select! {
             () = changed(records.as_mut()) => {}
             Some(Ok(())) = OptionFuture::from(services.as_mut().map(ServiceWatch::changed)) => of_services = lines_of_services(services.as_ref()),
-            () = changed(claims.as_mut()) => reserved = reserved_lines(claims.as_ref(), own),
+            () = changed(claims.as_mut()) => (reserved, namesakes) = read_claims(claims.as_ref(), own),
             () = own_changed => {}
             _ = near.changed(), if records.is_some() => {}
             () = &mut period, if !earlier.is_empty() || !is_published => {
@@ -198,18 +197,30 @@ async fn follow(
     }
 }
 
+/// Pauses after a zone with a number of lines is written.
+async fn pause_after(lines: usize) {
+    let pause = LINE_PAUSE * u32::try_from(lines).unwrap_or(u32::MAX);
+    // Shorter pauses are skipped, because a timer takes at least a millisecond.
+    if pause.as_millis() > 0 {
+        sleep(pause).await;
+    }
+}
+
 fn lines_of_services(services: Option<&ServiceWatch>) -> Lines {
     let services = services.into_iter().flat_map(ServiceWatch::services);
     services.flat_map(dns::lines_of_service).collect()
 }
 
-fn reserved_lines(claims: Option<&Mirror<Claim>>, me: &NodeId) -> Lines {
+/// Returns the lines of the reserved names, and the names that containers with data have on several hosts.
+fn read_claims(
+    claims: Option<&Mirror<Claim>>,
+    me: &NodeId,
+) -> (Lines, BTreeMap<String, Vec<NodeId>>) {
     let claims = claims.map(Mirror::current).unwrap_or_default();
-    let names = claims::reserved_names(claims.values().map(|it| (&it.owner, &it.value)), me);
-    names
-        .into_iter()
-        .filter_map(dns::line_of_reserved)
-        .collect()
+    let all = Vec::from_iter(claims.values().map(|it| (&it.owner, &it.value)));
+    let names = claims::reserved_names(all.iter().copied(), me);
+    let lines = names.iter().filter_map(|it| dns::line_of_reserved(it));
+    (lines.collect(), claims::namesakes(all.into_iter()))
 }
 
 fn near_names(records: &Mirror<EndpointRecord>, near: &NearServices) -> Lines {

@@ -1,133 +1,269 @@
-//! Withholds the names of a container that lead to other data. The rules for one name are in [`crate::model::claims`].
-//!
-//! A container claims each name twice: as `NAME`, and as `NAME@PROJECT`, where the project can be empty. So two projects in one network
-//! each keep their own `db`.
+//! Publishes the claims of an engine, and withholds the names of containers that should have been refused. The rule is in
+//! [`crate::model::claims`].
 
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use networkdb::{NetworkId, NodeId};
+use networkdb::NodeId;
 
 use super::{Action, Facts, Plan, groups};
-use crate::engine::{Attachment, Container};
-use crate::fault::Subject;
-use crate::model::claims::{Claim, Contest, Decision, Standing, Volume, Want, Withheld};
-use crate::model::networks::{Name, NetworkDefinition};
+use crate::engine::{Attachment, Container, Data, Mounts};
+use crate::fault::{Subject, foreign};
+use crate::model::claims::{self, Claim, Decision, Presence, Rivals, Withheld, withheld_by};
+use crate::model::networks::NetworkDefinition;
 
-/// Limit on the decisions for data without a container. Beyond it the oldest are forgotten, and refusals last.
+/// Limit on the claims without a container. Beyond it the oldest are forgotten.
 const REMEMBERED_MAX: usize = 1_024;
 
-/// Limit on the volumes that identify the data of a container.
-const VOLUMES_MAX: usize = 32;
-
-/// The contests by the name of the network and the name.
-type Contests<'a> = BTreeMap<(String, String), Contest<'a>>;
+/// Limit on the names, and on the volumes, in a claim.
+const LIST_MAX: usize = 32;
 
 /// The claims that concern an engine.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::engine) struct Claims {
     /// This host.
     pub(in crate::engine) me: NodeId,
+    /// Name of the engine.
+    pub(in crate::engine) engine: String,
     /// The Unix time.
     pub(in crate::engine) now: Duration,
-    /// The stored decisions of the engine, by key.
+    /// The decisions that release 0.1.7 has stored for the engine, by key.
     pub(in crate::engine) decisions: BTreeMap<String, Decision>,
     /// The published claims by key, each with its host. Those of hosts that are gone for good are left out.
     pub(in crate::engine) published: BTreeMap<String, (NodeId, Claim)>,
-    /// The keys of the decisions without a container whose volumes are deleted. Only contested names are examined.
-    pub(in crate::engine) deleted: BTreeSet<String>,
-    /// The aliases of the services in the labels of the engine's containers, by network and lower-case service.
-    pub(in crate::engine) aliases: BTreeMap<(NetworkId, String), Vec<Name>>,
+}
+
+/// The containers of one claim.
+#[derive(Debug)]
+struct Present<'a> {
+    facts: Claim,
+    presence: Presence,
+    data: Data,
+    containers: Vec<(&'a Container, &'a Attachment)>,
 }
 
 impl Claims {
-    /// Returns the names that must wait until the engine describes the volumes of a container: those that any data
-    /// claim, unless the container holds them.
+    /// Returns why a container must not start in a network, with the ways out.
+    pub(in crate::engine) fn refusal(
+        &self,
+        network: &str,
+        container: &Container,
+        attachment: &Attachment,
+    ) -> Option<String> {
+        let data = container.mounts.data;
+        let mut facts = self.facts_of(container, attachment, &container.mounts)?;
+        facts.is_stateless = data != Data::Some;
+        let is_older = self.decisions_for(network, &container.id).next().is_some();
+        let own = self.own(network, &facts, &BTreeSet::new());
+        let rivals = self.rivals(network, &facts);
+        let (host, rival) = rivals.first(&facts, own.as_ref()).filter(|_| !is_older)?;
+        Some(report::refusal(&facts, &foreign(host.as_str()), rival))
+    }
+
+    /// Returns the names that must wait until the engine describes a container: those for which it may be refused.
     pub(in crate::engine) fn doubtful<'a>(
         &self,
         network: &str,
         container_id: &str,
         names: impl Iterator<Item = &'a String>,
     ) -> Withheld {
-        let is_held = |key: &String| {
-            let decision = self.decisions.get(key).filter(|it| it.claim.holds());
-            decision.is_some_and(|it| it.container_id == container_id)
+        let mut withheld = withheld_by(self.decisions_for(network, container_id));
+        let names = BTreeSet::from_iter(names.map(|it| it.to_ascii_lowercase()));
+        for (host, claim) in self.of_network(network) {
+            let facts = Claim {
+                engine: self.engine.clone(),
+                composed: claim.composed.clone(),
+                ..Claim::default()
+            };
+            let name = claim.name.split('@').next().unwrap_or_default();
+            if *host != self.me && names.contains(name) {
+                let own = self.own(network, &facts, &BTreeSet::new());
+                let rival = self.rivals(network, &facts).first(&facts, own.as_ref());
+                let shared = claim.names.intersection(&names).map(String::as_str);
+                let shared = shared.chain([name]).filter(|_| rival.is_some());
+                withheld.names.extend(shared.map(str::to_owned));
+            }
+        }
+        withheld
+    }
+
+    fn of_network(&self, network: &str) -> impl Iterator<Item = (&NodeId, &Claim)> + Clone {
+        let prefix = claims::prefix(network);
+        let from = self.published.range(prefix.clone()..);
+        let all = from.take_while(move |(key, _)| key.starts_with(&prefix));
+        all.map(|(_, (host, claim))| (host, claim))
+    }
+
+    /// Returns the claims of other hosts to the Compose service of `facts`.
+    fn rivals(&self, network: &str, facts: &Claim) -> Rivals<'_> {
+        let is_rival = |(host, it): &(&NodeId, &Claim)| {
+            it.composed.is_some()
+                && it.composed == facts.composed
+                && **host != self.me
+                && it.is_whole()
         };
-        let published = self.published.iter().map(|(key, (_, it))| (key, it));
-        let refused = self.decisions.iter().filter(|(_, it)| !it.claim.holds());
-        let all = published.chain(refused.map(|(key, it)| (key, &it.claim)));
-        let all = all.filter(|(key, _)| network_in(key) == network && !is_held(key));
-        let claimed = BTreeSet::from_iter(all.map(|(_, it)| it.bare_name()));
-        let names = names.map(|it| it.to_ascii_lowercase());
-        Withheld {
-            names: names.filter(|it| claimed.contains(it.as_str())).collect(),
-            ..Withheld::default()
+        Rivals {
+            me: &self.me,
+            claims: self.of_network(network).filter(is_rival).collect(),
         }
     }
 
-    /// Returns the names of a service in lower case.
-    pub(super) fn names_of_service(&self, network: &NetworkId, service: &str) -> Vec<String> {
-        let place = (network.clone(), service.to_ascii_lowercase());
-        let aliases = self.aliases.get(&place).into_iter().flatten();
-        let aliases = aliases.map(|it| it.as_str().to_ascii_lowercase());
-        aliases.chain([place.1]).collect()
+    /// Returns the claims that this engine has published, by key.
+    pub(in crate::engine) fn published_here(&self) -> impl Iterator<Item = (&String, &Claim)> {
+        let all = self.published.iter();
+        let own = all.filter(|(_, (host, it))| *host == self.me && it.engine == self.engine);
+        own.map(|(key, (_, it))| (key, it))
     }
 
-    /// Returns the claim of an engine of this host that is published under a key.
-    fn own(&self, engine: &str, key: &str) -> Option<&Claim> {
-        let (host, claim) = self.published.get(key)?;
-        (*host == self.me && claim.engine == engine).then_some(claim)
+    /// Returns the stored claim to the subject of `facts`, or the one that follows from release 0.1.7. `existing` has
+    /// the ids of containers that are known to exist.
+    fn own(&self, network: &str, facts: &Claim, existing: &BTreeSet<&str>) -> Option<Claim> {
+        let key = facts.key(network, self.me.tag());
+        if let Some((_, claim)) = self.published.get(&key) {
+            return Some(claim.clone());
+        }
+        let earlier = self.earlier().filter(|it| it.0 == key);
+        let earlier = earlier.map(|(_, stored_as, it)| {
+            let published = self.published.get(stored_as);
+            let has_container = existing.contains(it.container_id.as_str())
+                || published.is_some_and(|it| it.1.holds());
+            (has_container, &it.claim)
+        });
+        let (has_container, earlier) = earlier.max_by_key(|it| it.0)?;
+        let name = earlier.name.split('@').next().unwrap_or_default();
+        let mut earlier = Claim {
+            name: name.to_owned(),
+            names: [name.to_owned()].into(),
+            is_spare: false,
+            ..earlier.clone()
+        };
+        if !has_container {
+            earlier = earlier.without_container();
+        }
+        Some(self.rivals(network, facts).inherited(&earlier, self.now))
+    }
+
+    /// Returns the decisions that stand for a claim, each with the key of that claim, and with its own key.
+    fn earlier(&self) -> impl Iterator<Item = (String, &String, &Decision)> {
+        let whole = self.decisions.iter().filter(|(_, it)| it.claim.is_whole());
+        whole.map(|(stored_as, it)| {
+            let subject = Claim {
+                name: it.claim.container.to_ascii_lowercase(),
+                ..it.claim.clone()
+            };
+            (subject.key(&it.network, self.me.tag()), stored_as, it)
+        })
+    }
+
+    fn decisions_for<'a>(
+        &'a self,
+        network: &'a str,
+        container_id: &'a str,
+    ) -> impl Iterator<Item = &'a Decision> + Clone {
+        let all = self.decisions.values();
+        all.filter(move |it| it.network == network && it.container_id == container_id)
+    }
+
+    /// Describes a container as a claim without rights. Returns `None` if it needs no claim.
+    fn facts_of(
+        &self,
+        container: &Container,
+        attachment: &Attachment,
+        mounts: &Mounts,
+    ) -> Option<Claim> {
+        let names = names_of(container, attachment);
+        let label = |key: &str| {
+            let labels = &container.details.labels;
+            labels.get(&format!("com.docker.compose.{key}"))
+        };
+        // Compose gives project and service also to the images that it builds. Those are no identity.
+        let access = container
+            .claimed
+            .as_ref()
+            .map(|it| it.access(&container.name));
+        let is_composed = |(project, service): &(&String, &String)| {
+            let identity = format!("{project}/{service}");
+            label("container-number").is_some() || access.is_some_and(|it| it.identity == identity)
+        };
+        let composed = label("project").zip(label("service")).filter(is_composed);
+        let name = composed
+            .map_or(&container.name, |it| it.1)
+            .to_ascii_lowercase();
+        let is_needed = match composed {
+            Some(_) if label("oneoff").is_some_and(|it| it == "True") => names.contains(&name),
+            Some(_) => true,
+            None => container.task.is_none() && mounts.data != Data::None,
+        };
+        let names = [name.clone()].into_iter().chain(names);
+        is_needed.then(|| Claim {
+            engine: self.engine.clone(),
+            container: container.name.clone(),
+            composed: composed.map(|(project, it)| format!("{project:.100}/{it:.100}")),
+            services: container.services(),
+            names: names.take(LIST_MAX).collect(),
+            project: container.project(false),
+            volumes: mounts.volumes.iter().take(LIST_MAX).cloned().collect(),
+            name,
+            ..Claim::default()
+        })
     }
 }
 
-/// Fills [`Plan::withheld`], and adds the steps that store the decisions. The steps for networks must already be in the
+/// Fills [`Plan::withheld`], and adds the steps that store the claims. The steps for networks must already be in the
 /// plan.
 pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
-    let Claims { me, now, .. } = facts.claims;
-    let (mut contests, unknown) = gather(facts, plan);
-    let mut reports = report::Reports::default();
-    let mut decisions = BTreeMap::new();
-    // `NAME` sorts before `NAME@PROJECT`.
-    for ((network, name), contest) in &mut contests {
-        let keys = contest.decide(me, &unknown, *now);
-        for (want, key) in contest.wants.iter().zip(&keys) {
-            let Some(decision) = key.as_ref().and_then(|it| contest.decisions.get_mut(it)) else {
-                continue;
-            };
-            let place = (want.facts.container_id.clone(), network.clone());
+    let claims = facts.claims;
+    let (present, is_complete) = gather(facts, plan);
+    let existing = BTreeSet::from_iter(facts.snapshot.containers.iter().map(|it| it.id.as_str()));
+    let mut wanted = BTreeMap::new();
+    for (key, it) in &present {
+        let network = network_in(key);
+        let own = claims.own(network, &it.facts, &existing);
+        let is_stateless = match it.data {
+            Data::Unknown => own.as_ref().map(|it| it.is_stateless),
+            Data::None => Some(true),
+            Data::Some => Some(false),
+        };
+        let Some(is_stateless) = is_stateless else {
+            continue;
+        };
+        let described = Claim {
+            is_stateless,
+            ..it.facts.clone()
+        };
+        let rivals = claims.rivals(network, &described);
+        let rival = rivals.first(&described, own.as_ref());
+        let claim = rivals.decide(Some((&described, it.presence)), own.as_ref(), claims.now);
+        let projects = claims::projects(claims.of_network(network).map(|it| it.1));
+        for (container, attachment) in &it.containers {
+            let place = (container.id.clone(), network.to_owned());
             let withheld = plan.withheld.entry(place).or_default();
-            let claim = &mut decision.claim;
-            let bare = claim.bare_name().to_owned();
-            // Without isolation, only the clients in a project prefer its names.
-            let has_clients = *name != bare && !(decision.is_minor && name.ends_with('@'));
-            let is_needed = has_clients && claim.holds() && withheld.contains(&bare);
-            claim.is_spare = decision.is_minor && *name != bare && !is_needed;
-            withheld.in_project.extend(is_needed.then(|| name.clone()));
-            withheld.names.extend((!claim.holds()).then_some(bare));
+            match rival {
+                Some(_) => withheld.names.extend(names_of(container, attachment)),
+                None => withheld
+                    .in_project
+                    .extend(described.names_in_project(&projects)),
+            }
         }
-        for (key, it) in &mut contest.decisions {
-            let was_needed = it.is_minor && name.contains('@') && !it.claim.is_spare;
-            it.reserves = was_needed && !it.has_container && !facts.claims.deleted.contains(key);
+        if let Some(claim) = claim {
+            report::present(claims, (key, &claim), rival, plan);
+            wanted.insert(key.clone(), claim);
         }
-        reports.add(facts, contest, &keys);
-        decisions.append(&mut contest.decisions);
     }
-    reports.plan(plan);
-    forget_oldest(&mut decisions);
-    let is_stored = store(facts, &decisions, plan);
-    if let Some(upgraded) = &facts.memory.upgraded
-        && is_stored
-        && unknown.iter().all(|it| !upgraded.contains(*it))
-    {
-        let subject = Subject::Program(facts.engine.to_owned());
-        let key = "upgrade".to_owned();
-        plan.add(key, subject, Action::EndUpgrade, Duration::ZERO);
+    add_absent(facts, (&present, is_complete), &mut wanted);
+    report::volumes(claims, plan);
+    let count = plan.steps.len();
+    store(claims, wanted, plan);
+    // The decisions are needed until the claims that follow from them are stored.
+    if is_complete && plan.steps.len() == count {
+        forget_decisions(claims, &existing, plan);
     }
+    report::withheld_earlier(facts, plan);
 }
 
-/// Returns the names that a container does not get in one of its networks.
+/// Returns the names that a container does not get as usual in one of its networks.
 pub(super) fn withheld(
     facts: Facts<'_>,
     plan: &Plan,
@@ -137,168 +273,174 @@ pub(super) fn withheld(
     let Some(network) = definition(facts, plan, attachment) else {
         return Withheld::default();
     };
+    let network = network.name.as_str();
     if container.is_undescribed {
         let names = attachment.names.iter().chain([&container.name]);
-        let network = network.name.as_str();
         return facts.claims.doubtful(network, &container.id, names);
     }
-    let place = (container.id.clone(), network.name.to_string());
-    plan.withheld.get(&place).cloned().unwrap_or_default()
+    let mut withheld = withheld_by(facts.claims.decisions_for(network, &container.id));
+    if let Some(it) = plan
+        .withheld
+        .get(&(container.id.clone(), network.to_owned()))
+    {
+        withheld.names.extend(it.names.iter().cloned());
+        withheld.in_project.extend(it.in_project.iter().cloned());
+    }
+    withheld
 }
 
-/// Returns the contests of the engine, and the ids of the containers whose names or networks are not known.
-fn gather<'a>(facts: Facts<'a>, plan: &Plan) -> (Contests<'a>, BTreeSet<&'a str>) {
-    let snapshot = facts.snapshot;
-    let mut contests = Contests::new();
-    let mut unknown = BTreeSet::new();
-    let volumes = volumes_by_owner(facts);
-    // The tasks of a swarm service are replicas.
-    let mut containers = Vec::from_iter(snapshot.containers.iter().filter(|it| it.task.is_none()));
-    containers.sort_by_key(|it| (!it.is_running, it.details.started.trim_end_matches('Z')));
-    for container in containers {
-        if container.is_undescribed {
-            unknown.insert(container.id.as_str());
-        } else if let Some(volumes) = volumes.get(container.id.as_str()) {
-            let is_ours = |it: &&Attachment| snapshot.network_of(it).is_some_and(|it| it.is_ours);
-            for attachment in container.attachments.iter().filter(is_ours) {
-                let Some(network) = definition(facts, plan, attachment) else {
-                    unknown.insert(container.id.as_str());
-                    continue;
-                };
-                for want in wants(facts, plan.group(container), (attachment, network), volumes) {
-                    let place = (want.facts.network.clone(), want.facts.claim.name.clone());
-                    contests.entry(place).or_default().wants.push(want);
-                }
+/// Returns the containers by the key of their claim, and true if the names and networks of all containers are known.
+fn gather<'a>(facts: Facts<'a>, plan: &Plan) -> (BTreeMap<String, Present<'a>>, bool) {
+    let (snapshot, claims) = (facts.snapshot, facts.claims);
+    let mounts = mounts_by_owner(facts);
+    let mut all = BTreeMap::<String, Present<'a>>::new();
+    let mut is_complete = snapshot.containers.iter().all(|it| !it.is_undescribed);
+    for container in snapshot.containers.iter().filter(|it| !it.is_undescribed) {
+        let is_ours = |it: &&Attachment| snapshot.network_of(it).is_some_and(|it| it.is_ours);
+        for attachment in container.attachments.iter().filter(is_ours) {
+            let Some(network) = definition(facts, plan, attachment) else {
+                is_complete = false;
+                continue;
+            };
+            let (network, mounts) = (network.name.as_str(), &mounts[container.id.as_str()]);
+            let decisions = claims.decisions_for(network, &container.id);
+            let was_refused = decisions.clone().any(|it| !it.claim.holds())
+                && !decisions.clone().any(|it| it.claim.is_whole());
+            let described = claims.facts_of(plan.group(container), attachment, mounts);
+            let Some(described) = described.filter(|_| !was_refused) else {
+                continue;
+            };
+            let key = described.key(network, claims.me.tag());
+            let new = Present {
+                facts: described,
+                presence: presence(container),
+                data: mounts.data,
+                containers: vec![(container, attachment)],
+            };
+            match all.get_mut(&key) {
+                Some(present) => present.add(new),
+                None => drop(all.insert(key, new)),
             }
         }
     }
-    let claims = facts.claims;
-    for (key, decision) in &claims.decisions {
-        let published = claims.own(facts.engine, key);
-        let decision = Decision {
-            has_container: published.is_some_and(|it| it.standing != Standing::Reserves),
-            ..decision.clone()
-        };
-        let place = (decision.network.clone(), decision.claim.name.clone());
-        let contest = contests.entry(place).or_default();
-        contest.decisions.insert(key.clone(), decision);
-    }
-    for (key, (host, claim)) in &claims.published {
-        let place = (network_in(key).to_owned(), claim.name.clone());
-        if let Some(contest) = contests.get_mut(&place)
-            && claim.holds()
-            && claims.own(facts.engine, key).is_none()
-        {
-            contest.others.push((host, claim));
-        }
-    }
-    (contests, unknown)
+    (all, is_complete)
 }
 
-/// Returns the volumes by the id of the container whose names lead to them. A sidecar has the names of its owner.
-fn volumes_by_owner(facts: Facts<'_>) -> BTreeMap<&str, Vec<Volume>> {
-    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    let containers = facts.snapshot.containers.iter();
-    for container in containers.filter(|it| !it.volumes.is_empty()) {
+impl Present<'_> {
+    fn add(&mut self, other: Self) {
+        let facts = &mut self.facts;
+        facts.services.extend(other.facts.services);
+        let room = |list: &BTreeSet<String>| LIST_MAX - list.len();
+        let (names, volumes) = (room(&facts.names), room(&facts.volumes));
+        facts
+            .names
+            .extend(other.facts.names.into_iter().take(names));
+        facts
+            .volumes
+            .extend(other.facts.volumes.into_iter().take(volumes));
+        self.presence = self.presence.max(other.presence);
+        self.data = self.data.max(other.data);
+        self.containers.extend(other.containers);
+    }
+}
+
+fn presence(container: &Container) -> Presence {
+    // The engines give a container that has never run the year 1 or 1970.
+    let has_run = container.details.started.as_str() > "1971";
+    match container.is_running && !container.details.is_entering {
+        true => Presence::Running,
+        false if has_run => Presence::Stopped,
+        false => Presence::Created,
+    }
+}
+
+/// Returns the names of a container in lower case. No other container has its short id, and no query can have an `@`.
+fn names_of(container: &Container, attachment: &Attachment) -> BTreeSet<String> {
+    let is_short_id = |it: &str| it.len() >= 12 && container.id.starts_with(it);
+    let names = attachment.names.iter().chain([&container.name]);
+    let names = names.filter(|it| !is_short_id(it) && !it.contains('@'));
+    names.map(|it| it.to_ascii_lowercase()).collect()
+}
+
+/// Returns the mounts by the id of each container. Those of a sidecar count for its owner too, because it has its names.
+fn mounts_by_owner(facts: Facts<'_>) -> BTreeMap<&str, Mounts> {
+    let mut all = BTreeMap::<_, Mounts>::new();
+    for container in &facts.snapshot.containers {
         let owner = groups::chain(facts.snapshot, container).pop();
-        let of_owner = all.entry(owner.unwrap_or(container).id.as_str());
-        let of_owner = of_owner.or_default();
-        of_owner.extend(container.volumes.iter().cloned());
-        of_owner.sort();
-        of_owner.truncate(VOLUMES_MAX);
+        for it in owner.into_iter().chain([container]) {
+            let mounts = all.entry(it.id.as_str()).or_default();
+            mounts.data = mounts.data.max(container.mounts.data);
+            mounts.volumes.extend(container.mounts.volumes.clone());
+        }
     }
     all
 }
 
-/// Returns a want for each name that a container with data has in a network.
-fn wants(
+/// Adds the claims for which the engine has no container.
+fn add_absent(
     facts: Facts<'_>,
-    container: &Container,
-    (attachment, network): (&Attachment, &NetworkDefinition),
-    volumes: &[Volume],
-) -> Vec<Want> {
-    let services = container.services();
-    let id = network.id();
-    let mut of_services: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for service in &services {
-        for name in facts.claims.names_of_service(&id, service) {
-            of_services.entry(name).or_default().insert(service.clone());
-        }
-    }
-    let is_isolated = network.is_isolated();
-    let project = container.project(is_isolated);
-    let names = attachment.names.iter().chain([&container.name]);
-    // No other container has the short id, and no query can have an `@`.
-    let is_short_id = |it: &str| it.len() >= 12 && container.id.starts_with(it);
-    let names = names.filter(|it| !is_short_id(it) && !it.contains('@'));
-    let names = names.map(|it| it.to_ascii_lowercase());
-    let names = BTreeSet::from_iter(names.chain(of_services.keys().cloned()));
-    let label = |key| container.details.labels.get(key);
-    let composed = label("com.docker.compose.project").zip(label("com.docker.compose.service"));
-    let upgraded = facts.memory.upgraded.as_ref();
-    let want = |name: String, services: &BTreeSet<String>, is_minor| Want {
-        is_running: container.is_running,
-        is_from_upgrade: upgraded.is_some_and(|it| it.contains(&container.id)),
-        facts: Decision {
-            claim: Claim {
-                name,
-                engine: facts.engine.to_owned(),
-                container: container.name.clone(),
-                composed: composed.map(|(project, it)| format!("{project:.100}/{it:.100}")),
-                services: services.clone(),
-                ..Claim::default()
-            },
-            network: network.name.to_string(),
-            volumes: volumes.to_vec(),
-            container_id: container.id.clone(),
-            has_container: true,
-            is_minor,
-            ..Decision::default()
-        },
-    };
-    let mut wants = Vec::new();
-    for name in names {
-        let of_name = of_services.get(&name);
-        let services = of_name.unwrap_or(&services);
-        wants.push(want(format!("{name}@{project}"), services, !is_isolated));
-        // In an isolated network, a service has a rank of its own.
-        if !(is_isolated && of_name.is_some()) {
-            wants.push(want(name, services, is_isolated));
-        }
-    }
-    wants
-}
-
-fn forget_oldest(decisions: &mut BTreeMap<String, Decision>) {
-    let unused = decisions.iter().filter(|(_, it)| !it.has_container);
-    let ranked = unused.map(|(key, it)| (!it.claim.holds(), it.claim.since, key.clone()));
-    for (.., key) in BTreeSet::from_iter(ranked)
-        .iter()
-        .rev()
-        .skip(REMEMBERED_MAX)
-    {
-        decisions.remove(key);
-    }
-}
-
-/// Adds a step for each decision that is not stored or published as it should be. Returns true if there is none.
-fn store(facts: Facts<'_>, decisions: &BTreeMap<String, Decision>, plan: &mut Plan) -> bool {
+    (present, is_complete): (&BTreeMap<String, Present<'_>>, bool),
+    wanted: &mut BTreeMap<String, Claim>,
+) {
     let claims = facts.claims;
-    let published = claims.published.keys();
-    let published = published.filter(|it| claims.own(facts.engine, it).is_some());
-    let keys = decisions.keys().chain(claims.decisions.keys());
-    let count = plan.steps.len();
-    for key in BTreeSet::from_iter(keys.chain(published)) {
-        let decision = decisions.get(key);
-        let claim = decision.and_then(Decision::published);
-        if decision != claims.decisions.get(key) || claim.as_ref() != claims.own(facts.engine, key)
-        {
-            let subject = Subject::Network(network_in(key).to_owned());
-            let action = Action::Decide(key.clone(), decision.cloned().map(Box::new));
-            plan.add(format!("decision/{key}"), subject, action, Duration::ZERO);
+    let published = claims.published_here().filter(|it| !it.1.names.is_empty());
+    let mut all = BTreeMap::from_iter(published.map(|(key, it)| (key.clone(), it.clone())));
+    for (key, _, it) in claims.earlier().filter(|it| it.2.claim.composed.is_some()) {
+        let own = claims.own(&it.network, &it.claim, &BTreeSet::new());
+        all.extend(own.filter(|_| is_complete).map(|it| (key, it)));
+    }
+    all.retain(|key, _| !present.contains_key(key));
+    let mut absent = BTreeMap::new();
+    for (key, own) in all {
+        let network = network_in(&key);
+        // While its project has other containers here, their name must not lead to the data of another project.
+        let mut containers = facts.snapshot.containers.iter();
+        let is_reserved = containers.any(|it| it.project(false) == own.project) && {
+            let projects = claims::projects(claims.of_network(network).map(|it| it.1));
+            !own.names_in_project(&projects).is_empty()
+        };
+        let kept = match is_complete {
+            false => Some(own),
+            true if is_reserved => Some(own.without_container()),
+            true => claims
+                .rivals(network, &own)
+                .decide(None, Some(&own), claims.now),
+        };
+        absent.extend(kept.map(|it| ((it.has_container(), it.since, key), it)));
+    }
+    let latest = absent.into_iter().rev().enumerate();
+    let latest = latest.filter(|(at, (_, it))| *at < REMEMBERED_MAX || it.has_container());
+    wanted.extend(latest.map(|(_, ((.., key), it))| (key, it)));
+}
+
+/// Adds a step for each claim that is not published as it should be.
+fn store(claims: &Claims, mut wanted: BTreeMap<String, Claim>, plan: &mut Plan) {
+    for (key, published) in claims.published_here() {
+        if wanted.get(key) == Some(published) {
+            wanted.remove(key);
+        } else if !wanted.contains_key(key) && !claims.decisions.contains_key(key) {
+            add_step(key, None, plan);
         }
     }
-    plan.steps.len() == count
+    for (key, claim) in wanted {
+        add_step(&key, Some(claim), plan);
+    }
+}
+
+/// Adds the steps that delete the decisions of release 0.1.7, except for containers that still lack a name.
+fn forget_decisions(claims: &Claims, existing: &BTreeSet<&str>, plan: &mut Plan) {
+    for (key, it) in &claims.decisions {
+        let mut all = claims.decisions_for(&it.network, &it.container_id);
+        if !existing.contains(it.container_id.as_str()) || all.all(|it| it.claim.holds()) {
+            add_step(key, None, plan);
+        }
+    }
+}
+
+fn add_step(key: &str, claim: Option<Claim>, plan: &mut Plan) {
+    let subject = Subject::Network(network_in(key).to_owned());
+    let action = Action::Claim(key.to_owned(), claim.map(Box::new));
+    plan.add(format!("right/{key}"), subject, action, Duration::ZERO);
 }
 
 fn definition<'a>(

@@ -13,7 +13,6 @@ use crate::dns::View;
 use crate::engine::{Attachment, Container, Network};
 use crate::fault::{Subject, codes, foreign};
 use crate::model::endpoint::Phase;
-use crate::model::networks::Name;
 
 /// Reason why a container does not work.
 const UNDEFINED: &str = "the cluster does not have that network";
@@ -286,15 +285,7 @@ impl Claim<'_> {
         let member = super::labels::member(facts, plan, self.container, self.attachment);
         let withheld = super::claims::withheld(facts, plan, self.container, self.attachment);
         // The names of its services would lead to the container.
-        let member = member.filter(|member| {
-            let of_service = |it: &Name| {
-                facts
-                    .claims
-                    .names_of_service(&endpoint.network, it.as_str())
-            };
-            let mut names = member.services().flat_map(|(it, _)| of_service(it));
-            !names.any(|it| withheld.contains(&it))
-        });
+        let member = member.filter(|it| !it.services().any(|it| withheld.contains(it.0.as_str())));
         let listed = super::listings::ports(facts, endpoint, self.container);
         let claimed = super::labels::claimed(facts, endpoint, self.container);
         let is_known = has_names

@@ -38,7 +38,6 @@ use overlay_sync::Mac;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::claims::{Claims, network_in};
-pub(super) use self::groups::chain;
 pub(super) use self::labels::service_names;
 pub use self::moves::{Move, MoveFacts};
 pub use self::networks::copy_conflict;
@@ -48,7 +47,7 @@ use crate::controller::{Endpoint, EndpointChange, PlugRequest};
 use crate::discovery::Listing;
 use crate::dns::View;
 use crate::fault::{Fault, Subject};
-use crate::model::claims::{Decision, Withheld};
+use crate::model::claims::{Claim, Withheld};
 use crate::model::endpoint::Phase;
 use crate::model::networks::{Name, NetworkDefinition, Networks};
 
@@ -135,8 +134,6 @@ pub(super) struct Memory {
     /// The short ids of the containers that may run although their label `networkdb.allow` has no effect. `None` until
     /// the first snapshot.
     pub(super) exempt: Option<BTreeSet<String>>,
-    /// The ids of the containers that an earlier release has given all their names. `None` once they have their claims.
-    pub(super) upgraded: Option<BTreeSet<String>>,
 }
 
 /// The state of a container during its start. A change of this state shows that the engine may have added an interface.
@@ -175,7 +172,7 @@ pub(super) struct Plan {
     /// The ids of the running containers that must have no endpoints. With false, that is not certain yet, and their
     /// endpoints stay unchanged.
     closed: BTreeMap<String, bool>,
-    /// The names that lead to other data, by the id of the container and the name of the network.
+    /// The names that differ from the usual ones, by the id of the container and the name of the network.
     withheld: BTreeMap<(String, String), Withheld>,
 }
 
@@ -227,10 +224,8 @@ pub(super) enum Action {
     Unhold(NetworkId),
     /// Keep (true) or release (false) the service with this key, which the labels of containers define.
     HoldService(String, bool),
-    /// Store or forget the decision about a name with this key.
-    Decide(String, Option<Box<Decision>>),
-    /// Store that the containers of an earlier release have their decisions.
-    EndUpgrade,
+    /// Publish or withdraw the claim with this key.
+    Claim(String, Option<Box<Claim>>),
     /// Create the endpoint of a running container.
     Reclaim(NetworkId, (IpAddr, Option<Mac>), PathBuf),
     /// Create the endpoint of a running container, for an engine with a plugin.

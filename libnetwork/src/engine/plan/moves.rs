@@ -22,7 +22,6 @@ use ipnet::IpNet;
 use super::{Action, Facts, Plan, networks, returns};
 use crate::engine::{Attachment, Container, Network, Snapshot};
 use crate::fault::foreign;
-use crate::model::claims::Claim;
 use crate::model::networks::NetworkDefinition;
 
 /// Start of the refusal of a move that has not begun.
@@ -41,8 +40,8 @@ pub struct MoveFacts {
     /// Ids of the containers that have a chosen MAC address as a setting of their connection to the bridge. Before
     /// version 25, Docker stores that address with the container, where it survives a move.
     pub with_chosen_mac: BTreeSet<String>,
-    /// The claims that hold a name in the cluster's network, each with true if it belongs to this engine.
-    pub(in crate::engine) holders: Vec<(bool, Claim)>,
+    /// The claims in the cluster's network.
+    pub(in crate::engine) claims: Option<super::Claims>,
     /// Docker applies a MAC address when it connects a running container.
     connects_with_mac: bool,
     /// Docker prefers the gateway of an internal bridge to the gateway that it adds for our networks.

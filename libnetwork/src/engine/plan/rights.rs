@@ -17,7 +17,7 @@ use networkdb::NetworkId;
 
 use super::{Action, LATE, Plan, argument};
 use crate::controller::{Endpoint, Plug, PlugRequest};
-use crate::engine::{Container, Network, Snapshot, SwarmChange};
+use crate::engine::{Container, Data, Mounts, Network, Snapshot, SwarmChange};
 use crate::fault::{Coded, Fault, Subject, codes};
 use crate::model::endpoint::USER_ENGINE;
 use crate::model::networks::{Name, NetworkDefinition, Networks};
@@ -52,7 +52,7 @@ pub struct Rights {
 struct Usage {
     services: BTreeSet<String>,
     zone_bytes: usize,
-    with_volumes: usize,
+    claims: usize,
 }
 
 impl Rights {
@@ -194,8 +194,7 @@ impl Rights {
             | Action::Swarm(SwarmChange::CreateStandIn(_))
             | Action::Start(_)
             | Action::HoldService(..)
-            | Action::Decide(..)
-            | Action::EndUpgrade
+            | Action::Claim(..)
             | Action::List(..)
             | Action::Report(_) => true,
             Action::Identify(endpoint, _)
@@ -259,10 +258,14 @@ fn confine_settings(container: &mut Container, usage: &mut Usage) -> Vec<Coded> 
         usage.services.extend(new);
     }
     container.ports.clear();
-    // Each name of a container with data is an entry on all hosts.
-    usage.with_volumes += usize::from(!container.volumes.is_empty());
-    if usage.with_volumes > ENDPOINTS_MAX {
-        container.volumes.clear();
+    // A container with data or of Compose can be an entry on all hosts.
+    let service = "com.docker.compose.service";
+    let labels = &mut container.details.labels;
+    usage.claims +=
+        usize::from(container.mounts.data != Data::None || labels.contains_key(service));
+    if usage.claims > ENDPOINTS_MAX {
+        container.mounts = Mounts::default();
+        labels.remove(service);
     }
     // The name server would query them from the host's namespace, past the rules for forwarded and incoming packets.
     if !std::mem::take(&mut container.name_servers).is_empty() {

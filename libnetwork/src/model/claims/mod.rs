@@ -1,19 +1,18 @@
-//! The *claims* of containers with data to their names, by which one name leads to one set of data.
+//! The *claims* of hosts to Compose services, by which one service does not get a second set of data by accident.
 //!
-//! A host stores a [`Decision`] for each name of each set of data, and keeps it when the container is removed. While a
-//! container exists, the host also publishes the decision's [`Claim`] to all hosts. `contest` has the rules.
+//! A host publishes one [`Claim`] for each Compose service that it has run in a network. `rule` decides about them.
+//! Another container with data has a claim too, which only orders the answers for its name.
 //!
-//! Hosts need no consent for a claim, so a start waits for no other host. The name server answers a claimed name even
-//! without an address, because Docker's own would name any local container.
+//! Hosts need no consent for a claim, so a start waits for no other host.
 //!
 //! Tests: `docker/data.bats`.
 
-mod contest;
+mod rule;
+mod stored;
 #[cfg(test)]
 mod tests;
-mod volume;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use networkdb::internal::{Node, NodeTag};
@@ -21,83 +20,92 @@ use networkdb::{NodeId, Table, WriteError};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-pub(crate) use self::contest::{Contest, Want};
-pub use self::volume::Volume;
-use crate::model::networks::Name;
+pub(crate) use self::rule::{Presence, Rivals};
+pub(crate) use self::stored::{Decision, withheld_by};
 use crate::model::tables::{cluster, delete, table_name};
 
-/// Table of the published claims. Its keys are `NETWORK/HOST/ID`. The network is given by name, because its id can
-/// change when Compose creates it again.
+/// Table of the claims. Its keys are `NETWORK/HOST/ID`. The network is given by name, because its id can change when
+/// Compose creates it again.
 const CLAIMS: &str = "name-claims";
 
-/// The claim of one set of data to one name in one network.
+/// The claim of one engine to one Compose service, or to the name of another container, in one network.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(crate) struct Claim {
-    /// The name in lower case. `NAME@PROJECT` is the name for the clients in that project.
+    /// The name of the Compose service, or else of the container, in lower case.
     pub(crate) name: String,
     pub(crate) engine: String,
-    /// Name of the container.
+    /// Name of one of the containers.
     pub(crate) container: String,
-    /// The container's Compose service, as `PROJECT/SERVICE`.
+    /// The Compose service, as `PROJECT/SERVICE`.
     pub(crate) composed: Option<String>,
-    /// The services in the container's label `networkdb.service`, in lower case. For the name or an alias of one of them,
-    /// only that one.
+    /// The services in the label `networkdb.service`, in lower case.
     pub(crate) services: BTreeSet<String>,
     pub(crate) standing: Standing,
-    /// Unix time at which the claim was last granted or refused.
+    /// Unix time since which the host has had a container.
     pub(crate) since: Duration,
-    /// Unix time of the upgrade before which the data had the name already.
+    /// Set if release 0.1.7 has found the name shared already. All such claims may share it.
     pub(crate) upgraded: Option<Duration>,
-    /// True for a `NAME@PROJECT` that is not in DNS, because the project's clients use `NAME`.
+    /// Only in a claim of release 0.1.7: its `name` is a `NAME@PROJECT` that is not in DNS.
     pub(crate) is_spare: bool,
+    /// All names of the containers, in lower case. Empty in a claim of release 0.1.7, which has one for each name.
+    pub(crate) names: BTreeSet<String>,
+    /// The project whose clients prefer these containers, or an empty text.
+    pub(crate) project: String,
+    /// No container can write to a volume or a folder.
+    pub(crate) is_stateless: bool,
+    /// The names of the local volumes that the containers use.
+    pub(crate) volumes: BTreeSet<String>,
+    /// Orders the claims to one service. It is higher than that of each claim that the host knew when it began.
+    pub(crate) number: u64,
+    /// The claims up to this number have rightly had containers at the same time as this one.
+    pub(crate) accepts: Option<u64>,
 }
 
-/// The result of a claim.
+/// The state of a claim.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Standing {
-    /// The data have the name, or had it when their last container was removed.
+    /// The host has a container, which has its names.
     Holds,
-    /// Other data had the name first.
+    /// The host has a container without its names, because another host was first.
     #[default]
     Later,
-    /// The data have had the name, and other data have got it.
+    /// Like `Later`. Only release 0.1.7 writes it.
     Displaced,
-    /// The data have no container, and the name must not lead to other data. Only a published claim has this standing.
+    /// The host has no container now.
     Reserves,
 }
 
-/// A claim with the facts that only its host needs.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(default)]
-pub(crate) struct Decision {
-    pub(crate) claim: Claim,
-    /// Name of the network.
-    pub(crate) network: String,
-    pub(crate) volumes: Vec<Volume>,
-    /// Id of the last container with these volumes.
-    pub(crate) container_id: String,
-    /// That container exists, so the claim is published.
-    pub(crate) has_container: bool,
-    /// True for the form of a name that most clients do not use: `NAME` in an isolated network, and `NAME@PROJECT` in
-    /// any other.
-    pub(crate) is_minor: bool,
-    /// The data have got the name at the same moment as its holder, and lost it again.
-    pub(crate) has_served: bool,
-    /// The container replaces those that hold the name, and gets it when they are removed.
-    pub(crate) is_successor: bool,
-    /// The container is removed, and the clients in its project must not turn to the data of another one.
-    pub(crate) reserves: bool,
+/// The mounts of a container.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Mounts {
+    /// The result of looking for a local volume or a folder of its host that it can write to.
+    pub data: Data,
+    /// The names of its local volumes that have no mount options.
+    pub volumes: BTreeSet<String>,
 }
 
-/// The names of an endpoint that lead to other data.
+/// Says whether a container can keep data on its host. The data of several containers are the highest of their values.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Data {
+    /// It cannot.
+    #[default]
+    None,
+    /// A file system does not say whether a mount is a folder or a single file.
+    Unknown,
+    /// It can.
+    Some,
+}
+
+/// The names of an endpoint that are not in DNS as usual.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(crate) struct Withheld {
-    /// The names, in lower case.
+    /// The names that do not lead to it, in lower case.
     pub(crate) names: BTreeSet<String>,
-    /// Those that the clients in the container's project still resolve to it, as `NAME@PROJECT`.
+    /// The names that lead only to it for the clients in its project, as `NAME@PROJECT`.
     pub(crate) in_project: BTreeSet<String>,
 }
 
@@ -106,54 +114,60 @@ impl Claim {
         self.standing == Standing::Holds
     }
 
-    /// Returns the name without a project.
-    pub(crate) fn bare_name(&self) -> &str {
-        self.name.split('@').next().unwrap_or_default()
+    pub(crate) fn has_container(&self) -> bool {
+        self.standing != Standing::Reserves
     }
 
-    /// Returns true if labels declare both containers to be replicas.
-    pub(crate) fn is_replica_of(&self, other: &Self) -> bool {
-        are_replicas(&self.services, &other.services)
+    /// Returns true if the host has a container with data.
+    pub(crate) fn has_data(&self) -> bool {
+        self.has_container() && !self.is_stateless
     }
 
-    /// Returns true if these data may have the name together with those of `holder`.
-    pub(crate) fn may_join(&self, holder: &Self) -> bool {
-        let was_shared = |time| holder.upgraded.is_some() || holder.since <= time;
-        self.is_replica_of(holder) || self.upgraded.is_some_and(was_shared)
-    }
-}
-
-impl Decision {
-    /// Returns the claim that the other hosts see.
-    pub(crate) fn published(&self) -> Option<Claim> {
-        let mut claim = self.claim.clone();
-        if !self.has_container {
-            claim.standing = self.reserves.then_some(Standing::Reserves)?;
-        }
-        Some(claim)
+    /// Returns the key under which a host publishes the claim.
+    pub(crate) fn key(&self, network: &str, host: NodeTag) -> String {
+        let subject = self.composed.as_ref().unwrap_or(&self.name);
+        let id = Sha256::digest(format!("{} {subject}", self.engine));
+        format!("{network}/{host}/{}", hex::encode(&id[..12]))
     }
 
-    /// Returns the key for a new decision of a host. The claim is published under the same key.
-    fn key(&self, host: NodeTag) -> String {
-        let Claim { engine, name, .. } = &self.claim;
-        let id = digits(&format!("{engine} {} {name}", self.container_id));
-        format!("{}/{host}/{id}", self.network)
+    /// Returns the name of the Compose project.
+    pub(crate) fn compose_project(&self) -> Option<&str> {
+        Some(self.composed.as_ref()?.split_once('/')?.0)
+    }
+
+    /// Returns the names that data of another project have too, as `NAME@PROJECT`.
+    pub(crate) fn names_in_project(&self, projects: &Projects<'_>) -> BTreeSet<String> {
+        let is_contested = |name: &&String| {
+            let mut all = projects.get(name.as_str()).into_iter().flatten();
+            !self.is_stateless && !self.project.is_empty() && all.any(|it| *it != self.project)
+        };
+        let names = self.names.iter().filter(is_contested);
+        names.map(|it| format!("{it}@{}", self.project)).collect()
     }
 }
 
 impl Withheld {
     pub(crate) fn is_empty(&self) -> bool {
-        self.names.is_empty()
+        self.names.is_empty() && self.in_project.is_empty()
     }
 
     pub(crate) fn contains(&self, name: &str) -> bool {
-        !self.is_empty() && self.names.contains(&name.to_ascii_lowercase())
+        !self.names.is_empty() && self.names.contains(&name.to_ascii_lowercase())
     }
 }
 
-/// Returns true if one container has all services of the other. Unrelated ones can have one in common, such as `metrics`.
-pub(crate) fn are_replicas(one: &BTreeSet<String>, other: &BTreeSet<String>) -> bool {
-    !one.is_disjoint(other) && (one.is_subset(other) || other.is_subset(one))
+/// For each name in a network, the projects in which a container with data has it.
+pub(crate) type Projects<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+
+/// Reads the projects from the claims of a network.
+pub(crate) fn projects<'a>(claims: impl Iterator<Item = &'a Claim>) -> Projects<'a> {
+    let mut projects = Projects::new();
+    for claim in claims.filter(|it| it.has_data()) {
+        for name in &claim.names {
+            projects.entry(name).or_default().insert(&claim.project);
+        }
+    }
+    projects
 }
 
 /// Returns the claims of all hosts. The cluster owns them, so they last however long a host is down.
@@ -164,23 +178,6 @@ pub(crate) fn table(db: &Node) -> Table<Claim> {
 /// Returns the start of the keys of a network's claims.
 pub(crate) fn prefix(network: &str) -> String {
     format!("{network}/")
-}
-
-/// Returns the claims that hold a name in a network.
-pub(crate) fn holders(db: &Node, network: &str) -> Vec<Claim> {
-    let all = table(db).prefix(&prefix(network)).map(|it| it.value);
-    all.filter(Claim::holds).collect()
-}
-
-/// Returns the one among `holders` that keeps a service from getting an alias.
-pub(crate) fn rival_of_alias<'a>(
-    holders: &'a [Claim],
-    service: &Name,
-    alias: &Name,
-) -> Option<&'a Claim> {
-    let service = service.as_str().to_ascii_lowercase();
-    let mut others = holders.iter().filter(|it| !it.services.contains(&service));
-    others.find(|it| it.name.eq_ignore_ascii_case(alias.as_str()))
 }
 
 /// Deletes the claims of a host that is gone for good.
@@ -194,25 +191,38 @@ pub(crate) async fn delete_of(db: &Node, host: &NodeId) -> Result<(), WriteError
 }
 
 /// Returns the names for which the name server of the host `me` answers even while no container has them. Docker's name
-/// server would answer with any container of the host, and the next rank with one of another project.
+/// server would answer with a withheld container of the host, and the next rank with the container of another project.
 pub(crate) fn reserved_names<'a>(
     claims: impl Iterator<Item = (&'a NodeId, &'a Claim)> + Clone,
     me: &NodeId,
-) -> BTreeSet<&'a str> {
-    let own = claims
-        .clone()
-        .filter(|(host, it)| *host == me && it.holds());
-    let held_here = BTreeSet::from_iter(own.map(|(_, it)| &it.name));
-    // While Docker starts, only its own name server knows the holder on this host.
-    let is_reserved = |(host, it): &(&NodeId, &Claim)| match it.name.contains('@') {
-        true => !it.is_spare,
-        false if it.holds() => !held_here.contains(&it.name),
-        false => *host == me,
-    };
-    let reserved = claims.filter(is_reserved);
-    reserved.map(|(_, it)| it.name.as_str()).collect()
+) -> BTreeSet<String> {
+    let projects = projects(claims.clone().map(|it| it.1));
+    let mut reserved = BTreeSet::new();
+    for (host, claim) in claims {
+        reserved.extend(claim.names_in_project(&projects));
+        if claim.name.contains('@') {
+            reserved.extend((!claim.is_spare).then(|| claim.name.clone()));
+        } else if host == me && claim.has_container() && !claim.holds() {
+            reserved.extend(claim.names.iter().chain([&claim.name]).cloned());
+        }
+    }
+    reserved
 }
 
-fn digits(text: &str) -> String {
-    hex::encode(&Sha256::digest(text)[..12])
+/// Returns the names that containers with data outside Compose have on several hosts. Each has these hosts, the one with
+/// the oldest container first.
+pub(crate) fn namesakes<'a>(
+    claims: impl Iterator<Item = (&'a NodeId, &'a Claim)>,
+) -> BTreeMap<String, Vec<NodeId>> {
+    let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+    for (host, it) in claims {
+        if it.composed.is_none() && it.has_data() && it.holds() && it.services.is_empty() {
+            all.entry(&it.name).or_default().insert((it.since, host));
+        }
+    }
+    all.retain(|name, hosts| !name.contains('@') && hosts.len() > 1);
+    let ordered = |(name, hosts): (&String, BTreeSet<(_, &NodeId)>)| {
+        (name.clone(), hosts.iter().map(|it| it.1.clone()).collect())
+    };
+    all.into_iter().map(ordered).collect()
 }

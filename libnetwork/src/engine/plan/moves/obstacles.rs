@@ -8,7 +8,6 @@ use super::{Bridge, MoveFacts};
 use crate::engine::{Container, Network, Settings};
 use crate::fault::foreign;
 use crate::model::addresses::Subnets;
-use crate::model::claims::are_replicas;
 use crate::model::ipam::layout::Layout;
 use crate::model::ipam::pool::FixedAddressError;
 use crate::model::networks::NetworkDefinition;
@@ -27,7 +26,7 @@ impl<'a> Bridge<'a> {
         }
         let mut found = self.losses(facts);
         found.extend(self.taken_addresses(target, facts));
-        found.extend(self.taken_names(target, facts));
+        found.extend(self.second_data(target, facts));
         let mut mismatches = self.address_mismatches(target, facts);
         let has_right_addresses = mismatches.is_empty();
         let mismatch = match (self.network.settings.internal, target.internal) {
@@ -160,30 +159,13 @@ impl<'a> Bridge<'a> {
         fixed.into_iter().filter_map(describe).collect()
     }
 
-    /// Returns the containers with data whose clients would be led to other data.
-    fn taken_names(&self, target: &NetworkDefinition, facts: &MoveFacts) -> Vec<String> {
+    /// Returns the containers that would be a second set of data for their Compose service.
+    fn second_data(&self, target: &NetworkDefinition, facts: &MoveFacts) -> Vec<String> {
         let describe = |container: &&Container| {
-            let own = self
-                .attachment(container)
-                .filter(|_| !container.volumes.is_empty())?;
-            let services = container.services();
-            let project = target
-                .is_isolated()
-                .then(|| format!("@{}", container.project(true)));
-            let names = own.names.iter().chain([&container.name]).chain(&services);
-            let names = names.map(|it| it.to_ascii_lowercase() + project.as_deref().unwrap_or(""));
-            let names = Vec::from_iter(names);
-            let (_, holder) = facts.holders.iter().find(|(is_own, it)| {
-                let is_itself = *is_own && it.container == container.name;
-                !is_itself && names.contains(&it.name) && !are_replicas(&it.services, &services)
-            })?;
-            Some(format!(
-                "Container {} would lose the name {} to container {} of the cluster, which has other data. \
-                 Give one of them another name, or give both the same label networkdb.service if they are replicas.",
-                foreign(&container.name),
-                foreign(holder.bare_name()),
-                foreign(&holder.container)
-            ))
+            let (claims, own) = (facts.claims.as_ref()?, self.attachment(container)?);
+            let refusal = claims.refusal(target.name.as_str(), container, own)?;
+            let name = foreign(&container.name);
+            Some(format!("Container {name} cannot move: {refusal}\n"))
         };
         self.containers.iter().filter_map(describe).collect()
     }

@@ -1,67 +1,105 @@
 //! The names of containers with data.
 
-use overlay_sync::model::isolation::Isolation;
-
 use super::*;
-use crate::model::claims::{Volume, reserved_names};
+use crate::engine::Data;
+use crate::model::claims::{Claim, Decision, Standing, reserved_names};
 use crate::model::services::access::Claimed;
 
+/// Makes a container one of Compose.
+pub(super) fn compose(container: &mut Container, project: &str, service: &str) {
+    for (key, value) in [("project", project), ("service", service)] {
+        let labels = &mut container.details.labels;
+        labels.insert(format!("com.docker.compose.{key}"), value.to_owned());
+    }
+    container.claimed = Claimed::of_flags(Some(&format!("{project}/{service}")), None).ok();
+}
+
 impl Host {
-    /// Runs the container `PROJECT-db-1` with the alias `db` and a volume.
-    fn run_db(&mut self, project: &str) -> &mut Container {
-        self.run(&format!("{project}-db-1"), &["app"]);
+    /// Runs the container `PROJECT-SERVICE-1` with the alias `SERVICE` and the volume `files`.
+    fn run_service(&mut self, project: &str, service: &str) -> &mut Container {
+        self.run(&format!("{project}-{service}-1"), &["app"]);
         let container = self.snapshot.containers.last_mut().unwrap();
-        container.attachments[0].names = vec!["DB".to_owned()];
-        container.volumes = vec![Volume::new(&format!("/{project}"), Some(0))];
-        container.claimed = Claimed::of_flags(Some(&format!("{project}/db")), None).ok();
+        container.attachments[0].names = vec![service.to_uppercase()];
+        container.mounts.data = Data::Some;
+        container.mounts.volumes = [format!("{project}_files")].into();
+        compose(container, project, service);
         container
     }
 
-    /// Performs the steps that store decisions.
+    /// Performs the steps that store claims, until none is left.
     fn store(&mut self) {
-        let steps = self.plan_of("docker").steps;
-        let claims = &mut self.claims;
-        for step in steps.into_values() {
-            if let Action::Decide(key, Some(decision)) = step.action {
-                claims.published.remove(&key);
-                let claim = decision.published().map(|it| (claims.me.clone(), it));
-                claims.published.extend(claim.map(|it| (key.clone(), it)));
-                claims.decisions.insert(key, *decision);
+        for _ in 0..3 {
+            for step in self.plan_of("docker").steps.into_values() {
+                if let Action::Claim(key, claim) = step.action {
+                    let claims = &mut self.claims;
+                    claims.published.remove(&key);
+                    claims.decisions.remove(&key);
+                    let claim = claim.map(|it| (key, (claims.me.clone(), *it)));
+                    claims.published.extend(claim);
+                }
             }
         }
+        let steps = self.plan_of("docker").steps;
+        assert!(
+            !steps.keys().any(|it| it.starts_with("right/")),
+            "{steps:?}"
+        );
     }
 
-    /// Returns the change of the last endpoint.
-    fn change(&self) -> EndpointChange {
+    /// Stores the decision of release 0.1.7 about a name of the last container.
+    fn decide(&mut self, name: &str, standing: Standing) {
+        let container = self.snapshot.containers.last().unwrap();
+        let claim = Claim {
+            name: name.to_owned(),
+            engine: "docker".to_owned(),
+            container: container.name.clone(),
+            composed: Some("shop/db".to_owned()),
+            standing,
+            ..Claim::default()
+        };
+        let key = format!("app/{}/{name}", self.claims.me.tag());
+        let published = (self.claims.me.clone(), claim.clone());
+        self.claims.published.insert(key.clone(), published);
+        let decision = Decision {
+            claim,
+            network: "app".to_owned(),
+            container_id: container.id.clone(),
+            is_minor: name.contains('@'),
+        };
+        self.claims.decisions.insert(key, decision);
+    }
+
+    /// Returns the withheld names of the last container, and those in its project.
+    fn withheld_names(&self) -> String {
         let key = containers::key(&self.endpoints.last().unwrap().0.id);
         let Some(Action::Identify(_, change)) = self.step(&key) else {
             panic!("no change in {:?}", self.plan_of("docker"));
         };
-        *change
-    }
-
-    fn withheld_names(&self) -> String {
-        let Withheld { names, in_project } = self.change().withheld.unwrap();
+        let Withheld { names, in_project } = change.withheld.unwrap();
         Vec::from_iter(names.into_iter().chain(in_project)).join(" ")
     }
 
-    fn reports(&self) -> Vec<Fault> {
+    fn codes(&self) -> Vec<String> {
         let steps = self.plan_of("docker").steps.into_iter();
         let steps = steps.filter(|(key, _)| key.starts_with("names/"));
-        let fault = |(_, step): (_, Step)| crate::engine::apply::fault("docker", &step, "");
-        steps.map(fault).collect()
+        let code = |(_, step): (_, Step)| crate::engine::apply::fault("docker", &step, "").code();
+        steps.map(code).collect()
     }
 
-    fn codes(&self) -> Vec<String> {
-        self.reports().iter().map(Fault::code).collect()
+    fn is_refused(&self) -> bool {
+        let container = self.snapshot.containers.last().unwrap();
+        let refusal = self
+            .claims
+            .refusal("app", container, &Attachment::default());
+        refusal.is_some()
     }
 }
 
 /// Returns a host that knows the claims of another host, on which the database of `shop` runs.
-fn second_host() -> Host {
+pub(super) fn second_host() -> Host {
     let mut first = Host::new();
     first.claims.me = NodeId::new(NodeName::new("host0").unwrap(), NodeTag(0));
-    first.run_db("shop");
+    first.run_service("shop", "db");
     first.store();
     let mut second = Host::new();
     second.claims.published = first.claims.published;
@@ -69,164 +107,76 @@ fn second_host() -> Host {
 }
 
 #[test]
-fn later_container_lacks_each_name_that_both_have() {
+fn second_database_that_was_not_refused_lacks_its_names() {
     let mut host = second_host();
-    host.run_db("shop").attachments[0]
-        .names
-        .push("own".to_owned());
+    host.run_service("shop", "db");
+    assert!(host.is_refused());
+    host.store();
     assert_eq!(host.withheld_names(), "db shop-db-1");
-    let [note] = &host.reports()[..] else {
-        panic!("{:?}", host.reports());
-    };
-    let effect = "only shop-db-1 on host0 has the names db, shop-db-1";
-    assert!(note.text.ends_with(effect), "{note:?}");
-    host.store();
-    let me = host.claims.me.clone();
-    host.claims.published.retain(|_, (of, _)| *of == me);
-    assert_eq!(host.withheld_names(), "db shop-db-1");
-    assert_eq!(host.codes(), ["name-withheld"]);
-}
-
-#[test]
-fn loser_of_a_simultaneous_start_says_that_it_had_the_names() {
-    let mut host = Host::new();
-    host.run_db("shop");
-    host.store();
-    let mut first = second_host().claims.published;
-    host.claims.published.append(&mut first);
-    host.store();
-    let text = &host.reports()[0].text;
-    assert!(text.ends_with("may have written to it"), "{text}");
-}
-
-#[test]
-fn container_without_data_and_task_of_swarm_share_names() {
-    let changes: [fn(&mut Container); 2] = [
-        |it| it.volumes.clear(),
-        |it| it.task = Some(crate::engine::Task::default()),
-    ];
-    for change in changes {
-        let mut host = second_host();
-        change(host.run_db("shop"));
-        assert_eq!(host.withheld_names(), "");
-    }
-}
-
-#[test]
-fn label_on_the_later_container_alone_does_not_lead_to_it() {
-    let mut host = second_host();
-    let label = ("networkdb.service".to_owned(), "db".to_owned());
-    host.run_db("shop").labels = [label].into();
-    assert_eq!(host.change().member, Some(None));
-}
-
-#[test]
-fn alias_of_a_service_does_not_lead_to_other_data() {
-    for (aliases, is_member) in [(vec![], true), (vec!["DB"], false)] {
-        let mut host = second_host();
-        let aliases = aliases.iter().map(|it| Name::try_from((*it).to_owned()));
-        let place = (host.app.id(), "main".to_owned());
-        host.claims
-            .aliases
-            .insert(place, aliases.flatten().collect());
-        let container = host.run_db("wiki");
-        container.attachments[0].names.clear();
-        container.labels = [("networkdb.service".to_owned(), "Main".to_owned())].into();
-        assert_eq!(host.change().member.flatten().is_some(), is_member);
-    }
-}
-
-#[test]
-fn each_project_keeps_its_own_database() {
-    for (isolation, notes) in [(Isolation::Off, 1), (Isolation::On, 0)] {
-        let mut host = second_host();
-        host.app.options.isolated = isolation;
-        host.run_db("wiki");
-        assert_eq!(host.withheld_names(), "db db@wiki");
-        assert_eq!(host.reports().len(), notes);
-    }
-}
-
-#[test]
-fn claimed_names_wait_until_a_container_is_described() {
-    let mut host = second_host();
-    let container = host.run_db("wiki");
-    container.volumes.clear();
-    container.is_undescribed = true;
-    assert_eq!(host.withheld_names(), "db");
-}
-
-#[test]
-fn undescribed_holder_keeps_its_claims() {
-    let mut host = Host::new();
-    host.run_db("shop");
-    host.store();
-    let published = host.claims.published.clone();
-    host.snapshot.containers[0].volumes.clear();
-    host.snapshot.containers[0].is_undescribed = true;
-    host.store();
-    assert_eq!(host.claims.published, published);
-    assert_eq!(host.withheld_names(), "");
-}
-
-#[test]
-fn former_holder_reports_that_its_name_has_passed_and_then_that_it_is_lost() {
-    let mut host = Host::new();
-    host.run_db("shop");
-    host.store();
-    let container = host.snapshot.containers.remove(0);
-    host.store();
-    assert_eq!(host.claims.published, BTreeMap::new());
-    host.claims.published = second_host().claims.published;
-    assert_eq!(host.codes(), ["name-passed"]);
-    host.claims.deleted = host.claims.decisions.keys().cloned().collect();
-    assert_eq!(host.reports(), Vec::new());
-    host.claims.deleted.clear();
-    host.claims.now += Duration::from_secs(25 * 3_600);
-    assert_eq!(host.reports(), Vec::new());
-    host.snapshot.containers.push(container);
     assert_eq!(host.codes(), ["name-lost"]);
-}
-
-fn reserved(host: &Host) -> String {
-    let claims = host.claims.published.values().map(|(of, it)| (of, it));
-    Vec::from_iter(reserved_names(claims, &host.claims.me)).join(" ")
+    host.snapshot.containers[0].is_undescribed = true;
+    assert_eq!(host.withheld_names(), "db shop-db-1");
 }
 
 #[test]
-fn project_keeps_its_name_from_another_project_until_its_volume_is_deleted() {
+fn other_containers_share_their_names() {
+    let changes: [fn(&mut Container); 4] = [
+        |it| it.mounts.data = Data::None,
+        |it| it.labels = [("networkdb.service".to_owned(), "store".to_owned())].into(),
+        |it| it.claimed = None,
+        |it| compose(it, "shop", "other"),
+    ];
+    for (case, change) in changes.into_iter().enumerate() {
+        let mut host = second_host();
+        change(host.run_service("shop", "db"));
+        assert!(!host.is_refused(), "{case}");
+        host.store();
+        assert_eq!(host.withheld_names(), "", "{case}");
+    }
+}
+
+#[test]
+fn clients_of_a_project_never_reach_the_data_of_another() {
     let mut host = second_host();
-    host.run_db("wiki");
+    host.run_service("blog", "web");
+    host.run_service("blog", "db");
     host.store();
-    host.snapshot.containers[0].volumes.clear();
-    host.store();
-    assert_eq!(reserved(&host), "db db@wiki shop-db-1");
-    assert_eq!(host.codes(), ["name-reserved"]);
-    host.snapshot.containers.clear();
-    assert_eq!(host.reports(), Vec::new());
-    host.claims.deleted = host.claims.decisions.keys().cloned().collect();
-    host.store();
-    assert_eq!(reserved(&host), "db shop-db-1");
+    assert_eq!(host.withheld_names(), "db@blog");
+    for is_reserved in [true, false] {
+        host.snapshot.containers.pop();
+        host.store();
+        let claims = host.claims.published.values().map(|it| (&it.0, &it.1));
+        let reserved = reserved_names(claims, &host.claims.me);
+        assert_eq!(reserved.contains("db@blog"), is_reserved);
+    }
 }
 
 #[test]
-fn containers_with_one_of_two_services_in_common_share_only_that() {
-    let label = |it: &str| [("networkdb.service".to_owned(), it.to_owned())].into();
-    let mut host = Host::new();
-    host.run_db("shop").labels = label("orders,metrics");
+fn volume_of_services_on_different_hosts_is_noted() {
+    let mut host = second_host();
+    host.run_service("shop", "backup");
     host.store();
-    host.run_db("wiki").labels = label("users,metrics");
-    assert_eq!(host.withheld_names(), "db db@wiki");
+    assert_eq!(host.codes(), ["volume-not-shared"]);
 }
 
 #[test]
-fn name_server_reserves_a_name_unless_only_this_host_has_it() {
-    let mut host = Host::new();
-    host.run_db("shop");
-    host.store();
-    assert_eq!(reserved(&host), "");
-    host.run_db("wiki");
-    host.store();
-    assert_eq!(reserved(&host), "db db@wiki");
-    assert_eq!(reserved(&second_host()), "db shop-db-1");
+fn upgrade_changes_no_name() {
+    for (standing, withheld) in [(Standing::Holds, ""), (Standing::Later, "db")] {
+        let mut host = second_host();
+        host.run_service("shop", "db");
+        host.decide("db", standing);
+        host.decide("db@shop", standing);
+        for _ in 0..2 {
+            assert_eq!(host.withheld_names(), withheld);
+            assert!(!host.is_refused());
+            host.store();
+        }
+        assert_eq!(host.codes().is_empty(), withheld.is_empty());
+        let mut container = host.snapshot.containers.pop().unwrap();
+        host.store();
+        assert!(host.claims.decisions.is_empty());
+        container.id = "new".to_owned();
+        host.snapshot.containers.push(container);
+        assert_eq!(host.is_refused(), standing == Standing::Later);
+    }
 }

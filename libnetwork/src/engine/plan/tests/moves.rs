@@ -7,8 +7,7 @@ use overlay_sync::model::isolation::Isolation;
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::Placeholder;
-use crate::model::claims::{Claim, Volume};
+use crate::engine::{Data, Placeholder};
 use crate::model::networks::options::tests::options;
 
 fn host() -> Host {
@@ -194,32 +193,18 @@ fn stored_request_disconnects_nothing_that_would_lose_a_setting() {
 }
 
 #[test]
-fn name_of_data_must_not_lead_to_other_data() {
-    for (has_data, is_itself, service, is_refused) in [
-        (true, false, "other", true),
-        (false, false, "other", false),
-        (true, true, "other", false),
-        (true, false, "store", false),
-    ] {
+fn second_set_of_data_must_not_move() {
+    for data in [Data::Some, Data::None] {
         let mut host = host();
         let container = host.enter_bridge(true);
-        container.attachments[0].names = vec!["DB".to_owned()];
-        container.labels = [("networkdb.service".to_owned(), service.to_owned())].into();
-        container
-            .volumes
-            .extend(has_data.then(|| Volume::new("/data", None)));
-        let holder = Claim {
-            name: "db".to_owned(),
-            container: container.name.clone(),
-            services: ["store".to_owned()].into(),
-            ..Claim::default()
-        };
+        claims::compose(container, "shop", "db");
+        container.mounts.data = data;
         let mut facts = MoveFacts::default();
-        facts.holders.push((is_itself, holder));
+        facts.claims.replace(claims::second_host().claims);
         let refusal = host.refusal(&facts);
         assert_eq!(
-            refusal.contains("lose the name db"),
-            is_refused,
+            refusal.contains("has a container on host0"),
+            data == Data::Some,
             "{refusal}"
         );
     }
