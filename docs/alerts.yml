@@ -35,6 +35,14 @@ groups:
           summary: "Service {{ $labels.service }} of network {{ $labels.network }} has no ready container"
           action: "`networkdb service inspect` shows the state of each container. If the service is no longer needed, remove it."
 
+      - alert: NetworkDBNoTargets
+        expr: absent(up{job="networkdb"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus has no host of NetworkDB to watch"
+          action: "Check that Prometheus reaches the agent in its http_sd_configs, and that its token is right."
+
       - alert: NetworkDBNotScraped
         expr: |
           networkdb:target_up == 0

@@ -1,6 +1,8 @@
 # Adds HTTPS to compose.yaml. The file .env has the domain, and the credentials for its DNS provider.
 services:
   proxy:
+    # Each host runs a replica, with a volume of its own.
+    labels: {networkdb.service: proxy}
     # This list replaces the one in compose.yaml.
     command:
       - --providers.docker.endpoint=unix:///discovery/docker.sock

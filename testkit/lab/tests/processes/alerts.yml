@@ -50,6 +50,7 @@ tests:
   - name: a service without a ready container raises one alert, and a healthy replica none
     interval: 1m
     input_series:
+      - {series: 'up{job="networkdb", instance="192.0.2.1:2000"}', values: 1x60}
       - {series: 'networkdb_service_containers{instance="a", service="web", state="ready"}', values: 0x9}
       - {series: 'networkdb_service_containers{instance="b", service="web", state="ready"}', values: 0x9}
       - {series: 'networkdb_service_containers{instance="a", service="web", state="failing"}', values: 2x9}
@@ -66,6 +67,7 @@ tests:
   - name: a service without containers raises it, a task that is no server does not, and other findings keep their alert
     interval: 1m
     input_series:
+      - {series: 'up{job="networkdb", instance="192.0.2.1:2000"}', values: 1x60}
       - {series: 'networkdb_service_containers{service="web", state="ready"}', values: 0x9}
       - {series: 'networkdb_service_containers{service="web", state="failing"}', values: 0x9}
       - {series: 'networkdb_service_containers{service="worker", state="ready"}', values: 0x9}
@@ -78,3 +80,11 @@ tests:
         exp_samples:
           - {labels: '{alertname="NetworkDBServiceDown", alertstate="firing", service="web"}', value: 1}
           - {labels: '{alertname="NetworkDBCutOff", alertstate="firing"}', value: 1}
+
+  - name: a Prometheus without targets raises an alert
+    interval: 1m
+    input_series: []
+    promql_expr_test:
+      - expr: *alerts
+        eval_time: 9m
+        exp_samples: [{labels: '{alertname="NetworkDBNoTargets", alertstate="firing"}', value: 1}]
