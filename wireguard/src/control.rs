@@ -3,9 +3,10 @@
 //! The port is fixed, and there are no preshared keys. One key is added: `handshake=true` starts a handshake with a
 //! peer. Requests and answers contain the private key: never log one.
 
+use ipnet::IpNet;
 use rustix::io::Errno;
 
-use crate::peers::{Path, Peers, Wire};
+use crate::peers::{Path, Peer, Peers, Wire};
 use crate::routes::Key;
 
 /// Performs a request, and returns the answer.
@@ -30,18 +31,39 @@ fn get(port: u16, peers: &Peers) -> String {
     lines.push(format!("listen_port={port}"));
     let allowed = peers.routes.by_peer();
     for (key, peer) in &peers.all {
-        let keepalive = peer.tunn.persistent_keepalive().unwrap_or(0);
+        lines.extend(settings(key, peer, allowed.get(key)));
         let handshake = peer.handshake.unwrap_or_default().as_secs();
-        lines.push(format!("public_key={}", hex::encode(key)));
-        lines.extend(peer.path.map(|it| format!("endpoint={}", it.endpoint)));
-        lines.push(format!("persistent_keepalive_interval={keepalive}"));
         lines.push(format!("last_handshake_time_sec={handshake}"));
         let (_, sent, received, ..) = peer.tunn.stats();
         lines.push(format!("tx_bytes={sent}\nrx_bytes={received}"));
-        let nets = allowed.get(key).into_iter().flatten();
-        lines.extend(nets.map(|it| format!("allowed_ip={it}")));
     }
     lines.join("\n") + "\n"
+}
+
+/// Returns the request that gives the same key and peers to another process, and lets it contact them.
+pub(crate) fn restoring(peers: &Peers) -> String {
+    let mut lines = vec!["set=1".to_owned()];
+    lines.extend(
+        peers
+            .secret()
+            .map(|it| format!("private_key={}", hex::encode(it))),
+    );
+    let allowed = peers.routes.by_peer();
+    for (key, peer) in &peers.all {
+        lines.extend(settings(key, peer, allowed.get(key)));
+        lines.push("handshake=true".to_owned());
+    }
+    lines.join("\n") + "\n\n"
+}
+
+fn settings(key: &Key, peer: &Peer, allowed: Option<&Vec<IpNet>>) -> Vec<String> {
+    let keepalive = peer.tunn.persistent_keepalive().unwrap_or(0);
+    let mut lines = vec![format!("public_key={}", hex::encode(key))];
+    lines.extend(peer.path.map(|it| format!("endpoint={}", it.endpoint)));
+    lines.push(format!("persistent_keepalive_interval={keepalive}"));
+    let nets = allowed.into_iter().flatten();
+    lines.extend(nets.map(|it| format!("allowed_ip={it}")));
+    lines
 }
 
 /// Applies lines in their order. Returns `None` at the first one that is wrong.
@@ -50,6 +72,7 @@ fn set<'a>(
     peers: &mut Peers,
     wire: &mut impl Wire,
 ) -> Option<()> {
+    peers.has_changed = true;
     let mut current = None;
     for line in lines {
         match (line.split_once('=')?, current) {

@@ -9,7 +9,7 @@ use crate::control;
 use crate::frame::{self, Offload, PACKET};
 use crate::ip::Header;
 use crate::merge::{Merger, WAIT_MAX};
-use crate::peers::{Path, Peers, Wire};
+use crate::peers::{Clock, Path, Peers, Wire};
 use crate::segment::Layout;
 use crate::split::split;
 
@@ -32,7 +32,7 @@ impl Pair {
     /// Creates the devices. Each allows the other one some prefixes.
     pub(crate) fn new(allowed: &[&str]) -> Self {
         Self([0, 1].map(|host| {
-            let mut peers = Peers::new(MTU, Duration::from_secs(1));
+            let mut peers = Peers::new(MTU, at(1));
             let allowed = String::from_iter(allowed.iter().map(|it| format!("allowed_ip={it}\n")));
             let (secret, peer) = (hex::encode([host + 1; 32]), hex::encode(key(1 - host)));
             let endpoint = path(1 - host).endpoint;
@@ -65,6 +65,14 @@ impl Pair {
         frame::encode(&mut frame, None);
         self.0[usize::from(from)].seal(&mut frame, &mut sent);
         sent
+    }
+}
+
+/// Returns a Unix time in seconds, of a clock that was never set.
+pub(crate) fn at(seconds: u64) -> Clock {
+    Clock {
+        unix: Duration::from_secs(seconds),
+        ..Clock::default()
     }
 }
 

@@ -15,13 +15,14 @@
 //! | module | job |
 //! |---|---|
 //! | `process` | the loop, and the thread that answers the agent |
+//! | `setup`, `keep` | hand the device to the process, and to its successor after a crash |
 //! | `tap`, `udp` | the device and the socket |
 //! | `peers`, `routes` | the sessions and endpoints of the peers, and their allowed addresses |
 //! | `control` | the requests of the agent |
 //! | `split`, `merge` | convert between large TCP packets and their segments |
 //! | `frame`, `segment`, `ip`, `checksum` | the formats of packets |
 //!
-//! Only the first three modules do I/O.
+//! Only the modules in the first three rows do I/O.
 //!
 //! Tests: `encryption/wireguard.bats`, `encryption/transfers.bats`, `vm/wireguard.bats`, `.ci/fuzz 60 wireguard`.
 
@@ -31,11 +32,13 @@ mod frame;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod ip;
+mod keep;
 mod merge;
 mod peers;
 mod process;
 mod routes;
 mod segment;
+mod setup;
 mod split;
 mod tap;
 #[cfg(test)]
@@ -43,6 +46,7 @@ mod tests;
 mod udp;
 
 pub use frame::MAC;
-pub use process::{Setup, run};
+pub use process::run;
+pub use setup::Setup;
 pub use tap::{TUN, create as create_device, open as open_tun};
 pub use udp::bind;

@@ -29,13 +29,51 @@ pub(crate) const HANDSHAKES_MAX: u64 = 100;
 /// WireGuard pads a packet to a multiple of this size, but not beyond the MTU.
 const PADDING: usize = 16;
 
+/// A step of the clock that is larger than this renews a peer whose handshake fails.
+const STEP: Duration = Duration::from_secs(1);
+
+/// A reading of the wall clock.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Clock {
+    pub(crate) unix: Duration,
+    /// The Unix time of the host's boot. It changes only if the clock is set.
+    pub(crate) boot: Duration,
+}
+
 /// The addresses of the datagrams of a peer.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Path {
     pub(crate) endpoint: SocketAddr,
-    /// The address of this host to which the peer has sent, and the index of the link by which that has arrived. Answers
-    /// leave the same way, because a NAT admits no other address, and a VPN would drop this one.
+    /// An address of this host, and the index of a link. With the index 0, the routes choose the link.
     pub(crate) source: Option<(IpAddr, u32)>,
+}
+
+/// A way to answer the datagrams of a peer. The attempts at each handshake try all of them, in this order, and the
+/// session uses the one that has worked.
+#[derive(Clone, Copy, Debug)]
+enum Way {
+    /// From the address to which the peer has sent, because a NAT admits no other one.
+    SameAddress,
+    /// From the address that the routes choose.
+    AnyAddress,
+    /// Also by the link of arrival, because a VPN that has taken over the routes drops that address.
+    SameLink,
+}
+
+impl Way {
+    /// Returns the way of an attempt. The first one has the number 1.
+    fn of_attempt(number: usize) -> Self {
+        [Self::SameAddress, Self::AnyAddress, Self::SameLink][number.saturating_sub(1) % 3]
+    }
+
+    fn answering(self, arrived: Path) -> Path {
+        let source = match self {
+            Self::SameAddress => arrived.source.map(|(ip, _)| (ip, 0)),
+            Self::AnyAddress => None,
+            Self::SameLink => arrived.source,
+        };
+        Path { source, ..arrived }
+    }
 }
 
 /// The receiver of the datagrams to send.
@@ -52,8 +90,10 @@ pub(crate) struct Peers {
     mtu: MtuWatcher,
     /// The memory of the current packet, which is used again for the next one.
     buffer: BytesMut,
-    /// Unix time of the last tick.
-    now: Duration,
+    /// The time of the last tick.
+    now: Clock,
+    /// Set at each change of the settings or of an endpoint.
+    pub(crate) has_changed: bool,
 }
 
 struct Identity {
@@ -70,6 +110,13 @@ pub(crate) struct Peer {
     pub(crate) handshake: Option<Duration>,
     /// Index of a session that the peer has asked for, and has not used yet.
     unconfirmed: Option<u32>,
+    /// The initiations that were sent since the last handshake.
+    initiations: usize,
+    /// The responses that were sent since the last handshake.
+    responses: usize,
+    way: Way,
+    /// [`Clock::boot`] at the creation of `tunn`, which reads the wall clock only then.
+    boot: Duration,
 }
 
 /// The numbers by which peers refer to their sessions and handshakes with this host.
@@ -79,7 +126,7 @@ struct Indexes {
 }
 
 impl Peers {
-    pub(crate) fn new(mtu: u16, now: Duration) -> Self {
+    pub(crate) fn new(mtu: u16, now: Clock) -> Self {
         Self {
             identity: None,
             all: BTreeMap::new(),
@@ -91,6 +138,7 @@ impl Peers {
             mtu: MtuWatcher::new(mtu),
             buffer: BytesMut::new(),
             now,
+            has_changed: false,
         }
     }
 
@@ -119,23 +167,18 @@ impl Peers {
 
     /// Returns a peer, and adds it if it is new. Returns `None` while there is no private key.
     pub(crate) fn add(&mut self, key: Key) -> Option<&mut Peer> {
-        let Identity {
-            secret, limiter, ..
-        } = self.identity.as_ref()?;
+        let identity = self.identity.as_ref()?;
         let table = &self.indexes.table;
         Some(self.all.entry(key).or_insert_with(|| Peer {
             key,
-            tunn: Tunn::new(
-                secret.clone(),
-                key.into(),
-                None,
-                None,
-                table.clone(),
-                Arc::clone(limiter),
-            ),
+            tunn: identity.tunn(key, None, table),
             path: None,
             handshake: None,
             unconfirmed: None,
+            initiations: 0,
+            responses: 0,
+            way: Way::SameAddress,
+            boot: self.now.boot,
         }))
     }
 
@@ -190,7 +233,7 @@ impl Peers {
         let message = match identity.limiter.verify_packet(from.endpoint, datagram) {
             Ok(message) => message,
             Err(TunnResult::WriteToNetwork(cookie)) => {
-                wire.send(from, &Packet::from(cookie));
+                wire.send(Way::SameAddress.answering(from), &Packet::from(cookie));
                 return None;
             }
             Err(_) => return None,
@@ -206,6 +249,7 @@ impl Peers {
             }
         };
         let peer = self.all.get_mut(&key)?;
+        let endpoint = peer.path.map(|it| it.endpoint);
         let (packet, is_established) = match peer.tunn.handle_incoming_packet(message) {
             // Anyone who has seen a handshake can make a cookie reply, so that one does not change the path.
             TunnResult::Done | TunnResult::Err(_) => return None,
@@ -213,17 +257,23 @@ impl Peers {
                 peer.path = Some(from);
                 // The answer to a response is the first datagram of the session.
                 let is_established = matches!(answer, WgKind::Data(_));
+                if is_established {
+                    peer.establish(peer.initiations, self.now);
+                }
                 peer.send(answer, &mut self.indexes, wire);
                 (None, is_established)
             }
             TunnResult::WriteToTunnel(packet) => {
                 peer.path = Some(from);
                 let confirmed = peer.unconfirmed.take_if(|it| Some(*it) == index);
+                if confirmed.is_some() {
+                    peer.establish(peer.responses, self.now);
+                }
                 (Some(packet), confirmed.is_some())
             }
         };
+        self.has_changed |= endpoint != Some(from.endpoint);
         if is_established {
-            peer.handshake = Some(self.now);
             for message in Vec::from_iter(peer.tunn.get_queued_packets(&mut self.mtu)) {
                 peer.send(message, &mut self.indexes, wire);
             }
@@ -235,13 +285,26 @@ impl Peers {
     }
 
     /// Sends the keepalives and handshakes that are due, and ends old sessions. Call it several times a second.
-    pub(crate) fn tick(&mut self, now: Duration, wire: &mut impl Wire) {
+    pub(crate) fn tick(&mut self, now: Clock, wire: &mut impl Wire) {
         self.now = now;
-        if let Some(identity) = &self.identity {
-            identity.limiter.try_reset_count();
-        }
+        let Some(identity) = &self.identity else {
+            return;
+        };
+        identity.limiter.try_reset_count();
         for peer in self.all.values_mut() {
             let message = match peer.tunn.update_timers() {
+                // A peer ignores an initiation whose time is before that of an earlier one. So a clock that was set back
+                // must not reach `Tunn`.
+                Ok(Some(WgKind::HandshakeInit(_)))
+                    if peer.initiations > 0 && now.boot > peer.boot + STEP =>
+                {
+                    let keepalive = peer.tunn.persistent_keepalive();
+                    peer.tunn = identity.tunn(peer.key, keepalive, &self.indexes.table);
+                    peer.boot = now.boot;
+                    peer.tunn
+                        .format_handshake_initiation(false)
+                        .map(WgKind::from)
+                }
                 Ok(message) => message,
                 // `Tunn` gives up on a peer after 90 s. But that peer cannot begin a handshake through this host's NAT.
                 Err(WireGuardError::ConnectionExpired)
@@ -262,19 +325,39 @@ impl Peers {
     }
 }
 
+impl Identity {
+    fn tunn(&self, peer: Key, keepalive: Option<u16>, table: &IndexTable) -> Tunn {
+        let (secret, limiter) = (self.secret.clone(), Arc::clone(&self.limiter));
+        Tunn::new(secret, peer.into(), None, keepalive, table.clone(), limiter)
+    }
+}
+
 impl Peer {
     fn send(&mut self, message: WgKind, indexes: &mut Indexes, wire: &mut impl Wire) {
-        let index = match &message {
-            WgKind::HandshakeInit(initiation) => Some(initiation.sender_idx.get()),
-            WgKind::HandshakeResp(response) => {
-                Some(*self.unconfirmed.insert(response.sender_idx.get()))
+        let way = match &message {
+            WgKind::HandshakeInit(initiation) => {
+                indexes.peers.insert(initiation.sender_idx.get(), self.key);
+                self.initiations += 1;
+                Way::of_attempt(self.initiations)
             }
-            WgKind::CookieReply(_) | WgKind::Data(_) => None,
+            WgKind::HandshakeResp(response) => {
+                let index = self.unconfirmed.insert(response.sender_idx.get());
+                indexes.peers.insert(*index, self.key);
+                self.responses += 1;
+                Way::of_attempt(self.responses)
+            }
+            WgKind::CookieReply(_) | WgKind::Data(_) => self.way,
         };
-        indexes.peers.extend(index.map(|it| (it, self.key)));
         if let Some(path) = self.path {
-            wire.send(path, &Packet::from(message));
+            wire.send(way.answering(path), &Packet::from(message));
         }
+    }
+
+    /// Notes that an attempt at a handshake has worked.
+    fn establish(&mut self, attempt: usize, now: Clock) {
+        self.way = Way::of_attempt(attempt);
+        (self.initiations, self.responses) = (0, 0);
+        self.handshake = Some(now.unix);
     }
 }
 

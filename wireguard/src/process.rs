@@ -3,10 +3,7 @@
 //! The first request hands over the device and the socket; see [`Setup`]. Each connection carries one request.
 
 use std::fs::File;
-use std::io::{
-    self, BufRead as _, BufReader, ErrorKind, IoSlice, IoSliceMut, Read as _, Write as _,
-};
-use std::mem::MaybeUninit;
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, UdpSocket};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -14,24 +11,24 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use listenfd::ListenFd;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
+use rustix::net::RecvFlags;
 use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
-    timerfd_settime,
+    ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime,
+    timerfd_create, timerfd_settime,
 };
 use tracing::{info, warn};
 
 use crate::frame::{self, PACKET, Segments};
 use crate::ip::PACKET_MAX;
+use crate::keep::Kept;
 use crate::merge::Merger;
-use crate::peers::Peers;
+use crate::peers::{Clock, Peers};
 use crate::segment::{self, Layout};
+use crate::setup::Setup;
 use crate::udp::Udp;
 use crate::{control, tap};
 
@@ -51,17 +48,6 @@ const REQUEST_BYTES_MAX: u64 = 16 << 20;
 const TURN_READS: usize = 64;
 const TURN_BYTES: usize = 256 << 10;
 
-/// The settings that are fixed for the life of a process.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Setup {
-    /// The address of this host inside the tunnels.
-    pub local: IpAddr,
-    /// The MTU of the device, up to which packets are padded.
-    pub mtu: u16,
-    /// False forbids the tunnel offload, also if the kernel has it.
-    pub may_offload: bool,
-}
-
 /// All that the two threads share.
 struct Tunnel {
     device: File,
@@ -71,50 +57,34 @@ struct Tunnel {
     merger: Merger,
 }
 
-impl Setup {
-    /// Sends the first request to a new process. The device must be up.
-    pub fn send(&self, process: &UnixStream, device: &File, socket: &UdpSocket) -> io::Result<()> {
-        let request = format!("setup={} {} {}\n\n", self.local, self.mtu, self.may_offload);
-        let descriptors = [device.as_fd(), socket.as_fd()];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        let parts = [IoSlice::new(request.as_bytes())];
-        sendmsg(process, &parts, &mut control, SendFlags::NOSIGNAL)?;
-        Ok(())
-    }
-
-    /// Returns `None` if the request is of another kind.
-    fn receive(agent: &UnixStream) -> Option<(Self, [OwnedFd; 2])> {
-        let mut request = [0; 128];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let mut parts = [IoSliceMut::new(&mut request)];
-        let length = recvmsg(agent, &mut parts, &mut control, RecvFlags::CMSG_CLOEXEC)
-            .ok()?
-            .bytes;
-        let RecvAncillaryMessage::ScmRights(descriptors) = control.drain().next()? else {
-            return None;
-        };
-        let text = str::from_utf8(&request[..length]).ok()?;
-        let mut words = text.strip_prefix("setup=")?.split_whitespace();
-        let setup = Self {
-            local: words.next()?.parse().ok()?,
-            mtu: words.next()?.parse().ok()?,
-            may_offload: words.next()?.parse().ok()?,
-        };
-        Some((setup, Vec::from_iter(descriptors).try_into().ok()?))
-    }
-}
-
-/// Runs WireGuard on the device that the first client of `listener` hands over, until that device is removed.
+/// Runs WireGuard on the device that the first client of `listener` hands over, until that device is removed. After a
+/// restart by systemd, it continues with the device of the process before.
 pub fn run(listener: UnixListener) -> io::Result<()> {
+    let mut given = ListenFd::from_env();
+    if let Some((kept, setup, descriptors)) = Kept::inherit(&mut given) {
+        let mut tunnel = match Tunnel::new(setup, descriptors) {
+            // The agent has removed the device meanwhile.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::BADFD) => return Ok(()),
+            tunnel => tunnel?,
+        };
+        tunnel.answer(&kept.load()?);
+        return operate(tunnel, listener, Some(&kept));
+    }
     let mut agent = accept(&listener)?;
-    let Some((setup, [device, socket])) = Setup::receive(&agent) else {
+    let Some((setup, descriptors)) = Setup::receive(&agent, RecvFlags::empty()) else {
         // The request was meant for an earlier process, and has made systemd start this one.
         return agent.write_all(control::status(Err(Errno::NODEV)).as_bytes());
     };
-    let tunnel = Tunnel::new(setup, device.into(), socket.into())?;
+    let is_service = given.len() > 0;
+    let kept = is_service.then(|| Kept::new(setup, &descriptors));
+    let kept = kept.transpose()?;
+    let tunnel = Tunnel::new(setup, descriptors)?;
+    agent.write_all(control::status(Ok(())).as_bytes())?;
+    drop(agent);
+    operate(tunnel, listener, kept.as_ref())
+}
+
+fn operate(tunnel: Tunnel, listener: UnixListener, kept: Option<&Kept>) -> io::Result<()> {
     let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK)?;
     let period = Itimerspec {
         it_interval: TICK,
@@ -131,13 +101,15 @@ pub fn run(listener: UnixListener) -> io::Result<()> {
     let shared = Arc::clone(&tunnel);
     // If this thread ends, the probes of the agent fail, and the agent replaces the process.
     thread::Builder::new().spawn(move || serve(&listener, &shared))?;
-    agent.write_all(control::status(Ok(())).as_bytes())?;
-    drop(agent);
-    move_packets(&tunnel, &sources)
+    move_packets(&tunnel, &sources, kept)
 }
 
 /// `sources` are the socket, the device and the timer.
-fn move_packets(tunnel: &Mutex<Tunnel>, sources: &[OwnedFd; 3]) -> io::Result<()> {
+fn move_packets(
+    tunnel: &Mutex<Tunnel>,
+    sources: &[OwnedFd; 3],
+    kept: Option<&Kept>,
+) -> io::Result<()> {
     let mut buffer = vec![0; PACKET + PACKET_MAX + 1];
     let mut events = sources.each_ref().map(|it| PollFd::new(it, PollFlags::IN));
     let mut timeout = None;
@@ -170,7 +142,10 @@ fn move_packets(tunnel: &Mutex<Tunnel>, sources: &[OwnedFd; 3]) -> io::Result<()
         } = &mut *tunnel;
         if is_tick {
             rustix::io::read(&sources[2], &mut [0; 8])?;
-            peers.tick(unix_time(), udp);
+            peers.tick(clock(), udp);
+            if let Some(kept) = kept.filter(|_| std::mem::take(&mut peers.has_changed)) {
+                kept.save(&control::restoring(peers))?;
+            }
         }
         udp.flush();
         let wait = merger.flush_if_due(now(), |frame| write(device, frame));
@@ -184,7 +159,8 @@ fn write(mut device: &File, frame: &[u8]) {
 }
 
 impl Tunnel {
-    fn new(setup: Setup, device: File, socket: UdpSocket) -> io::Result<Self> {
+    fn new(setup: Setup, [device, socket]: [OwnedFd; 2]) -> io::Result<Self> {
+        let (device, socket) = (File::from(device), UdpSocket::from(socket));
         let has_tunnel_offload = setup.may_offload && test_tunnel_offload(&device, setup.local);
         tap::set_offloads(&device, has_tunnel_offload)?;
         let port = socket.local_addr()?.port();
@@ -194,9 +170,16 @@ impl Tunnel {
             device,
             udp: Udp::new(socket),
             port,
-            peers: Peers::new(setup.mtu, unix_time()),
+            peers: Peers::new(setup.mtu, clock()),
             merger: Merger::new(setup.local, has_tunnel_offload),
         })
+    }
+
+    /// Performs a request of the agent, and returns the answer.
+    fn answer(&mut self, request: &str) -> String {
+        let answer = control::answer(request, self.port, &mut self.peers, &mut self.udp);
+        self.udp.flush();
+        answer
     }
 
     /// Encrypts the packets that wait in the device.
@@ -270,13 +253,7 @@ fn serve(listener: &UnixListener, tunnel: &Mutex<Tunnel>) {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
-        let mut locked = tunnel.lock();
-        let Tunnel {
-            peers, udp, port, ..
-        } = &mut *locked;
-        let answer = control::answer(&request, *port, peers, udp);
-        udp.flush();
-        drop(locked);
+        let answer = tunnel.lock().answer(&request);
         client.write_all(answer.as_bytes())
     };
     loop {
@@ -302,6 +279,11 @@ pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-fn unix_time() -> Duration {
-    UNIX_EPOCH.elapsed().unwrap_or_default()
+fn clock() -> Clock {
+    let unix = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let uptime = clock_gettime(ClockId::Boottime).try_into();
+    Clock {
+        unix,
+        boot: unix.saturating_sub(uptime.unwrap_or_default()),
+    }
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::control::answer;
+use crate::control::{answer, restoring};
 use crate::frame::{self, PACKET};
-use crate::fuzz::{self, MTU, Pair, Sent, check_merge, key, merge, path, split_all};
+use crate::fuzz::{self, MTU, Pair, Sent, at, check_merge, key, merge, path, split_all};
 use crate::merge::{Merger, WAIT_MAX};
-use crate::peers::{HANDSHAKES_MAX, Path};
+use crate::peers::{Clock, HANDSHAKES_MAX, Path};
 use crate::segment::{ACK, FIN, Layout, PSH, sample};
 
 /// The form of the packets of a connection.
@@ -420,10 +420,81 @@ fn handshake_counts_only_once_it_has_worked_in_both_directions() {
     other.open(path(0), &initiation[0].1, &mut response);
     assert_eq!(other.all[&key(0)].handshake, None);
     one.open(path(1), &response[0].1, &mut keepalive);
-    other.tick(Duration::from_secs(9), &mut Sent::new());
+    other.tick(at(9), &mut Sent::new());
     other.open(path(0), &keepalive[0].1, &mut Sent::new());
     assert_eq!(one.all[&key(1)].handshake, Some(Duration::from_secs(1)));
     assert_eq!(other.all[&key(0)].handshake, Some(Duration::from_secs(9)));
+}
+
+#[test]
+fn handshakes_follow_the_routes_first_and_the_session_keeps_the_way_that_has_worked() {
+    let ip = IpAddr::from([198, 51, 100, 1]);
+    let arrival = Path {
+        source: Some((ip, 2)),
+        ..path(0)
+    };
+    let mut pair = Pair::new(&["0.0.0.0/0"]);
+    let ways = [Some((ip, 0)), None, Some((ip, 2))];
+    for attempts in [3, 2, 1] {
+        let mut responses = Sent::new();
+        for _ in 0..attempts {
+            let mut initiation = Sent::new();
+            pair.0[0].all.get_mut(&key(1)).unwrap().tunn.reset();
+            pair.0[0].initiate(&key(1), &mut initiation);
+            pair.0[1].open(arrival, &initiation[0].1, &mut responses);
+        }
+        let sources = Vec::from_iter(responses.iter().map(|it| it.0.source));
+        assert_eq!(sources, ways[..attempts]);
+        let mut keepalive = Sent::new();
+        pair.0[0].open(path(1), &responses[attempts - 1].1, &mut keepalive);
+        pair.0[1].open(arrival, &keepalive[0].1, &mut Sent::new());
+        let data = pair.seal(1, &PLAIN.packet(b"x", ACK, false));
+        assert_eq!(data[0].0.source, ways[attempts - 1]);
+    }
+}
+
+#[test]
+fn peer_is_renewed_only_if_its_handshake_fails_after_the_clock_was_set_forward() {
+    for (boot, is_renewed) in [(0, false), (3_600, false), (7_200, true)] {
+        let clock = |boot| Clock {
+            boot: Duration::from_secs(boot),
+            ..at(1)
+        };
+        let [mut peers, _] = Pair::new(&[]).0;
+        peers.tick(clock(3_600), &mut Sent::new());
+        peers.remove(&key(1));
+        let peer = peers.add(key(1)).unwrap();
+        peer.path = Some(path(1));
+        // A renewal forgets this setting.
+        let mut timers = peer.tunn.timer_params().clone();
+        timers.rekey_timeout = Duration::ZERO..=Duration::ZERO;
+        peer.tunn.dangerously_set_timer_params(timers.clone());
+        peers.initiate(&key(1), &mut Sent::new());
+        let mut repeated = Sent::new();
+        while repeated.is_empty() {
+            peers.tick(clock(boot), &mut repeated);
+        }
+        let now = peers.all[&key(1)].tunn.timer_params();
+        assert_eq!(now.rekey_timeout != timers.rekey_timeout, is_renewed);
+    }
+}
+
+#[test]
+fn successor_gets_the_peers_and_contacts_them_where_they_were_last_heard() {
+    let mut pair = connected();
+    let (_, datagram) = pair.seal(1, &PLAIN.packet(b"x", ACK, false)).remove(0);
+    pair.0[0].has_changed = false;
+    pair.0[0].open(path(7), &datagram, &mut Sent::new());
+    assert!(pair.0[0].has_changed);
+    let request = restoring(&pair.0[0]) + "the rest of a longer request";
+    pair.0[0] = crate::peers::Peers::new(MTU, at(2));
+    let mut sent = Sent::new();
+    answer(&request, 1, &mut pair.0[0], &mut sent);
+    assert_eq!(sent[0].0, path(7));
+    pair.deliver(0, sent);
+    let packet = PLAIN.packet(b"again", ACK, false);
+    let sent = pair.seal(0, &packet);
+    assert_eq!(pair.deliver(0, sent), [packet]);
 }
 
 #[test]
@@ -449,14 +520,14 @@ fn flood_of_handshakes_gets_cookies_and_the_peer_still_connects() {
 fn peer_with_keepalives_is_contacted_without_traffic() {
     let [mut peers, _] = Pair::new(&[]).0;
     let mut sent = Sent::new();
-    peers.tick(Duration::ZERO, &mut sent);
+    peers.tick(at(0), &mut sent);
     assert_eq!(sent, []);
     let request = format!(
         "set=1\npublic_key={}\npersistent_keepalive_interval=20\n",
         hex::encode(key(1))
     );
     answer(&request, 1, &mut peers, &mut sent);
-    peers.tick(Duration::ZERO, &mut sent);
+    peers.tick(at(0), &mut sent);
     assert_eq!(sent[0].0, path(1));
 }
 

@@ -87,6 +87,20 @@ reaches_first() {
 }
 
 # bats test_tags=wireguard-process
+@test "the WireGuard process returns without the agent" {
+    needs_wireguard_process
+    in_system 1 systemctl kill --signal STOP networkdb
+    for signal in KILL TERM; do
+        tunnel=$(in_system 1 systemctl show -P MainPID networkdb-wg)
+        in_system 1 systemctl kill --signal $signal networkdb-wg
+        eventually in_system 1 test ! -e "/proc/$tunnel"
+        eventually reaches_first 2
+    done
+    in_system 1 systemctl kill --signal CONT networkdb
+    patiently are_well 4
+}
+
+# bats test_tags=wireguard-process
 @test "the WireGuard process keeps its user after a restart of its socket, and outlives a start from an equal program" {
     needs_wireguard_process
     in_system 1 systemctl restart networkdb-wg.socket

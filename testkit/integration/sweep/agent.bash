@@ -110,7 +110,7 @@ cause_Exhausted() {
 }
 
 cause_NoEncryption() {
-    BEGIN='mount -t tmpfs tmpfs /dev/net; systemctl kill networkdb-wg; sleep 3' END='umount /dev/net'
+    BEGIN='mount -t tmpfs tmpfs /dev/net; systemctl stop networkdb-wg; sleep 3' END='umount /dev/net'
 }
 
 cause_Write() {

@@ -1,7 +1,7 @@
 //! Starts and ends the process that encrypts on a kernel without WireGuard. The crate `wireguard-process` has its code.
 //!
 //! The process gets its device and its UDP socket from the agent, so it needs no privilege. It outlives the agent, and
-//! exits when its device is removed. When it exits, the kernel removes the device.
+//! exits when its device is removed. After a crash, systemd restarts it; without systemd, the kernel removes the device.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -35,7 +35,7 @@ pub(super) const TEST_VARIABLE: &str = "NETWORKDB_TEST_WIREGUARD";
 
 /// Runs the WireGuard process. Standard input is its listening socket. This function drops all privileges.
 pub fn run() -> io::Result<()> {
-    let (listener, _) = resident::take_socket(&[])?;
+    let (listener, _) = resident::take_socket(&Vec::from_iter(sd_notify::listen_fds()?))?;
     resident::confine(c"networkdb-wg");
     wireguard_process::run(listener.into())
 }
