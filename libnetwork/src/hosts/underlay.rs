@@ -8,6 +8,7 @@
 use ipnet::IpNet;
 use overlay_sync::kernel::routes::Route;
 use overlay_sync::kernel::{exposed, wireguard};
+use overlay_sync::model::network::overlay_mtu;
 use overlay_sync::relay::is_inner;
 
 #[doc(inline)]
@@ -47,6 +48,20 @@ impl Underlay {
             .mtu
             .filter(|_| network.options.encrypted || !self.address.is_some_and(is_inner))?;
         Some(mtu.saturating_sub(self.encryption(network)))
+    }
+
+    /// Returns the largest MTU whose packets reach this host also from a host with a larger MTU, which pads them.
+    pub(crate) fn padded_mtu_for(&self, network: &NetworkDefinition) -> Option<u32> {
+        let mtu = self.mtu_for(network)?;
+        if !network.options.encrypted {
+            return Some(mtu);
+        }
+        let is_v6 = self.address.is_some_and(|ip| ip.is_ipv6());
+        let vxlan = u32::MAX - overlay_mtu(u32::MAX, is_v6, 0);
+        let padding = mtu.saturating_add(vxlan) % wireguard::PADDING;
+        // Fragments are better than a network that cannot exist.
+        let min = network.subnets.mtu_min().min(mtu);
+        Some(mtu.saturating_sub(padding).max(min))
     }
 
     /// Returns the bytes that encryption adds to the packets of a network.
@@ -116,16 +131,25 @@ impl Hosts {
     /// Returns the host that allows the smallest MTU for a network, with that MTU. Returns `None` if no host has published one.
     #[must_use]
     pub fn smallest_mtu(&self, network: &NetworkDefinition) -> Option<(&Host, u32)> {
-        self.mtus(network).min_by_key(|(_, mtu)| *mtu)
+        let hosts = self.iter();
+        let all = hosts.filter_map(|it| Some((it, it.underlay.as_ref()?.padded_mtu_for(network)?)));
+        all.min_by_key(|(_, mtu)| *mtu)
     }
 
     /// Finds a host whose MTU is too small for a network. Returns the host that allows the smallest MTU, and that MTU,
-    /// if the operator has set a larger MTU or another host uses a larger MTU.
+    /// if the operator has set a larger MTU or another host sends larger packets.
     #[must_use]
     pub fn too_small_for(&self, network: &NetworkDefinition) -> Option<(&Host, u32)> {
-        let used = self.mtus(network).map(|(_, mtu)| network.mtu_within(mtu));
-        let largest = network.mtu.or(used.max())?;
-        self.smallest_mtu(network).filter(|(_, mtu)| *mtu < largest)
+        let (narrowest, widest) = (self.mtus(network).min()?, self.mtus(network).max()?);
+        let largest = network.mtu.unwrap_or_else(|| network.mtu_within(widest));
+        let (host, fitting) = self.smallest_mtu(network)?;
+        // No host pads beyond its own MTU.
+        let limit = if narrowest == widest {
+            narrowest
+        } else {
+            fitting
+        };
+        (limit < largest).then_some((host, fitting))
     }
 
     /// Returns the routes that subnets hide. A wide route around a subnet is included only if `with_wide` is true.
@@ -168,9 +192,9 @@ impl Hosts {
         underlays.flat_map(|it| it.routes.iter().chain(&it.avoided).copied())
     }
 
-    fn mtus(&self, network: &NetworkDefinition) -> impl Iterator<Item = (&Host, u32)> {
+    fn mtus(&self, network: &NetworkDefinition) -> impl Iterator<Item = u32> {
         let hosts = self.iter();
-        hosts.filter_map(|host| Some((host, host.underlay.as_ref()?.mtu_for(network)?)))
+        hosts.filter_map(|host| host.underlay.as_ref()?.mtu_for(network))
     }
 }
 

@@ -304,7 +304,7 @@ impl Feed {
         };
         let store = &self.services.networks;
         for network in store.known().iter() {
-            let fitting = local.underlay.mtu_for(network);
+            let fitting = local.underlay.padded_mtu_for(network);
             let fitting = fitting.filter(|it| *it >= network.subnets.mtu_min());
             if let Ok((record, mut network)) = store.record(network.id().as_str())
                 && fitting.is_some()

@@ -27,6 +27,9 @@ pub enum Flavour {
     Docker,
 }
 
+/// WireGuard pads a packet to a multiple of this size, but not beyond the MTU of the sender's own device.
+pub const PADDING: u32 = 16;
+
 /// Returns the bytes that WireGuard adds to a packet: 32 for its own framing, plus the UDP and IP headers.
 #[must_use]
 pub fn overhead(is_v6: bool) -> u32 {

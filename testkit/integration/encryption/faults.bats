@@ -59,9 +59,9 @@ has_peers() {
     works 1 2 3
 
     in_network 2 'ip link set eth0 mtu 1400'
-    eventually fails_with 'network update app --mtu 1290' on 1 networkdb status
-    on 1 networkdb network update app --mtu 1290
-    eventually inside c1 ping -c 1 -W 1 -M 'do' -s 1262 10.50.0.12
+    eventually fails_with 'network update app --mtu 1278' on 1 networkdb status
+    on 1 networkdb network update app --mtu 1278
+    eventually inside c1 ping -c 1 -W 1 -M 'do' -s 1250 10.50.0.12
 
     on 3 networkdb detach --network app c3
     on 3 sh -c 'networkdb down; cd /var/lib/networkdb; rm key node.json state.redb'

@@ -10,6 +10,7 @@ load ../lib/encryption
 load ../lib/life
 load ../lib/homes
 load ../lib/nat
+load ../lib/remedies
 
 TRANSFER=$BATS_TEST_DIRNAME/../tools/transfer.py
 
@@ -133,6 +134,54 @@ both_versions() {
     in_network 1 'ethtool -K eth0 tx off'
     in_network 2 'ip route add 10.77.0.2 dev eth0 mtu lock 1300'
     exchange 1 2 20
+}
+
+# Prints the number of fragments that have reached hosts 1 and 2.
+fragments() {
+    for host in 1 2; do in_network $host 'nstat --ignore --noupdate --zeros IpReasmReqds'; done | awk '{ sum += $2 } END { print sum }'
+}
+
+# Exchanges data with a host behind a narrow link, with the MTUs that `status` advises: narrow_links FUNCTION
+narrow_links() {
+    local before mtu
+    mixed_hosts plain plain
+    own_subnet 2
+    # A veth pair would pass a batch of datagrams that are too large.
+    for host in 1 2; do in_network $host 'ip link set eth0 gso_max_segs 1'; done
+    "$1" named_cluster 2
+    containers 1 2
+    start_servers 1 2
+    for mtu in 1492 1450 1280; do
+        on_switch "ip link set p2 mtu $mtu"
+        in_network 2 "ip link set eth0 mtu $mtu"
+        await_remedy mtu-too-large on 1
+        on 1 sh -c "$REMEDY"
+        eventually on 1 networkdb status --all
+        before=$(fragments)
+        exchange 1 2 8
+        [ "$(fragments)" = "$before" ]
+    done
+}
+
+@test "our process needs no fragments if the MTUs of the hosts differ" {
+    narrow_links ours
+}
+
+# bats test_tags=ipvs
+@test "the kernel's WireGuard needs no fragments if the MTUs of the hosts differ" {
+    narrow_links as_usual
+}
+
+@test "our process follows the routes if datagrams arrive by another link" {
+    mixed_hosts plain plain
+    own_subnet 2
+    ip -n "tk-$HOSTS-sw" link add second up type veth peer name eth1 netns "tk-$HOSTS-2"
+    on_switch 'ip address add 10.92.0.1/24 dev second; sysctl -qw net.ipv4.conf.second.arp_ignore=1 net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.p2.rp_filter=0'
+    in_network 2 'ip address add 10.92.0.2/24 dev eth1; ip link set eth1 up; sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth1.rp_filter=0'
+    ours named_cluster 2
+    containers 1 2
+    on_switch 'ip route add 10.82.0.2 via 10.92.0.2'
+    throughout 3 inside c1 ping -c 1 -W 2 10.50.0.12
 }
 
 # Starts the agents of all hosts with a program, one by one: change_over PROGRAM

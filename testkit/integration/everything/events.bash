@@ -104,12 +104,12 @@ event_mtu() {
     STORY[mtu]=
     in_network "$1" "ip link set ${INTERFACE[$1]} mtu 1420"
     # The agent lowers the MTU itself, or prints the command.
-    patiently host "$1" "[ \$(docker exec web$1 cat /sys/class/net/eth0/mtu) -lt 1362 ] || ! networkdb status"
+    patiently host "$1" "[ \$(docker exec web$1 cat /sys/class/net/eth0/mtu) -lt 1358 ] || ! networkdb status"
     patiently follow_mtu "$1"
     check_cluster
     in_network "$1" "ip link set ${INTERFACE[$1]} mtu 1500"
     for network in app inner plain shop_back apart; do
-        patiently host "$1" "networkdb network update $network --mtu 0 && networkdb network inspect $network | grep -E 'MTU: +(1362|1450)'"
+        patiently host "$1" "networkdb network update $network --mtu 0 && networkdb network inspect $network | grep -E 'MTU: +(1358|1450)'"
     done
 }
 

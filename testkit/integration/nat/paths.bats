@@ -17,7 +17,7 @@ load mesh
     named_init 1
     named_join 2
     containers 1 2
-    [ "$(mtu_of 2)" = 1290 ]
+    [ "$(mtu_of 2)" = 1278 ]
     transfers 1 2
     transfers 2 1
 }
@@ -26,7 +26,7 @@ load mesh
     mixed_cluster server home
     containers 1 2
     vpn 2 1300
-    eventually prints 1170 mtu_of 2
+    eventually prints 1166 mtu_of 2
     restart_all 2
     on 2 networkdb run --network app --name new -- true
     works 1 2
@@ -40,7 +40,7 @@ load mesh
     named_init 1
     named_join 2
     containers 1 2
-    [ "$(mtu_of 2)" = 1362 ]
+    [ "$(mtu_of 2)" = 1358 ]
     transfers 2 1
 }
 
@@ -51,9 +51,9 @@ load mesh
     named_init 1
     named_join 2
     containers 1 2
-    [ "$(mtu_of 2)" = 1362 ]
+    [ "$(mtu_of 2)" = 1358 ]
     in_network 2 'ip rule add priority 32765 table 51820'
-    eventually prints 1290 mtu_of 2
+    eventually prints 1278 mtu_of 2
     works 1 2
 }
 

@@ -127,11 +127,11 @@ subnet() {
     three=$(attach 3 app three)
     has_mtu three eth1 1400
     eventually reaches one "$three"
-    await_remedy 'mtu-too-large' on 1 'allows only 1290'
-    [ "$REMEDY" = 'networkdb network update app --mtu 1290' ]
+    await_remedy 'mtu-too-large' on 1 'allows only 1278'
+    [ "$REMEDY" = 'networkdb network update app --mtu 1278' ]
     on 1 sh -c "$REMEDY"
-    eventually has_mtu one eth0 1290
-    eventually has_mtu two eth1 1290
+    eventually has_mtu one eth0 1278
+    eventually has_mtu two eth1 1278
     eventually passes one "$three"
     eventually passes three "$one"
     for host in 1 2 3; do
@@ -197,12 +197,12 @@ subnet() {
     cluster at 2
     eventually at 2 docker network inspect app
     [ "$(at 2 docker run --rm --network app box cat /sys/class/net/eth{0,1}/mtu | xargs)" = '1290 1400' ]
-    await_remedy 'mtu-too-large' at 1 'allows only 1290'
+    await_remedy 'mtu-too-large' at 1 'allows only 1278'
     at 1 sh -c "$REMEDY"
     mtus_are() {
         [ "$(at 1 docker exec one cat /sys/class/net/eth{0,1}/mtu | xargs)" = "$1" ]
     }
-    eventually mtus_are '1290 1290'
+    eventually mtus_are '1278 1278'
     eventually at 2 docker run --rm --network app box ping -c 1 -W 2 -s 20000 one
     eventually at 1 networkdb status
     eventually at 2 networkdb status

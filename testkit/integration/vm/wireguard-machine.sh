@@ -102,6 +102,29 @@ awk -F 'seq=' '/bytes from.*time=/ { seen[$2 + 0]; if ($2 + 0 > last) last = $2 
         exit lost != "" || !last
     }' /tmp/pings || { tail -n 20 /tmp/*/log; exit 1; }
 
+# Prints the number of fragments that have reached host 3.
+fragments() {
+    ip netns exec host3 awk '/^Ip:/ && seen { print $column } /^Ip:/ { for (at = 1; at <= NF; at++) if ($at == "ReasmReqds") column = at; seen = 1 }' /proc/net/snmp
+}
+
+has_mtu() {
+    [ "$(ip netns exec "c$1" cat /sys/class/net/eth0/mtu)" = "$2" ]
+}
+
+# Both kinds pad their packets, also on a route that is narrower than their link. Each pair is such an MTU, and that of the network.
+for pair in 1492:1374 1450:1326 1280:1166; do
+    for host in 1 2; do ip -n host$host route replace 10.77.0.3 dev eth0 mtu "${pair%:*}"; done
+    eventually sh -c "networkdb status --agent /tmp/2/socket | grep -e '--mtu ${pair#*:}'"
+    ask 2 network update app --mtu "${pair#*:}"
+    for host in 1 2; do
+        eventually has_mtu $host "${pair#*:}"
+        eventually ip netns exec c$host ping -c 1 -W 1 -s $((${pair#*:} - 28)) 10.50.0.13
+    done
+    before=$(fragments)
+    for host in 1 2; do ip netns exec c$host ping -c 3 -s $((${pair#*:} - 28)) 10.50.0.13; done
+    [ "$(fragments)" = "$before" ]
+done
+
 device=networkdb-wg
 in_tunnel 3 wg set "$device" peer "$(in_tunnel 3 wg show "$device" peers | head -n 1)" remove
 eventually reaches 3 1

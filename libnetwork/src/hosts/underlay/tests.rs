@@ -93,6 +93,31 @@ fn host_is_too_small_only_if_the_network_is_larger_somewhere() {
 }
 
 #[test]
+fn encrypted_packets_of_the_chosen_mtu_fit_each_path_with_their_padding() {
+    let (vxlan, wireguard) = (50, 60);
+    for path in 1_280..=1_500 {
+        let mixed = hosts(&[(1, 9_000 - vxlan, ""), (1, path - vxlan, "")]);
+        let mut network = network("app", 5_000, "10.0.0.0/24");
+        network.encrypt(&mixed);
+        let chosen = network.default_mtu().unwrap();
+        let on_wire = |mtu: u32| (mtu + vxlan).next_multiple_of(16) + wireguard;
+        assert!(
+            on_wire(chosen) <= path && on_wire(chosen + 1) > path,
+            "{path}"
+        );
+
+        // An earlier release has chosen this one.
+        let unpadded = path - vxlan - wireguard;
+        network.recorded_mtu = Some(unpadded);
+        let advice = mixed.too_small_for(&network).map(|(_, mtu)| mtu);
+        assert_eq!(advice, (unpadded != chosen).then_some(chosen), "{path}");
+        network.mtu = Some(unpadded);
+        let equal = hosts(&[(1, path - vxlan, ""); 2]);
+        assert!(equal.too_small_for(&network).is_none(), "{path}");
+    }
+}
+
+#[test]
 fn port_of_most_hosts_is_that_of_the_cluster() {
     let others = |ports: &[u16]| {
         let hosts = hosts(&ports.iter().map(|it| (*it, 1, "")).collect::<Vec<_>>());

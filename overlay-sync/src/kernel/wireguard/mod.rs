@@ -49,7 +49,7 @@ use self::restarts::Restarts;
 use super::KernelError;
 use super::sys::netns::{self, NamespaceId, Namespaces};
 use super::sys::socket::{RequestError, kernel_error};
-pub use crate::model::underlay::overhead;
+pub use crate::model::underlay::{PADDING, overhead};
 use crate::pace::{Pace, Turn, is_large, merge_time};
 use crate::relay::Topology;
 use crate::relay::paths::{Path, Paths};
