@@ -90,6 +90,23 @@ has_restarted() {
     ALL=1 await_remedy 'container-left-stopped start' at 1 'container stopped'
 }
 
+@test "a signal that a container has outlived is no stop" {
+    for name in reloaded stopped; do
+        at 1 docker run -d --name $name --network app --restart always --stop-signal QUIT box sh -c 'trap : HUP; trap exit QUIT; while :; do sleep 0.2; done'
+        crash $name
+    done
+    eventually has_restarted reloaded stopped
+    at 1 docker kill --signal HUP reloaded stopped
+    at 1 docker stop stopped
+    at 1 networkdb down
+    crash reloaded
+    run ! at 1 docker start stopped
+    eventually was_refused reloaded
+    at 1 networkdb up 3>&-
+    eventually running reloaded
+    throughout 5 running reloaded
+}
+
 was_refused() {
     [[ $(at 1 docker inspect -f '{{.State.Running}} {{.State.Error}}' "$1") == 'false '?* ]]
 }

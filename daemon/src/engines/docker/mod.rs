@@ -9,7 +9,7 @@
 //! | `ipam`, `driver` | perform them |
 //! | `subnets` | chooses the subnets of a new network |
 //! | `client` | sends requests to Docker |
-//! | `observer` | follows Docker's networks and containers |
+//! | `observer`, `removals`, `signals` | follow Docker's networks and containers |
 //! | `describe`, `options` | convert Docker's descriptions and options |
 //! | `images` | finds the labels that a container has from its image |
 //! | `leftovers` | takes our networks out of Docker without the agent |
@@ -56,6 +56,7 @@ mod placeholders;
 mod plugin;
 mod probe;
 mod process;
+mod removals;
 mod restarts;
 mod signals;
 mod subnets;

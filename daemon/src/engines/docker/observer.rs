@@ -4,7 +4,7 @@
 //! so each container is inspected in its own task. Until the inspection finishes, the container keeps its last
 //! description, or the short description from Docker's container list.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use base::tasks;
 use bollard::errors::Error;
-use bollard::models::{EventMessage, EventMessageTypeEnum};
+use bollard::models::{ContainerInspectResponse, EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::{EventsOptions, ListContainersOptions};
 use futures_util::StreamExt as _;
 use libnetwork::engine::{Container, Exit, Health, Network, Snapshot};
@@ -23,14 +23,15 @@ use tokio::time::{sleep, timeout};
 
 use super::describe;
 use super::images::Images;
+use super::removals::{Removals, Remover};
 use super::restarts::{self, Commands, Verdict};
-use super::signals::{self, Signals};
+use super::signals::{self, Signals, StopSettings};
 use super::swarm::Follower;
 use crate::engines::shared::EXITS_MAX;
 use crate::process::unix_time;
 
 /// The events that change networks, containers and plugins.
-const EVENTS: [&str; 16] = [
+const EVENTS: [&str; 17] = [
     "prune",
     "enable",
     "disable",
@@ -44,6 +45,7 @@ const EVENTS: [&str; 16] = [
     "connect",
     "disconnect",
     "kill",
+    "stop",
     "pause",
     "unpause",
     "health_status",
@@ -59,26 +61,12 @@ const FIRST_INSPECTIONS: Duration = Duration::from_secs(1);
 /// because a manager without a quorum takes 20 s to answer.
 const SWARM_LIST_MAX: Duration = Duration::from_secs(1);
 
-/// Number of removed networks that are remembered.
-const REMOVED_MAX: usize = 1_024;
-
 /// Pause after the event stream has closed, before the daemon is read again.
 const END_PAUSE: Duration = Duration::from_millis(200);
-
-/// Seconds of past events that a new observer replays, to find the containers that are already being stopped.
-const REPLAY_SECONDS: i64 = 120;
 
 /// Longest time between two events of `docker network prune`. Docker sends the `prune` event only after it has removed
 /// the last network, so the cause of a removal is unknown until then.
 const PRUNE_GAP: Duration = Duration::from_secs(3);
-
-/// The command that has removed a network.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Remover {
-    Unknown,
-    Rm,
-    Prune,
-}
 
 /// Follows one run of the Docker daemon, from its start to its exit.
 #[derive(Debug)]
@@ -105,7 +93,7 @@ struct State {
     networks_changed: u64,
     /// Logical time of the request that has returned `networks`.
     networks_listed: u64,
-    removed: VecDeque<(String, Remover)>,
+    removed: Removals,
     containers: BTreeMap<String, Known>,
     /// The logical time of the last request for the containers on the gateway bridge, and the ids of those containers.
     gateway: Option<(u64, BTreeSet<String>)>,
@@ -120,7 +108,7 @@ struct Known {
     verdict: Verdict,
     /// True if the container has `CAP_NET_ADMIN`, and so can change the addresses of its interfaces.
     has_net_admin: bool,
-    stop_signal: Option<String>,
+    stop: StopSettings,
     /// Unix time of an event `die` in nanoseconds, until a later inspection has succeeded.
     died: Option<i64>,
     /// The exit code in the last event `die`. An inspection lacks it once the container runs again.
@@ -157,26 +145,13 @@ impl State {
     fn end_run(&mut self, id: &str, time: Option<i64>, exit_code: Option<i64>) {
         let known = self.containers.entry(id.to_owned()).or_default();
         (known.died, known.exit_code) = (time, exit_code);
-        let is_stopped = self.signals.stops(id, known.stop_signal.as_deref(), "");
+        let is_stopped = self.signals.stops(id, &known.stop, "", unix_time());
         if self.exits.len() < EXITS_MAX {
             self.exits.push(Exit {
                 container: id.to_owned(),
                 code: exit_code.filter(|_| !is_stopped),
             });
         }
-    }
-
-    fn blame(&mut self, remover: Remover) {
-        let unknown = self
-            .removed
-            .iter_mut()
-            .filter(|it| it.1 == Remover::Unknown);
-        unknown.for_each(|it| it.1 = remover);
-    }
-
-    fn removed_by(&self, remover: Remover) -> BTreeSet<String> {
-        let removed = self.removed.iter().filter(|it| it.1 == remover);
-        removed.map(|it| it.0.clone()).collect()
     }
 }
 
@@ -235,8 +210,9 @@ impl Observer {
             (name.to_owned(), values)
         });
         let mut events = self.api.events(Some(EventsOptions {
-            // Request past events too, because Docker may answer the first list requests before this subscription.
-            since: Some((since - REPLAY_SECONDS).to_string()),
+            // Docker may answer the first list requests before this subscription. Earlier events, of which it keeps 256,
+            // show the containers that are being stopped, and those that have crashed.
+            since: Some("1".to_owned()),
             until: None,
             filters: Some(filters.into()),
         }));
@@ -251,18 +227,23 @@ impl Observer {
         self.changed.notify_one();
     }
 
-    fn note_signal(&self, event: &EventMessage) {
+    fn note_signal(self: &Arc<Self>, event: &EventMessage) {
         let Some(id) = event.actor.as_ref().and_then(|it| it.id.as_ref()) else {
             return;
         };
         let mut state = self.state.lock();
         let known = state.containers.get(id);
         let health = known.and_then(|it| it.container.as_ref()?.health);
+        let was_refused = known.is_some_and(|it| it.verdict.left_stopped.is_some());
         if state
             .signals
             .note(id, event, health == Some(Health::Paused))
         {
             self.changed.notify_one();
+        }
+        // The first inspection can be faster than the past events.
+        if was_refused {
+            self.inspect(&mut state, id.clone());
         }
     }
 
@@ -274,7 +255,7 @@ impl Observer {
         }
         if event.action.as_deref() == Some("prune") {
             if event.typ == Some(EventMessageTypeEnum::NETWORK) {
-                self.state.lock().blame(Remover::Prune);
+                self.state.lock().removed.blame(Remover::Prune);
                 self.changed.notify_one();
             }
             return;
@@ -291,9 +272,7 @@ impl Observer {
             return self.inspect(&mut self.state.lock(), container);
         }
         if event.action.as_deref() == Some("destroy") {
-            let removed = &mut self.state.lock().removed;
-            removed.truncate(REMOVED_MAX - 1);
-            removed.push_front((id.clone(), Remover::Unknown));
+            self.state.lock().removed.add(id.clone());
             tasks::spawn_request(Arc::clone(self).await_prune(id));
         }
         self.networks_changed();
@@ -306,8 +285,8 @@ impl Observer {
     async fn await_prune(self: Arc<Self>, id: String) {
         sleep(PRUNE_GAP).await;
         let mut state = self.state.lock();
-        if !state.has_ended && state.removed.front().is_some_and(|it| it.0 == id) {
-            state.blame(Remover::Rm);
+        if !state.has_ended && state.removed.last() == Some(&id) {
+            state.removed.blame(Remover::Rm);
             self.changed.notify_one();
         }
     }
@@ -333,6 +312,40 @@ impl Observer {
         }
     }
 
+    async fn describe(
+        &self,
+        id: &str,
+        mut found: ContainerInspectResponse,
+        stop: &StopSettings,
+        earlier: &Verdict,
+    ) -> Result<(Container, Verdict), Error> {
+        let config = found.config.get_or_insert_default();
+        let mut labels = config.labels.take().into_iter().flatten().collect();
+        let image = [&found.image, &config.image].map(|it| it.as_deref().unwrap_or_default());
+        let created = found
+            .created
+            .as_deref()
+            .and_then(crate::engines::parse_time);
+        let separated = self.images.separate(&mut labels, image.into(), created);
+        let (claimed, inherited) = separated.await?;
+        config.labels = Some(labels.into_iter().collect());
+        let commands = || {
+            let by_itself = self.state.lock().signals.has_ended_by_itself(id, stop);
+            Some(Commands::read(&found, &self.process)?.without_signals(&found, by_itself))
+        };
+        let verdict = restarts::judge(&found, earlier, commands);
+        let is_exhausted = restarts::is_exhausted(&found, commands);
+        let mounts = describe::read_mounts(&self.api, &found).await;
+        let mut container = describe::inspected(found, &self.process);
+        container.mounts = mounts;
+        container.restarts.is_exhausted = is_exhausted;
+        container.is_refused = verdict.is_due;
+        container.left_stopped.clone_from(&verdict.left_stopped);
+        container.inherited.extend(inherited);
+        container.claimed = Some(claimed);
+        Ok((container, verdict))
+    }
+
     /// Inspects a container. Repeats the inspection if the container has changed during the request.
     async fn run_inspection(self: Arc<Self>, id: String) {
         let _permit = self.inspections.acquire().await;
@@ -342,35 +355,15 @@ impl Observer {
             let earlier = known(&self.state.lock()).unwrap_or_default();
             let found = self.api.inspect_container(&id, None).await;
             let config = found.as_ref().ok().and_then(|it| it.config.as_ref());
-            let stop_signal = config.and_then(|it| it.stop_signal.clone());
-            let has_net_admin = found.as_ref().is_ok_and(describe::has_net_admin);
-            let described = async {
-                let mut found = found?;
-                let config = found.config.get_or_insert_default();
-                let mut labels = config.labels.take().into_iter().flatten().collect();
-                let image =
-                    [&found.image, &config.image].map(|it| it.as_deref().unwrap_or_default());
-                let created = found
-                    .created
-                    .as_deref()
-                    .and_then(crate::engines::parse_time);
-                let separated = self.images.separate(&mut labels, image.into(), created);
-                let (claimed, inherited) = separated.await?;
-                config.labels = Some(labels.into_iter().collect());
-                let commands = || Commands::read(&found, &self.process);
-                let verdict = restarts::judge(&found, &earlier, commands);
-                let is_exhausted = restarts::is_exhausted(&found, commands);
-                let mounts = describe::read_mounts(&self.api, &found).await;
-                let mut container = describe::inspected(found, &self.process);
-                container.mounts = mounts;
-                container.restarts.is_exhausted = is_exhausted;
-                container.is_refused = verdict.is_due;
-                container.left_stopped.clone_from(&verdict.left_stopped);
-                container.inherited.extend(inherited);
-                container.claimed = Some(claimed);
-                Ok((container, verdict))
+            let stop = StopSettings {
+                signal: config.and_then(|it| it.stop_signal.clone()),
+                timeout: config.and_then(|it| it.stop_timeout),
             };
-            let found = described.await;
+            let has_net_admin = found.as_ref().is_ok_and(describe::has_net_admin);
+            let found = match found {
+                Ok(found) => self.describe(&id, found, &stop, &earlier).await,
+                Err(error) => Err(error),
+            };
             let is_described = found.is_ok();
             let mut state = self.state.lock();
             let now = state.tick();
@@ -381,7 +374,7 @@ impl Observer {
                     known.container = Some(container);
                     known.verdict = verdict;
                     known.has_net_admin = has_net_admin;
-                    known.stop_signal = stop_signal;
+                    known.stop = stop;
                 }
                 Err(Error::DockerResponseServerError {
                     status_code: 404, ..
@@ -479,9 +472,9 @@ impl Observer {
         snapshot.instance = self.process.display().to_string();
         snapshot.networks = state.networks.clone();
         snapshot.swarm = self.swarm.known();
-        snapshot.removed = state.removed.iter().map(|it| it.0.clone()).collect();
-        snapshot.pruned = state.removed_by(Remover::Prune);
-        snapshot.perhaps_pruned = state.removed_by(Remover::Unknown);
+        snapshot.removed = state.removed.all();
+        snapshot.pruned = state.removed.by(Remover::Prune);
+        snapshot.perhaps_pruned = state.removed.by(Remover::Unknown);
         let containers = state.containers.iter().filter_map(|(id, known)| {
             let mut container = known.container.clone()?;
             container.restarts.exit_code = known.exit_code.or(container.restarts.exit_code);
@@ -489,11 +482,7 @@ impl Observer {
             let has_died = known
                 .died
                 .is_some_and(|it| !signals::is_before(it, started));
-            if has_died
-                || state
-                    .signals
-                    .stops(id, known.stop_signal.as_deref(), started)
-            {
+            if has_died || state.signals.stops(id, &known.stop, started, unix_time()) {
                 let health = if state.signals.in_pause.contains(id) {
                     Health::Paused
                 } else {

@@ -17,7 +17,7 @@ use crate::engines::stopped::{Stopped, has_no_restart_left};
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Commands {
-    /// Set by `docker stop`, `kill` and `restart`. A start clears it, unless that fails early.
+    /// Set by `docker stop` and `restart`, and by `kill` with any signal. A start clears it, unless that fails early.
     has_been_manually_stopped: bool,
     /// Set from `docker restart` until the container runs. Docker 20.10 can lack it.
     #[serde(default)]
@@ -35,6 +35,17 @@ pub(super) struct Verdict {
 }
 
 impl Commands {
+    /// Removes the record of a signal that the container has outlived. The evidence is that its run has ended by itself,
+    /// and that Docker has applied its restart policy.
+    pub(super) fn without_signals(
+        mut self,
+        found: &ContainerInspectResponse,
+        has_ended_by_itself: bool,
+    ) -> Self {
+        self.has_been_manually_stopped &= !(has_ended_by_itself && found.restart_count > Some(0));
+        self
+    }
+
     /// Reads the file of a container that has run. `process` is the daemon's directory in `/proc`.
     pub(super) fn read(found: &ContainerInspectResponse, process: &Path) -> Option<Self> {
         // A sidecar has the file `hostname` of another container.
