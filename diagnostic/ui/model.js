@@ -16,7 +16,7 @@
  * @typedef {{ kind: string, text: string, value?: string, remedy: string, steps?: StepJson[], nodes: string[] }} FindingJson
  * @typedef {{ text: string, summary?: string, steps?: StepJson[], nodes?: string[] }} NoteJson
  * @typedef {{ node: string, hosts: HostJson[], networks: NetworkJson[], services: ServiceJson[], containers: ContainerJson[],
- *   crashing?: ContainerJson[], findings: FindingJson[], notes?: NoteJson[] }} ClusterJson
+ *   crashing?: ContainerJson[], stopped?: ContainerJson[], findings: FindingJson[], notes?: NoteJson[] }} ClusterJson
  */
 
 /**
@@ -26,7 +26,7 @@
  * @typedef {{ kind: "network", href: string, name: string, json: NetworkJson, colour: number, host?: Host,
  *   endpoints: Endpoint[], services: Service[] }} Network
  * @typedef {{ kind: "service", href: string, name: string, json: ServiceJson, network: Network, endpoints: Endpoint[],
- *   lost: number, unattended: number }} Service `lost` counts the containers that it last had on hosts which do not answer, and
+ *   stopped: number, lost: number, unattended: number }} Service `lost` counts the containers that it last had on hosts which do not answer, and
  *   `unattended` those that still answer although their agent is down.
  * @typedef {{ kind: "container", href: string, name: string, host: Host, endpoints: Endpoint[] }} Container
  * @typedef {Host | Network | Service | Container} Item
@@ -77,6 +77,7 @@ export function buildCluster(json) {
   for (const host of hosts) for (const it of host.json.broken_tunnels) index.addTunnel(host, it);
   const findings = json.findings.map((it) => index.addFinding(it));
   const notes = (json.notes ?? []).map((it) => ({ json: it, hosts: hosts.filter((host) => it.nodes?.includes(host.json.node)) }));
+  for (const service of (json.stopped ?? []).flatMap((it) => index.servicesOf(it))) service.stopped += 1;
   for (const { json: host } of hosts) {
     for (const last of host.last_containers ?? []) {
       for (const service of index.servicesOf(last)) service[host.is_forwarding ? "unattended" : "lost"] += 1;
@@ -153,7 +154,7 @@ class Index {
   addService(json) {
     const [href, network] = [toHref("service", json.network, json.name), this.#network(json.network, this.#localNode)];
     /** @type {Service} */
-    const service = { kind: "service", href, name: json.name, json, network, endpoints: [], lost: 0, unattended: 0 };
+    const service = { kind: "service", href, name: json.name, json, network, endpoints: [], stopped: 0, lost: 0, unattended: 0 };
     network.services.push(service);
     this.items.set(href, service);
     return service;

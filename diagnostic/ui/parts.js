@@ -147,17 +147,19 @@ export const healthIn = ({ kind, name }, { json }) => (kind === "service" ? json
  * @param {Service} service
  */
 export function readiness(service) {
-  const { endpoints, network, lost, unattended } = service;
+  const { endpoints, network, stopped, lost, unattended } = service;
+  const existing = endpoints.length + stopped;
   const ready = endpoints.filter((it) => healthIn(service, it) === "ready");
   const cut = ready.filter((it) => it.container.host.tunnels.some((tunnel) => tunnel.networks.includes(network))).length;
   const text = [
-    endpoints.length + lost + unattended === 0 && "no containers",
-    endpoints.length > 0 && `${number(ready.length)} of ${number(endpoints.length)} ready`,
+    existing + lost + unattended === 0 && "no containers",
+    existing > 0 && `${number(ready.length)} of ${number(existing)} ready`,
+    stopped > 0 && `${number(stopped)} stopped`,
     unattended > 0 && `${number(unattended)} running on a host whose agent is down`,
     cut > 0 && `${number(cut)} behind a broken tunnel`,
     lost > 0 && `${number(lost)} on a host whose agent does not answer`,
   ].filter(Boolean).join(", ");
-  const isWell = ready.length > 0 && ready.length === endpoints.length && cut + lost + unattended === 0;
+  const isWell = ready.length > 0 && ready.length === existing && cut + lost + unattended === 0;
   return view("span", { class: "pill", "data-state": isWell ? "good" : "warn" }, text);
 }
 

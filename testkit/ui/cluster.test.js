@@ -87,6 +87,8 @@ test("each service shows the health that a container has in it, and counts those
   await untilTexts(page, "#cluster-services .head .pill", ["1 of 2 ready", "1 of 1 ready"]);
   cluster.crashing = [{ ...cluster.containers[0], name: "web3", addresses: [], services: [{ name: "web", health: "crashing" }] }];
   await untilTexts(page, "#cluster-services .head .pill", ["1 of 3 ready", "1 of 1 ready"]);
+  cluster.stopped = [{ ...cluster.crashing[0], name: "web4", services: [{ name: "web", health: "stopped" }] }];
+  await untilTexts(page, "#cluster-services .head .pill", ["1 of 4 ready, 1 stopped", "1 of 1 ready"]);
 });
 
 test("a service is not green while a tunnel to one of its containers is broken", async (t) => {

@@ -115,7 +115,7 @@ impl Found {
     }
 }
 
-/// Adds the containers that keep crashing, and all containers of the networks that this host is not attached to.
+/// Adds the containers that are stopped or keep crashing, and all containers of the networks that this host is not attached to.
 fn add_containers(services: &mut [ServiceDetails], cluster: &Cluster) {
     if services.iter().any(|it| it.containers.is_none()) {
         cluster::warn_of_silent(cluster.hosts.iter());
@@ -144,15 +144,20 @@ fn add_containers(services: &mut [ServiceDetails], cluster: &Cluster) {
         };
         let running = || cluster.containers.iter().filter_map(member).collect();
         let all = service.containers.get_or_insert_with(running);
-        for crash in cluster.crashing.iter().filter_map(member) {
+        for found in cluster
+            .crashing
+            .iter()
+            .chain(&cluster.stopped)
+            .filter_map(member)
+        {
             match all
                 .iter_mut()
-                .find(|it| (&it.name, &it.node) == (&crash.name, &crash.node))
+                .find(|it| (&it.name, &it.node) == (&found.name, &found.node))
             {
                 Some(running) => {
-                    (running.health, running.exit_code) = (crash.health, crash.exit_code)
+                    (running.health, running.exit_code) = (found.health, found.exit_code)
                 }
-                None => all.push(crash),
+                None => all.push(found),
             }
         }
     }

@@ -31,6 +31,10 @@ pub struct Cluster {
     /// runs, it is in `containers` too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub crashing: Vec<ClusterContainer>,
+    /// The stopped containers of services, once for each network, without addresses; absent if there are none. Tasks of
+    /// swarm, one-off containers of Compose and earlier versions are left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stopped: Vec<ClusterContainer>,
     /// The problems of all hosts, the most important first. A cause that several hosts share appears once. Empty if the
     /// cluster is healthy.
     pub findings: Vec<ClusterFinding>,
@@ -280,7 +284,7 @@ pub struct ContainerService {
     /// The name of the service.
     pub name: String,
     /// The state of the container in this service, with the word of the metrics: `ready`, `not-ready`, `failing`,
-    /// `drained` or `crashing`; absent if its host did not answer.
+    /// `drained`, `crashing` or `stopped`; absent if its host did not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub health: Option<Health>,
@@ -322,6 +326,8 @@ pub enum Health {
     Paused,
     /// The container has received the signal to stop.
     Stopping,
+    /// The container exists, but does not run.
+    Stopped,
 }
 
 /// A finding of one or more hosts.

@@ -1,5 +1,5 @@
 //! Checks a published port from this host: the host that publishes the port, the port's service, and the service's
-//! containers.
+//! containers. A port that no service has may belong to a container of that host.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -17,7 +17,7 @@ use super::judge::{failed, listed};
 use crate::api::check::{CheckStep, Outcome, Step};
 use crate::api::cluster::Cluster;
 use crate::rpc::probe::Connected;
-use crate::rpc::published::{State, find};
+use crate::rpc::published::{Publisher, State, find};
 use crate::rpc::{Request, Rpc};
 
 /// Timeout of a test connection. It leaves time for the first retransmission.
@@ -101,30 +101,7 @@ pub(super) async fn follow(rpc: &Rpc, target: Target) -> Vec<CheckStep> {
     let protocol = target.protocol;
     let port = target.at.port();
     let Some((service, ports)) = find(&rpc.parts.definitions, (protocol, port)) else {
-        let text = format!("no service publishes port {port}/{}", protocol.name());
-        return vec![failed(
-            Step::Published,
-            text,
-            None,
-            "to see the published ports, run: networkdb service ls",
-        )];
-    };
-    let at = target.at;
-    let attempt = async move {
-        let socket = match at {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        forgo_second_attempt(&socket)?;
-        socket.connect(at).await
-    };
-    let connect = async move {
-        match timeout(CONNECT_MAX, attempt).await {
-            Ok(Ok(_)) => Connected::Yes,
-            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Connected::Refused,
-            Ok(Err(error)) => Connected::Failed(error.to_string()),
-            Err(_) => Connected::Timeout,
-        }
+        return follow_container(rpc, &target).await;
     };
     let observed = Observed {
         service: service.name.to_string(),
@@ -132,11 +109,7 @@ pub(super) async fn follow(rpc: &Rpc, target: Target) -> Vec<CheckStep> {
         state: rpc
             .ask(&target.node, Request::Published(protocol, port))
             .await,
-        connected: if protocol == Protocol::Tcp {
-            Some(connect.await)
-        } else {
-            None
-        },
+        connected: connect(&target).await,
         target,
     };
     let mut steps = Vec::new();
@@ -145,6 +118,98 @@ pub(super) async fn follow(rpc: &Rpc, target: Target) -> Vec<CheckStep> {
     steps
 }
 
+/// Checks a port that no service publishes.
+async fn follow_container(rpc: &Rpc, target: &Target) -> Vec<CheckStep> {
+    let Target { host, at, .. } = target;
+    let port = format!("port {}/{}", at.port(), target.protocol.name());
+    let request = Request::Publishers(target.protocol, at.port());
+    let all: Vec<Publisher> = match rpc.ask(&target.node, request).await {
+        Ok(all) => all,
+        Err(error) => {
+            let text = format!(
+                "no service publishes {port}, and host {host} could not list the ports of its containers: {error}"
+            );
+            return vec![CheckStep::new(
+                Step::Published,
+                Outcome::Unknown,
+                one_line(&text),
+            )];
+        }
+    };
+    let is_reached = |it: &&Publisher| {
+        let is_any = |ip: IpAddr| ip.is_unspecified() && ip.is_ipv6() == at.is_ipv6();
+        it.port.host_ip.is_none_or(|ip| ip == at.ip() || is_any(ip))
+    };
+    let Some(publisher) = all.iter().find(is_reached).or(all.first()) else {
+        let text = format!("no service publishes {port}, and no container of host {host} does");
+        let remedy =
+            "to see the published ports, run: networkdb service ls; or on that host: docker ps";
+        return vec![failed(Step::Published, text, None, remedy)];
+    };
+    let name = foreign(&publisher.container);
+    if !is_reached(&publisher) {
+        let addresses = listed(
+            all.iter()
+                .filter_map(|it| Some(it.port.host_ip?.to_string())),
+        );
+        let text = format!("container {name} publishes {port} only on {addresses}");
+        return vec![failed(Step::Published, text, Some(host), OTHER_ADDRESS)];
+    }
+    let text = format!("container {name} on {host} publishes {port}");
+    let published = CheckStep::new(Step::Published, Outcome::Ok, one_line(&text));
+    let connection = match connect(target).await.as_ref().map(failure) {
+        None => CheckStep::new(Step::Port, Outcome::Skipped, ONLY_TCP.to_owned()),
+        Some(None) => accepted(*at),
+        Some(Some(failure)) => {
+            let inner = publisher.port.port;
+            let remedy = format!(
+                "let the container listen on port {inner} of all its addresses; if it does, {ASK_HOST}"
+            );
+            let text = format!("a connection to {at} {failure}");
+            failed(Step::Port, text, Some(host), &remedy)
+        }
+    };
+    vec![published, connection]
+}
+
+/// Opens a test connection. Returns `None` for protocols other than TCP.
+async fn connect(target: &Target) -> Option<Connected> {
+    if target.protocol != Protocol::Tcp {
+        return None;
+    }
+    let attempt = async {
+        let socket = match target.at {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        forgo_second_attempt(&socket)?;
+        socket.connect(target.at).await
+    };
+    Some(match timeout(CONNECT_MAX, attempt).await {
+        Ok(Ok(_)) => Connected::Yes,
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Connected::Refused,
+        Ok(Err(error)) => Connected::Failed(error.to_string()),
+        Err(_) => Connected::Timeout,
+    })
+}
+
+/// Describes how a test connection has failed.
+fn failure(connected: &Connected) -> Option<String> {
+    match connected {
+        Connected::Yes => None,
+        Connected::Refused => Some("is refused".to_owned()),
+        Connected::Timeout => Some("gets no answer".to_owned()),
+        Connected::Failed(error) => Some(format!("fails: {}", foreign(error))),
+    }
+}
+
+fn accepted(at: SocketAddr) -> CheckStep {
+    let text = format!("{at} accepts connections from this host");
+    CheckStep::new(Step::Port, Outcome::Ok, text)
+}
+
+const ONLY_TCP: &str = "connections are tested only for TCP";
+const OTHER_ADDRESS: &str = "use such an address, or publish the port on this one too";
 const ASK_HOST: &str = "for the cause, on that host run: networkdb status";
 
 impl Observed {
@@ -162,11 +227,7 @@ impl Observed {
         if !self.subnets.is_empty() && !self.subnets.iter().any(|it| it.contains(&at.ip())) {
             let subnets = listed(self.subnets.iter().map(IpNet::to_string));
             let text = format!("service {service} publishes {port} only on addresses in {subnets}");
-            return Err(fail(
-                Step::Published,
-                text,
-                "use such an address, or publish the port on this one too",
-            ));
+            return Err(fail(Step::Published, text, OTHER_ADDRESS));
         }
         add(
             Step::Published,
@@ -218,20 +279,13 @@ impl Observed {
                 return Err(Box::new(failed(Step::Port, phrase(obstacle), None, remedy)));
             }
             (None, None) => {
-                let text = "a container listens; connections are tested only for TCP";
-                return Ok(CheckStep::new(
-                    Step::Port,
-                    Outcome::Skipped,
-                    text.to_owned(),
-                ));
+                let text = format!("a container listens; {ONLY_TCP}");
+                return Ok(CheckStep::new(Step::Port, Outcome::Skipped, text));
             }
-            (None, Some(Connected::Yes)) => {
-                let text = format!("{at} accepts connections from this host");
-                return Ok(CheckStep::new(Step::Port, Outcome::Ok, text));
-            }
-            (None, Some(Connected::Refused)) => "is refused".to_owned(),
-            (None, Some(Connected::Timeout)) => "gets no answer".to_owned(),
-            (None, Some(Connected::Failed(error))) => format!("fails: {}", foreign(error)),
+            (None, Some(connected)) => match failure(connected) {
+                Some(failure) => failure,
+                None => return Ok(accepted(*at)),
+            },
         };
         let text = format!(
             "a container listens, but a connection to {at} {text}: a firewall or a tunnel is in the way"

@@ -3,10 +3,11 @@
 use std::cell::LazyCell;
 
 use libnetwork::controller::Endpoint;
+use libnetwork::engine::{ContainerSummary, Reconciler};
 use libnetwork::{Name, engine, store};
 use overlay_sync::model::isolation::Grant;
 
-use crate::api::cluster::{ClusterContainer, ContainerService, Health};
+use crate::api::cluster::{Cluster, ClusterContainer, ContainerService, Health};
 use crate::engines::parse_time;
 use crate::parts::Parts;
 use crate::process::unix_time;
@@ -14,8 +15,8 @@ use crate::process::unix_time;
 /// Largest number of characters of an image's name. A user's Podman can report any text.
 const IMAGE_MAX: usize = 300;
 
-/// Largest number of crashing containers of one engine in a report.
-const CRASHING_MAX: usize = 200;
+/// Largest number of crashing containers of one engine in a report, and of stopped ones.
+const SUMMARIES_MAX: usize = 200;
 
 /// Describes the containers that have endpoints.
 pub(super) fn running(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
@@ -66,25 +67,37 @@ pub(super) fn running(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterConta
 
 /// Describes the containers that keep crashing.
 pub(crate) fn crashing(parts: &Parts) -> Vec<ClusterContainer> {
+    without_endpoints(parts, Reconciler::crashes, Health::Crashing)
+}
+
+/// Describes the containers of services that are stopped.
+pub(super) fn stopped(parts: &Parts) -> Vec<ClusterContainer> {
+    without_endpoints(parts, Reconciler::stopped_replicas, Health::Stopped)
+}
+
+fn without_endpoints(
+    parts: &Parts,
+    list: fn(&Reconciler) -> Vec<ContainerSummary>,
+    health: Health,
+) -> Vec<ClusterContainer> {
     let mut all = Vec::new();
     for (engine, reconciler) in parts.engines() {
-        for crash in reconciler.crashes().into_iter().take(CRASHING_MAX) {
-            let health = Some(Health::Crashing);
-            let services = crash.services.iter().map(|name| ContainerService {
+        for found in list(&reconciler).into_iter().take(SUMMARIES_MAX) {
+            let services = found.services.iter().map(|name| ContainerService {
                 name: name.to_string(),
-                health,
+                health: Some(health),
                 ..ContainerService::default()
             });
             all.push(ClusterContainer {
-                network: crash.network.to_string(),
-                service: crash.services.first().map(ToString::to_string),
+                network: found.network.to_string(),
+                service: found.services.first().map(ToString::to_string),
                 services: services.collect(),
-                image: image_name(&crash.image),
-                exit_code: crash.exit_code,
+                image: image_name(&found.image),
+                exit_code: found.exit_code,
                 engine: Some(engine.clone()),
-                name: crash.name,
-                aliases: crash.aliases,
-                health,
+                name: found.name,
+                aliases: found.aliases,
+                health: Some(health),
                 ..ClusterContainer::default()
             });
         }
@@ -102,6 +115,28 @@ pub(crate) fn complete(container: &ClusterContainer, node: &str) -> ClusterConta
         .min_by_key(|it| *it != Health::Ready)
         .or(container.health);
     container
+}
+
+/// Returns the stopped containers of a cluster without those that it also lists as running or crashing, and without
+/// earlier versions: their services run only other tags.
+pub(super) fn missed(cluster: &Cluster) -> Vec<ClusterContainer> {
+    let is_missed = |stopped: &&ClusterContainer| {
+        let mut listed = cluster.containers.iter().chain(&cluster.crashing);
+        let replicas = cluster.containers.iter();
+        let replicas = replicas
+            .filter(|it| (&it.network, &it.service) == (&stopped.network, &stopped.service));
+        let images = Vec::from_iter(replicas.filter_map(|it| it.image.as_deref().map(tag)));
+        let is_current = images.is_empty()
+            || images.contains(&tag(stopped.image.as_deref().unwrap_or_default()));
+        is_current && !listed.any(|it| it.is_same(stopped))
+    };
+    cluster.stopped.iter().filter(is_missed).cloned().collect()
+}
+
+/// Returns the tag or the digest of an image. The rest of its name differs between engines.
+fn tag(image: &str) -> &str {
+    let name = image.rsplit('/').next().unwrap_or(image);
+    name.split_once(':').map_or("latest", |(_, tag)| tag)
 }
 
 fn of_endpoint(endpoint: &Endpoint, is_isolated: bool) -> ClusterContainer {
@@ -140,5 +175,34 @@ fn word(of_engine: engine::Health) -> Health {
         engine::Health::Paused => Health::Paused,
         engine::Health::Stopping => Health::Stopping,
         engine::Health::Healthy | _ => Health::Healthy,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stopped_container_is_missed_unless_other_hosts_run_only_another_version() {
+        for (running, expected) in [
+            (&[][..], 1),
+            (&["shop:1"], 1),
+            (&["shop:2", "registry:5000/team/shop:1"], 1),
+            (&["shop:2", "shop"], 0),
+        ] {
+            let container = |node: &str, image: &str| ClusterContainer {
+                node: node.to_owned(),
+                image: Some(image.to_owned()),
+                ..ClusterContainer::default()
+            };
+            let mut cluster = Cluster {
+                containers: running.iter().map(|it| container("other", it)).collect(),
+                stopped: vec![container("own", "shop:1")],
+                ..Cluster::default()
+            };
+            assert_eq!(missed(&cluster).len(), expected, "{running:?}");
+            cluster.crashing.clone_from(&cluster.stopped);
+            assert_eq!(missed(&cluster), []);
+        }
     }
 }

@@ -81,6 +81,8 @@ pub(crate) enum Request {
     PortUsers(Vec<PortConfig>, Vec<PortRule>),
     /// Returns the [`published::State`] of a port.
     Published(Protocol, u16),
+    /// Returns the containers that have published a port of the host.
+    Publishers(Protocol, u16),
     /// Succeeds as soon as the kernel forwards none of these ports.
     Closed(Vec<PortConfig>, Vec<PortRule>),
     /// Returns the reasons why the engines of the host cannot create a network.
@@ -203,6 +205,9 @@ impl Rpc {
             }
             Request::Draining => encode(&Ok(self.draining.nodes())),
             Request::Membership(_) => encode::<()>(&Err("a host does not join itself".to_owned())),
+            Request::Publishers(protocol, port) => {
+                encode(&Ok(published::publishers(&self.parts, (protocol, port))))
+            }
             Request::Published(protocol, port) => {
                 encode(&published::observe(&self.parts, (protocol, port)).await)
             }

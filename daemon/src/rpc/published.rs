@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use base::tasks;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use libnetwork::controller::PublishedPort;
+use libnetwork::engine::Container;
 use libnetwork::model::services::{Port, Ports, ServiceDefinition};
 use libnetwork::store::Definitions;
 use overlay_sync::kernel::firewall::open_ports;
@@ -30,6 +32,42 @@ pub(crate) struct State {
     pub(crate) targets: [Option<usize>; 2],
     /// The reason why no container answers on the port.
     pub(crate) obstacle: Option<String>,
+}
+
+/// A container that has published a port of its host, as with `docker run -p`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Publisher {
+    pub(crate) container: String,
+    pub(crate) port: PublishedPort,
+}
+
+/// Returns the running containers of this host that have published a port.
+pub(super) fn publishers(parts: &Parts, number: (Protocol, u16)) -> Vec<Publisher> {
+    let endpoints = parts
+        .controller()
+        .iter()
+        .flat_map(|it| it.endpoints())
+        .collect::<Vec<_>>();
+    let mut all = Vec::from_iter(
+        endpoints
+            .into_iter()
+            .map(|it| (it.name.to_string(), it.ports)),
+    );
+    for engine in parts.engines().values() {
+        let ports = |it: &Container| Some((it.name.clone(), it.host_ports.clone()));
+        all.append(&mut engine.select(ports));
+    }
+    let mut found = Vec::new();
+    for (name, ports) in all {
+        let ports = ports
+            .into_iter()
+            .filter(|it| (it.protocol, it.host_port) == number);
+        found.extend(ports.map(|port| Publisher {
+            container: name.clone(),
+            port,
+        }));
+    }
+    found
 }
 
 /// Returns the service that publishes a port, with one [`Port`] for each subnet on which it is published.

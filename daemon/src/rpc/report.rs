@@ -22,6 +22,7 @@ const FINDINGS_MAX: usize = 1_000;
 pub(crate) struct Report {
     pub(crate) containers: Vec<ClusterContainer>,
     pub(crate) crashing: Vec<ClusterContainer>,
+    pub(crate) stopped: Vec<ClusterContainer>,
     /// The host's local networks that have containers.
     pub(crate) networks: Vec<ClusterNetwork>,
     /// Addresses that the host holds for balancers, stopped containers and other programs, by network.
@@ -101,6 +102,7 @@ impl Rpc {
             notes: monitor.notes().into_iter().take(FINDINGS_MAX).collect(),
             took: now() - start,
             crashing: containers::crashing(parts),
+            stopped: containers::stopped(parts),
             containers,
         })
     }

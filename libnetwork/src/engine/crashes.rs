@@ -48,10 +48,10 @@ pub struct Exit {
     pub code: Option<i64>,
 }
 
-/// A container that keeps crashing, in one network of the cluster.
+/// A container in one network of the cluster, described without its endpoint.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
-pub struct Crash {
+pub struct ContainerSummary {
     /// The name of the container.
     pub name: String,
     /// Its further names in the network.
@@ -84,7 +84,7 @@ pub(super) struct Crashes {
     /// By [`replica_name`].
     replicas: BTreeMap<String, Replica>,
     /// The result of the last snapshot.
-    pub(super) found: Vec<Crash>,
+    pub(super) found: Vec<ContainerSummary>,
     /// The loops in the last snapshot, by [`replica_name`].
     pub(super) loops: BTreeMap<String, Loop>,
     /// The loops of the agent before, whose containers this agent has not seen yet.
@@ -120,7 +120,7 @@ struct Replica {
     /// True until the first crash that this agent sees of an inherited loop. `crashed` is not exact until then.
     is_inherited: bool,
     /// The last crash, for each network.
-    crashes: Vec<Crash>,
+    crashes: Vec<ContainerSummary>,
 }
 
 impl Crashes {
@@ -247,10 +247,11 @@ impl Crashes {
                     (name.clone(), found)
                 }));
                 // With the name of the running container, commands count the replica once.
-                self.found.extend(replica.crashes.iter().map(|it| Crash {
-                    name: current.map_or(name, |it| &it.name).clone(),
-                    ..it.clone()
-                }));
+                self.found
+                    .extend(replica.crashes.iter().map(|it| ContainerSummary {
+                        name: current.map_or(name, |it| &it.name).clone(),
+                        ..it.clone()
+                    }));
             }
         }
     }
@@ -332,13 +333,13 @@ fn replica_name(container: &Container) -> &str {
     parts.map_or(&container.name, |(slot, _)| slot)
 }
 
-/// Describes a crash in each network of the cluster that the container is in.
-fn describe(
+/// Describes a container in each network of the cluster that it is in.
+pub(super) fn describe(
     container: &Container,
     exit_code: Option<i64>,
     snapshot: &Snapshot,
     plan: &Plan,
-) -> Vec<Crash> {
+) -> Vec<ContainerSummary> {
     let services = service_names(container);
     // A restart policy can also repeat a job.
     if services.is_empty() && exit_code == Some(0) {
@@ -347,7 +348,7 @@ fn describe(
     let networks = plan.group(container).attachments.iter();
     let networks =
         networks.filter_map(|it| Some((plan.bound.get(&snapshot.network_of(it)?.id)?, &it.names)));
-    Vec::from_iter(networks.map(|(network, names)| Crash {
+    Vec::from_iter(networks.map(|(network, names)| ContainerSummary {
         aliases: names.clone(),
         name: replica_name(container).to_owned(),
         image: container.details.image.clone(),
@@ -358,8 +359,8 @@ fn describe(
 }
 
 /// Adds the report of one container. `target` selects it in commands, and is empty if it is replaced after each crash.
-fn report(crashes: &[Crash], engine: &str, target: &str, plan: &mut Plan) {
-    let Some(crash @ Crash { name, .. }) = crashes.first() else {
+fn report(crashes: &[ContainerSummary], engine: &str, target: &str, plan: &mut Plan) {
+    let Some(crash @ ContainerSummary { name, .. }) = crashes.first() else {
         return;
     };
     let code = crash

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use super::Reconciler;
-use super::crashes::{Crash, Crashes, LONG_RUN, Loop};
+use super::crashes::{ContainerSummary, Crashes, LONG_RUN, Loop};
 use crate::Controller;
 
 /// Interval at which a loop that lasts is stored again.
@@ -37,7 +37,7 @@ impl Reconciler {
     /// Returns the containers that keep crashing.
     #[doc(hidden)]
     #[must_use]
-    pub fn crashes(&self) -> Vec<Crash> {
+    pub fn crashes(&self) -> Vec<ContainerSummary> {
         self.state().crashes.found.clone()
     }
 

@@ -34,13 +34,13 @@ mod reconciler;
 mod requests;
 mod restrictions;
 mod snapshot;
+mod stopped;
 
 use std::fmt;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
 
-#[doc(hidden)]
 #[doc(hidden)]
 pub use self::claims::SECOND_DATA;
 #[doc(hidden)]
@@ -52,7 +52,7 @@ pub use self::snapshot::{
 };
 #[doc(hidden)]
 pub use self::{
-    crashes::{Crash, Exit},
+    crashes::{ContainerSummary, Exit},
     snapshot::{Details, Placeholder, Restarts, SwarmService},
 };
 use crate::NetworkDefinition;

@@ -90,6 +90,7 @@ pub(super) struct State {
     pub(super) pools: Option<BTreeMap<IpNet, Pool>>,
     schedule: Schedule<Step>,
     pub(super) crashes: Crashes,
+    pub(super) stopped: Vec<super::ContainerSummary>,
     /// Number of full readings that callers have asked for.
     asked: u64,
     /// Set while the engine does not answer: the start time of the first failed reading, and the last error.
@@ -330,6 +331,7 @@ impl Reconciler {
             crashes.note(&exit, &snapshot, &state.containers, &plan, now);
         }
         crashes.update(engine, &snapshot, &mut plan, now);
+        state.stopped = super::stopped::replicas(&snapshot, &plan);
         if let Some(rights) = &rights {
             rights.restrict(&mut plan, ignored);
         }

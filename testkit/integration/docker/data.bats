@@ -160,3 +160,17 @@ has_addresses() {
     launch 1 ledger later "${ledger[@]}"
     eventually fails_with 'has a container on host1' at 2 networkdb engine move later --dry-run
 }
+
+@test "the database is restored after all hosts are lost, by following the messages" {
+    for host in 1 2 3; do at $host networkdb down; done
+    for host in 2 3; do on_switch "ip link set p$host down"; done
+    at 3 tar -C /var/lib/docker/volumes/shop_data/_data -c rows | at 1 tar -C /var/lib/docker/volumes/shop_data/_data -x
+    saved=$(rows 1 3)
+    # Host 1 stands for a new machine that has got the backup of its state directory.
+    at 1 networkdb up 3>&-
+    refused 1 'will not return' db
+    eventually --within 90 at 1 sh -c "$STEP"
+    shop 1 up -d
+    gets_rows 1 1
+    (($(rows 1 3) == saved && saved > 0))
+}

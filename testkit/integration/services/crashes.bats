@@ -50,6 +50,9 @@ shows() {
     launch 1 docker stopped "$(server stopped)" --label networkdb.service=web
     eventually is_listed web 2/2 in_system 2
     in_system 1 docker stop stopped
+    eventually is_listed web 1/2 in_system 2
+    shows 'stopped on host1, stopped$' service inspect web
+    in_system 1 docker rm stopped
     eventually is_listed web 1/1 in_system 2
     in_system 1 networkdb status --all
     shows '^steady +host1 .* web +ready +docker +[0-9]+ s +box$' ps --wide
@@ -67,7 +70,7 @@ shows() {
     in_system 1 docker stop fast
     eventually in_system 2 podman stop slow
     eventually in_system 1 networkdb status --all
-    is_listed web 1/1 in_system 1
+    eventually is_listed web 1/3 in_system 1
     prints_no CRASHING in_system 1 networkdb service ls
 }
 

@@ -55,7 +55,7 @@ pid_of() {
     at 2 docker stop web1 adm1
     at 2 docker rm adm1
     eventually prints_no '^adm' at 1 networkdb service ls
-    is_listed web 0/0 at 1
+    is_listed web 0/1 at 1
     gives refused at 1 docker exec client /usr/bin/python3 /field.py ask tcp 0.0.0.0 "$vip" 80
     at 1 networkdb status | grep '^note: service web'
     at 2 docker rm web1
@@ -63,6 +63,17 @@ pid_of() {
     in_docker 2 adm1 adm --network app --label networkdb.service=adm
     in_docker 2 web1 web "${WEB[@]}"
     eventually gives 'web *' at 1 docker exec client /usr/bin/python3 /field.py ask tcp 0.0.0.0 "$vip" 80
+}
+
+@test "check follows a port of docker run -p" {
+    in_docker 2 solo solo --network app --publish 9090:80 --publish 9091:81 --publish 127.0.0.1:9092:80
+    in_docker 2 bridged bridged --publish 9093:80
+    eventually at 1 networkdb check host2:9090
+    at 1 networkdb check host2:9090 | grep 'container solo on host2 publishes port 9090/tcp'
+    eventually at 1 networkdb check host2:9093
+    fails_with 'let the container listen on port 81' at 1 networkdb check host2:9091
+    fails_with 'publishes port 9092/tcp only on 127.0.0.1' at 1 networkdb check host2:9092
+    fails_with 'no container of host host3 does' at 1 networkdb check host3:9090
 }
 
 @test "a connection lasts as long as its container, whatever networks that joins" {

@@ -105,6 +105,7 @@ pub(super) fn cluster(
             cluster
                 .crashing
                 .extend(report.crashing.iter().map(complete));
+            cluster.stopped.extend(report.stopped.iter().map(complete));
         }
     }
     let order = |it: &ClusterContainer| {
@@ -114,6 +115,8 @@ pub(super) fn cluster(
     };
     cluster.containers.sort_by_cached_key(order);
     cluster.crashing.sort_by_cached_key(order);
+    cluster.stopped = containers::missed(&cluster);
+    cluster.stopped.sort_by_cached_key(order);
     cluster.services = services.iter().map(service).collect();
     cluster.services.sort_by_cached_key(|it| natural(&it.name));
     cluster.networks = all_networks(&cluster, &answers, networks, (directory, held));

@@ -147,6 +147,7 @@ fn contradiction_or_key_without_meaning_is_an_error() {
         ("deploy: {replicas: 2}", "`replicas`"),
         ("alias: 7", "alias: [www]"),
         ("ports: [{target: 80}]", "`published` is missing"),
+        ("ports: [{published: 0, target: 80}]", "0:80"),
         (
             "ports: [{published: 80, target: 80, mode: host}]",
             "must be ingress",
