@@ -557,7 +557,7 @@ fn device_is_read_as_it_was_set_and_wrong_requests_are_refused() {
     ));
     let expected = format!(
         "private_key={}\nlisten_port=4788\n{peer}\nendpoint=[fd00::1]:7\npersistent_keepalive_interval=0\n\
-         last_handshake_time_sec=1\ntx_bytes=324\nrx_bytes=92\nallowed_ip=fd00::/64\nerrno=0\n\n",
+         allowed_ip=fd00::/64\nlast_handshake_time_sec=1\ntx_bytes=324\nrx_bytes=92\nerrno=0\n\n",
         "01".repeat(32)
     );
     assert_eq!(ask("get=1\n\n"), expected);

@@ -629,7 +629,7 @@ impl Rig {
     }
 
     async fn start(&mut self, name: &str) {
-        let db = self.cluster.start(name).await;
+        let db = self.cluster.start_agent(name).await;
         db.network("net").await.unwrap();
         self.watch(name, db.into_node()).await;
     }
@@ -723,12 +723,12 @@ async fn host_that_is_down_is_found_until_it_returns() {
 #[tokio::test(start_paused = true)]
 async fn only_a_host_whose_record_lacks_a_capability_is_told_to_upgrade() {
     let mut rig = Rig::new(2);
-    let db = rig.cluster.start("new").await.into_node();
+    let db = rig.cluster.start_agent("new").await.into_node();
     rig.watch("new", db.clone()).await;
     tokio::spawn(Definitions::open(&db).await.unwrap().maintain());
 
     // Without `maintain` it publishes no record.
-    let db = rig.cluster.start("other").await.into_node();
+    let db = rig.cluster.start_agent("other").await.into_node();
     let other = Definitions::open(&db).await.unwrap();
     other.network_store.all().await.unwrap();
     assert_eq!(rig.findings(90).await, []);

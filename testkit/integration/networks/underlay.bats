@@ -140,10 +140,10 @@ subnet() {
 
     set_mtu 2 9000
     set_mtu 3 9000
-    eventually sh -c "testkit hosts exec $HOSTS 1 -- sh -c 'networkdb network update app --mtu 0; networkdb network inspect app' | grep 'MTU: *8890'"
-    eventually has_mtu three eth0 8890
+    eventually sh -c "testkit hosts exec $HOSTS 1 -- sh -c 'networkdb network update app --mtu 0; networkdb network inspect app' | grep 'MTU: *8878'"
+    eventually has_mtu three eth0 8878
     eventually has_mtu three eth1 1500
-    eventually inside one ping -c 1 -W 1 -M 'do' -s 8862 "$three"
+    eventually inside one ping -c 1 -W 1 -M 'do' -s 8850 "$three"
     eventually on 3 networkdb status
 }
 
@@ -154,7 +154,7 @@ subnet() {
     on 1 networkdb network create app
     one=$(attach 1 app one)
     attach 2 app two
-    has_mtu one eth0 1370
+    has_mtu one eth0 1358
     ip -n "tk-$HOSTS-sw" link set p2 mtu 1400
     await_remedy 'large-packets-lost' on 1
     on 1 sh -c "$REMEDY"
