@@ -2,7 +2,7 @@
 
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
-use networkdb::{BoxError, Db, Mirror};
+use networkdb::{Db, Mirror};
 use serde::{Deserialize, Serialize};
 
 /// Share of the users that have a feature.
@@ -16,23 +16,20 @@ struct Flags(Mirror<Rollout>);
 impl Flags {
     /// Returns true if a feature is on for a user. Reads memory only, so it can be called for each request.
     fn is_on(&self, feature: &str, user: u64) -> bool {
-        let flags = self.0.current();
-        let rollout = flags.get(feature).map_or(0, |flag| flag.value.percent);
+        let rollout = self.0.get(feature).map_or(0, |flag| flag.value.percent);
         user % 100 < rollout
     }
 }
 
 #[tokio::main]
-async fn main() -> Result<(), BoxError> {
+async fn main() -> networkdb::Result<()> {
     let admin = Db::builder().start().await?;
-    let settings = admin.network("app").await?;
     // The flags remain when the instance that has set them stops.
-    let settings = settings.lasting_table::<Rollout>("flags")?;
+    let settings = admin.lasting_table::<Rollout>("flags").await?;
     settings.put("dark-mode", &Rollout { percent: 10 }).await?;
 
     let shop = Db::builder().seeds([admin.addr()]).start().await?;
-    let flags = shop.network("app").await?;
-    let flags = flags.table::<Rollout>("flags")?;
+    let flags = shop.table::<Rollout>("flags").await?;
     let mut flags = Flags(flags.mirror("").await?);
     println!("user 42 has dark mode: {}", flags.is_on("dark-mode", 42));
 

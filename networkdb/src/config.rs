@@ -128,6 +128,10 @@ pub struct Config {
     /// The storage of lasting entries that the node announces. A node that starts corrects this by whether it has a
     /// disk. Default [`Storage::Memory`].
     pub storage: Storage,
+    /// True for the node of a program, whose ordinary owned entries end with its run. Default false.
+    pub is_program: bool,
+    /// True if the node founds its cluster when no seed has answered. Default false.
+    pub may_found_alone: bool,
     /// Rules that are switched off. Only the simulator sets this, to show what breaks without each rule. Default none.
     #[cfg(feature = "simulation")]
     pub disabled_rules: Vec<Rule>,
@@ -334,6 +338,8 @@ impl Config {
             networks_max: 16 << 10,
             nodes_max: 16 << 10,
             storage: Storage::Memory,
+            is_program: false,
+            may_found_alone: false,
             #[cfg(feature = "simulation")]
             disabled_rules: Vec::new(),
         }

@@ -87,6 +87,12 @@ macro_rules! name {
             }
         }
 
+        impl AsRef<str> for $type {
+            fn as_ref(&self) -> &str {
+                &self.0
+            }
+        }
+
         impl TryFrom<String> for $type {
             type Error = NameError;
 
@@ -126,6 +132,18 @@ name!(
     Key,
     "key"
 );
+
+impl PartialEq<str> for Key {
+    fn eq(&self, other: &str) -> bool {
+        self.as_str() == other
+    }
+}
+
+impl PartialEq<&str> for Key {
+    fn eq(&self, other: &&str) -> bool {
+        self.as_str() == *other
+    }
+}
 
 /// Time of a Lamport clock.
 #[derive(
@@ -175,8 +193,10 @@ impl fmt::Display for NodeTag {
 /// Identifies a node: its name and the tag of its key. Displayed as the name.
 ///
 /// Only the holder of the key can sign records for the node. A node without a state directory gets a new key at each
-/// start, and is then a different node.
-#[derive(Clone, Eq, Hash, Ord, PartialEq, PartialOrd)]
+/// start, and is then a different node. The debug output and the serialized form have both parts, as in
+/// `web-0#5f0e3a9c41d27b86`.
+#[derive(Clone, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct NodeId {
     name: NodeName,
     tag: NodeTag,
@@ -219,6 +239,26 @@ impl fmt::Display for NodeId {
 impl fmt::Debug for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}#{}", self.name, self.tag)
+    }
+}
+
+impl From<NodeId> for String {
+    fn from(id: NodeId) -> Self {
+        format!("{}#{:016x}", id.name, id.tag.0)
+    }
+}
+
+impl TryFrom<String> for NodeId {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let id = text.rsplit_once('#').and_then(|(name, tag)| {
+            let tag = u64::from_str_radix(tag, 16)
+                .ok()
+                .filter(|_| tag.len() == 16)?;
+            Some(Self::new(NodeName::new(name).ok()?, NodeTag(tag)))
+        });
+        id.ok_or_else(|| format!("{text:?} is no node id, which is a name, `#` and 16 hex digits"))
     }
 }
 

@@ -5,17 +5,16 @@
 //! entries disappear from all others, so a registry of live instances needs no leases and no health checks.
 //!
 //! ```
-//! use networkdb::{BoxError, Db};
+//! use networkdb::Db;
 //!
 //! #[tokio::main]
-//! async fn main() -> Result<(), BoxError> {
+//! async fn main() -> networkdb::Result<()> {
 //!     let first = Db::builder().start().await?;
 //!     let second = Db::builder().seeds([first.addr()]).start().await?;
 //!
-//!     let flags = first.network("app").await?.table::<bool>("flags")?;
-//!     flags.put("dark-mode", &true).await?;
+//!     first.table::<bool>("flags").await?.put("dark-mode", &true).await?;
 //!
-//!     let flags = second.network("app").await?.table::<bool>("flags")?;
+//!     let flags = second.table::<bool>("flags").await?;
 //!     println!("{:?}", flags.get("dark-mode")?.map(|flag| flag.value));
 //! #   assert!(flags.get("dark-mode")?.is_some_and(|flag| flag.value));
 //!     Ok(())
@@ -32,17 +31,20 @@
 //! * **large data**: each node holds everything. Values have at most 64 KiB.
 //!
 //! # Owned and lasting entries
-//! [`Network::table`] writes *owned* entries, which end with their node. [`Network::lasting_table`] writes *lasting* ones,
+//! [`Db::table`] writes *owned* entries, which end with the run of their node. [`Db::lasting_table`] writes *lasting* ones,
 //! which stay until they are deleted. Both read all entries of the table, also those that the agents' HTTP API and
 //! commands have written.
 //!
-//! # Restarts
+//! # Starts and stops
+//! A new node has no tables until it has reached one of its [seeds](Builder::seeds), so [`Db::table`] waits for that.
+//! [`Db::readiness`] answers a probe. Call [`Db::close`] before the program exits: it hands the last writes over.
+//!
 //! A node without a state directory leaves the cluster when it stops. With a state directory ([`Builder::state_dir`])
-//! it is the same node after a restart, and its entries become visible again. [`Db::leave`] removes a node for good.
+//! it is the same node after a restart. Its owned entries end with its run in both cases. [`Db::leave`] removes a node for good.
 //!
 //! # How to use it
-//! * [`Db`] is the node. [`Db::builder`] has its settings.
-//! * [`Network`] is a group of nodes that share tables. [`Db::network`] joins it and waits until the copy is complete.
+//! * [`Db`] is the node. [`Db::builder`] has its settings, and [`Db::table`] opens a table. All errors convert into [`Error`].
+//! * [`Network`] is a group of nodes that share tables, for clusters in which not all nodes need all tables.
 //! * [`Table`] reads and writes typed entries, as JSON or in the encoding of a [`Codec`].
 //! * [`Written`] waits until other nodes have a write, and counts them.
 //! * [`Watch`] reports every change of a table. [`Mirror`] is a decoded copy that follows the changes.
@@ -60,7 +62,7 @@
 //! * [`Db::remove_member`] removes a node that will not return.
 //! * The crate `diagnostic` of the repository serves a node over HTTP, with metrics for Prometheus and a web page.
 //!
-//! The folder `examples` has a service registry, feature flags, presence, cache invalidation, work sharding and a counter, each in
+//! The folder `examples` has a service registry, feature flags, presence, cache invalidation, a hash ring and a counter, each in
 //! less than a hundred lines.
 //!
 //! In the repository, `docs/internals/protocol.md` states the rules of the protocol, and `docs/internals/architecture.md` shows the
@@ -94,17 +96,17 @@ mod wire;
 
 #[cfg(feature = "node")]
 pub use db::{
-    BoxError, Builder, Change, Codec, Db, Entry, Member, MemberChange, MemberState, MemberWatch,
-    Metrics, Mirror, Network, Preset, Raw, ReadError, SetKeysError, Snapshot, Table, Watch,
-    Written,
+    AsValue, BoxError, Builder, Change, Codec, Db, Entry, Error, Member, MemberChange, MemberState,
+    MemberWatch, Metrics, Mirror, Network, Preset, Raw, ReadError, Result, SetKeysError, Snapshot,
+    Table, Watch, Written,
 };
-pub use engine::{NetworkError, Removal, RemovalError, SeenError, WriteError};
+pub use engine::{NetworkError, NotReady, Removal, RemovalError, SeenError, WriteError};
 pub use id::{Key, NameError, NetworkId, NodeId, NodeName, TableName, TableOptions, VersionTag};
 pub use keyring::{GossipKey, KeyFileError, Keyring};
 #[cfg(feature = "test-util")]
 pub use node::test;
 #[cfg(feature = "node")]
-pub use node::{Closed, StartError, StopReason};
+pub use node::{CloseError, Closed, StartError, StopReason};
 
 /// Makes the example of the README a test.
 #[cfg(doctest)]

@@ -304,7 +304,7 @@ mod tests {
     /// Returns the addresses of containers that each end before the next one starts.
     async fn addresses_in_turn(name: &str) -> Vec<String> {
         let cluster = Cluster::new(1);
-        let db = cluster.start("a").await.into_node();
+        let db = cluster.start_agent("a").await.into_node();
         let networks = LocalNetworks::open(&db).await.unwrap();
         let network = Network {
             id: NetworkId::new("id").unwrap(),

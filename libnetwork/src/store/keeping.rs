@@ -281,7 +281,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn host_stays_attached_for_an_entry_that_it_has_set_aside() {
         let cluster = Cluster::new(1);
-        let node = cluster.start("a").await.into_node();
+        let node = cluster.start_agent("a").await.into_node();
         let definitions = Definitions::open(&node).await.unwrap();
         let network = NetworkId::new("shop").unwrap();
         node.join_network(&network).await.unwrap();
@@ -303,7 +303,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_host_stays_for_a_delete_and_for_an_entry_that_it_owns() {
         let cluster = Cluster::new(1);
-        let db = cluster.start("a").await;
+        let db = cluster.start_agent("a").await;
         let node = db.clone().into_node();
         let store = Definitions::open(&node).await.unwrap().network_store;
         for name in ["deleted", "owned"] {

@@ -36,7 +36,7 @@ impl Host {
             protocol,
             ..NodeConfig::default()
         };
-        Self::of(cluster.start_with(name, config).await?).await
+        Self::of(cluster.start_node(name, config).await?).await
     }
 
     async fn restart(cluster: &Cluster, name: &str) -> Result<Self> {
@@ -323,7 +323,7 @@ async fn host_is_silent_until_the_cause_ends() -> Result<()> {
     let cluster = Cluster::new(1);
     let [a, _b] = pair(&cluster).await?;
     // A node without the rules for definitions answers no request for consent.
-    let c = cluster.start("c").await.into_node();
+    let c = cluster.start_agent("c").await.into_node();
     c.join_network(&CLUSTER.parse()?).await?;
     sleep(SETTLED).await;
     ensure!(a.create_network("blocked").await.is_err());

@@ -120,8 +120,8 @@ impl Host {
 /// Starts the hosts `a` and `b`, and creates the network.
 async fn pair(seed: u64, subnet: &str, options: &NetworkOptions) -> Result<(Cluster, Host, Host)> {
     let cluster = Cluster::new(seed);
-    let a = Host::new(cluster.start("a").await).await?;
-    let b = Host::new(cluster.start("b").await).await?;
+    let a = Host::new(cluster.start_agent("a").await).await?;
+    let b = Host::new(cluster.start_agent("b").await).await?;
     a.create(subnet, options).await?;
     Ok((cluster, a, b))
 }
@@ -356,7 +356,7 @@ async fn service_that_got_the_address_of_a_container_during_a_partition_moves() 
 #[tokio::test(start_paused = true)]
 async fn host_without_a_record_keeps_no_address_from_being_used() -> Result<()> {
     let (cluster, a, _b) = plain(11, "172.28.0.0/27").await?;
-    let _new = Host::unknown(cluster.start("new").await).await?;
+    let _new = Host::unknown(cluster.start_agent("new").await).await?;
     assert_eq!(a.unknown_hosts().await?, ["new"]);
     assert_eq!(a.run("x", Some("172.28.0.30")).await?, "172.28.0.30");
     assert_eq!(a.service("web", Some("172.28.0.7")).await?, "172.28.0.7");
@@ -366,7 +366,7 @@ async fn host_without_a_record_keeps_no_address_from_being_used() -> Result<()> 
 #[tokio::test(start_paused = true)]
 async fn only_isolation_waits_for_a_host_without_a_record() -> Result<()> {
     let (cluster, a, _b) = plain(11, "172.28.0.0/24").await?;
-    let new = Host::unknown(cluster.start("new").await).await?;
+    let new = Host::unknown(cluster.start_agent("new").await).await?;
     let update = async |option| {
         let edit = |network: &mut NetworkDefinition, _: &Hosts| {
             assert_eq!(network.options.read_feature(option, "true"), Ok(true));
@@ -397,10 +397,10 @@ async fn only_isolation_waits_for_a_host_without_a_record() -> Result<()> {
 #[tokio::test(start_paused = true)]
 async fn failed_host_counts_with_its_version_until_it_is_removed() -> Result<()> {
     let (cluster, a, b) = plain(12, "172.28.0.0/24").await?;
-    let new = Host::unknown(cluster.start("new").await).await?;
+    let new = Host::unknown(cluster.start_agent("new").await).await?;
     new.run("x", None).await?;
     // A program that uses only the database is no host.
-    let _database = cluster.start("database").await;
+    let _database = cluster.start_agent("database").await;
     // Only then does a host without a record have a profile.
     sleep(WRITTEN + Duration::from_secs(20)).await;
     for name in ["b", "new"] {
@@ -464,8 +464,8 @@ async fn host_that_has_lost_its_state_takes_its_addresses_again() -> Result<()> 
             };
             let b = match loss {
                 "old backup" => Host::new(cluster.restore("b", backup).await).await?,
-                "new key" => Host::new(cluster.start("b").await).await?,
-                _ => Host::new(cluster.start_with("b", config).await?).await?,
+                "new key" => Host::new(cluster.start_agent("b").await).await?,
+                _ => Host::new(cluster.start_node("b", config).await?).await?,
             };
             for ip in &ips {
                 let taken = timeout(DETECTION, b.run(ip, Some(ip))).await;
@@ -503,7 +503,7 @@ async fn restored_backup_defines_a_removed_network_again_only_if_the_host_stays(
 async fn small_node() -> Result<(Cluster, Node)> {
     let (cluster, mut config) = (Cluster::new(40), NodeConfig::default());
     config.protocol.entries_max = 200;
-    let db = cluster.start_with("a", config).await?;
+    let db = cluster.start_node("a", config).await?;
     Ok((cluster, db))
 }
 

@@ -32,7 +32,10 @@ async fn create(host: &Definitions, ports: &str, is_from_labels: bool) -> Result
 async fn command_wins_over_a_label_and_yields_to_a_later_one_of_an_old_agent() -> Result<()> {
     for (seed, commander) in [(1, 0), (2, 1), (3, 0), (4, 1)] {
         let cluster = Cluster::new(seed);
-        let dbs = [cluster.start("a").await, cluster.start("b").await];
+        let dbs = [
+            cluster.start_agent("a").await,
+            cluster.start_agent("b").await,
+        ];
         let hosts = [open(&dbs[0]).await?, open(&dbs[1]).await?];
         let app = NetworkDraft::new("app".to_owned().try_into()?, None, None);
         hosts[0].network_store.create(&app, Run::Real).await?;

@@ -27,7 +27,7 @@ struct Host {
 
 impl Host {
     async fn start(cluster: &Cluster, name: &str) -> Result<Self> {
-        Self::of(cluster.start(name).await).await
+        Self::of(cluster.start_agent(name).await).await
     }
 
     async fn of(db: Db) -> Result<Self> {

@@ -38,7 +38,7 @@ impl World {
         let (cluster, hosts) = (Cluster::new(seed), BTreeMap::new());
         let mut world = Self { cluster, hosts };
         for name in NAMES {
-            world.cluster.start(name).await;
+            world.cluster.start_agent(name).await;
             world.cluster.crash(name).await;
         }
         world.install(0, None).await;
@@ -71,7 +71,7 @@ impl World {
             join: vec![self.cluster.addr(NAMES[seed.unwrap_or(host)]).to_string()],
             ..NodeConfig::default()
         };
-        self.cluster.start_with(NAMES[host], config).await.unwrap()
+        self.cluster.start_node(NAMES[host], config).await.unwrap()
     }
 
     async fn restart(&mut self, host: usize) {

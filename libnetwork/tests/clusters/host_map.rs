@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 const MINUTE: Duration = Duration::from_secs(60);
 
 async fn start(cluster: &Cluster, name: &str) -> Definitions {
-    let definitions = Definitions::open(&cluster.start(name).await.into_node())
+    let definitions = Definitions::open(&cluster.start_agent(name).await.into_node())
         .await
         .expect("the node runs");
     tokio::spawn(definitions.clone().maintain());

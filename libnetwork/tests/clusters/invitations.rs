@@ -120,7 +120,7 @@ impl World {
             ..NodeConfig::default()
         };
         let node = cluster
-            .start_with("issuer", config(keyring.clone()))
+            .start_node("issuer", config(keyring.clone()))
             .await
             .unwrap();
         let issuer = serve(&node, &disk).await;
@@ -130,7 +130,7 @@ impl World {
             join: vec![cluster.addr("stranger").to_string()],
             ..config(Keyring::new(guest.key.clone()))
         };
-        let stranger = cluster.start_with("stranger", alone).await.unwrap();
+        let stranger = cluster.start_node("stranger", alone).await.unwrap();
         Self {
             cluster,
             disk,

@@ -105,7 +105,7 @@ impl Host {
 }
 
 async fn start(cluster: &Cluster, name: &str, subnets: Subnets) -> Host {
-    Host::new(cluster.start(name).await, subnets).await
+    Host::new(cluster.start_agent(name).await, subnets).await
 }
 
 fn taken(result: Result<IpAddr, AssignError>) -> bool {
@@ -185,7 +185,7 @@ async fn network_and_block_take_three_round_trips_at_most() {
             join: first.into_iter().collect(),
             ..NodeConfig::default()
         };
-        let db = cluster.start_with(&format!("n{number}"), config).await;
+        let db = cluster.start_node(&format!("n{number}"), config).await;
         let db = db.unwrap();
         let definitions = Definitions::open(&db).await.unwrap();
         hosts.push((

@@ -77,6 +77,7 @@ impl Builder {
             node: NodeConfig {
                 protocol: Config {
                     memory_max: usize::try_from(memory_max).unwrap_or(usize::MAX),
+                    is_program: true,
                     ..Config::default()
                 },
                 bind: SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0),
@@ -92,9 +93,20 @@ impl Builder {
     /// node learns the other members from it. The list may contain this node, so all nodes can use the same list.
     ///
     /// A seed without a port is tried at the port of [`Builder::advertise_port`] or else of [`Builder::bind`], and then at
-    /// 7946.
+    /// 7946. Names are looked up again and again, and may have no addresses yet.
+    ///
+    /// The node is not [ready](Db::readiness) until it has reached a node that has the tables. It founds a new cluster
+    /// only if the seeds name no other node, if those that answer have no tables either, or with [`Builder::new_cluster`].
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: ToString>) -> Self {
         self.node.join = seeds.into_iter().map(|seed| seed.to_string()).collect();
+        self
+    }
+
+    /// Lets the node found a cluster if none of its seeds answers. Use it for the first start of a first node.
+    ///
+    /// If the other nodes were only cut off, this node takes their tables for empty until it reaches them.
+    pub fn new_cluster(mut self) -> Self {
+        self.node.protocol.may_found_alone = true;
         self
     }
 
@@ -106,7 +118,7 @@ impl Builder {
     }
 
     /// Lets [`Builder::start`] return before a seed has answered. The node then tries the seeds in the background.
-    /// Until a seed answers, the tables contain only the entries of this node.
+    /// Until a seed answers, [`Db::table`] and [`Db::network`] wait.
     pub fn join_in_background(mut self) -> Self {
         self.joins_in_background = true;
         self
@@ -141,11 +153,11 @@ impl Builder {
     }
 
     /// Sets the directory that keeps the identity of the node. A node that stops or crashes then resumes at its next
-    /// start, and its entries become visible again. The other nodes keep these entries for a day.
+    /// start. The entries that it owns still end with its run, unless they are [stored](crate::TableOptions::stored).
     ///
     /// The node remembers other members, and finds them at its next start also without seeds.
     ///
-    /// With the feature `disk`, the directory also holds the node's own entries and all [lasting
+    /// With the feature `disk`, the directory also holds all stored and [lasting
     /// entries](super::Network::lasting_table). These entries survive even if all nodes are stopped.
     pub fn state_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.node.state_dir = Some(dir.into());
@@ -181,6 +193,8 @@ impl Builder {
         self.node.protocol = Config {
             cluster: self.node.protocol.cluster,
             memory_max: self.node.protocol.memory_max,
+            is_program: true,
+            may_found_alone: self.node.protocol.may_found_alone,
             ..timing
         };
         self
@@ -207,30 +221,37 @@ impl Builder {
 
     /// Starts the node. Returns when a seed has answered, if there are seeds.
     ///
-    /// If the node itself is among the seeds, it starts a new cluster as soon as all other seeds have refused the
-    /// connection, or after the [timeout](Builder::join_timeout). It keeps trying them, and the clusters merge when one
-    /// answers.
+    /// Silent seeds are an error after the [timeout](Builder::join_timeout), except if the node itself is among them, if
+    /// their names have no addresses yet, or if the node is [ready](Db::readiness) without them. It then keeps trying.
     pub async fn start(self) -> Result<Db, StartError> {
         self.start_boxed().await
+    }
+
+    pub(crate) fn into_config(self) -> Result<NodeConfig, StartError> {
+        let node_id = self.node_id.map(NodeName::new).transpose()?;
+        Ok(NodeConfig {
+            node_id,
+            ..self.node
+        })
     }
 
     /// Starts the node. The future is boxed, so that it is compiled once in this crate, instead of in each program that
     /// starts a node.
     fn start_boxed(self) -> Pin<Box<dyn Future<Output = Result<Db, StartError>> + Send>> {
         Box::pin(async move {
-            let mut config = self.node;
-            config.node_id = self.node_id.map(NodeName::new).transpose()?;
+            let (in_background, join_timeout) = (self.joins_in_background, self.join_timeout);
+            let config = self.into_config()?;
             let seeds = config.join.clone();
             let node = Node::start(config).await?;
-            if !self.joins_in_background && !seeds.is_empty() {
-                join(&node, &seeds, self.join_timeout).await?;
+            if !in_background && !seeds.is_empty() {
+                join(&node, &seeds, join_timeout).await?;
             }
             Ok(Db { node })
         })
     }
 }
 
-/// Waits until another member is known, or until this node may start the cluster.
+/// Waits until another member is known, or until silent seeds are no error.
 async fn join(node: &Node, seeds: &[String], limit: Option<Duration>) -> Result<(), StartError> {
     let mut reason = "no answer".to_owned();
     let answered = Arc::new(Notify::new());
@@ -243,7 +264,7 @@ async fn join(node: &Node, seeds: &[String], limit: Option<Duration>) -> Result<
             };
             if let Err(error) = joined {
                 reason = error.to_string();
-                if is_seed(node, seeds).await {
+                if may_go_on(node, seeds).await {
                     return;
                 }
             }
@@ -256,7 +277,7 @@ async fn join(node: &Node, seeds: &[String], limit: Option<Duration>) -> Result<
         let waited = sleep(limit.unwrap_or(SEED_JOIN_TIMEOUT));
         let is_seed = is_seed(node, seeds).await;
         waited.await;
-        is_seed
+        is_seed || node.readiness(None).is_ok()
     };
     let joined = async {
         tokio::select! {
@@ -265,27 +286,42 @@ async fn join(node: &Node, seeds: &[String], limit: Option<Duration>) -> Result<
         }
     };
     let joined = timeout(limit.unwrap_or(JOIN_TIMEOUT), joined).await;
-    if joined.is_ok() || is_seed(node, seeds).await {
+    if joined.is_ok() || may_go_on(node, seeds).await {
         return Ok(());
     }
     Err(StartError::NoSeed { reason })
 }
 
+/// Returns true if a node that no seed has answered starts anyway.
+async fn may_go_on(node: &Node, seeds: &[String]) -> bool {
+    let addrs = addresses(node, seeds).await;
+    let is_ready = node.protocol().may_found_alone || node.readiness(None).is_ok();
+    is_ready || addrs.is_empty() || addrs.into_iter().any(|addr| is_own(node, addr))
+}
+
 /// Returns true if the node itself is among the seeds.
 async fn is_seed(node: &Node, seeds: &[String]) -> bool {
+    addresses(node, seeds)
+        .await
+        .into_iter()
+        .any(|addr| is_own(node, addr))
+}
+
+/// Returns the addresses of the seeds, or only those up to the first one of the node itself.
+async fn addresses(node: &Node, seeds: &[String]) -> Vec<SocketAddr> {
     let mut lookups = JoinSet::new();
     for seed in seeds {
         let (node, seed) = (node.clone(), seed.clone());
         // A name that does not resolve is the name of another node, which has not started yet.
         lookups.spawn(async move { node.resolve_member(&seed).await.unwrap_or_default() });
     }
-    while let Some(addrs) = lookups.join_next().await {
-        let addrs = base::tasks::joined(addrs).await;
-        if addrs.into_iter().any(|addr| is_own(node, addr)) {
-            return true;
-        }
+    let mut all = Vec::new();
+    while !all.iter().any(|addr| is_own(node, *addr))
+        && let Some(addrs) = lookups.join_next().await
+    {
+        all.extend(base::tasks::joined(addrs).await);
     }
-    false
+    all
 }
 
 /// Returns true if the node listens at an address.

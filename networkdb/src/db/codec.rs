@@ -64,6 +64,36 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
     }
 }
 
+/// An argument of a write to a table whose values have the type `T`: a `T`, a `str` for a `String`, or bytes for a `Vec<u8>`.
+pub trait AsValue<T> {
+    /// Calls `use_value` with the value.
+    fn with_value<R>(&self, use_value: impl FnOnce(&T) -> R) -> R;
+}
+
+impl<T> AsValue<T> for T {
+    fn with_value<R>(&self, use_value: impl FnOnce(&T) -> R) -> R {
+        use_value(self)
+    }
+}
+
+impl AsValue<String> for str {
+    fn with_value<R>(&self, use_value: impl FnOnce(&String) -> R) -> R {
+        use_value(&self.to_owned())
+    }
+}
+
+impl AsValue<Vec<u8>> for [u8] {
+    fn with_value<R>(&self, use_value: impl FnOnce(&Vec<u8>) -> R) -> R {
+        use_value(&self.to_vec())
+    }
+}
+
+impl<const N: usize> AsValue<Vec<u8>> for [u8; N] {
+    fn with_value<R>(&self, use_value: impl FnOnce(&Vec<u8>) -> R) -> R {
+        use_value(&self.to_vec())
+    }
+}
+
 /// Codec for bytes that are stored as they are.
 ///
 /// Use this codec instead of `table::<Vec<u8>>`, which stores the bytes as a JSON list of numbers.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::Db;
@@ -24,7 +25,7 @@ use crate::node::{self, Closed, WatchEvent, WatchFilter, WatchItem};
 const ADDRESS_PERIOD: Duration = Duration::from_secs(1);
 
 /// A node of the cluster, as this node knows it. Returned by [`Db::members`].
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct Member {
     /// Id of the node.
@@ -36,7 +37,8 @@ pub struct Member {
 }
 
 /// State of a [`Member`].
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum MemberState {
     /// The node answers.
@@ -45,7 +47,7 @@ pub enum MemberState {
     Suspect,
     /// The node has failed, or has stopped with a state directory. Its entries are hidden until it returns.
     Down,
-    /// The node has left the cluster, or was removed from it.
+    /// The node has left the cluster, was removed from it, or was replaced by a node with its name.
     Left,
     /// Other nodes have reported the node, but the local node has not reached it yet.
     Heard,
@@ -69,7 +71,7 @@ pub enum MemberChange {
         /// Id of the node.
         id: NodeId,
     },
-    /// The node has left the cluster.
+    /// The node has left the cluster, or was replaced by a node with its name. [`Up`](Self::Up) then follows for that one.
     #[non_exhaustive]
     Left {
         /// Id of the node.
@@ -135,7 +137,15 @@ impl Db {
                 id: status.id,
             })
         });
-        Ok(members.collect())
+        let mut members = Vec::from_iter(members);
+        let live = members.iter().filter(|it| it.state.is_live());
+        let names = BTreeSet::from_iter(live.map(|it| it.id.name().clone()));
+        for member in &mut members {
+            if member.state == MemberState::Down && names.contains(member.id.name()) {
+                member.state = MemberState::Left;
+            }
+        }
+        Ok(members)
     }
 
     /// Returns the gossip address of a live node, such as the owner of an entry. Never waits.
@@ -150,8 +160,11 @@ impl Db {
     /// until they expire. A removed node that has a valid gossip key can join again; [`Db::set_keys`] prevents that.
     ///
     /// Fails if only a live member has the name.
-    pub async fn remove_member(&self, name: &NodeName) -> Result<usize, RemovalError> {
-        self.node.remove_failed(name, false).await
+    pub async fn remove_member(&self, name: impl AsRef<str>) -> Result<usize, RemovalError> {
+        match NodeName::new(name) {
+            Ok(name) => self.node.remove_failed(&name, false).await,
+            Err(_) => Ok(0),
+        }
     }
 
     /// Reports the live members, and then each node that joins, moves, fails or leaves.
@@ -230,7 +243,20 @@ impl Known {
         };
         match event {
             WatchEvent::MemberUp { node, addr } => self.insert(node, addr),
-            WatchEvent::MemberDown { node, left } => self.remove(node, left),
+            WatchEvent::MemberDown {
+                node,
+                left,
+                is_replaced,
+            } => {
+                self.remove(node.clone(), left || is_replaced);
+                // A program that keeps the members by their names must end with the successor.
+                let successors = self.live.iter().filter(|(id, _)| id.name() == node.name());
+                self.changes
+                    .extend(successors.map(|(id, addr)| MemberChange::Up {
+                        id: id.clone(),
+                        addr: *addr,
+                    }));
+            }
             WatchEvent::Resync => self.unconfirmed = self.live.keys().cloned().collect(),
             WatchEvent::Change(_) | WatchEvent::Lost(_) => {}
         }

@@ -26,7 +26,7 @@ struct Content<T> {
     warns_for: Option<TableName>,
 }
 
-/// A decoded, sorted copy of a table that a task keeps up to date. Returned by [`Table::mirror`](super::Table::mirror).
+/// A decoded, sorted copy of a table that a task keeps up to date. Cheap to clone. Returned by [`Table::mirror`](super::Table::mirror).
 ///
 /// The mirror is complete from the start. Use it for frequent reads of a value, a prefix or the whole table. A write of
 /// this program appears in the table first, and in the mirror a moment later. Values that cannot be decoded are
@@ -40,11 +40,11 @@ struct Content<T> {
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), BoxError> {
 /// # let db = Db::builder().start().await?;
-/// let routes = db.network("app").await?.table::<u16>("routes")?;
+/// let routes = db.table::<u16>("routes").await?;
 /// routes.put("shop/a", &8001).await?;
 ///
 /// let mut ports = routes.mirror("shop/").await?;
-/// assert_eq!(ports.current()["shop/a"].value, 8001);
+/// assert_eq!(ports.get("shop/a").map(|entry| entry.value), Some(8001));
 ///
 /// routes.put("shop/b", &8002).await?;
 /// ports.changed().await?;
@@ -81,7 +81,21 @@ impl<T: Send + Sync + 'static> Mirror<T> {
     }
 }
 
+impl<T> Clone for Mirror<T> {
+    fn clone(&self) -> Self {
+        Self {
+            content: self.content.clone(),
+        }
+    }
+}
+
 impl<T> Mirror<T> {
+    /// Returns the entry under a key.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<Arc<Entry<T>>> {
+        self.content.borrow().entries.get(key).cloned()
+    }
+
     /// Returns all entries as they are now. Later changes do not affect the snapshot.
     #[must_use]
     pub fn current(&self) -> Arc<Snapshot<T>> {

@@ -6,12 +6,14 @@
 
 use std::fmt;
 
-use crate::engine::NetworkError;
+use crate::engine::{NetworkError, NotReady};
 use crate::id::{NetworkId, NodeId, TableName};
-use crate::node::{Leaving, Node, StopReason};
+use crate::node::{CloseError, Closed, Leaving, Node, StopReason};
 
 mod builder;
 mod codec;
+mod entry;
+mod error;
 mod keys;
 mod members;
 mod metrics;
@@ -23,32 +25,36 @@ mod watch;
 mod written;
 
 pub use builder::{Builder, Preset};
-pub use codec::{BoxError, Codec, Raw};
+pub use codec::{AsValue, BoxError, Codec, Raw};
+pub use entry::Entry;
+pub use error::{Error, Result};
 pub use keys::SetKeysError;
 pub use members::{Member, MemberChange, MemberState, MemberWatch};
 pub use metrics::Metrics;
 pub use mirror::Mirror;
 pub use network::Network;
 pub use snapshot::Snapshot;
-pub use table::{Entry, ReadError, Table};
+pub use table::{ReadError, Table};
 pub use watch::{Change, Watch};
 pub use written::Written;
+
+/// The network of [`Db::table`].
+const DEFAULT_NETWORK: &str = "default";
 
 /// A running node of a cluster. Cheap to clone.
 ///
 /// The node stops when [`Db::close`] is called, or when all its [`Db`], [`Network`] and [`Table`] handles are dropped.
 ///
 /// ```
-/// # use networkdb::{BoxError, Db};
+/// # use networkdb::Db;
 /// # #[tokio::main]
-/// # async fn main() -> Result<(), BoxError> {
+/// # async fn main() -> networkdb::Result<()> {
 /// let first = Db::builder().start().await?;
 /// let second = Db::builder().seeds([first.addr()]).start().await?;
 ///
-/// let messages = first.network("app").await?.table::<String>("motd")?;
-/// messages.put("today", &"hello".to_owned()).await?;
+/// first.table::<String>("motd").await?.put("today", "hello").await?;
 ///
-/// let messages = second.network("app").await?.table::<String>("motd")?;
+/// let messages = second.table::<String>("motd").await?;
 /// assert_eq!(messages.get("today")?.map(|entry| entry.value).as_deref(), Some("hello"));
 /// # Ok(())
 /// # }
@@ -64,26 +70,57 @@ impl Db {
         Builder::new()
     }
 
+    /// Returns a table of the network `default`, like [`Network::table`]. Waits for its entries like [`Db::network`].
+    pub async fn table<C: Codec>(&self, name: &str) -> Result<Table<C>> {
+        Ok(self.network(DEFAULT_NETWORK).await?.table(name)?)
+    }
+
+    /// Returns the same table as [`Db::table`], but the entries that it writes are [lasting](Network::lasting_table).
+    pub async fn lasting_table<C: Codec>(&self, name: &str) -> Result<Table<C>> {
+        Ok(self.network(DEFAULT_NETWORK).await?.lasting_table(name)?)
+    }
+
     /// Attaches this node to a network, so that it has a copy of the tables and may write. Returns when the copy is
     /// complete: it has every entry that the live nodes of the network had at the time of the call.
+    ///
+    /// A node that has not found its cluster yet waits for that without a time limit; see [`Builder::seeds`]. The call
+    /// fails if the nodes that have the tables are down.
     ///
     /// Returns at once if the node is attached and has a complete copy. If the call fails or its future is dropped, the
     /// node may already be attached. The next call then continues to wait for the complete copy.
     pub async fn network(&self, name: &str) -> Result<Network, NetworkError> {
         let id = NetworkId::new(name)?;
-        match self.node.join_network(&id).await {
-            Err(NetworkError::AlreadyAttached { .. }) => self.node.synced(&id).await?,
-            joined => joined?,
+        let node = &self.node;
+        let mut attached = node.attach(&id).await;
+        if attached.is_ok() && node.readiness(Some(&id)).is_err() {
+            let found = node.await_ready(Some(&id), NotReady::is_searching).await;
+            found.map(drop).map_err(|_| NetworkError::Closed)?;
+            attached = node.synced(&id).await;
         }
+        attached?;
+        node.readiness(Some(&id))?;
         Ok(Network::new(self.clone(), id))
     }
 
-    /// Returns a network if this node is attached to it. Attaches nothing and never waits.
+    /// Returns a network if this node is attached to it, and has its tables. Attaches nothing and never waits.
     #[must_use]
     pub fn attached(&self, name: &str) -> Option<Network> {
         let id = NetworkId::new(name).ok()?;
-        self.node.store().network(&id)?;
-        Some(Network::new(self.clone(), id))
+        let tables = self.node.store().network(&id)?;
+        tables.is_complete().then(|| Network::new(self.clone(), id))
+    }
+
+    /// Returns the reason why this node may lack entries: it has not found its cluster, or lacks the tables of a network
+    /// that it is attached to. Never waits, so it suits a readiness probe.
+    ///
+    /// A node that has had its tables stays ready while it is cut off.
+    pub fn readiness(&self) -> Result<(), NotReady> {
+        self.node.readiness(None)
+    }
+
+    /// Waits until [`Db::readiness`] succeeds.
+    pub async fn ready(&self) -> Result<(), Closed> {
+        self.node.await_ready(None, |_| true).await.map(drop)
     }
 
     /// Returns the id of this node.
@@ -98,13 +135,19 @@ impl Db {
         self.node.advertised_addr()
     }
 
-    /// Stops the node. Returns when the sockets are closed.
+    /// Stops the node. It refuses further writes, hands its entries over to the other nodes for up to 5 s, and closes its
+    /// sockets. Call it before the program exits. It logs a warning if writes remain that no other node has taken.
     ///
-    /// A node without a [state directory](Builder::state_dir) leaves the cluster, and all other nodes remove its
-    /// entries. A node with a state directory resumes at its next start. Until then the other nodes hide its entries,
-    /// as after a failure. Its tables and mirrors keep their last entries.
+    /// The other nodes remove the entries that this node owns at once. A node without a [state
+    /// directory](Builder::state_dir) leaves the cluster. One with a state directory is down until its next start, and its
+    /// tables and mirrors keep their last entries.
     pub async fn close(&self) {
         self.node.close().await;
+    }
+
+    /// Works like [`Db::close`], and returns that warning as an error. The node has stopped in either case.
+    pub async fn try_close(&self) -> Result<(), CloseError> {
+        self.node.try_close().await
     }
 
     /// Leaves the cluster permanently and stops. All other nodes remove the entries of this node. The state directory

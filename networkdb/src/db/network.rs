@@ -33,7 +33,7 @@ impl Network {
     /// Returns a table. A table need not be created: it exists as soon as it has an entry.
     ///
     /// The type `C` selects the encoding; see [`Codec`]. A new entry is *owned*: it belongs to the node that wrote it last,
-    /// and is removed when that owner leaves or fails. An entry that is lasting stays so.
+    /// and is removed when that owner stops or fails. An entry that is lasting stays so.
     pub fn table<C: Codec>(&self, name: &str) -> Result<Table<C>, NameError> {
         self.table_with(name, TableOptions::default())
     }

@@ -8,16 +8,17 @@ use std::marker::PhantomData;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use super::entry::End;
 use super::watch::{Feed, Watch};
-use super::{BoxError, Codec, Mirror, Written};
+use super::{AsValue, BoxError, Codec, Entry, Error, Mirror, Written};
 use crate::engine::{
-    Accepted, KeyRange, Lifespan, NetworkTables, RecordName, RecordRef, Store, Tenure, Write,
-    WriteAction, WriteError, copy_records,
+    Accepted, KeyRange, NetworkTables, NotReady, RecordName, RecordRef, Tenure, Write, WriteAction,
+    WriteError, copy_records,
 };
-use crate::id::{Key, LamportTime, NetworkId, NodeId, Stamp, TableName, Version, VersionTag};
-use crate::node::{Closed, KeyFilter, Node, now};
+use crate::id::{Key, NetworkId, TableName};
+use crate::node::{Closed, KeyFilter, Node};
 use crate::record::WriteKind;
 use crate::sync::RwLock;
 
@@ -25,92 +26,6 @@ mod workspace;
 
 /// Largest value, in bytes, that [`Table::get`] copies without an allocation.
 const SMALL_BYTES: usize = 256;
-
-/// An entry of a table.
-#[derive(Clone, Debug, Eq, PartialEq)]
-#[non_exhaustive]
-pub struct Entry<T> {
-    /// Key of the entry.
-    pub key: Key,
-    /// Value of the entry.
-    pub value: T,
-    /// Node that wrote the entry last.
-    pub owner: NodeId,
-    time: LamportTime,
-    stamp: Stamp,
-    value_hash: u128,
-    end: End,
-}
-
-/// The kind and the expiry of an entry.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(super) struct End {
-    is_lasting: bool,
-    expires: Option<Instant>,
-}
-
-impl End {
-    pub(super) fn of(lifespan: Lifespan, store: &Store) -> Self {
-        Self {
-            is_lasting: lifespan.is_lasting(),
-            expires: store.expires(lifespan),
-        }
-    }
-}
-
-impl<T> Entry<T> {
-    /// Decodes an entry.
-    pub(super) fn decode<C: Codec<Value = T>>(
-        key: Key,
-        bytes: &[u8],
-        version: Version,
-        end: End,
-    ) -> Result<Self, ReadError> {
-        match C::decode(bytes) {
-            Ok(value) => Ok(Self {
-                key,
-                value,
-                owner: version.owner,
-                time: version.time,
-                stamp: version.stamp,
-                value_hash: version.value_hash,
-                end,
-            }),
-            Err(source) => Err(ReadError::Decode { key, source }),
-        }
-    }
-
-    /// Returns true if the entry stays when its writer leaves or fails.
-    #[must_use]
-    pub fn is_lasting(&self) -> bool {
-        self.end.is_lasting
-    }
-
-    /// Returns the time from now until the entry expires, or `None` if it does not.
-    #[must_use]
-    pub fn ttl(&self) -> Option<Duration> {
-        Some(self.end.expires?.saturating_duration_since(now()))
-    }
-
-    /// Returns the version, which is equal on all nodes and changes with each write.
-    #[must_use]
-    pub fn version(&self) -> VersionTag {
-        self.full_version().tag()
-    }
-
-    /// Returns the version with its parts. Of two versions of a key, the higher one wins.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn full_version(&self) -> Version {
-        Version {
-            time: self.time,
-            owner: self.owner.clone(),
-            stamp: self.stamp,
-            tombstone: false,
-            value_hash: self.value_hash,
-        }
-    }
-}
 
 /// Why an entry could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -122,6 +37,9 @@ pub enum ReadError {
         /// The network.
         network: NetworkId,
     },
+    /// This node was attached to the network again, and does not have its tables yet.
+    #[error(transparent)]
+    NotReady(#[from] NotReady),
     /// There is an entry, but its value cannot be decoded. The value was probably written with another type.
     #[error("cannot decode entry {key}")]
     Decode {
@@ -132,7 +50,7 @@ pub enum ReadError {
     },
 }
 
-/// A table of a network. Cheap to clone. Returned by [`Network::table`](super::Network::table).
+/// A table of a network. Cheap to clone. Returned by [`Db::table`](super::Db::table) and [`Network::table`](super::Network::table).
 ///
 /// Reads use the copy of this node and never wait. A write is visible here when the call returns, and on the other nodes
 /// within milliseconds. If two nodes write the same key at the same time, the later write wins on all nodes.
@@ -148,7 +66,7 @@ pub enum ReadError {
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), BoxError> {
 /// # let db = Db::builder().start().await?;
-/// let sessions = db.network("shop").await?.table::<u32>("open-sessions")?;
+/// let sessions = db.table::<u32>("open-sessions").await?;
 /// sessions.put(db.id().as_str(), &3).await?;
 ///
 /// let mut total = 0;
@@ -171,6 +89,8 @@ pub(super) enum Caller {
     Program,
     /// A program that has requested [stored](crate::TableOptions::stored) entries, so its writes need a disk.
     Storing,
+    /// A crate of this workspace that reads what programs see, also while the tables are incomplete.
+    Observer,
     /// A crate of this workspace. These read and write one twin, and report entries that they cannot decode as findings.
     Workspace,
 }
@@ -192,9 +112,17 @@ struct Inner {
 impl Inner {
     fn tables(&self) -> Result<Arc<NetworkTables>, ReadError> {
         let tables = self.node.store().network(&self.network);
-        tables.ok_or_else(|| ReadError::NotAttached {
+        let tables = tables.ok_or_else(|| ReadError::NotAttached {
             network: self.network.clone(),
-        })
+        })?;
+        if self.is_of_program() && !tables.is_complete() {
+            self.node.readiness(Some(&self.network))?;
+        }
+        Ok(tables)
+    }
+
+    fn is_of_program(&self) -> bool {
+        matches!(self.caller, Caller::Program | Caller::Storing)
     }
 
     /// Calls `read` with the record under a key, and with the twin that holds it.
@@ -222,6 +150,11 @@ impl Inner {
 
     async fn write(&self, key: Key, action: WriteAction) -> Result<Written, WriteError> {
         self.check_disk()?;
+        if action.reads_entry()
+            && let Err(ReadError::NotReady(reason)) = self.tables()
+        {
+            return Err(reason.into());
+        }
         let (network, table, key) = self.record(key);
         let tenure = match table.is_lasting() {
             true => Tenure::Always(table.options()),
@@ -277,10 +210,12 @@ impl Inner {
 type Read<C> = Result<Entry<<C as Codec>::Value>, ReadError>;
 
 /// Encodes a value for a write.
-fn encode<C: Codec>(value: &C::Value) -> Result<bytes::Bytes, WriteError> {
-    let encoded = C::encode(value).map_err(|error| WriteError::Encode {
-        reason: error.to_string(),
-    });
+fn encode<C: Codec>(value: &(impl AsValue<C::Value> + ?Sized)) -> Result<bytes::Bytes, WriteError> {
+    let encoded = value
+        .with_value(C::encode)
+        .map_err(|error| WriteError::Encode {
+            reason: error.to_string(),
+        });
     encoded.map(Into::into)
 }
 
@@ -288,7 +223,7 @@ impl Node {
     /// Returns a table as programs see it. It can be used while this node is attached to the network.
     #[must_use]
     pub fn merged_table<C: Codec>(&self, network: &NetworkId, name: &TableName) -> Table<C> {
-        Table::new(self, network, name, Caller::Program)
+        Table::new(self, network, name, Caller::Observer)
     }
 
     /// Returns one twin of a table. It can be used while this node is attached to the network.
@@ -363,7 +298,7 @@ impl<C: Codec> Table<C> {
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), BoxError> {
     /// # let db = Db::builder().start().await?;
-    /// let visits = db.network("app").await?.table::<u32>("visits")?;
+    /// let visits = db.table::<u32>("visits").await?;
     /// for day in ["2030-01-31", "2030-02-01", "2030-02-02"] {
     ///     visits.put(day, &1).await?;
     /// }
@@ -443,7 +378,11 @@ impl<C: Codec> Table<C> {
     /// the old one would have.
     ///
     /// If the future of any write method is dropped before it completes, the write may still take effect.
-    pub async fn put(&self, key: &str, value: &C::Value) -> Result<Written, WriteError> {
+    pub async fn put(
+        &self,
+        key: &str,
+        value: &(impl AsValue<C::Value> + ?Sized),
+    ) -> Result<Written, WriteError> {
         let action = WriteAction::Put(encode::<C>(value)?);
         self.inner.write(Key::new(key)?, action).await
     }
@@ -452,7 +391,7 @@ impl<C: Codec> Table<C> {
     pub async fn put_for(
         &self,
         key: &str,
-        value: &C::Value,
+        value: &(impl AsValue<C::Value> + ?Sized),
         ttl: Duration,
     ) -> Result<Written, WriteError> {
         let action = WriteAction::PutFor {
@@ -465,7 +404,11 @@ impl<C: Codec> Table<C> {
     /// Creates an entry. Fails if this node already knows an entry under the key.
     ///
     /// This is not a lock: two nodes can both succeed at the same time, and the later write wins.
-    pub async fn create(&self, key: &str, value: &C::Value) -> Result<Written, WriteError> {
+    pub async fn create(
+        &self,
+        key: &str,
+        value: &(impl AsValue<C::Value> + ?Sized),
+    ) -> Result<Written, WriteError> {
         let action = WriteAction::Create(encode::<C>(value)?);
         self.inner.write(Key::new(key)?, action).await
     }
@@ -478,7 +421,7 @@ impl<C: Codec> Table<C> {
     pub async fn update_if(
         &self,
         read: &Entry<C::Value>,
-        value: &C::Value,
+        value: &(impl AsValue<C::Value> + ?Sized),
     ) -> Result<Written, WriteError> {
         let action = WriteAction::UpdateIf {
             value: encode::<C>(value)?,
@@ -524,12 +467,18 @@ impl<C: Codec> Table<C> {
     }
 
     /// Watches one key, like [`Table::watch`].
-    pub async fn watch_key(&self, key: Key) -> Result<Watch<C>, Closed> {
-        self.watch_keys(KeyFilter::Exact(key)).await
+    pub async fn watch_key(&self, key: impl AsRef<str>) -> Result<Watch<C>, Error> {
+        Ok(self.watch_keys(KeyFilter::Exact(Key::new(key)?)).await?)
     }
 
     async fn watch_keys(&self, keys: KeyFilter) -> Result<Watch<C>, Closed> {
         let it = &self.inner;
+        if it.is_of_program() {
+            it.node
+                .await_ready(Some(&it.network), |_| true)
+                .await
+                .map(drop)?;
+        }
         let feed = Feed::start(&it.node, (&it.network, &it.name), it.is_merged, keys).await?;
         Ok(Watch::new(feed))
     }

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 
-use super::table::End;
+use super::entry::End;
 use super::{Codec, Entry, ReadError};
 use crate::engine::{RecordRef, Removal, Store, TableChange};
 use crate::id::{Key, NetworkId, NodeId, TableName, Version};

@@ -9,12 +9,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::context::{Class, ClusterRecord};
+use super::resume::SKEW_MAX;
 use super::tables::table::{Applied, Expected};
 use super::tables::{
     Accepted, Prepared, Target, Unsaved, Write, WriteAction, WriteError, WriteRef, unexpected,
 };
 use super::{Engine, Output};
-use crate::id::{NetworkId, NodeId, Stamp, Version};
+use crate::id::{NetworkId, NodeId, Version};
 use crate::identity::SignedNode;
 use crate::record::{AttachmentRecord, Body, NodeRecord, Standing, TableRecord, WriteKind};
 use crate::wire::Route;
@@ -35,11 +36,16 @@ pub(super) enum Source {
     Sync,
     /// A rule by which every node derives the same record from those that it holds.
     Derived,
+    /// The end of the time to live of a lasting entry.
+    Expiry,
 }
 
 impl Engine {
     /// Applies a write of this node and queues it for broadcast. If the write is refused, nothing changes.
     pub fn perform(&mut self, mut write: Write, now: Instant) -> Result<Accepted, WriteError> {
+        if self.is_stopping {
+            return Err(WriteError::Closed);
+        }
         self.io.prepare_clock(self.retention.millis(now), now);
         let stamp = self.tables.latest_stamp(&write.network, &self.io);
         let stamp = stamp.or_else(|| self.cluster.own_stamp(&write.network, &self.io));
@@ -87,6 +93,8 @@ impl Engine {
         }
         match self.apply(&record, expected, Source::Local, now) {
             Applied::Newer(_) => {
+                let tick = self.io.clocks.writes.last().min(record.version.time);
+                self.first_write = Some(self.first_write.map_or(tick, |it| it.min(tick)));
                 if self.io.clocks.note_write(record.version.time) {
                     self.io.push(Output::Persist);
                 }
@@ -118,26 +126,6 @@ impl Engine {
         }
     }
 
-    /// Applies a record that this node has kept on disk since its last run. Returns false if the record is no longer
-    /// needed. For example, this node may have left the network, or may have written the record under an earlier
-    /// identity or an earlier attachment.
-    ///
-    /// Call this method before the first input. The record is not broadcast, because other nodes already have it or
-    /// will get it in a sync.
-    pub fn restore(&mut self, record: &TableRecord, now: Instant) -> bool {
-        let version = &record.version;
-        let options = record.table.options();
-        let stamp = self.cluster.own_stamp(&record.network, &self.io);
-        let is_own = version.owner == self.io.me;
-        let is_kept = record.table.is_stored() && (!is_own || version.tombstone);
-        let is_current = |stamp| stamp == version.stamp || options.is_cluster_owned;
-        let is_needed = stamp.is_some_and(|stamp| is_kept || is_own && is_current(stamp));
-        if is_needed && self.tables.restores(is_own) {
-            self.apply_record(record, Source::Disk, now);
-        }
-        is_needed
-    }
-
     /// Starts tracking changes of the records that this node keeps on disk. With `is_all`, all existing records count
     /// as unsaved.
     pub fn list_unsaved(&mut self, is_all: bool, now: Instant) {
@@ -153,7 +141,17 @@ impl Engine {
     /// Takes the list of changes since the last call.
     pub fn take_unsaved(&mut self, now: Instant) -> Unsaved {
         self.after_disk.begin_saving();
-        self.tables.take_unsaved(self.retention.millis(now))
+        let moment = self.moment(now);
+        let mut unsaved = self.tables.take_unsaved(self.retention.millis(now));
+        let ahead = moment
+            .unix
+            .saturating_sub(self.io.clocks.writes.median(moment));
+        unsaved.clock_ahead = if ahead > SKEW_MAX {
+            ahead
+        } else {
+            Duration::ZERO
+        };
+        unsaved
     }
 
     /// Applies a record that was broadcast. Returns true if this node now holds exactly this record.
@@ -234,7 +232,7 @@ impl Engine {
         let tables = &mut self.tables;
         let io = &mut self.io;
         match source {
-            Source::Local | Source::Derived => {}
+            Source::Local | Source::Derived | Source::Expiry => {}
             // Records from disk bypass the limits, because the disk may hold the only copy.
             Source::Disk => tables.note_times(record, io),
             Source::Push | Source::Routed | Source::Sync => {
@@ -242,7 +240,8 @@ impl Engine {
                 if is_unsafe || !tables.accepts(record, io) || !tables.has_memory(record, io) {
                     return Applied::Refused;
                 }
-                if let Some(refutation) = self.refutation_of(record, now) {
+                let refutation = self.refutation_of(record, now);
+                if let Some(refutation) = refutation.or_else(|| self.prolongation_of(record, now)) {
                     self.io.clocks.table.note(refutation.version.time);
                     return self.apply(&refutation, expected, Source::Local, now);
                 }
@@ -255,7 +254,9 @@ impl Engine {
         let Some(target) = self.target_of(record, now) else {
             return Applied::Older;
         };
-        let traces = self.tables.traces_of(record);
+        let (clock, moment) = (&self.io.clocks.writes, || self.moment(now));
+        let reached_by = |writer| clock.reached_by(writer, moment());
+        let traces = self.tables.traces_of(record, reached_by);
         let applied = self
             .tables
             .apply(&target, record, expected, now, &mut self.io);
@@ -326,7 +327,8 @@ impl Engine {
         }
         let current = self.cluster.own_stamp(network, &self.io)?;
         let window = self.retention.trusted_after_resume();
-        let is_trusted = self.sessions.is_resumed_within(network, window, now);
+        let is_trusted =
+            self.sessions.is_resumed_within(network, window, now) && !self.ends_with_run(record);
         self.tables
             .refute(record, (current, is_trusted), now, &self.io)
     }
@@ -354,7 +356,12 @@ impl Engine {
         let class = match source {
             Source::Local => Class::Own,
             Source::Push if self.broadcast.relays_in(network, &self.io) => Class::Relay,
-            Source::Push | Source::Routed | Source::Sync | Source::Disk | Source::Derived => return,
+            Source::Push
+            | Source::Routed
+            | Source::Sync
+            | Source::Disk
+            | Source::Derived
+            | Source::Expiry => return,
         };
         self.broadcast_write(network, target.into_write(record), class, now);
     }
@@ -385,9 +392,9 @@ impl Engine {
             (Source::Push | Source::Routed, WriteKind::Create) => &mut stats.pushed_creates,
             (Source::Push | Source::Routed, WriteKind::Update) => &mut stats.pushed_updates,
             (Source::Push | Source::Routed, WriteKind::Delete) => &mut stats.pushed_deletes,
-            (Source::Sync, WriteKind::Create) => &mut stats.synced_creates,
-            (Source::Sync, WriteKind::Update) => &mut stats.synced_updates,
-            (Source::Sync, WriteKind::Delete) => &mut stats.synced_deletes,
+            (Source::Sync | Source::Expiry, WriteKind::Create) => &mut stats.synced_creates,
+            (Source::Sync | Source::Expiry, WriteKind::Update) => &mut stats.synced_updates,
+            (Source::Sync | Source::Expiry, WriteKind::Delete) => &mut stats.synced_deletes,
         };
         *count += 1;
     }
@@ -401,27 +408,12 @@ impl Engine {
         }
     }
 
-    /// Rewrites this node's live entries under a new stamp (the id of an attachment). `stamps` is (old, new).
-    pub(super) fn rewrite_entries(
-        &mut self,
-        network: &NetworkId,
-        stamps: (Stamp, Stamp),
-        now: Instant,
-    ) {
-        let me = self.io.me.clone();
-        let entries = self.tables.restamped(network, stamps, &me, now);
-        self.update_owner(network, &me, now);
-        for record in entries {
-            self.apply_record(&record, Source::Local, now);
-        }
-    }
-
     /// Deletes the entries whose time to live has expired.
     pub(super) fn end_lifetimes(&mut self, now: Instant) {
         for tombstone in self.tables.end_lifetimes(now, &mut self.io) {
-            // In a cluster-owned table every node writes the same tombstone itself, so it is not broadcast.
+            // In a cluster-owned table every node writes a tombstone itself, so it is not broadcast.
             let source = match tombstone.table.options().is_cluster_owned {
-                true => Source::Sync,
+                true => Source::Expiry,
                 false => Source::Local,
             };
             self.apply_record(&tombstone, source, now);

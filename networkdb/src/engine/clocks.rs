@@ -1,7 +1,8 @@
-//! Lamport clocks: network time for attachments and nodes, table time for writes.
+//! Lamport clocks: network time for attachments and nodes, table time for the records that agents own.
 //!
 //! A clock ticks on every local write and follows every time that it receives, so a write is later than everything its
-//! writer has seen.
+//! writer has seen. The agents need that for leases and endpoints, whose times they compare across keys. All other
+//! writes take their times from `write_clock.rs`, which follows no record.
 //!
 //! **The floor.** A write also takes at least the microseconds since 2020 by the wall clock. So it is later than the
 //! earlier writes that its writer has *not* seen. A node writes about once per microsecond at most, so a burst does not
@@ -26,6 +27,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::write_clock::WriteClock;
 use crate::id::LamportTime;
 
 /// Base-2 logarithm of the number of ticks by which the cap rises in a day.
@@ -63,7 +65,7 @@ fn cap_at(unix: Duration) -> u64 {
 }
 
 /// Returns the floor: the earliest time of a write.
-fn floor_at(unix: Duration) -> u64 {
+pub(super) fn floor_at(unix: Duration) -> u64 {
     let since = unix.saturating_sub(Duration::from_secs(FIRST_DAY));
     u64::try_from(since.as_micros()).map_or(FLOOR_MAX, |floor| floor.min(FLOOR_MAX))
 }
@@ -102,6 +104,17 @@ impl LamportClock {
     pub(crate) fn next_after(&self, held: impl FnOnce() -> Option<LamportTime>) -> LamportTime {
         let held = if self.latest > self.now { held() } else { None };
         LamportTime(self.now.max(held.map_or(0, |held| held.0))).next()
+    }
+
+    /// Returns `time`, or the time after `held` if that is later. `held` is only called if some accepted record is.
+    #[must_use]
+    pub(crate) fn at_or_after(
+        &self,
+        time: LamportTime,
+        held: impl FnOnce() -> Option<LamportTime>,
+    ) -> LamportTime {
+        let held = if self.latest >= time.0 { held() } else { None };
+        held.map_or(time, |held| time.max(held.next()))
     }
 
     /// Advances the clock by one, and returns the new time.
@@ -171,13 +184,15 @@ impl WallClock {
     }
 }
 
-/// The two Lamport clocks of a node.
+/// The clocks of a node.
 #[derive(Debug)]
 pub(crate) struct Clocks {
     /// Time of attachments and node events.
     pub network: LamportClock,
-    /// Time of writes.
+    /// Time of the records that agents own. It has also seen the times of all other records.
     pub table: LamportClock,
+    /// Time of all other writes.
+    pub writes: WriteClock,
     /// True if the cap applies. Only simulations disable the cap.
     pub is_capped: bool,
     /// True if the floor applies. Only simulations disable the floor.
@@ -199,6 +214,7 @@ impl Clocks {
         Self {
             network: LamportClock::starting_at(network, unix),
             table: LamportClock::starting_at(table, unix),
+            writes: WriteClock::new(LamportTime::default(), unix),
             is_capped: true,
             has_floor: true,
             floor: 0,

@@ -46,6 +46,7 @@ use rand::RngExt as _;
 use super::Engine;
 use super::after_disk::Step;
 use super::apply::Source;
+use super::clocks::floor_at;
 use super::context::Io;
 use crate::config::{CheckedConfig, Rule};
 use crate::id::{LamportTime, NetworkId, NodeId};
@@ -69,7 +70,7 @@ const LASTING_FACTOR: usize = 16;
 #[derive(Debug)]
 pub(super) struct Confirmations {
     config: CheckedConfig,
-    /// Table time at the last digest rounds, oldest first.
+    /// The median of the wall clocks at the last digest rounds, oldest first.
     times: VecDeque<LamportTime>,
     networks: BTreeMap<NetworkId, Requests>,
     /// Requests answered in this digest round.
@@ -252,7 +253,12 @@ impl Engine {
     pub(super) fn confirm_tombstones(&mut self, now: Instant) {
         let confirmations = &mut self.confirmations;
         let tables = &mut self.tables;
-        confirmations.begin_round(self.io.clocks.table.now());
+        let clocks = &self.io.clocks;
+        let moment = self.io.moment(self.retention.millis(now), now);
+        confirmations.begin_round(match clocks.has_floor {
+            true => LamportTime(floor_at(clocks.writes.median(moment))),
+            false => clocks.table.now(),
+        });
         let removed = tables.remove_released(confirmations.rounds_kept(), &mut self.io);
         self.io.stats.reaped += removed;
         let requests = &mut confirmations.networks;
@@ -358,12 +364,14 @@ impl Engine {
         let network = &request.network;
         self.confirmations.answers += 1;
         let is_leader = self.io.roster.attached(network).first() == Some(&request.node);
+        let moment = self.moment(now);
         let can_confirm = is_leader
             && self.confirmations.answers <= ANSWERS_MAX
             && !self.awaits_others(network, request.is_lasting)
             && self.cluster.attachments_digest(network, now) == request.attached
             && self.broadcast.has_sent(network, request.until)
             // The next writes of this node must be later than all that it confirms.
+            && self.io.clocks.writes.confirm(request.until, moment)
             && self.io.clocks.table.witness(request.until).is_ok();
         if !can_confirm {
             return 0;

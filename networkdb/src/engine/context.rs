@@ -17,6 +17,7 @@ use super::cluster::roster::{Roster, Scope};
 use super::deadlines::{Deadline, Deadlines};
 use super::io::{JoinToken, Output, Timer, TimerKind};
 use super::lag::Lag;
+use super::write_clock::Moment;
 use crate::config::CheckedConfig;
 use crate::id::{NetworkId, NodeId, NodeTag, Stamp};
 use crate::record::{AttachmentRecord, NodeRecord};
@@ -57,6 +58,7 @@ pub(crate) enum Event {
         network: NetworkId,
         old: Stamp,
         new: Stamp,
+        why: Renewal,
     },
     /// Another node is attached to a network.
     Attached { network: NetworkId },
@@ -77,6 +79,8 @@ pub(crate) enum Event {
 /// End of an exchange of the cluster state.
 #[derive(Debug)]
 pub(crate) struct ExchangeEnd {
+    /// The address of the other node.
+    pub peer: SocketAddr,
     pub is_ok: bool,
     /// True if the exchange brought records that this node did not have.
     pub is_news: bool,
@@ -88,6 +92,15 @@ pub(crate) struct ExchangeEnd {
     pub refusal: Option<Refusal>,
     /// The joins that were waiting for the exchange, if it succeeded.
     pub joins: Vec<JoinToken>,
+}
+
+/// Why this node takes another stamp in a network.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Renewal {
+    /// The entries of the last run end.
+    NewRun,
+    /// The node has started from an old copy of its state, whose attachment has ended since.
+    OutdatedState,
 }
 
 /// First byte of a datagram's payload: a packet of the failure detector.
@@ -107,6 +120,8 @@ pub(crate) struct Io {
     pub roster: Arc<Roster>,
     /// The live and failed members whose protocol version is lower than this node's.
     pub outdated: BTreeSet<NodeTag>,
+    /// True until this node has found or founded its cluster.
+    pub is_searching: bool,
     pub rng: StdRng,
     pub stats: Stats,
     pub(super) deadlines: Deadlines,
@@ -132,6 +147,7 @@ impl Io {
             wall_clock,
             roster: Arc::default(),
             outdated: BTreeSet::new(),
+            is_searching: false,
             rng,
             stats: Stats::default(),
             deadlines: Deadlines::default(),
@@ -143,10 +159,20 @@ impl Io {
         }
     }
 
-    /// Brings the table clock up to date before a write. `running` is the time since the start, in milliseconds.
+    /// Brings the clocks up to date before a write. `running` is the time since the start, in milliseconds.
     pub(crate) fn prepare_clock(&mut self, running: u64, now: Instant) {
         self.clocks.advance(running);
-        self.clocks.raise_to_floor(self.wall_clock.unix(now));
+        let moment = self.moment(running, now);
+        self.clocks.raise_to_floor(moment.unix);
+        self.clocks.writes.tick(moment);
+    }
+
+    /// Reads both clocks of this node. `running` is the time since the start, in milliseconds.
+    pub(crate) fn moment(&self, running: u64, now: Instant) -> Moment {
+        Moment {
+            unix: self.wall_clock.unix(now),
+            running: Duration::from_millis(running),
+        }
     }
 
     /// Returns values for tests of one part: clocks at zero and a fixed seed.

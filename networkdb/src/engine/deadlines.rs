@@ -49,6 +49,8 @@ pub(crate) enum Deadline {
     LifetimeEnd,
     /// Wake an idle node, so that it can tell idleness from a pause.
     Heartbeat,
+    /// Continue the search for the cluster.
+    Search,
 }
 
 /// All deadlines, and the alarms that the driver holds.
@@ -168,6 +170,7 @@ impl Engine {
                 sessions.question_round(view, io);
             }
             Deadline::Heartbeat => cluster.schedule_heartbeat(now, io),
+            Deadline::Search => self.continue_search(now),
             Deadline::LifetimeEnd => self.end_lifetimes(now),
         }
     }

@@ -323,6 +323,12 @@ pub struct Persistent {
     /// The address of the node, and the wall-clock time at which the node got this address, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settled: Option<(SocketAddr, u64)>,
+    /// The time of the clock of writes.
+    #[serde(default)]
+    pub write_time: LamportTime,
+    /// The attached networks whose tables the node has not had yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub incomplete: Vec<NetworkId>,
 }
 
 impl Persistent {

@@ -29,7 +29,7 @@ impl Engine {
         match payload[0] {
             KIND_SWIM => self.cluster.handle_packet(&body, from, now, &mut self.io),
             KIND_GOSSIP => self.receive_gossip(from, body, now),
-            KIND_STOP => self.cluster.receive_stop(&body, &mut self.io),
+            KIND_STOP => self.cluster.receive_stop(&body, now, &mut self.io),
             _ => self.io.stats.skipped_unknown += 1,
         }
     }
@@ -76,7 +76,9 @@ impl Engine {
                 Message::Digests(digests) => {
                     let node = digests.node.tag();
                     let unix_ms = digests.unix_ms;
-                    self.cluster.compare_clocks(node, unix_ms, now, &self.io);
+                    self.cluster
+                        .compare_clocks(node, unix_ms, now, &mut self.io);
+                    self.note_search_of(&digests, now);
                     let (sessions, view, io) = self.sessions(now);
                     sessions.receive_digests(&digests, view, io);
                 }
@@ -242,6 +244,11 @@ impl Engine {
         opened_to: Option<SocketAddr>,
         now: Instant,
     ) {
+        // A node that returns must not be up before its new stamps have ended the entries of its last run.
+        if self.io.roster.addr(&part.node).is_none() {
+            let its_own = part.attachments.iter().filter(|it| it.node == part.node);
+            self.apply_attachments(&Vec::from_iter(its_own.cloned()), opened_to.is_some(), now);
+        }
         let is_accepted = self.cluster.import(part, opened_to, now, &mut self.io);
         self.route_events(now);
         self.drain_detector(now);

@@ -16,8 +16,9 @@
 //! No part calls the engine or changes another part. For each call, the engine lends a part the shared state (`Io`).
 //! The engine then passes the `Event`s that the part has emitted to the other parts. The engine itself only routes:
 //! this file routes inputs and events, and `apply.rs` routes records. Three features involve all parts: `confirm.rs`
-//! removes tombstones that all nodes hold, `consent.rs` asks all nodes about a new entry, and `copies.rs` recruits nodes. The parts build on `io`
-//! (inputs and outputs), `clocks`, `deadlines`, `lag`, `retention`, and `membership`, the adapter around the failure
+//! removes tombstones that all nodes hold, `consent.rs` asks all nodes about a new entry, and `copies.rs` recruits nodes.
+//! `founding.rs`, `resume.rs` and `stop.rs` have the beginning and the end of a run. The parts build on `io`
+//! (inputs and outputs), `clocks`, `write_clock`, `deadlines`, `lag`, `retention`, and `membership`, the adapter around the failure
 //! detector.
 
 use std::net::SocketAddr;
@@ -27,11 +28,12 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use crate::config::{CheckedConfig, Rule};
-use crate::id::{NetworkId, NodeId, NodeName, Stamp};
+use crate::id::{LamportTime, NetworkId, NodeId, NodeName, Stamp};
 use crate::identity::NodeKey;
 
 mod after_disk;
 mod apply;
+mod attach;
 mod broadcast;
 mod clocks;
 mod cluster;
@@ -40,17 +42,21 @@ mod consent;
 mod context;
 mod copies;
 mod deadlines;
+mod founding;
 mod io;
 mod lag;
 mod membership;
 mod messages;
 mod requests;
+mod resume;
 mod retention;
 mod sessions;
 #[cfg(feature = "simulation")]
 mod simulation;
 mod status;
+mod stop;
 mod tables;
+mod write_clock;
 
 #[cfg(feature = "node")]
 pub(crate) use cluster::MemberSummary;
@@ -58,6 +64,7 @@ pub use cluster::roster::Roster;
 pub use cluster::{Barred, HostProbe, MemberState, MemberStatus, NetworkError, RemovalError};
 pub use consent::{Answers, ConsentError, ConsentRule, Proposal};
 pub use copies::Copies;
+pub use founding::NotReady;
 pub(crate) use io::OWN_ADDRESS;
 pub use io::{
     Audience, Difference, Input, InspectToken, Inspected, JoinProgress, JoinToken, LostEntry,
@@ -94,11 +101,13 @@ use cluster::roster::Scope;
 use confirm::Confirmations;
 use context::{ClusterRecord, Event, Io};
 use copies::Recruiting;
+use founding::Search;
 use io::TimerKind;
 use requests::Requests;
 use retention::Retention;
 use sessions::{Sessions, View};
 use tables::Tables;
+use write_clock::{Moment, WriteClock};
 
 /// Identity of a node at its start.
 #[derive(Clone, Debug)]
@@ -132,6 +141,15 @@ pub struct Engine {
     requests: Requests,
     after_disk: AfterDisk,
     recruiting: Recruiting,
+    search: Search,
+    /// True if the ordinary owned entries of this node end with its run.
+    is_program: bool,
+    /// True once the node hands its records over.
+    is_stopping: bool,
+    /// The earliest time of the writes of this run.
+    first_write: Option<LamportTime>,
+    /// The time since the start, at the last input or command.
+    running: Duration,
 }
 
 impl Engine {
@@ -144,12 +162,19 @@ impl Engine {
         let mut clocks = Clocks::starting_at(network, table, identity.unix);
         clocks.is_capped = config.is_enabled(Rule::ClockCap);
         clocks.has_floor = config.is_enabled(Rule::ClockFloor);
+        clocks.writes = WriteClock::new(last.write_time, identity.unix);
         let wall_clock = WallClock::new(identity.unix, now);
         let rng = StdRng::seed_from_u64(seed);
         let me = identity.key.id(identity.name.clone());
         let mut io = Io::new(me, (clocks, wall_clock), rng, &config);
         let retention = Retention::new(config.clone(), now);
+        let has_disk = config.storage.has_disk();
         let mut engine = Self {
+            search: Search::default(),
+            is_program: config.is_program,
+            is_stopping: false,
+            first_write: None,
+            running: Duration::ZERO,
             cluster: ClusterState::new(config.clone(), retention.clone(), identity, now, &mut io),
             tables: Tables::new(config.clone(), retention.clone()),
             broadcast: Broadcast::new(config.clone()),
@@ -169,6 +194,9 @@ impl Engine {
                 Err(_) => Stamp(engine.io.clocks.network.tick()),
             };
             engine.tables.open(network);
+            if has_disk && !last.incomplete.contains(network) {
+                engine.tables.set_complete(network);
+            }
             engine.sessions.open_network(network, true);
             let cluster = &mut engine.cluster;
             let io = &mut engine.io;
@@ -240,13 +268,17 @@ impl Engine {
                 let (sessions, view, io) = self.sessions(now);
                 sessions.digest_round(view, io);
                 sessions.retry_stuck(view, io);
+                sessions.fetch_missing_tables(view, io);
+                io.clocks.writes.sort();
                 self.confirm_tombstones(now);
                 self.recruit_all(now);
             }
             TimerKind::Expire => {
                 io.stats.reaped += self.tables.expire(now);
                 cluster.expire(now, io);
-                let forgotten = self.tables.take_forgotten();
+                let (clock, moment) = (&self.io.clocks.writes, self.moment(now));
+                let reached_by = |writer| clock.reached_by(writer, moment);
+                let forgotten = self.tables.take_forgotten(reached_by);
                 self.keep_locally(&forgotten, now);
                 self.schedule_expiry();
             }
@@ -256,6 +288,10 @@ impl Engine {
     fn schedule_expiry(&mut self) {
         let after = self.retention.check_interval();
         self.io.set_timer(after, TimerKind::Expire);
+    }
+
+    fn moment(&self, now: Instant) -> Moment {
+        self.io.moment(self.retention.millis(now), now)
     }
 
     /// Lends the sessions what they need for one call.
@@ -271,6 +307,7 @@ impl Engine {
 
     /// Ends an input or a command: routes the pending events of the parts, and sends queued records.
     fn finish(&mut self, now: Instant) {
+        self.running = self.retention.elapsed(now);
         self.route_events(now);
         self.drain_detector(now);
         if self.broadcast.is_due() {
@@ -308,9 +345,12 @@ impl Engine {
                 self.broadcast.relay(record, now, &mut self.io);
             }
             Event::OwnerChanged { network, node } => self.update_owner(&network, &node, now),
-            Event::StampRenewed { network, old, new } => {
-                self.rewrite_entries(&network, (old, new), now);
-            }
+            Event::StampRenewed {
+                network,
+                old,
+                new,
+                why,
+            } => self.rewrite_entries(&network, (old, new), why, now),
             Event::Attached { network } => {
                 self.sessions.peer_attached(&network, now, &mut self.io);
             }
@@ -319,7 +359,10 @@ impl Engine {
                 let (sessions, view, io) = self.sessions(now);
                 sessions.open_exchange(addr, join, view, io);
             }
-            Event::ExchangeEnded(end) => self.cluster.exchange_ended(end, now, &mut self.io),
+            Event::ExchangeEnded(end) => {
+                self.note_tried(end.peer, now);
+                self.cluster.exchange_ended(end, now, &mut self.io);
+            }
             Event::WritesFed { network, position } => {
                 self.broadcast.remove_sent(&network, position);
             }
@@ -400,59 +443,6 @@ impl Engine {
     pub(crate) fn set_barred(&mut self, barred: Barred, now: Instant) {
         self.cluster.set_barred(barred, &mut self.io);
         self.finish(now);
-    }
-
-    /// Sends all queued records and notifies the members that this node stops. Call it when the node stops without
-    /// leaving.
-    pub fn flush(&mut self, now: Instant) {
-        self.flush_broadcast(now);
-        self.cluster.announce_stop(&mut self.io);
-        self.finish(now);
-    }
-
-    /// Attaches this node to a network. Writes are accepted from now on.
-    ///
-    /// One [`Output::NetworkReady`] follows, when this node has every entry that each live attached peer has now, or after
-    /// `join_network_timeout`.
-    pub fn join_network(&mut self, network: &NetworkId, now: Instant) -> Result<(), NetworkError> {
-        self.cluster.attach(network, now, &mut self.io)?;
-        self.tables.open(network);
-        self.sessions.open_network(network, false);
-        self.route_events(now);
-        let (sessions, view, io) = self.sessions(now);
-        sessions.start_first_read(network, view, io);
-        self.finish(now);
-        Ok(())
-    }
-
-    /// Waits until this node has its peers' entries of a network that it is already attached to, for example after a
-    /// restart. One [`Output::NetworkReady`] follows, as after [`Engine::join_network`].
-    pub(crate) fn await_network(
-        &mut self,
-        network: &NetworkId,
-        now: Instant,
-    ) -> Result<(), NetworkError> {
-        if self.cluster.own_stamp(network, &self.io).is_none() {
-            let network = network.clone();
-            return Err(NetworkError::Unknown { network });
-        }
-        let (sessions, view, io) = self.sessions(now);
-        sessions.await_first_read(network, view, io);
-        self.finish(now);
-        Ok(())
-    }
-
-    /// Leaves a network: all nodes remove this node's entries, and this node drops the entries of the others.
-    pub fn leave_network(&mut self, network: &NetworkId, now: Instant) -> Result<(), NetworkError> {
-        if let Some(stamp) = self.cluster.check_detach(network, &self.io)? {
-            self.tables.close(network, &mut self.io);
-            let (sessions, view, io) = self.sessions(now);
-            sessions.close_network(network, view, io);
-            self.broadcast.remove_network(network);
-            self.cluster.detach(network, stamp, now, &mut self.io);
-            self.finish(now);
-        }
-        Ok(())
     }
 
     /// Compares a network with the state of a peer. One [`Output::Inspected`] with the token follows, at once if the peer

@@ -236,6 +236,14 @@ impl Engine {
     /// Returns the state that the node has to keep over restarts.
     #[must_use]
     pub fn persistent(&self) -> Persistent {
-        self.cluster.persistent(&self.io)
+        let incomplete = self
+            .tables
+            .networks()
+            .filter(|it| !self.tables.is_complete(it));
+        Persistent {
+            write_time: self.io.clocks.writes.to_store(self.running),
+            incomplete: incomplete.cloned().collect(),
+            ..self.cluster.persistent(&self.io)
+        }
     }
 }

@@ -310,8 +310,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn requests_reach_the_program_of_another_node() {
         let cluster = Cluster::new(1);
-        let a = cluster.start("a").await;
-        let b = cluster.start("b").await;
+        let a = cluster.start_agent("a").await;
+        let b = cluster.start_agent("b").await;
         let a = a.into_node();
         let b = b.into_node();
         let id = b.id().clone();

@@ -184,17 +184,24 @@ impl Files {
         }
         #[cfg(feature = "disk")]
         self.restore_records(&mut engine.lock())?;
-        let engine = engine.lock();
+        let mut engine = engine.lock();
+        engine.begin_run(now());
         let state = engine.persistent();
+        // A new stamp is stored together with the entries that have it.
         let changes = Changes {
             state: Some(state.clone()),
-            ..Changes::default()
+            unsaved: engine.take_unsaved(now()),
         };
         let begun = match self.save(&changes, (engine.store(), engine.id())) {
             Ok(()) => Ok(state),
             // A node whose key and name are already on disk may run although the disk is full. At its next start it
             // may then find an outdated state. The protocol handles that case like a start from an old backup.
-            Err(error) if self.resumes && error.is_full() => Err(error),
+            Err(error) if self.resumes && error.is_full() => {
+                if !changes.unsaved.is_empty() {
+                    engine.list_unsaved(true, now());
+                }
+                Err(error)
+            }
             Err(error) => return Err(error),
         };
         if !has_key {

@@ -18,6 +18,7 @@ use super::history::{History, Position};
 use super::member_signal::MemberSignal;
 use super::report::{Report, log_progress};
 use super::shared::SharedEngine;
+use super::stop::{Stop, Stopping};
 use super::table_limits::TableLimits;
 use super::udp::SealedSocket;
 use super::watch::{Shared, WatchEvent, Watcher, Watchers};
@@ -38,8 +39,6 @@ pub(crate) const EVENT_CAPACITY: usize = 4_096;
 pub(crate) const COMMAND_CAPACITY: usize = 1_024;
 /// Number of queued inputs handled before timers and the other queue get a turn.
 const INPUTS_PER_TURN: usize = 64;
-/// Time between sending the last messages and closing the socket.
-const LINGER: Duration = Duration::from_millis(20);
 
 /// Event from a socket task.
 #[derive(Debug)]
@@ -87,6 +86,8 @@ pub(crate) enum Command {
     LeaveNetwork(NetworkId, oneshot::Sender<Result<(), NetworkError>>),
     Join(SocketAddr, oneshot::Sender<Result<(), String>>),
     SetBootstrap(Vec<SocketAddr>),
+    /// Says whether each name of a seed has an address.
+    SetSeedsResolved(bool),
     Leave(oneshot::Sender<()>),
     /// Removes failed nodes, also those whose hosts answer probes if the flag is set.
     RemoveFailed(NodeName, bool, oneshot::Sender<Result<usize, RemovalError>>),
@@ -125,14 +126,6 @@ pub(crate) enum Command {
     Stop(Stop),
 }
 
-/// Request to stop the node.
-#[derive(Debug)]
-pub(crate) struct Stop {
-    /// True if the node leaves permanently, so that its state is erased.
-    pub is_leaving: bool,
-    pub done: oneshot::Sender<()>,
-}
-
 /// State of the driver task.
 pub(crate) struct Driver {
     pub engine: Arc<SharedEngine>,
@@ -144,6 +137,8 @@ pub(crate) struct Driver {
     /// Tasks of the UDP receiver and the TCP listener. They hold the sockets, and end with the driver.
     pub socket_tasks: JoinSet<()>,
     pub disk: Disk,
+    /// True if the node resumes at its next start.
+    pub keeps_state: bool,
     /// Periodic log lines.
     pub report: Report,
     pub table_limits: TableLimits,
@@ -166,13 +161,14 @@ pub(crate) struct State {
     inspections: Callers<Result<Inspected, String>>,
     seen: Callers<Result<usize, SeenError>>,
     consents: Callers<Result<Answers, ConsentError>>,
-    networks: BTreeMap<NetworkId, Vec<oneshot::Sender<Result<(), NetworkError>>>>,
+    pub(super) networks: BTreeMap<NetworkId, Vec<oneshot::Sender<Result<(), NetworkError>>>>,
     pub(super) watchers: Watchers,
     members: MemberSignal,
     /// Counters of stream frames. All other counters in this `Stats` stay 0.
     frames: Stats,
     applying: Histogram,
-    is_muted: bool,
+    pub(super) is_muted: bool,
+    pub(super) stopping: Option<Stopping>,
 }
 
 /// Reads the monotonic clock, which tests can pause.
@@ -197,18 +193,26 @@ impl Driver {
     /// Runs until the node is closed or the last handle is dropped.
     pub(crate) async fn run(mut self) {
         self.drain().await;
-        let stop = loop {
+        let mut has_handles = true;
+        while !self.may_stop() {
             let next_timer = self.state.timers.first_key_value().map(|((at, _), _)| *at);
-            let deadline = next_timer.into_iter().chain(self.report.due).min();
+            let end = self.state.stopping.as_ref().map(|it| it.until);
+            let deadline = next_timer
+                .into_iter()
+                .chain(self.report.due)
+                .chain(end)
+                .min();
             // Back-pressure: accept no commands while many writes wait to be streamed to peers that are still reading.
-            let is_open = !self.engine.lock().is_congested(now());
+            let is_open = has_handles && !self.engine.lock().is_congested(now());
             // The fixed order makes runs of a test cluster repeatable.
             tokio::select! {
                 biased;
                 command = self.commands.recv(), if is_open => match command {
-                    Some(Command::Stop(stop)) => break Some(stop),
                     Some(command) => self.handle_command(command).await,
-                    None => break None,
+                    None => {
+                        has_handles = false;
+                        self.state.begin_stop(Stop::DROPPED, &mut self.engine.lock());
+                    }
                 },
                 Some(event) = self.events.recv() => self.handle_event(event),
                 // A direct write left outputs; `drain` below handles them.
@@ -216,8 +220,8 @@ impl Driver {
                 () = sleep_until(deadline) => {}
             }
             // Serve every kind of input in each turn, so that no kind can starve the others.
-            if is_open && let Some(stop) = self.handle_pending_commands().await {
-                break Some(stop);
+            if is_open {
+                self.handle_pending_commands().await;
             }
             self.handle_pending_events();
             if deadline.is_some_and(|deadline| deadline <= now()) {
@@ -234,22 +238,20 @@ impl Driver {
             if let Some(addr) = self.duplicate {
                 let reason = StopReason::DuplicateNodeId { addr };
                 self.stopped.send_replace(Some(reason));
-                break None;
+                break;
             }
-        };
-        self.stop(stop).await;
+        }
+        self.stop().await;
     }
 
     /// Handles queued commands together, so that their events share packets.
-    async fn handle_pending_commands(&mut self) -> Option<Stop> {
+    async fn handle_pending_commands(&mut self) {
         for _ in 0..INPUTS_PER_TURN {
-            match self.commands.try_recv() {
-                Ok(Command::Stop(stop)) => return Some(stop),
-                Ok(command) => self.handle_command(command).await,
-                Err(_) => return None,
-            }
+            let Ok(command) = self.commands.try_recv() else {
+                return;
+            };
+            self.handle_command(command).await;
         }
-        None
     }
 
     fn handle_pending_events(&mut self) {
@@ -258,28 +260,6 @@ impl Driver {
                 return;
             };
             self.handle_event(event);
-        }
-    }
-
-    /// Stops the node. A node with a state directory leaves the cluster only if the request says so.
-    async fn stop(mut self, request: Option<Stop>) {
-        let is_leaving = request.as_ref().is_some_and(|stop| stop.is_leaving);
-        self.engine.set_direct_writes(false);
-        if self.duplicate.is_none() {
-            match self.disk.keeps_state() && !is_leaving {
-                true => self.engine.lock().flush(now()),
-                false => self.engine.lock().leave(now()),
-            }
-            self.drain().await;
-        }
-        // Wait a moment, so that the last datagrams and frames are sent before the sockets are closed.
-        tokio::time::sleep(LINGER).await;
-        self.state.watchers = Watchers::default();
-        self.socket_tasks.shutdown().await;
-        drop(self.socket);
-        self.disk.close(is_leaving).await;
-        if let Some(stop) = request {
-            reply(stop.done, ());
         }
     }
 
@@ -343,6 +323,7 @@ impl Driver {
             Command::LeaveNetwork(network, to) => reply(to, engine.leave_network(&network, now)),
             Command::Join(addr, to) => engine.join(addr, self.state.joins.add(to), now),
             Command::SetBootstrap(addrs) => engine.set_bootstrap(addrs, now),
+            Command::SetSeedsResolved(are_resolved) => engine.set_seeds_resolved(are_resolved, now),
             Command::Leave(to) => {
                 engine.leave(now);
                 reply(to, ());
@@ -358,11 +339,7 @@ impl Driver {
                 reply(to, ());
             }
             Command::QueueSnapshot(watch) => self.queue_snapshot(&watch, &engine),
-            Command::SetKeyring(keyring, to) => {
-                self.socket.seal().set_keyring(keyring.clone());
-                self.context.keyring.send_replace(Some(keyring));
-                reply(to, ());
-            }
+            Command::SetKeyring(keyring, to) => self.set_keyring(keyring, to),
             Command::Mute => self.state.is_muted = true,
             Command::NetworkStats(network, to) => reply(to, engine.network_stats(&network)),
             Command::JoinProgress(network, to) => reply(to, engine.join_progress(&network, now)),
@@ -390,8 +367,14 @@ impl Driver {
                 reply(to, ());
             }
             Command::Context(to) => reply(to, Arc::clone(&self.context)),
-            Command::Stop(stop) => reply(stop.done, ()),
+            Command::Stop(stop) => self.state.begin_stop(stop, &mut engine),
         }
+    }
+
+    fn set_keyring(&self, keyring: Keyring, to: oneshot::Sender<()>) {
+        self.socket.seal().set_keyring(keyring.clone());
+        self.context.keyring.send_replace(Some(keyring));
+        reply(to, ());
     }
 
     fn queue_snapshot(&self, watch: &Shared, engine: &Engine) {
@@ -490,7 +473,7 @@ impl Driver {
         }
     }
 
-    async fn drain(&mut self) {
+    pub(super) async fn drain(&mut self) {
         loop {
             // Release the lock before handling the output.
             let output = self.engine.lock().poll_output();
@@ -536,14 +519,7 @@ impl Driver {
                     tracing::info!(%node, %addr, "member up");
                     self.notify_watchers(&WatchEvent::MemberUp { node, addr });
                 }
-                Output::MemberDown { node, left } => {
-                    if left {
-                        tracing::info!(%node, "member left");
-                    } else {
-                        tracing::warn!(%node, "member failed");
-                    }
-                    self.notify_watchers(&WatchEvent::MemberDown { node, left });
-                }
+                Output::MemberDown { node, left } => self.report_down(node, left),
                 Output::RenewBootId => {
                     let boot = self.context.host.random_bytes();
                     self.socket.seal().renew(boot);
@@ -553,6 +529,23 @@ impl Driver {
                 Output::SaveRecords => self.disk.save_records(self.engine.lock().has_own_unsaved()),
             }
         }
+    }
+
+    fn report_down(&mut self, node: NodeId, left: bool) {
+        let members = self.engine.lock().roster().members();
+        let is_replaced = members
+            .iter()
+            .any(|(it, _)| it.name() == node.name() && *it != node);
+        match (is_replaced, left) {
+            (true, _) => tracing::info!(%node, "member replaced"),
+            (false, true) => tracing::info!(%node, "member left"),
+            (false, false) => tracing::warn!(%node, "member failed"),
+        }
+        self.notify_watchers(&WatchEvent::MemberDown {
+            node,
+            left,
+            is_replaced,
+        });
     }
 
     fn notify_watchers(&mut self, event: &WatchEvent) {

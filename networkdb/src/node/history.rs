@@ -166,6 +166,7 @@ mod tests {
         WatchEvent::MemberDown {
             node: NodeId::of_test(format!("n{number}")),
             left: true,
+            is_replaced: false,
         }
     }
 

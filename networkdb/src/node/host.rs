@@ -32,6 +32,15 @@ pub(crate) enum Host {
     Memory(Arc<MemoryHost>),
 }
 
+/// What an in-memory host of a test cluster keeps for its node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Keeps {
+    /// The node stops without leaving.
+    pub state: bool,
+    /// The node has a disk for its records.
+    pub records: bool,
+}
+
 impl Host {
     /// Returns random bytes.
     pub(crate) fn random_bytes<const N: usize>(&self) -> [u8; N] {
@@ -48,6 +57,15 @@ impl Host {
             Self::System => unix_time(),
             #[cfg(feature = "test-util")]
             Self::Memory(host) => host.unix_time(),
+        }
+    }
+
+    /// Returns what the host keeps for its node apart from a state directory.
+    pub(crate) fn keeps(&self) -> Keeps {
+        match self {
+            Self::System => Keeps::default(),
+            #[cfg(feature = "test-util")]
+            Self::Memory(host) => host.keeps,
         }
     }
 

@@ -10,7 +10,46 @@ use tokio::task::JoinSet;
 use super::address::split_host;
 use super::driver::Command;
 use super::seeds::Seed;
-use super::{Closed, JoinError, JoinFailure, Node};
+use super::{Closed, Node};
+use crate::engine::OWN_ADDRESS;
+
+/// Failed attempt to join through one member.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct JoinFailure {
+    /// Member as given by the caller.
+    pub member: String,
+    /// Address of the member, or `None` if it could not be resolved.
+    pub addr: Option<SocketAddr>,
+    /// Reason for the failure.
+    pub reason: String,
+}
+
+impl JoinFailure {
+    /// Returns true if the member is this node itself. The first node of a cluster may find only itself.
+    #[must_use]
+    pub fn is_own_address(&self) -> bool {
+        self.reason == OWN_ADDRESS
+    }
+}
+
+/// No member could be joined.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct JoinError {
+    /// One failure per member, at least one.
+    pub failures: Vec<JoinFailure>,
+}
+
+impl std::error::Error for JoinError {}
+
+impl std::fmt::Display for JoinError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        for (index, failure) in self.failures.iter().enumerate() {
+            let separator = if index == 0 { "" } else { "; " };
+            write!(f, "{separator}{}: {}", failure.member, failure.reason)?;
+        }
+        Ok(())
+    }
+}
 
 impl Node {
     /// Joins a cluster through the given members, each as `HOST[:PORT]`. Succeeds if at least one of them answers,

@@ -49,8 +49,8 @@ mod tests {
     async fn suspicion_is_signalled_and_a_calm_cluster_is_not() {
         let cluster = Cluster::new(1);
         let minute = Duration::from_secs(60);
-        let a = cluster.start("a").await.into_node();
-        let _b = cluster.start("b").await;
+        let a = cluster.start_agent("a").await.into_node();
+        let _b = cluster.start_agent("b").await;
         let mut changes = a.member_changes().await.unwrap();
         sleep(minute).await;
         changes.mark_unchanged();

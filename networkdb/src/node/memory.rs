@@ -24,6 +24,7 @@ use super::BindError;
 use super::address::{resolve, split_host};
 use super::driver::{now, sleep_until};
 use super::fabric::{Arrival, Fabric, Packet};
+use super::host::Keeps;
 use super::host::{Listener, Stream};
 use super::source::{SMALL_SEGMENT, Source};
 use super::state_dir::State as NodeState;
@@ -116,6 +117,16 @@ impl SwitchState {
 }
 
 impl Switch {
+    /// Returns the wall clock of a host.
+    pub(super) fn unix_time(&self, host: SocketAddr) -> Duration {
+        let right = UNIX_START + now().saturating_duration_since(self.started);
+        let error = self.state.lock().clock_errors.get(&host.ip()).copied();
+        let seconds = right
+            .as_secs()
+            .saturating_add_signed(error.unwrap_or_default());
+        Duration::new(seconds, right.subsec_nanos())
+    }
+
     pub(crate) fn new(seed: u64) -> Self {
         let latency = Duration::from_millis(1);
         Self {
@@ -293,6 +304,7 @@ pub(crate) struct MemoryHost {
     key: NodeKey,
     state: Option<NodeState>,
     records: Vec<TableRecord>,
+    pub(super) keeps: Keeps,
 }
 
 impl MemoryHost {
@@ -303,6 +315,7 @@ impl MemoryHost {
         addr: SocketAddr,
         key: NodeKey,
         last_run: Option<(NodeState, Vec<TableRecord>)>,
+        keeps: Keeps,
     ) -> Self {
         let (state, records) = last_run.unzip();
         Self {
@@ -312,6 +325,7 @@ impl MemoryHost {
             key,
             state,
             records: records.unwrap_or_default(),
+            keeps,
         }
     }
 
@@ -328,11 +342,7 @@ impl MemoryHost {
     }
 
     pub(super) fn unix_time(&self) -> Duration {
-        let right = UNIX_START + now().saturating_duration_since(self.switch.started);
-        let errors = &self.switch.state.lock().clock_errors;
-        let error = errors.get(&self.addr.ip()).copied().unwrap_or_default();
-        let seconds = right.as_secs().saturating_add_signed(error);
-        Duration::new(seconds, right.subsec_nanos())
+        self.switch.unix_time(self.addr)
     }
 
     /// Binds the sockets.

@@ -20,8 +20,8 @@ use tokio::task::coop::consume_budget;
 
 use crate::config::{CheckedConfig, Config};
 use crate::engine::{
-    Accepted, JoinProgress, Lookup, NetworkError, NetworkStats, OWN_ADDRESS, RemovalError, Roster,
-    Store, Write, WriteError,
+    Accepted, JoinProgress, Lookup, NetworkError, NetworkStats, RemovalError, Roster, Store, Write,
+    WriteError,
 };
 use crate::id::{Key, NetworkId, NodeId, NodeName, TableName};
 use crate::identity::NodeKey;
@@ -55,6 +55,7 @@ mod member_signal;
 mod memory;
 #[cfg(feature = "disk")]
 mod preview;
+mod ready;
 mod refusals;
 mod report;
 mod seeds;
@@ -64,6 +65,7 @@ mod start;
 mod state_dir;
 #[cfg(feature = "disk")]
 mod state_file;
+mod stop;
 mod table_limits;
 mod tcp;
 #[cfg(feature = "test-util")]
@@ -82,9 +84,11 @@ pub use copy::renew_identity;
 pub use guest::{Guest, GuestError, GuestRequest};
 pub use history::{HISTORY_EVENTS, Position, PositionError};
 pub use inspect::{NodeStatus, Timings};
+pub use join::{JoinError, JoinFailure};
 pub use lasting::{LastingRecords, Leaving};
 pub use refusals::RefusedNode;
 pub use start::StartError;
+pub use stop::CloseError;
 pub use tunnel::Tunnel;
 pub use watch::{KeyFilter, Watch, WatchEvent, WatchFilter, WatchItem};
 
@@ -157,44 +161,6 @@ pub enum StopReason {
         /// Address of the other process.
         addr: SocketAddr,
     },
-}
-
-/// Failed attempt to join through one member.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct JoinFailure {
-    /// Member as given by the caller.
-    pub member: String,
-    /// Address of the member, or `None` if it could not be resolved.
-    pub addr: Option<SocketAddr>,
-    /// Reason for the failure.
-    pub reason: String,
-}
-
-impl JoinFailure {
-    /// Returns true if the member is this node itself. The first node of a cluster may find only itself.
-    #[must_use]
-    pub fn is_own_address(&self) -> bool {
-        self.reason == OWN_ADDRESS
-    }
-}
-
-/// No member could be joined.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct JoinError {
-    /// One failure per member, at least one.
-    pub failures: Vec<JoinFailure>,
-}
-
-impl std::error::Error for JoinError {}
-
-impl std::fmt::Display for JoinError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (index, failure) in self.failures.iter().enumerate() {
-            let separator = if index == 0 { "" } else { "; " };
-            write!(f, "{separator}{}: {}", failure.member, failure.reason)?;
-        }
-        Ok(())
-    }
 }
 
 /// Number of writes of a batch that are executed before other commands get a turn.

@@ -7,7 +7,7 @@
 //! of these ports, only that port is tried. The reason is that Docker itself listens on the default port of a swarm
 //! host, and should not keep getting our connections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -140,6 +140,7 @@ async fn keep_resolved_by<F: Future<Output = io::Result<Vec<SocketAddr>>>>(
     pause: impl Fn() -> Duration,
 ) {
     let mut known = Vec::new();
+    let mut were_resolved = false;
     let mut running: BTreeMap<String, Pin<Box<F>>> = BTreeMap::new();
     // `None` stands for a failed lookup.
     let mut results: BTreeMap<String, Option<Vec<SocketAddr>>> = BTreeMap::new();
@@ -148,6 +149,7 @@ async fn keep_resolved_by<F: Future<Output = io::Result<Vec<SocketAddr>>>>(
         let members = seeds.borrow_and_update().clone();
         running.retain(|member, _| members.contains(member));
         results.retain(|member, _| members.contains(member));
+        let count = BTreeSet::from_iter(&members).len();
         for member in members {
             let entry = running.entry(member.clone());
             entry.or_insert_with(|| Box::pin(lookup(member)));
@@ -177,12 +179,17 @@ async fn keep_resolved_by<F: Future<Output = io::Result<Vec<SocketAddr>>>>(
         // Discard the result if the seeds have changed during the lookup, for example because the node left the
         // cluster.
         let is_current = seeds.has_changed().is_ok_and(|has_changed| !has_changed);
-        if is_current && addrs != known {
+        let are_resolved = results.values().flatten().count() == count;
+        let changes = [
+            (addrs != known).then(|| Command::SetBootstrap(addrs.clone())),
+            (are_resolved != were_resolved).then_some(Command::SetSeedsResolved(are_resolved)),
+        ];
+        for command in changes.into_iter().flatten().filter(|_| is_current) {
             known.clone_from(&addrs);
+            were_resolved = are_resolved;
             let Some(commands) = commands.upgrade() else {
                 return;
             };
-            let command = Command::SetBootstrap(addrs);
             if commands.send(command).await.is_err() {
                 return;
             }
@@ -224,6 +231,10 @@ mod tests {
                     panic!("the commands end");
                 };
                 assert_eq!(addrs, [addr(port)]);
+                if port == 1 {
+                    let next = received.recv().await;
+                    assert!(matches!(next, Some(Command::SetSeedsResolved(true))));
+                }
             }
             drop(seeds);
         };

@@ -13,7 +13,7 @@ use super::address;
 use super::admission::Admission;
 use super::copy::is_copy_of;
 use super::disk::{Disk, DiskSync, Files};
-use super::driver::{self, Command, Driver, State as DriverState, Stop};
+use super::driver::{self, Command, Driver, State as DriverState};
 use super::history::History;
 use super::host::{DatagramSocket, Host, StreamListener};
 use super::inbound::Inbound;
@@ -23,7 +23,7 @@ use super::source::Source;
 use super::state_dir::{LastRun, StateDirError};
 use super::table_limits::TableLimits;
 use super::watch::Watchers;
-use super::{BindError, Closed, Node, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
+use super::{BindError, Node, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
 use crate::config::{CheckedConfig, Storage};
 use crate::engine::{Engine, Identity};
 use crate::id::{NameError, NodeName};
@@ -124,7 +124,7 @@ fn choose_identity(
 }
 
 /// Validates the settings, and returns the checked protocol settings.
-fn check(config: &NodeConfig) -> Result<CheckedConfig, StartError> {
+pub(super) fn check(config: &NodeConfig) -> Result<CheckedConfig, StartError> {
     let protocol = config.protocol.clone().check();
     let protocol = protocol.map_err(|error| match error.field {
         "memory_max" => {
@@ -150,9 +150,10 @@ fn check(config: &NodeConfig) -> Result<CheckedConfig, StartError> {
 
 fn storage_of(config: &NodeConfig, host: &Host) -> Storage {
     let has_files = cfg!(feature = "disk") && config.state_dir.is_some();
-    // A test cluster keeps the records of its nodes in memory.
-    let has_disk = has_files || !matches!(host, Host::System);
-    config.protocol.storage.with_disk(has_disk)
+    config
+        .protocol
+        .storage
+        .with_disk(has_files || host.keeps().records)
 }
 
 fn new_engine(
@@ -168,6 +169,12 @@ fn new_engine(
     }
     for record in host.records() {
         engine.restore(record, driver::now());
+    }
+    if config.state_dir.is_none() {
+        engine.begin_run(driver::now());
+    }
+    if !config.join.is_empty() {
+        engine.search_cluster(config.protocol.may_found_alone);
     }
     engine
 }
@@ -188,27 +195,6 @@ impl Node {
     pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
         let (db, _driver) = Self::start_on(Host::System, config).await?;
         Ok(db)
-    }
-
-    /// Stops the node. Returns when the sockets are closed and the state is stored.
-    ///
-    /// A node with a state directory does not leave: it resumes at its next start, and until then the others treat it
-    /// as failed. A node without a state directory leaves the cluster.
-    pub async fn close(&self) {
-        self.stop(false).await;
-    }
-
-    /// Leaves the cluster for good and stops. Erases the state directory, so that the next start creates a new node.
-    pub async fn depart(&self) {
-        self.stop(true).await;
-    }
-
-    async fn stop(&self, is_leaving: bool) {
-        let stop = |done| Command::Stop(Stop { is_leaving, done });
-        match self.request(stop).await {
-            // `Closed` means that another handle has stopped the node.
-            Ok(()) | Err(Closed) => {}
-        }
     }
 
     /// Starts a node on a host. Also returns the task of the driver.
@@ -309,6 +295,7 @@ fn spawn(
         Arc::clone(&refusals),
     );
     let socket = Arc::new(socket);
+    let keeps_state = disk.keeps_state() || host.keeps().state;
     let history = History::new(u64::from_le_bytes(host.random_bytes()));
     let memory_max = config.protocol.memory_max;
     let mut state = DriverState::default();
@@ -348,6 +335,7 @@ fn spawn(
         commands,
         events: events_waiting,
         disk,
+        keeps_state,
         refusals,
         socket_tasks,
         stopped,

@@ -265,7 +265,7 @@ impl StateFile {
         unix: Duration,
     ) -> Result<(), StateDirError> {
         let times = Times {
-            unix: millis(unix),
+            unix: millis(unix.saturating_sub(changes.unsaved.clock_ahead)),
             running: self.ran.saturating_add(changes.unsaved.taken),
         };
         if changes.is_empty() && times.running < self.written.saturating_add(millis(IDLE_PERIOD)) {

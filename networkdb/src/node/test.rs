@@ -5,17 +5,16 @@
 //! takes milliseconds, and two runs with the same seed are equal.
 //!
 //! ```
-//! use networkdb::BoxError;
 //! use networkdb::test::{Cluster, eventually};
 //!
 //! // In a test: #[tokio::test(start_paused = true)]
 //! #[tokio::main(flavor = "current_thread", start_paused = true)]
-//! async fn main() -> Result<(), BoxError> {
+//! async fn main() -> networkdb::Result<()> {
 //!     let cluster = Cluster::new(1);
 //!     let mut flags = Vec::new();
 //!     for name in ["a", "b", "c"] {
 //!         let db = cluster.start(name).await;
-//!         flags.push(db.network("app").await?.table::<bool>("flags")?);
+//!         flags.push(db.table::<bool>("flags").await?);
 //!     }
 //!     let is_set = |node: usize, key| flags[node].get(key).is_ok_and(|entry| entry.is_some());
 //!     flags[2].put("red", &true).await?;
@@ -51,19 +50,19 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::panic::Location;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::driver::now;
-use super::host::Host;
+use super::host::{Host, Keeps};
 use super::memory::{MemoryHost, Switch};
 use super::shared::SharedEngine;
 use super::state_dir::State;
 use super::{GOSSIP_PORT, Node, NodeConfig, StartError};
-use crate::db::Db;
-use crate::engine::{Engine, TableRecord};
+use crate::db::{Builder, Db};
+use crate::engine::{Engine, TableRecord, Unsaved};
 use crate::id::NodeName;
 use crate::identity::NodeKey;
 use crate::sync::Mutex;
@@ -100,19 +99,20 @@ struct Run {
     saved: Saved,
 }
 
-/// The records on the disk of a node, and the time of this snapshot: when the node crashed, or when its disk was
+/// The records on the disk of a node, and the wall-clock time of this snapshot: when the node crashed, or when its disk was
 /// copied.
 #[derive(Clone, Debug, Default)]
 struct Saved {
     records: Vec<TableRecord>,
-    at: Option<Instant>,
+    at: Duration,
 }
 
 impl Saved {
     /// Returns all records that the node of an engine keeps on disk.
-    fn new(engine: &mut Engine) -> Self {
-        let now = now();
-        let taken = engine.take_unsaved(now).taken;
+    fn new(engine: &mut Engine, unix: Duration) -> Self {
+        let Unsaved {
+            taken, clock_ahead, ..
+        } = engine.take_unsaved(now());
         let mut records = Vec::new();
         let saved = engine
             .store()
@@ -123,13 +123,13 @@ impl Saved {
         saved.expect("nothing can fail");
         Self {
             records,
-            at: Some(now),
+            at: unix.saturating_sub(clock_ahead),
         }
     }
 
     /// Returns the records with their remaining times reduced by the time since they were saved.
-    fn aged(&self) -> Vec<TableRecord> {
-        let stopped = self.at.map(|at| now().saturating_duration_since(at));
+    fn aged(&self, unix: Duration) -> Vec<TableRecord> {
+        let stopped = Some(unix.saturating_sub(self.at));
         let records = self.records.iter().filter_map(|record| {
             let age = stopped.filter(|_| record.ages_while_stopped());
             record.clone().aged(age.unwrap_or_default())
@@ -159,19 +159,34 @@ impl Cluster {
     ///
     /// The node has a new key and no state, even if another one ran under this name before. See also [`Self::restart`].
     pub async fn start(&self, name: &str) -> Db {
-        let started = self.start_with(name, NodeConfig::default()).await;
-        started.map_or_else(
-            |error| panic!("node {name} does not start: {error}"),
-            Db::from,
-        )
+        let started = self.start_with(name, Db::builder()).await;
+        started.unwrap_or_else(|error| panic!("node {name} does not start: {error}"))
     }
 
-    /// Starts a node again with the settings, key and state of its last run. Crashes the node first if it is running.
+    /// Starts a new node like [`Self::start`], with settings. The node refuses what a real one would refuse.
     ///
-    /// The node is attached to the same networks, and its entries become visible again. It also has all entries of stored tables
-    /// that it had before.
+    /// The cluster selects the address. Without seeds, the node joins all running nodes. With any path as
+    /// [`Builder::state_dir`], it keeps its state in memory.
+    pub async fn start_with(&self, name: &str, settings: Builder) -> Result<Db, StartError> {
+        let config = settings.into_config()?;
+        super::start::check(&config)?;
+        self.start_node(name, config).await.map(Db::from)
+    }
+
+    /// Starts a node again with the settings of its last run. Crashes the node first if it is running.
+    ///
+    /// With a state directory it is the same node, and is attached to the same networks. With the feature `disk` it
+    /// also has their lasting entries.
     pub async fn restart(&self, name: &str) -> Db {
         self.crash(name).await;
+        let config = self.with_run(name, |run| run.config.clone());
+        if config.protocol.is_program && config.state_dir.is_none() {
+            let started = self.start_node(name, config).await;
+            return started.map_or_else(
+                |error| panic!("node {name} does not start: {error}"),
+                Db::from,
+            );
+        }
         self.restore(name, self.disk(name)).await
     }
 
@@ -183,7 +198,10 @@ impl Cluster {
             driver.abort();
             // The task was aborted or had ended before. Either way it has dropped its state.
             drop(driver.await);
-            self.with_run(name, |run| run.saved = Saved::new(&mut run.engine.lock()));
+            let unix = self.switch.unix_time(self.addr(name));
+            self.with_run(name, |run| {
+                run.saved = Saved::new(&mut run.engine.lock(), unix)
+            });
         }
     }
 
@@ -246,11 +264,26 @@ impl Cluster {
         config.insecure_gossip = true;
         let mut on_host = config.clone();
         on_host.state_dir = None;
+        let is_program = config.protocol.is_program;
         match self.switch.fabric.get() {
             Some(_) => seeds.clear(),
-            None => (on_host.bind, on_host.advertise, on_host.join) = (addr, None, Vec::new()),
+            None => {
+                (on_host.bind, on_host.advertise, on_host.advertise_port) = (addr, None, None);
+                on_host.join = if is_program || !config.join.is_empty() {
+                    seeds.clone()
+                } else {
+                    Vec::new()
+                };
+            }
         }
-        let host = MemoryHost::new(Arc::clone(&self.switch), addr, key.clone(), last_run);
+        let state = is_program && config.state_dir.is_some();
+        let keeps = Keeps {
+            state,
+            records: !is_program || state && cfg!(feature = "disk"),
+        };
+        let last_run = last_run
+            .map(|(state, records)| (state, if keeps.records { records } else { Vec::new() }));
+        let host = MemoryHost::new(Arc::clone(&self.switch), addr, key.clone(), last_run, keeps);
         let host = Host::Memory(Arc::new(host));
         let (db, driver) = Node::start_on(host, on_host).await?;
         let run = Run {

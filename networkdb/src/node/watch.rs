@@ -72,6 +72,8 @@ pub enum WatchEvent {
         node: NodeId,
         /// True if the member left, false if it failed.
         left: bool,
+        /// True if another live member has its name.
+        is_replaced: bool,
     },
     /// The watcher was too slow and has missed events. A new snapshot follows, which replaces everything received
     /// before.

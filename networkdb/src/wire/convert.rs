@@ -291,6 +291,9 @@ fn digests(message: proto::Digests) -> Converted<Digests> {
         networks: networks.collect::<Converted<_>>()?,
         unix_ms: message.unix_ms,
         is_ready: message.ready,
+        is_searching: message.searching,
+        is_incomplete: message.incomplete,
+        awaits_holder: message.awaits_holder,
     })
 }
 
@@ -313,6 +316,9 @@ fn digests_of(all: &Digests) -> proto::Digests {
         answer,
         unix_ms: all.unix_ms,
         ready: all.is_ready,
+        searching: all.is_searching,
+        incomplete: all.is_incomplete,
+        awaits_holder: all.awaits_holder,
     }
 }
 

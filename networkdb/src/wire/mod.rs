@@ -199,6 +199,12 @@ pub struct Digests {
     pub unix_ms: u64,
     /// True if the sender knows these networks well enough to decide about new entries. Only an answer sets this field.
     pub is_ready: bool,
+    /// True if the sender has neither found nor founded its cluster.
+    pub is_searching: bool,
+    /// True if the sender has not had the tables of these networks yet. Only an answer sets this field.
+    pub is_incomplete: bool,
+    /// True if it lacks them because an attached node is down.
+    pub awaits_holder: bool,
 }
 
 /// Part of the cluster state.

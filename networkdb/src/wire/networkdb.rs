@@ -274,6 +274,9 @@ message! {
         answer: u64 = single uint64 6,
         unix_ms: u64 = single uint64 7,
         ready: bool = single bool 8,
+        searching: bool = single bool 9,
+        incomplete: bool = single bool 10,
+        awaits_holder: bool = single bool 11,
     }
 }
 

@@ -314,6 +314,9 @@ fn cluster_messages_survive_encoding() {
         networks: vec![(attachment.network.clone(), Digest(9))],
         unix_ms: 1_800_000_000_000,
         is_ready: false,
+        is_searching: false,
+        is_incomplete: false,
+        awaits_holder: false,
     };
     let question = Digests {
         kind: DigestsKind::Question(7),
@@ -324,6 +327,9 @@ fn cluster_messages_survive_encoding() {
     let answer_with_digests = Digests {
         kind: DigestsKind::Answer(7),
         is_ready: true,
+        is_searching: true,
+        is_incomplete: true,
+        awaits_holder: true,
         ..question.clone()
     };
     for message in [

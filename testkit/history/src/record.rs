@@ -88,6 +88,10 @@ pub struct Settled {
 pub struct History {
     /// Largest difference between the wall clocks of two nodes.
     pub skew: Duration,
+    /// The keys that a wrong clock has written. With `None`, `skew` holds for all keys.
+    pub skewed: Option<BTreeSet<Place>>,
+    /// The nodes that have taken incomplete tables for complete.
+    pub denials: Vec<String>,
     /// True if the history is longer than deletes are kept.
     pub forgets_deletes: bool,
     /// The values that a node offers to restore at the end.
@@ -144,6 +148,19 @@ impl History {
                 for holder in holders {
                     shown.entry(*holder).or_insert(begun);
                 }
+            }
+        }
+    }
+
+    /// Records that a holder has stopped in order, so that the others have its lasting writes and deletes.
+    pub fn hand_over(&mut self, holder: Holder, others: &[Holder]) {
+        let begun = self.writes.len();
+        for (write, shown) in self.writes.iter().zip(&mut self.first_shown) {
+            for other in others
+                .iter()
+                .filter(|_| write.holder == holder && write.is_lasting)
+            {
+                shown.entry(*other).or_insert(begun);
             }
         }
     }

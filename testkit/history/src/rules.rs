@@ -12,10 +12,12 @@ pub enum Guarantee {
     /// All interfaces of a node show the same entries, a write keeps the kind of an entry unless it names one, and a change of
     /// the kind is no delete.
     OneTable,
-    /// A confirmed write stays until a later write, a delete, its expiry or the end of its owner.
+    /// A node that lacks the tables of its peers does not answer that an entry is absent.
+    Complete,
+    /// A confirmed write stays until a later write, a delete, its expiry or the end of its owner, also after an orderly stop.
     Stays,
     /// Of two writes that are further apart than the clocks differ, the later one wins. So does a write whose node had shown
-    /// the other one.
+    /// the other one. A single wrong clock counts only for the keys that it writes.
     LaterWins,
     /// A deleted entry does not return, nor does one that has expired or has ended with its owner.
     NoReturn,
@@ -46,8 +48,9 @@ struct Writes<'a> {
 
 impl Guarantee {
     /// All guarantees, each with its name in the manual.
-    pub const ALL: [(Self, &str); 7] = [
+    pub const ALL: [(Self, &str); 8] = [
         (Self::OneTable, "A name is one table"),
+        (Self::Complete, "A node without its tables says so"),
         (Self::Stays, "A confirmed write stays"),
         (Self::LaterWins, "The later write wins"),
         (Self::NoReturn, "A deleted entry does not return"),
@@ -95,6 +98,11 @@ impl History {
         }
         let mismatches = self.mismatches.iter().cloned();
         found.extend(mismatches.map(|it| Guarantee::OneTable.broken(it)));
+        found.extend(
+            self.denials
+                .iter()
+                .map(|it| Guarantee::Complete.broken(it.clone())),
+        );
         let missing = self.missing_copies.iter().cloned();
         found.extend(missing.map(|it| Guarantee::Stays.broken(it)));
         let settled = &self.settled;
@@ -226,7 +234,9 @@ impl Writes<'_> {
     /// Returns true if the manual promises that `later` wins over `earlier`.
     fn is_before(&self, earlier: WriteId, later: WriteId) -> bool {
         let History { writes, skew, .. } = self.history;
-        writes[earlier].ended + *skew < writes[later].began
+        let skewed = self.history.skewed.as_ref();
+        let is_skewed = skewed.is_none_or(|it| it.contains(&writes[later].place));
+        writes[earlier].ended + *skew * u32::from(is_skewed) < writes[later].began
             || earlier != later && self.spans[earlier].contains(&self.spans[later].start)
     }
 

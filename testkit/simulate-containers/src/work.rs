@@ -73,7 +73,7 @@ async fn start(cluster: &Cluster, number: usize) -> Agent {
         join: Vec::from_iter((number > 0).then(|| cluster.addr("h0").to_string())),
         ..NodeConfig::default()
     };
-    let node = cluster.start_with(&format!("h{number}"), config).await;
+    let node = cluster.start_node(&format!("h{number}"), config).await;
     Agent::start(node.unwrap().into()).await.unwrap()
 }
 

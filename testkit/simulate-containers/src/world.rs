@@ -246,7 +246,7 @@ impl World {
             ..NodeConfig::default()
         };
         self.start_agent(host, async move {
-            let node = cluster.start_with(&name, config).await;
+            let node = cluster.start_node(&name, config).await;
             node.expect("the settings are valid").into()
         });
     }

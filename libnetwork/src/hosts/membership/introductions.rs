@@ -204,7 +204,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn record_of_another_member_counts_unless_this_host_has_a_later_one() {
         let cluster = Cluster::new(1);
-        let node = cluster.start("a").await.into_node();
+        let node = cluster.start_agent("a").await.into_node();
         let definitions = crate::store::Definitions::open(&node).await.unwrap();
         let membership = &definitions.membership;
         let tag = NodeTag(7);

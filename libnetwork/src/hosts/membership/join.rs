@@ -397,8 +397,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn host_that_answers_at_its_outer_address_is_no_copy_of_itself() {
         let cluster = Cluster::new(1);
-        let asked = cluster.start("a").await.into_node();
-        let moving = cluster.start("b").await.into_node();
+        let asked = cluster.start_agent("a").await.into_node();
+        let moving = cluster.start_agent("b").await.into_node();
         sleep(Duration::from_secs(30)).await;
         let members = asked.members().await.unwrap();
         let member = members.iter().find(|it| it.id == *moving.id()).unwrap();

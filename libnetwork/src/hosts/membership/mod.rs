@@ -82,7 +82,7 @@ use networkdb::internal::Node;
 use networkdb::internal::engine::Barred;
 use networkdb::internal::identity::ExchangeKey;
 use networkdb::internal::node::NodeStatus;
-use networkdb::{Closed, Db, NetworkError, NodeId};
+use networkdb::{Closed, NetworkError, NodeId};
 use overlay_sync::driver::BrokenTunnels;
 use overlay_sync::pace::Pace;
 use parking_lot::Mutex;
@@ -107,7 +107,7 @@ use crate::hosts::life::Lives;
 use crate::hosts::list::Underlay;
 use crate::hosts::sites::Site;
 use crate::model::networks::Networks;
-use crate::model::tables::{CLUSTER, Decoded, cluster};
+use crate::model::tables::{Decoded, cluster};
 
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -327,11 +327,11 @@ impl Membership {
         self.0.settings.lock().site.clone()
     }
 
-    /// Attaches this host to [`CLUSTER`] if it is not, and waits until it has the tables of the others.
+    /// Attaches this host to `_cluster` if it is not, and waits until it has the tables of the others.
     pub(crate) async fn attach(&self) -> Result<(), NetworkError> {
-        match Db::from(self.0.node.clone()).network(CLUSTER).await {
+        match self.0.node.attach(&cluster()).await {
             // `Incomplete` means that a host does not answer. Its entries arrive later.
-            Ok(_) | Err(NetworkError::Incomplete { .. }) => {}
+            Ok(()) | Err(NetworkError::Incomplete { .. }) => {}
             Err(error) => return Err(error),
         }
         if !self.0.has_synced.swap(true, Ordering::Relaxed) {

@@ -240,7 +240,7 @@ mod tests {
             ..NodeConfig::default()
         };
         let cluster = Cluster::new(1);
-        let db = cluster.start_with("host", config).await.unwrap();
+        let db = cluster.start_node("host", config).await.unwrap();
         let definitions = Definitions::open(&db).await.unwrap();
         let keys = Keys::new(&definitions, Some(Arc::clone(&file) as _));
         let attestation = Attestation::decode(&db.key().attest("", None, b""), "").unwrap();

@@ -14,12 +14,13 @@ use super::ClusterState;
 use super::nodes::Status;
 use crate::config::Rule;
 use crate::engine::clocks::LamportClock;
-use crate::engine::context::{Class, ClusterRecord, Event, Io};
+use crate::engine::context::{Class, ClusterRecord, Event, Io, Renewal};
 use crate::engine::io::{Output, Persistent};
 use crate::id::{LamportTime, NameError, NetworkId, NodeId, Stamp};
 use crate::record::{AttachmentRecord, Digest, Standing};
 
-/// Why a network was not joined or left. State is unchanged except in the case of [`NetworkError::Incomplete`].
+/// Why a network was not joined or left. State is unchanged except in the cases of [`NetworkError::Incomplete`] and
+/// [`NetworkError::NotReady`].
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkError {
@@ -36,6 +37,9 @@ pub enum NetworkError {
         /// The network.
         network: NetworkId,
     },
+    /// This node is attached to the network, but lacks its tables.
+    #[error(transparent)]
+    NotReady(#[from] crate::engine::NotReady),
     /// This node was never attached to the network.
     #[error("network {network} was never joined")]
     Unknown {
@@ -98,6 +102,7 @@ impl ClusterState {
                 || self.nodes.with(&[Status::Failed]).next().is_some(),
             members: self.members_to_remember(io),
             settled: Some((self.own.addr, self.settled)),
+            ..Persistent::default()
         }
     }
 
@@ -162,24 +167,23 @@ impl ClusterState {
         io.emit(Event::Output(Output::Persist));
     }
 
-    /// Gives this node a stamp higher than `above` in a network. The tables then rewrite the live entries of the old
-    /// stamp.
-    pub(super) fn renew_stamp(
+    /// Gives this node another stamp in a network. The tables then rewrite those entries of the old stamp that remain.
+    pub(crate) fn renew_stamp(
         &mut self,
         network: &NetworkId,
-        above: Stamp,
+        (new, why): (Stamp, Renewal),
         now: Instant,
         io: &mut Io,
     ) {
         let Some(old) = self.own_stamp(network, io) else {
             return;
         };
-        let new = Stamp(io.clocks.network.next_after(|| Some(above.0)));
         io.clocks.network.note(new.0);
         io.emit(Event::StampRenewed {
             network: network.clone(),
             old,
             new,
+            why,
         });
         self.write_attachment(network, new, false, now, io);
     }

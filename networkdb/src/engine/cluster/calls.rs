@@ -34,7 +34,7 @@ use crate::engine::membership::Member;
 use crate::id::{Epoch, NodeTag};
 use crate::identity::{Purpose, SignedNode};
 use crate::record::NodeRecord;
-use crate::wire::{Answer, Call, Message, Proof};
+use crate::wire::{self, Answer, Call, Message, Proof};
 
 /// Largest number of running calls. Further calls are skipped. This is safe, because the next exchange of the cluster
 /// state triggers the skipped calls again.
@@ -326,8 +326,25 @@ impl ClusterState {
             proof,
             caller_address: Some(from.ip().to_canonical()),
         });
+        let mut messages = vec![answer.encode()];
+        // The answer makes this node a member. The stamps of a program come first, or its last run's entries would show.
+        let millis = self.retention.millis(now);
+        let stamps = self
+            .config
+            .is_program
+            .then(|| self.attachments.export_of(&io.me, millis));
+        for record in stamps.into_iter().flatten() {
+            messages.insert(0, Message::Attachment(record).encode());
+            let bytes: usize = messages
+                .iter()
+                .map(|it| it.len() + wire::COMPOUND_OVERHEAD)
+                .sum();
+            if bytes > io.message_bytes_max() {
+                io.send_gossip_to(NodeTag(0), from, &messages.remove(0));
+            }
+        }
         // The answer needs no receiver tag, because the nonce identifies the call and thus the caller.
-        io.send_gossip_to(NodeTag(0), from, &answer.encode());
+        io.send_gossip_to(NodeTag(0), from, &wire::compound(messages));
     }
 
     /// Returns a signed proof for a call. The signature covers the nonce of the call and the time at which this node

@@ -139,6 +139,12 @@ impl ClusterState {
         self.bootstrap.remembered.clear();
     }
 
+    /// Returns the addresses of the bootstrap list, without that of this node.
+    pub(crate) fn seeds(&self) -> impl Iterator<Item = SocketAddr> {
+        let all = self.bootstrap.addrs.iter().copied();
+        all.filter(|addr| *addr != self.own.addr)
+    }
+
     /// Returns true if this node has found all others that it knows of, or has searched for long enough.
     pub(crate) fn has_searched(&self, now: Instant) -> bool {
         let Bootstrap {
@@ -271,6 +277,7 @@ impl ClusterState {
         self.round_trips = RoundTrips::default();
         self.probes = silent::HostProbes::default();
         self.clock_differences.clear();
+        io.clocks.writes.forget_all();
         self.bootstrap.addrs.clear();
         self.bootstrap.remembered.clear();
         self.bootstrap.has_left = true;

@@ -44,9 +44,27 @@ impl ClusterState {
         self.nodes.iter().filter_map(keeper).collect()
     }
 
+    /// Returns a node that is attached to a network, and that this node does not reach. One that was replaced under its
+    /// name does not count.
+    pub(crate) fn absent_holder(&self, network: &NetworkId) -> Option<&NodeId> {
+        let is_absent = |node: &Node| matches!(node.status, Status::Failed | Status::Heard);
+        let mut attached = self.attachments.attached_to(network);
+        let is_replaced = |id: &NodeId| {
+            self.nodes
+                .with(&[Status::Up])
+                .any(|it| it.signed.node.name() == id.name())
+        };
+        attached.find(|it| self.nodes.get(it).is_some_and(is_absent) && !is_replaced(it))
+    }
+
     /// Returns true if this node attaches to networks that lack a copy.
     pub(crate) fn offers_copies(&self) -> bool {
         self.own.storage.is_offered()
+    }
+
+    /// Returns true if this node keeps its records over a restart.
+    pub(crate) fn has_disk(&self) -> bool {
+        self.config.storage.has_disk()
     }
 
     /// Returns true if a node is known to keep its records only in memory.

@@ -72,10 +72,23 @@ pub(super) type ClockDifferences = BTreeMap<NodeTag, i64>;
 
 impl ClusterState {
     /// Compares the wall clock of a member with this node's.
-    pub(crate) fn compare_clocks(&mut self, node: NodeTag, unix_ms: u64, now: Instant, io: &Io) {
+    pub(crate) fn compare_clocks(
+        &mut self,
+        node: NodeTag,
+        unix_ms: u64,
+        now: Instant,
+        io: &mut Io,
+    ) {
         let known = self.nodes.with_tag(node);
         let is_up = known.is_some_and(|known| known.status == Status::Up);
-        if unix_ms > 0 && is_up && self.health_score() == 0 {
+        if unix_ms == 0 || !is_up || node == io.me.tag() {
+            return;
+        }
+        let moment = io.moment(self.retention.millis(now), now);
+        io.clocks
+            .writes
+            .compare(node, Duration::from_millis(unix_ms), moment);
+        if self.health_score() == 0 {
             let [theirs, ours] =
                 [unix_ms, io.unix_ms(now)].map(|time| i64::try_from(time).unwrap_or(i64::MAX));
             self.clock_differences.insert(node, theirs - ours);

@@ -379,6 +379,7 @@ impl ClusterState {
         if was_up {
             io.roster.set_member(&id, None);
             self.clock_differences.remove(&id.tag());
+            io.clocks.writes.forget(id.tag());
             let left = status != Status::Failed;
             io.emit(Event::Output(Output::MemberDown { node: id, left }));
         }

@@ -3,8 +3,8 @@
 //! A *statement* is the record that a node signs about itself: name, public key, epoch and address. A *stamp* is the
 //! Lamport time at which a node joined a network. This node reacts to the following records:
 //!
-//! * An attachment of this node with a higher stamp than the current one: the node takes a still higher stamp and
-//!   rewrites its live entries. If the node is not attached, it signs a leave for the received stamp instead. Such
+//! * An attachment of this node with a higher stamp than the current one: the node takes that stamp, or a
+//!   higher one if it has ended. If the node is not attached, it signs a leave for the received stamp instead. Such
 //!   records appear after a start with an old copy of the state directory.
 //! * A statement of this node with a higher epoch, at the same address: the node signs a statement with a still higher
 //!   epoch. The node does the same when it learns that another node has removed it from the cluster.
@@ -26,10 +26,10 @@ use super::calls::Reason;
 use super::{ClusterState, Node};
 use crate::config::Rule;
 use crate::engine::Identity;
-use crate::engine::context::{Class, ClusterRecord, Event, Io};
+use crate::engine::context::{Class, ClusterRecord, Event, Io, Renewal};
 use crate::engine::io::Output;
 use crate::engine::membership::Member;
-use crate::id::Epoch;
+use crate::id::{Epoch, Stamp};
 use crate::identity::{NodeStatement, Purpose, SignedNode, is_signed};
 use crate::record::{AttachmentRecord, NodeRecord};
 use crate::wire::{self, Answer};
@@ -72,7 +72,12 @@ impl ClusterState {
             return;
         }
         if matches!(known, Some((_, false))) {
-            self.renew_stamp(&record.network, record.stamp, now, io);
+            // With the stamp of a later run, this node owns the entries of that run.
+            let stamp = match record.left {
+                true => Stamp(io.clocks.network.next_after(|| Some(record.stamp.0))),
+                false => record.stamp,
+            };
+            self.renew_stamp(&record.network, (stamp, Renewal::OutdatedState), now, io);
         } else if !record.left {
             // The record is a join of a network that this node is not attached to. Write a leave, or the join would
             // stay for ever.

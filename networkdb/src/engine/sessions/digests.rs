@@ -6,6 +6,7 @@
 //! with some peer, and a round is one datagram if all nodes are attached to the same networks. Implements
 //! `docs/internals/protocol.md`, section "Anti-entropy".
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use rand::RngExt as _;
@@ -19,10 +20,13 @@ use crate::record::Digest;
 use crate::wire::{Digests, DigestsKind, Message};
 
 /// Largest size of the fixed part of a digest message, without the sender's name: field tags, lengths, the cluster's
-/// digest, a request number, the wall-clock time and one flag.
-const HEAD_BYTES: usize = 64;
+/// digest, a request number, the wall-clock time and the flags.
+const HEAD_BYTES: usize = 70;
 /// Largest size of one network's digest without its name.
 const NETWORK_BYTES: usize = 26;
+
+/// The number of a question that belongs to no first read.
+const GREETING: u64 = u64::MAX;
 
 impl Sessions {
     /// Sends each digest to a random peer that can compare it.
@@ -60,7 +64,48 @@ impl Sessions {
                 }
             }
             DigestsKind::Question(number) => self.answer(digests, number, view, io),
+            DigestsKind::Answer(GREETING) => {}
             DigestsKind::Answer(number) => self.receive_answer(digests, number, view, io),
+        }
+    }
+
+    /// Sends a member a question about no network. The question and its answer say whether their senders are searching.
+    pub(crate) fn greet(&self, to: SocketAddr, view: View<'_>, io: &mut Io) {
+        let question = Digests {
+            kind: DigestsKind::Question(GREETING),
+            ..notice(None, view, io)
+        };
+        send_digests(to, question, &[], view, io);
+    }
+
+    /// Answers a question with this node's digests of the cluster and of the same networks.
+    fn answer(&self, question: &Digests, number: u64, view: View<'_>, io: &mut Io) {
+        let Some(addr) = io.roster.addr(&question.node) else {
+            return;
+        };
+        // A message has the networks with the same flags.
+        let mut groups: BTreeMap<[bool; 3], Vec<NetworkId>> = BTreeMap::new();
+        for (network, _) in &question.networks {
+            if view.cluster.is_attached(network, &question.node) && !self.is_receiving(network) {
+                let is_incomplete = !view.tables.is_complete(network);
+                let awaits_holder = is_incomplete && view.cluster.absent_holder(network).is_some();
+                let flags = [self.is_ready(network), is_incomplete, awaits_holder];
+                groups.entry(flags).or_default().push(network.clone());
+            }
+        }
+        // Send an answer even without networks, because the asker also needs the digest of the cluster.
+        if groups.is_empty() {
+            groups.insert([false; 3], Vec::new());
+        }
+        for ([is_ready, is_incomplete, awaits_holder], networks) in groups.into_iter().rev() {
+            let answer = Digests {
+                kind: DigestsKind::Answer(number),
+                is_ready,
+                is_incomplete,
+                awaits_holder,
+                ..notice(Some(view.cluster.digest()), view, io)
+            };
+            send_digests(addr, answer, &networks, view, io);
         }
     }
 
@@ -86,6 +131,9 @@ fn notice(cluster: Option<Digest>, view: View<'_>, io: &Io) -> Digests {
         networks: Vec::new(),
         unix_ms: io.unix_ms(view.now),
         is_ready: false,
+        is_searching: io.is_searching,
+        is_incomplete: false,
+        awaits_holder: false,
     }
 }
 

@@ -66,6 +66,7 @@ impl Exchange {
             }
         }
         ExchangeEnd {
+            peer,
             is_ok,
             is_news: self.is_news,
             is_informed: self.is_informed,

@@ -23,6 +23,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::digests::send_digests;
+use super::handover::Pass;
 use super::progress::Progress;
 use super::questions::DOUBLINGS;
 use super::stream::Stream;
@@ -53,16 +54,22 @@ pub(super) struct FirstRead {
     /// Time of the first question.
     begins: Instant,
     /// Time at which the search times out, unless a member has a long round trip.
-    until: Instant,
+    pub until: Instant,
     /// True if all live members have to answer. Otherwise one attached peer is enough.
     pub needs_all: bool,
     /// Members that are in sync with this node about the cluster: each knows this node's attachments, and this node has
     /// the member's cluster state.
     informed: BTreeSet<NodeTag>,
     /// Attached peers whose records this node has.
-    equal: BTreeSet<NodeTag>,
+    pub equal: BTreeSet<NodeTag>,
     /// Attached peers that are ready to decide about new entries (`ready.rs`).
     ready: BTreeSet<NodeTag>,
+    /// Attached peers that lack the tables themselves (`complete.rs`).
+    incomplete: BTreeSet<NodeTag>,
+    /// True if one of them knows an attached node that is down.
+    pub awaits_holder: bool,
+    /// Set if this node stops, and the search hands its records over (`handover.rs`).
+    pub handover: Option<Pass>,
 }
 
 impl FirstRead {
@@ -92,14 +99,23 @@ impl FirstRead {
         !self.equal.is_disjoint(&self.ready)
     }
 
+    /// Returns true if this node has the records of a peer that has the tables.
+    pub(super) fn has_complete_peer(&self) -> bool {
+        !self.equal.is_subset(&self.incomplete)
+    }
+
     fn needs_cluster(&self, node: &NodeId, view: View<'_>) -> bool {
-        self.needs_all && !self.informed.contains(&node.tag()) && !view.cluster.is_stopped(node)
+        self.needs_all
+            && self.handover.is_none()
+            && !self.informed.contains(&node.tag())
+            && !view.cluster.is_stopped(node)
     }
 
     fn needs_records(&self, network: &NetworkId, node: &NodeId, view: View<'_>) -> bool {
         // Do not wait for a stopped peer once another peer has supplied the records. If the stopped peer is the only
         // peer, wait for it, because it may restart soon.
-        let is_replaced = !self.equal.is_empty() && view.cluster.is_stopped(node);
+        let is_replaced =
+            (!self.equal.is_empty() || self.handover.is_some()) && view.cluster.is_stopped(node);
         view.cluster.is_attached(network, node) && !self.equal.contains(&node.tag()) && !is_replaced
     }
 
@@ -132,8 +148,7 @@ impl Sessions {
         let members = other_members(io);
         let read = self.first_read(network);
         if read.is_some_and(|read| read.is_complete(network, &members, view)) {
-            self.note_complete(network, view);
-            self.end_first_read(network, true, view.now, io);
+            self.conclude(network, true, view, io);
         }
     }
 
@@ -148,7 +163,7 @@ impl Sessions {
     pub(crate) fn await_first_read(&mut self, network: &NetworkId, view: View<'_>, io: &mut Io) {
         let is_waiting = self.first_read(network).is_some_and(|read| read.needs_all);
         let sync = self.networks.get(network);
-        if sync.is_some_and(|sync| sync.is_read_complete) {
+        if sync.is_some_and(|sync| sync.is_read_complete) && view.tables.is_complete(network) {
             // A search that runs now makes the node ready again (`ready.rs`), and has to continue.
             io.push(Output::NetworkReady {
                 network: network.clone(),
@@ -177,7 +192,7 @@ impl Sessions {
         }
     }
 
-    fn search(
+    pub(super) fn search(
         &mut self,
         network: &NetworkId,
         after: Duration,
@@ -193,8 +208,15 @@ impl Sessions {
             informed: BTreeSet::new(),
             equal: BTreeSet::new(),
             ready: BTreeSet::new(),
+            incomplete: BTreeSet::new(),
+            awaits_holder: false,
+            handover: None,
         };
-        if let Some(sync) = self.networks.get_mut(network) {
+        if let Some(sync) = self
+            .networks
+            .get_mut(network)
+            .filter(|it| !it.is_handing_over())
+        {
             sync.first_read = Some(read);
             self.questions.paced_until = None;
             self.schedule_questions(after, now, io);
@@ -260,6 +282,9 @@ impl Sessions {
                 networks: Vec::new(),
                 unix_ms: io.unix_ms(now),
                 is_ready: false,
+                is_searching: io.is_searching,
+                is_incomplete: false,
+                awaits_holder: false,
             };
             send_digests(addr, question, &networks, view, io);
         }
@@ -273,13 +298,25 @@ impl Sessions {
         });
         let ended: Vec<(NetworkId, bool)> = ended.collect();
         for (network, is_complete) in ended {
-            if is_complete {
-                self.note_complete(&network, view);
-            } else {
-                self.note_late(&network);
-            }
-            self.end_first_read(&network, is_complete, view.now, io);
+            self.conclude(&network, is_complete, view, io);
         }
+    }
+
+    /// Ends a search that is complete or late.
+    fn conclude(&mut self, network: &NetworkId, is_complete: bool, view: View<'_>, io: &mut Io) {
+        if self
+            .first_read(network)
+            .is_some_and(|it| it.handover.is_some())
+        {
+            return self.end_pass(network, is_complete);
+        }
+        if is_complete {
+            self.note_complete(network, view);
+        } else {
+            self.note_late(network);
+        }
+        self.note_read(network, is_complete, view, io);
+        self.end_first_read(network, is_complete, view.now, io);
     }
 
     fn end_first_read(&mut self, network: &NetworkId, is_synced: bool, now: Instant, io: &mut Io) {
@@ -389,39 +426,6 @@ impl Sessions {
         self.schedule_questions(after, now, io);
     }
 
-    /// Answers a question with this node's digests of the cluster and of the same networks.
-    pub(super) fn answer(&self, question: &Digests, number: u64, view: View<'_>, io: &mut Io) {
-        let Some(addr) = io.roster.addr(&question.node) else {
-            return;
-        };
-        let networks = question.networks.iter().map(|(network, _)| network);
-        let shared = networks.filter(|network| {
-            view.cluster.is_attached(network, &question.node) && !self.is_receiving(network)
-        });
-        let shared = shared.cloned();
-        let (ready, others): (Vec<_>, Vec<_>) = shared.partition(|network| self.is_ready(network));
-        let answer = Digests {
-            node: io.me.clone(),
-            kind: DigestsKind::Answer(number),
-            cluster: Some(view.cluster.digest()),
-            networks: Vec::new(),
-            unix_ms: io.unix_ms(view.now),
-            is_ready: false,
-        };
-        if !ready.is_empty() {
-            let is_ready = true;
-            let answer = Digests {
-                is_ready,
-                ..answer.clone()
-            };
-            send_digests(addr, answer, &ready, view, io);
-        }
-        // Send an answer even without networks, because the asker also needs the digest of the cluster.
-        if !others.is_empty() || ready.is_empty() {
-            send_digests(addr, answer, &others, view, io);
-        }
-    }
-
     /// Handles an answer to a question. Opens an exchange if the member's cluster digest differs, or a sync if a
     /// network digest differs.
     pub(super) fn receive_answer(
@@ -448,8 +452,12 @@ impl Sessions {
             {
                 read.ready.insert(tag);
             }
+            if let Some(read) = self.first_read(network).filter(|_| answer.is_incomplete) {
+                read.incomplete.insert(tag);
+                read.awaits_holder |= answer.awaits_holder;
+            }
             if view.tables.digest(network) == Some(*digest) {
-                self.note_equal(network, tag, number);
+                self.note_equal(network, tag, number, view.now);
             } else if self.first_read(network).is_some() && !self.is_syncing(network) {
                 self.open_sync(network, None, addr, view, io);
             }
@@ -495,7 +503,8 @@ impl Sessions {
     pub(super) fn is_receiving(&self, network: &NetworkId) -> bool {
         let sync = self.networks.get(network);
         let read = sync.and_then(|sync| sync.first_read.as_ref());
-        read.is_some_and(|read| read.needs_all) && self.is_syncing(network)
+        read.is_some_and(|read| read.needs_all && read.handover.is_none())
+            && self.is_syncing(network)
     }
 
     fn needs_cluster_of(&self, node: &NodeId, view: View<'_>) -> bool {
@@ -508,7 +517,7 @@ impl Sessions {
         networks.filter_map(|(network, sync)| Some((network, sync.first_read.as_ref()?)))
     }
 
-    fn first_read(&mut self, network: &NetworkId) -> Option<&mut FirstRead> {
+    pub(super) fn first_read(&mut self, network: &NetworkId) -> Option<&mut FirstRead> {
         self.networks.get_mut(network)?.first_read.as_mut()
     }
 
@@ -527,11 +536,12 @@ impl Sessions {
     }
 
     /// Records that this node has all records that a peer had in the round `round`.
-    fn note_equal(&mut self, network: &NetworkId, tag: NodeTag, round: u64) {
+    fn note_equal(&mut self, network: &NetworkId, tag: NodeTag, round: u64, now: Instant) {
         if let Some(read) = self.first_read(network)
             && (read.round <= round || !read.needs_all)
         {
             read.equal.insert(tag);
+            self.note_taken(network, now);
         }
     }
 
@@ -555,7 +565,7 @@ impl Sessions {
         };
         let is_news = match &stream.purpose {
             Purpose::Sync(sync) => {
-                self.note_equal(sync.network(), tag, stream.round);
+                self.note_equal(sync.network(), tag, stream.round, now);
                 true
             }
             // The member has only just heard of this node and needs a moment to admit it, so do not ask again yet.

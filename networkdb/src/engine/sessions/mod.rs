@@ -31,10 +31,12 @@ use crate::histogram::Histogram;
 use crate::id::{NetworkId, NodeTag};
 use crate::wire::{self, Message};
 
+mod complete;
 mod digests;
 mod exchange;
 mod feed;
 mod first_read;
+mod handover;
 mod inspect;
 mod progress;
 mod questions;

@@ -64,6 +64,8 @@ pub(super) struct NetworkSync {
     pub first_read: Option<FirstRead>,
     /// True once a search for the records of all peers has succeeded.
     pub is_read_complete: bool,
+    /// True if this node stops, and a peer has taken its records.
+    pub is_handed_over: bool,
     /// True if this node may decide about new entries (`ready.rs`).
     pub is_ready: bool,
     /// True if a search whose purpose was to become ready has timed out, and the node is still not ready.
@@ -134,6 +136,12 @@ impl Sessions {
         let is_recent = |synced| now.saturating_duration_since(synced) < window;
         let sync = self.networks.get(network).filter(|sync| sync.is_resumed);
         sync.is_some_and(|sync| sync.first_synced.is_none_or(is_recent))
+    }
+
+    /// Returns true if a network has a change that no peer is known to have.
+    pub(crate) fn has_unconfirmed(&self, network: &NetworkId) -> bool {
+        let sync = self.networks.get(network);
+        sync.is_some_and(|it| it.unconfirmed_since.is_some())
     }
 
     /// Schedules the digest of a network after a change.

@@ -9,6 +9,7 @@
 //! node that holds the value keeps a copy of it, from which the user can restore it.
 //!
 //! * A node's writes during its absence are later than all its values that the others have seen, so they spread as usual.
+//! * A node writes later than its own forgotten time, and only times that are long past for their writer become forgotten.
 //! * Tombstones fade only while a node runs, so a cluster that was off as a whole vetoes nothing.
 //! * A node has times only for the values that it has held since it attached. So a new node vetoes nothing that it is
 //!   about to receive.
@@ -18,12 +19,15 @@
 //! The times and the copies are records of *local* tables, which are stored and never sent. So they reach the disk in the
 //! same transaction as the records that they describe. Implements `docs/internals/protocol.md`, section "Stored tables".
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::Tables;
 use super::table::RecordRef;
 use crate::config::Rule;
-use crate::id::{Key, LamportTime, NetworkId, TableName, Version};
+use crate::engine::clocks::floor_at;
+use crate::id::{Key, LamportTime, NetworkId, NodeId, NodeTag, TableName, Version};
 use crate::record::{Body, TableRecord, WriteKind, value_hash};
 
 /// Local table with the time of each writer's latest value that was replaced.
@@ -35,16 +39,9 @@ impl Tables {
     /// Returns a tombstone for a received value if this node has deleted it, or has seen that, and has forgotten the
     /// tombstone.
     pub(crate) fn veto_of(&self, record: &TableRecord) -> Option<TableRecord> {
-        if !record.table.is_lasting() || record.version.tombstone {
-            return None;
-        }
-        let time_in = |table: TableName| {
-            let times = self.table(&record.network, &table)?;
-            times.inspect(writer_key(&record.version).as_str(), |it| it.time())
-        };
-        let is_releasable = record.table.is_releasable(&record.network);
-        let released = is_releasable.then(|| time_in(TableName::released()));
-        let forgotten = time_in(TableName::of_times(FORGOTTEN)).max(released.flatten())?;
+        let place = (&record.network, &record.table);
+        let forgotten = self.forgotten_time(place, &record.version.owner);
+        let forgotten = forgotten.filter(|_| !record.version.tombstone)?;
         // An older tombstone may be the veto of an earlier value, which has returned first.
         let is_vacant = || {
             let table = self.table(&record.network, &record.table);
@@ -55,8 +52,32 @@ impl Tables {
         is_back.then(|| self.tombstone_at(record, record.table.clone()))
     }
 
-    /// Returns the local records to write if `record` turns out to be newer than the one that is held.
-    pub(crate) fn traces_of(&self, record: &TableRecord) -> Vec<TableRecord> {
+    /// Returns the time up to which the deletes of a writer's values in a table may be forgotten.
+    pub(super) fn forgotten_time(
+        &self,
+        (network, table): (&NetworkId, &TableName),
+        writer: &NodeId,
+    ) -> Option<LamportTime> {
+        if !table.is_lasting() {
+            return None;
+        }
+        let time_in = |table: TableName| {
+            let times = self.table(network, &table)?;
+            times.inspect(writer_key(writer).as_str(), |it| it.time())
+        };
+        let released = table
+            .is_releasable(network)
+            .then(|| time_in(TableName::released()));
+        time_in(TableName::of_times(FORGOTTEN)).max(released.flatten())
+    }
+
+    /// Returns the local records to write if `record` turns out to be newer than the one that is held. `reached_by`
+    /// returns the wall clock of a writer.
+    pub(crate) fn traces_of(
+        &self,
+        record: &TableRecord,
+        reached_by: impl Fn(NodeTag) -> Duration,
+    ) -> Vec<TableRecord> {
         if !record.table.is_lasting() || !self.config.is_enabled(Rule::SetAside) {
             return Vec::new();
         }
@@ -71,7 +92,10 @@ impl Tables {
         let of_held = |held: &RecordRef<'_>| {
             let old = held.version();
             // A later value of the same writer leaves a later time when it ends.
-            if !old.tombstone && (new.tombstone || new.owner != old.owner) {
+            let has_ended = !old.tombstone && (new.tombstone || new.owner != old.owner);
+            // A time that a wrong clock has put far ahead says nothing about the other values of its writer.
+            let limit = || reached_by(old.owner.tag()) + self.config.stored_reap_interval;
+            if has_ended && old.time.0 <= floor_at(limit()) {
                 traces.push(time_record(&record.network, ended(), &old, old.time));
             }
             let is_same = (new.time, &new.owner, new.stamp) == (old.time, &old.owner, old.stamp);
@@ -97,8 +121,15 @@ impl Tables {
         Some(local_record(place, &held.version, held.value?))
     }
 
-    /// Returns the local records to write after tombstones of stored tables have faded.
-    pub(crate) fn take_forgotten(&mut self) -> Vec<TableRecord> {
+    /// Returns the local records to write after tombstones of stored tables have faded. `reached_by` returns the wall
+    /// clock of a writer.
+    pub(crate) fn take_forgotten(
+        &mut self,
+        reached_by: impl Fn(NodeTag) -> Duration,
+    ) -> Vec<TableRecord> {
+        // A tombstone fades so late that only a wrong clock can have given it a later time.
+        let age = self.config.stored_reap_interval * 3 / 4;
+        let latest = |writer| LamportTime(floor_at(reached_by(writer).saturating_sub(age)));
         let mut records = Vec::new();
         for (id, network) in &mut self.networks {
             let faded = network.stored_tombstones.take_latest_faded();
@@ -110,7 +141,7 @@ impl Tables {
                         id,
                         TableName::of_times(FORGOTTEN),
                         &it.version(),
-                        it.time().min(faded),
+                        it.time().min(faded).min(latest(it.owner().node.tag())),
                     ))
                 });
             }
@@ -138,8 +169,8 @@ impl Tables {
     }
 }
 
-fn writer_key(version: &Version) -> Key {
-    Key::new(version.owner.tag().to_string()).expect("a tag is short")
+fn writer_key(writer: &NodeId) -> Key {
+    Key::new(writer.tag().to_string()).expect("a tag is short")
 }
 
 /// Returns a record whose version is the time for a writer. The table keeps the highest version, and so the latest time.
@@ -149,7 +180,7 @@ pub(super) fn time_record(
     of: &Version,
     time: LamportTime,
 ) -> TableRecord {
-    let place = (network, table, writer_key(of));
+    let place = (network, table, writer_key(&of.owner));
     local_record(place, &Version { time, ..of.clone() }, Bytes::new())
 }
 

@@ -6,6 +6,9 @@
 //! tombstone itself. That tombstone keeps the version of the entry, so it is identical on all nodes and need not be
 //! sent.
 //!
+//! A time that comes from the disk depends on the wall clock. Its tombstone is therefore *premature*: it has the version
+//! after that of the entry. A node that still counts the entry down overrides it with the version after that one.
+//!
 //! Implements `docs/internals/protocol.md`, section "Expiry".
 
 use std::time::{Duration, Instant};
@@ -15,10 +18,64 @@ use super::{Network, Tables};
 use crate::engine::context::Io;
 use crate::engine::deadlines::Deadline;
 use crate::engine::io::{Output, Removal, TableChange};
-use crate::id::{Key, NetworkId, TableName, Version};
+use crate::engine::resume::SKEW_MAX;
+use crate::id::{Key, NetworkId, Stamp, TableName, Version};
 use crate::record::{Body, EXPIRED, TableRecord, WriteKind};
 
+/// Where the end of a time to live comes from.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Origin {
+    Running,
+    Disk,
+}
+
+/// Returns the lowest version above that of an entry which no write has. The stamp of an owned entry cannot change.
+fn following(version: Version, table: &TableName) -> Version {
+    match table.options().is_cluster_owned {
+        true => Version {
+            stamp: Stamp(version.stamp.0.next()),
+            ..version
+        },
+        false => Version {
+            time: version.time.next(),
+            ..version
+        },
+    }
+}
+
+/// Returns true if `later` follows `version` directly, whatever their values are.
+pub(super) fn is_following(later: &Version, version: &Version, table: &TableName) -> bool {
+    let next = following(version.clone(), table);
+    (next.time, &next.owner, next.stamp) == (later.time, &later.owner, later.stamp)
+}
+
 impl Tables {
+    /// Notes that the time to live of a record that was just applied comes from the disk.
+    pub(crate) fn note_restored(&mut self, record: &TableRecord, now: Instant) {
+        let end = self.lifetime_end(record.lifetime, now);
+        let network = self.networks.get_mut(&record.network).filter(|_| end > 0);
+        let name = || (end, record.table.clone(), record.key.clone());
+        if let Some(origin) = network.and_then(|it| it.lifetimes.get_mut(&name())) {
+            *origin = Origin::Disk;
+        }
+    }
+
+    /// Returns the entry that a premature tombstone would end, with a version that beats the tombstone.
+    pub(crate) fn prolonged(&self, tombstone: &TableRecord, now: Instant) -> Option<TableRecord> {
+        let TableRecord { network, table, .. } = tombstone;
+        let export = |held: &RecordRef<'_>| self.export(network, table, held, now);
+        let entry = self
+            .table(network, table)?
+            .inspect(tombstone.key.as_str(), export)??;
+        let is_premature =
+            is_following(&tombstone.version, &entry.version, table) && entry.lifetime? > SKEW_MAX;
+        (is_premature && matches!(entry.body, Body::Value(_))).then(|| TableRecord {
+            version: following(following(entry.version, table), table),
+            kind: WriteKind::Update,
+            ..entry
+        })
+    }
+
     /// Returns when a time to live ends, in milliseconds since the engine started. Returns 0 if there is no time to
     /// live.
     pub(super) fn lifetime_end(&self, lifetime: Option<Duration>, now: Instant) -> u64 {
@@ -63,7 +120,7 @@ impl Tables {
             network.lifetimes.remove(&name(before));
         }
         if end > 0 && matches!(record.body, Body::Value(_)) {
-            network.lifetimes.insert(name(end));
+            network.lifetimes.insert(name(end), Origin::Running);
             self.set_lifetime_timer(end, now, io);
         }
     }
@@ -83,12 +140,11 @@ impl Tables {
         let millis = self.retention.millis(now);
         let mut due = Vec::new();
         for (id, network) in &mut self.networks {
-            for (end, table, key) in network.ended(millis) {
-                due.push((id.clone(), end, table, key));
-            }
+            let ended = network.ended(millis).into_iter();
+            due.extend(ended.map(|(name, origin)| (id.clone(), name, origin)));
         }
         let mut tombstones = Vec::new();
-        for (network, end, table, key) in due {
+        for (network, (end, table, key), origin) in due {
             let Some(held) = self.table(&network, &table) else {
                 continue;
             };
@@ -100,6 +156,10 @@ impl Tables {
                 continue;
             };
             if version.owner == io.me || table.options().is_cluster_owned {
+                let version = match origin {
+                    Origin::Running => version,
+                    Origin::Disk => following(version, &table),
+                };
                 tombstones.push(TableRecord {
                     residual: Some(self.retention.of_tombstones(&table)),
                     network,
@@ -135,7 +195,7 @@ impl Tables {
         }
         self.lifetime_timer = None;
         let ends = self.networks.values();
-        let ends = ends.filter_map(|network| Some(network.lifetimes.first()?.0));
+        let ends = ends.filter_map(|network| Some(network.lifetimes.keys().next()?.0));
         if let Some(next) = ends.min() {
             self.set_lifetime_timer(next, now, io);
         }
@@ -147,7 +207,7 @@ impl Network {
     /// Forgets the times to live of entries that are no longer held.
     pub(super) fn forget_lifetimes(&mut self) {
         let tables = &self.tables;
-        self.lifetimes.retain(|(end, table, key)| {
+        self.lifetimes.retain(|(end, table, key), _| {
             let table = tables.table(table);
             let is_held = |held: &RecordRef<'_>| held.lifetime_end() == Some(*end);
             table.is_some_and(|table| table.inspect(key.as_str(), is_held) == Some(true))
@@ -155,14 +215,10 @@ impl Network {
     }
 
     /// Removes and returns the times to live that are over.
-    fn ended(&mut self, now: u64) -> Vec<(u64, TableName, Key)> {
+    fn ended(&mut self, now: u64) -> Vec<((u64, TableName, Key), Origin)> {
         let mut ended = Vec::new();
-        while let Some(first) = self.lifetimes.pop_first() {
-            if first.0 > now {
-                self.lifetimes.insert(first);
-                break;
-            }
-            ended.push(first);
+        while let Some(first) = self.lifetimes.first_entry().filter(|it| it.key().0 <= now) {
+            ended.push(first.remove_entry());
         }
         ended
     }

@@ -89,7 +89,7 @@ struct Network {
     /// Writers of entries in cluster-owned tables. These entries are live, whatever happens to their writers.
     writers: BTreeMap<(NodeId, Stamp), KnownOwner>,
     /// Ends of times to live, in milliseconds since the engine started.
-    lifetimes: BTreeSet<(u64, TableName, Key)>,
+    lifetimes: BTreeMap<(u64, TableName, Key), lifetimes::Origin>,
     tombstones: Tombstones,
     /// Tombstones of users' lasting entries.
     lasting_tombstones: Tombstones,
@@ -197,7 +197,7 @@ impl Tables {
             events: 0,
             owners: BTreeMap::new(),
             writers: BTreeMap::new(),
-            lifetimes: BTreeSet::new(),
+            lifetimes: BTreeMap::new(),
             tombstones: Tombstones::default(),
             lasting_tombstones: Tombstones::default(),
             stored_tombstones: Tombstones::default(),

@@ -8,13 +8,14 @@
 //!   writes a tombstone (*owner veto*). The tombstone keeps the time of the record, so it beats exactly that record,
 //!   and never what another node wrote later.
 //!
-//! A *stamp* identifies one attachment of a node to a network. After a restart, a node accepts records with its own
-//! stamp for a while, because it may have written these records before the restart. Entries of cluster-owned tables
+//! A *stamp* identifies one attachment of a node to a network. After a restart, a node accepts its own records
+//! for a while, because its disk may lack what it has written before the restart. Entries of cluster-owned tables
 //! have no owner, so nothing is refuted there. Implements `docs/internals/protocol.md`, section "Self-refutation".
 
 use std::time::Instant;
 
 use super::Tables;
+use super::lifetimes::is_following;
 use crate::config::Rule;
 use crate::engine::context::Io;
 use crate::id::{NetworkId, NodeId, Stamp, Version};
@@ -52,9 +53,22 @@ impl Tables {
         records
     }
 
+    /// Returns true if this node owns records in the agents' tables of a network, or if the network belongs to them.
+    pub(crate) fn has_agent_records(&self, network: &NetworkId, me: &NodeId) -> bool {
+        let mut has_any = network.is_of_agents();
+        for table in self
+            .tables_of(network)
+            .iter()
+            .filter(|it| it.name().is_of_agents(network))
+        {
+            table.walk(|held| has_any |= held.owner().node == *me);
+        }
+        has_any
+    }
+
     /// Checks a received record that names this node as its owner. Returns a refuting record if one is needed.
     ///
-    /// `current` is the stamp of this node's attachment. With `is_trusted`, records with this stamp are accepted,
+    /// `current` is the stamp of this node's attachment. With `is_trusted`, the records of this node are accepted,
     /// because the node has restarted a short time ago.
     pub(crate) fn refute(
         &self,
@@ -65,7 +79,7 @@ impl Tables {
     ) -> Option<TableRecord> {
         let version = &record.version;
         let is_current = version.owner == io.me && version.stamp == current;
-        if record.table.options().is_cluster_owned || is_trusted && is_current {
+        if record.table.options().is_cluster_owned || is_trusted && version.owner == io.me {
             return None;
         }
         let table = self.table(&record.network, &record.table);
@@ -76,7 +90,13 @@ impl Tables {
                 (held.version(), entry.flatten())
             })
         });
-        if held.as_ref().is_some_and(|(held, _)| held >= version) {
+        // Another node has overridden a premature tombstone.
+        let is_prolonged =
+            |held: &Version| held.has_expired() && is_following(version, held, &record.table);
+        if held
+            .as_ref()
+            .is_some_and(|(held, _)| held >= version || is_prolonged(held))
+        {
             return None;
         }
         if let Some(entry) = held.and_then(|(_, entry)| entry) {

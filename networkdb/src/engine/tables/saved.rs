@@ -33,6 +33,8 @@ pub struct Unsaved {
     pub is_all: bool,
     /// Time at which the list was taken, in milliseconds since the engine started.
     pub taken: u64,
+    /// The time by which the wall clock is ahead of those of the other members.
+    pub clock_ahead: Duration,
     /// True if the driver was notified that the list is not empty.
     is_announced: bool,
     /// True if the list has a change of this node's own records. Such a change is more urgent, because it may exist
@@ -51,7 +53,7 @@ impl Unsaved {
     pub(crate) fn extend(&mut self, later: Self) {
         self.names.extend(later.names);
         self.is_all |= later.is_all;
-        self.taken = later.taken;
+        (self.taken, self.clock_ahead) = (later.taken, later.clock_ahead);
         self.limit();
     }
 

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use super::memory::{Memory, OWNER_BYTES, Share, Totals};
@@ -109,9 +109,31 @@ pub struct NetworkTables {
     hidden_owners: AtomicUsize,
     /// Number of callers that are about to detach this node. No other node may then count on this copy.
     pub(crate) leaving: AtomicUsize,
+    is_complete: AtomicBool,
+}
+
+impl super::Tables {
+    /// Returns true if this node has had the tables of a network.
+    pub(crate) fn is_complete(&self, network: &NetworkId) -> bool {
+        self.networks
+            .get(network)
+            .is_some_and(|it| it.tables.is_complete())
+    }
+
+    /// Notes that this node has the tables of a network. Returns true if that is new.
+    pub(crate) fn set_complete(&self, network: &NetworkId) -> bool {
+        let network = self.networks.get(network);
+        network.is_some_and(|it| !it.tables.is_complete.swap(true, Ordering::AcqRel))
+    }
 }
 
 impl NetworkTables {
+    /// Returns true once this node has had the tables of its peers. Until then, a missing entry may exist.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.is_complete.load(Ordering::Acquire)
+    }
+
     /// Returns a table, `None` if it holds no record.
     #[must_use]
     pub fn table(&self, table: &TableName) -> Option<Arc<Table>> {
@@ -171,6 +193,7 @@ impl NetworkTables {
             memory: Arc::new(memory),
             hidden_owners: AtomicUsize::new(0),
             leaving: AtomicUsize::new(0),
+            is_complete: AtomicBool::new(false),
         }
     }
 

@@ -79,6 +79,17 @@ pub enum WriteAction {
     Expiring(Box<Self>, Duration),
 }
 
+impl WriteAction {
+    /// Returns true if the result depends on whether there is an entry.
+    #[must_use]
+    pub fn reads_entry(&self) -> bool {
+        if let Self::Merged(action, _) | Self::Expiring(action, _) = self {
+            return action.reads_entry();
+        }
+        !matches!(self, Self::Put(_) | Self::PutFor { .. })
+    }
+}
+
 /// A write that was accepted.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Accepted {
@@ -138,6 +149,9 @@ pub enum WriteError {
         /// The network.
         network: NetworkId,
     },
+    /// The write has a condition, but this node does not have the tables yet.
+    #[error(transparent)]
+    NotReady(#[from] crate::engine::NotReady),
     /// The value is larger than the configuration allows.
     #[error("the value has {bytes} bytes, the limit is {bytes_max}")]
     ValueTooLarge {
@@ -306,10 +320,7 @@ impl Tables {
     ) -> Version {
         let (time, owner, stamp) = match amended {
             Some(old) => (old.time, old.owner, Stamp(old.stamp.0.next())),
-            None => {
-                let time = io.clocks.table.next_after(|| self.time_of(place));
-                (time, io.me.clone(), stamp)
-            }
+            None => (self.next_time(place, io), io.me.clone(), stamp),
         };
         Version {
             time,
@@ -321,6 +332,22 @@ impl Tables {
                 Body::Stub | Body::Tombstone => 0,
             },
         }
+    }
+
+    fn next_time(
+        &self,
+        place @ (network, table, _): (&NetworkId, &TableName, &Key),
+        io: &Io,
+    ) -> LamportTime {
+        let clocks = &io.clocks;
+        if !clocks.has_floor || table.is_of_agents(network) && !table.is_lasting() {
+            return clocks.table.next_after(|| self.time_of(place));
+        }
+        let held = || {
+            self.time_of(place)
+                .max(self.forgotten_time((network, table), &io.me))
+        };
+        clocks.table.at_or_after(clocks.writes.last(), held)
     }
 
     fn kind_of_put(&self, place: (&NetworkId, &TableName, &Key)) -> WriteKind {

@@ -96,6 +96,9 @@ fn digests_in_one_message_are_counted_individually() {
         ],
         unix_ms: 0,
         is_ready: false,
+        is_searching: false,
+        is_incomplete: false,
+        awaits_holder: false,
     }));
     let stats = rig.engine.stats();
     assert_eq!(stats.digests_equal - before.digests_equal, 2);

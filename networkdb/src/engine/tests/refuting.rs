@@ -104,7 +104,7 @@ fn leave_of_a_network_that_this_node_is_not_attached_to_is_kept_and_not_answered
 }
 
 #[test]
-fn attachment_above_the_own_one_is_answered_with_a_higher_stamp() {
+fn leave_of_the_own_stamp_is_outdone_and_a_later_attachment_is_adopted() {
     let mut rig = with_z();
     rig.receive(&Message::Table(live("z", stamp(1), 60, "theirs", "v")));
     rig.create("mine", "v");
@@ -115,7 +115,8 @@ fn attachment_above_the_own_one_is_answered_with_a_higher_stamp() {
     assert_eq!(holding(&rig, "theirs").owner, node("z"));
     let later = stamp(900);
     rig.receive(&Message::Attachment(attachment("n", later, false)));
-    assert!(rig.stamp() > later);
+    assert_eq!(rig.stamp(), later);
+    assert_eq!(holding(&rig, "mine").stamp, later);
 }
 
 #[test]

@@ -67,11 +67,20 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a new node like [`Self::start`], with other settings.
+    /// Starts a new node like [`Self::start`], but with a disk, and with owned entries that outlast a restart.
+    pub async fn start_agent(&self, name: &str) -> Db {
+        let started = self.start_node(name, NodeConfig::default()).await;
+        started.map_or_else(
+            |error| panic!("node {name} does not start: {error}"),
+            Db::from,
+        )
+    }
+
+    /// Starts a new node like [`Self::start_agent`], with other settings.
     ///
     /// If [`NodeConfig::join`] lists members, the node joins only these members. Otherwise it joins all running nodes.
     /// The cluster selects the addresses, and keeps the state in memory instead of [`NodeConfig::state_dir`].
-    pub async fn start_with(&self, name: &str, config: NodeConfig) -> Result<Node, StartError> {
+    pub async fn start_node(&self, name: &str, config: NodeConfig) -> Result<Node, StartError> {
         let key = NodeKey::from_secret(self.switch.random_bytes());
         self.run(name, config, key, None).await
     }
@@ -84,6 +93,7 @@ impl Cluster {
     /// Returns a copy of the disk of a node, which may be running.
     #[must_use]
     pub fn disk(&self, name: &str) -> Disk {
+        let unix = self.switch.unix_time(self.addr(name));
         self.with_run(name, |run| {
             let mut engine = run.engine.lock();
             Disk {
@@ -91,7 +101,7 @@ impl Cluster {
                 key: run.key.clone(),
                 state: State::new(run.name.clone(), engine.persistent()),
                 saved: match run.driver {
-                    Some(_) => Saved::new(&mut engine),
+                    Some(_) => Saved::new(&mut engine, unix),
                     None => run.saved.clone(),
                 },
             }
@@ -104,7 +114,10 @@ impl Cluster {
         if self.machines.lock()[name].run.is_some() {
             self.crash(name).await;
         }
-        let last_run = (disk.state, disk.saved.aged());
+        let last_run = (
+            disk.state,
+            disk.saved.aged(self.switch.unix_time(self.addr(name))),
+        );
         let started = self.run(name, disk.config, disk.key, Some(last_run)).await;
         started.map_or_else(
             |error| panic!("node {name} does not start: {error}"),

@@ -2,12 +2,14 @@
 //!
 //! The nodes are those of [`networkdb::test::Cluster`], so the history includes the driver and its watches.
 
+mod clocks;
 mod node;
 mod replacing;
 mod settle;
 mod steps;
+mod stopping;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use networkdb::internal::test::Disk;
@@ -51,8 +53,10 @@ struct Host {
     is_paused: bool,
     holders: BTreeMap<&'static str, Holder>,
     clients: BTreeMap<&'static str, Client>,
-    /// A copy of the disk from the time of the present attachments.
-    backup: Option<Disk>,
+    /// A copy of the disk, with the number of networks that the node was attached to.
+    backup: Option<(Disk, usize)>,
+    /// True if the node was seen with the entry that is never deleted.
+    has_anchor: bool,
 }
 
 #[derive(Debug)]
@@ -66,6 +70,8 @@ struct World {
     identities: usize,
     /// Error of the clocks that are wrong in this seed.
     clock_error: i64,
+    /// The host whose clock is wrong now, in a seed with one wrong clock at a time.
+    wrong_host: Option<usize>,
     history: History,
     steps: Vec<String>,
 }
@@ -78,6 +84,7 @@ pub async fn run(seed: u64, steps: usize, without: &[Rule]) -> Outcome {
     for host in 0..world.hosts.len() {
         world.start_new(host).await;
     }
+    world.write_anchor().await;
     for _ in 0..steps {
         world.step().await;
     }
@@ -104,8 +111,9 @@ impl World {
             protocol.stored_reap_interval = SHORT_RETENTION;
         }
         let wrong = CLOCK_ERRORS.choose(&mut rng).copied();
-        let clock_error = wrong.filter(|_| rng.random_ratio(1, 3)).unwrap_or(0);
+        let clock_error = wrong.filter(|_| rng.random_ratio(1, 2)).unwrap_or(0);
         history.skew = Duration::from_secs(clock_error.unsigned_abs());
+        history.skewed = rng.random_ratio(2, 3).then(BTreeSet::new);
         let host = |number| Host {
             name: format!("h{number}"),
             ..Host::default()
@@ -118,6 +126,7 @@ impl World {
             started: base::tasks::now(),
             identities: 0,
             clock_error,
+            wrong_host: None,
             history,
             steps: Vec::new(),
         };
@@ -145,15 +154,6 @@ impl World {
             .push(format!("{:.3?} {step}", self.started.elapsed()));
     }
 
-    /// Sets the clock of a host that is about to start. It may be wrong, or have been corrected.
-    fn set_clock(&mut self, host: usize) {
-        let error = self.clock_error * i64::from(self.rng.random_ratio(1, 3));
-        self.cluster.set_clock_error(&self.hosts[host].name, error);
-        if error != 0 {
-            self.log(format!("the clock of h{host} is {error} s ahead"));
-        }
-    }
-
     /// Starts a node with a new name and no state on a host that is down.
     async fn start_new(&mut self, host: usize) {
         for holder in std::mem::take(&mut self.hosts[host].holders).into_values() {
@@ -172,10 +172,12 @@ impl World {
         };
         let db = self
             .cluster
-            .start_with(&self.hosts[host].name, config)
+            .start_node(&self.hosts[host].name, config)
             .await;
         self.hosts[host].db = Some(db.expect("its address is free"));
+        self.hosts[host].backup = None;
         self.attach(host, NETWORKS[0]).await;
+        self.check_anchor(host);
     }
 
     /// Starts the node of a host that is down with its state.
@@ -221,7 +223,6 @@ impl World {
             matches!(joined, Ok(()) | Err(NetworkError::Incomplete { .. })),
             "{joined:?}"
         );
-        self.hosts[host].backup = None;
         let holder = self.history.attach();
         self.hosts[host].holders.insert(network, holder);
         self.add_client(host, network, holder).await;
@@ -234,7 +235,6 @@ impl World {
         let left = db.leave_network(&network_id(network)).await;
         left.expect("it is attached");
         host.clients.remove(network);
-        host.backup = None;
         self.history
             .end(host.holders.remove(network).expect("it is attached"));
     }

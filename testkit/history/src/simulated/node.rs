@@ -80,6 +80,12 @@ pub(super) fn claims() -> TableName {
     TableName::new("claims").expect("a short name")
 }
 
+/// Returns the table with an entry that is never deleted.
+pub(super) fn anchor() -> TableName {
+    let options = TableOptions::default().stored().cluster_owned();
+    TableName::with_options("anchor", options).expect("a short name")
+}
+
 pub(super) fn parse_value(bytes: &[u8]) -> WriteId {
     let text = String::from_utf8_lossy(bytes);
     text.parse().expect("each value is the number of its write")
@@ -122,14 +128,14 @@ impl Client {
         });
     }
 
-    fn table(&self, options: Option<TableOptions>) -> Table<WriteId> {
-        let network = Db::from(self.db.clone()).attached(self.network);
-        let network = network.expect("it is attached");
+    /// Returns `None` while the node lacks the tables.
+    fn table(&self, options: Option<TableOptions>) -> Option<Table<WriteId>> {
+        let network = Db::from(self.db.clone()).attached(self.network)?;
         let table = match options {
             Some(options) => network.table_with(TABLE, options),
             None => network.lasting_table(TABLE),
         };
-        table.expect("a short name")
+        Some(table.expect("a short name"))
     }
 
     fn place(&self, key: &str) -> Place {
@@ -189,7 +195,7 @@ impl Client {
         let named = match interface {
             Interface::Api(named) => named,
             Interface::Library(options) => {
-                let table = self.table(options);
+                let table = self.table(options).ok_or(WriteError::Closed)?;
                 let written = match action {
                     Action::Put => table.put(key, &value).await,
                     Action::PutFor => table.put_for(key, &value, TTL).await,
@@ -234,7 +240,9 @@ impl Client {
             let Interface::Library(options) = interface else {
                 continue;
             };
-            let table = self.table(options);
+            let Some(table) = self.table(options) else {
+                continue;
+            };
             let entry = |it: Entry<WriteId>| (self.place(it.key.as_str()), it.value);
             let got = entries.keys().filter_map(|it| table.get(&it.key).ok()?);
             let reads = [
@@ -294,7 +302,7 @@ impl Client {
 
     fn apply(&mut self, event: WatchEvent, history: &mut History) {
         match event {
-            WatchEvent::Change(change) if change.table != claims() => {
+            WatchEvent::Change(change) if change.table.as_str() == TABLE => {
                 let place = self.place(change.key.as_str());
                 if let Some(previous) = change
                     .previous

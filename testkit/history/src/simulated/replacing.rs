@@ -18,16 +18,18 @@ impl World {
     pub(super) fn back_up(&mut self, host: usize) {
         if self.clock_error == 0 && !self.history.forgets_deletes {
             self.log(format!("h{host} is backed up"));
-            self.hosts[host].backup = Some(self.cluster.disk(&self.hosts[host].name));
+            let host = &mut self.hosts[host];
+            host.backup = Some((self.cluster.disk(&host.name), host.holders.len()));
         }
     }
 
-    /// Restarts a host from its backup, when the cluster has released its tombstones.
+    /// Restarts a host from its backup, when the cluster has released its tombstones. It may have detached and attached since.
     pub(super) async fn restore(&mut self, host: usize) {
         if self.hosts[host].backup.is_some() {
             self.calm().await;
         }
-        let Some(backup) = self.hosts[host].backup.take() else {
+        let attached = self.hosts[host].holders.len();
+        let Some((backup, _)) = self.hosts[host].backup.take_if(|it| it.1 == attached) else {
             return;
         };
         self.crash(host).await;

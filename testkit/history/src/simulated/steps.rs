@@ -8,9 +8,9 @@ use tokio::time::sleep;
 
 use super::node::Interface;
 use super::{NETWORKS, SHORT_RETENTION, World};
-use crate::Action;
+use crate::{Action, Place};
 
-/// Keys that the clients compete for.
+/// Keys that the clients compete for. A single wrong clock writes only the last one.
 const KEYS: [&str; 3] = ["a", "b", "c"];
 /// Writes of a long burst. They are more than a watch queues without merging.
 const LONG_BURST: usize = 4_500;
@@ -33,10 +33,12 @@ enum Step {
     BackUp,
     Restore,
     Replace,
+    Stop,
+    ToggleClock,
 }
 
 /// The steps with their weights.
-const STEPS: [(Step, u32); 18] = [
+const STEPS: [(Step, u32); 20] = [
     (Step::Write(Action::Put), 26),
     (Step::Write(Action::PutFor), 2),
     (Step::Write(Action::Delete), 8),
@@ -55,6 +57,8 @@ const STEPS: [(Step, u32); 18] = [
     (Step::BackUp, 4),
     (Step::Restore, 3),
     (Step::Replace, 1),
+    (Step::Stop, 1),
+    (Step::ToggleClock, 5),
 ];
 
 impl World {
@@ -137,6 +141,8 @@ impl World {
             Step::BackUp => self.back_up(host),
             Step::Restore => self.restore(host).await,
             Step::Replace => self.replace(host).await,
+            Step::Stop => self.stop(host, network).await,
+            Step::ToggleClock => self.toggle_clock(host).await,
         }
     }
 
@@ -152,13 +158,27 @@ impl World {
     }
 
     /// Writes a key some times. With a short retention only lasting entries have guarantees, and none of them expires.
-    async fn write(
+    pub(super) async fn write(
         &mut self,
         (host, network): (usize, &'static str),
         key: &str,
         action: Action,
         times: usize,
     ) {
+        if let Some(skewed) = self
+            .history
+            .skewed
+            .as_mut()
+            .filter(|_| self.wrong_host == Some(host))
+        {
+            if KEYS[..2].contains(&key) {
+                return;
+            }
+            skewed.insert(Place {
+                network,
+                key: key.to_owned(),
+            });
+        }
         let is_long = self.history.forgets_deletes;
         let interfaces = Interface::all().into_iter();
         let interfaces = interfaces.filter(|it| !is_long || it.is_lasting(None));

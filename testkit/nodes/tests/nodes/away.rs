@@ -21,7 +21,7 @@ async fn start(cluster: &Cluster, name: &str) -> Table<u32> {
     };
     open(
         cluster
-            .start_with(name, config)
+            .start_node(name, config)
             .await
             .expect("it starts")
             .into(),
@@ -124,7 +124,7 @@ async fn cluster_that_was_off_as_a_whole_sets_nothing_aside() {
 #[tokio::test(start_paused = true)]
 async fn network_waits_while_entries_arrive() {
     let cluster = Cluster::new(1);
-    let first = cluster.start("a").await.network("app").await.unwrap();
+    let first = cluster.start_agent("a").await.network("app").await.unwrap();
     let table = first.table::<Raw>("t").unwrap();
     for key in 0..300_u64 {
         // Hashes do not compress.
@@ -133,7 +133,7 @@ async fn network_waits_while_entries_arrive() {
         let value: Vec<u8> = (0..4_000).flat_map(|at| hash(at).to_le_bytes()).collect();
         table.put(&key.to_string(), &value).await.unwrap();
     }
-    let second = cluster.start("b").await;
+    let second = cluster.start_agent("b").await;
     let latency = Duration::from_millis(60);
     cluster.set_latency(latency..=latency);
     let began = base::tasks::now();

@@ -15,7 +15,7 @@ use crate::node::{create, key, network, read, table};
 async fn start(cluster: &Cluster, names: &[&str]) -> Vec<Node> {
     let mut nodes = Vec::new();
     for name in names {
-        let node = cluster.start(name).await.into_node();
+        let node = cluster.start_agent(name).await.into_node();
         node.join_network(&network()).await.expect("new");
         nodes.push(node);
     }
@@ -105,7 +105,7 @@ async fn restarted_node_has_its_state_and_a_new_one_has_none() {
     eventually(|| read(&nodes[0], "k").is_some() && read(&again, "k").is_some()).await;
 
     cluster.crash("b").await;
-    let new = cluster.start("b").await.into_node();
+    let new = cluster.start_agent("b").await.into_node();
     assert_eq!(new.gossip_addr(), again.gossip_addr());
     assert_ne!(new.id(), again.id());
     assert_eq!(new.networks(), []);
@@ -116,7 +116,7 @@ async fn restarted_node_has_its_state_and_a_new_one_has_none() {
 async fn wall_clock_advances_with_the_paused_clock() {
     let cluster = Cluster::new(1);
     let epoch = async |node: Node| node.status().await.expect("it is running").epoch.0;
-    let first = epoch(cluster.start("a").await.into_node()).await;
+    let first = epoch(cluster.start_agent("a").await.into_node()).await;
     tokio::time::sleep(Duration::from_secs(3_600)).await;
     let second = epoch(cluster.restart("a").await.into_node()).await;
     assert!(

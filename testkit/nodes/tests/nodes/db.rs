@@ -448,7 +448,7 @@ async fn watch_says_when_it_has_reported_the_existing_entries_of_a_large_table()
             .eq(existing)
     );
 
-    let mut one = table.watch_key("1".parse().unwrap()).await.unwrap();
+    let mut one = table.watch_key("1").await.unwrap();
     assert_eq!(one.next_existing().await.unwrap().map(key).unwrap(), "1");
     for key in ["2", "10", "1"] {
         table.put(key, &0).await.unwrap();
@@ -567,7 +567,7 @@ async fn start_waits_for_a_seed_unless_it_is_told_otherwise() {
         "{refused}"
     );
     let started = alone.join_in_background().start().await.unwrap();
-    started.network("net").await.unwrap();
+    assert!(started.readiness().is_err());
 }
 
 #[tokio::test]

@@ -16,8 +16,8 @@ async fn new_node_with_the_id_of_a_live_one_stops() {
         ..config()
     };
     let cluster = Cluster::new(1);
-    let first = cluster.start_with("a", named.clone()).await.unwrap();
-    let second = cluster.start_with("b", named).await.unwrap();
+    let first = cluster.start_node("a", named.clone()).await.unwrap();
+    let second = cluster.start_node("b", named).await.unwrap();
     check_only_second_stops(&first, &second).await;
 }
 

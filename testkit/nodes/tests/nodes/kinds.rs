@@ -14,7 +14,10 @@ const HOUR: Duration = Duration::from_secs(3_600);
 async fn all_handles_share_the_entries_and_only_a_lasting_one_changes_a_kind()
 -> Result<(), BoxError> {
     let cluster = Cluster::new(1);
-    let (a, b) = (cluster.start("a").await, cluster.start("b").await);
+    let (a, b) = (
+        cluster.start_agent("a").await,
+        cluster.start_agent("b").await,
+    );
     let network = a.network("app").await?;
     let (owned, lasting) = (
         network.table::<u32>("t")?,
@@ -69,7 +72,7 @@ async fn node_that_detaches_confirms_no_lasting_write() -> Result<(), BoxError> 
     let cluster = Cluster::new(1);
     let mut networks = Vec::new();
     for name in ["a", "b", "c"] {
-        networks.push(cluster.start(name).await.network("app").await?);
+        networks.push(cluster.start_agent(name).await.network("app").await?);
     }
     let table = networks[0].lasting_table::<u32>("t")?;
     table.put("before", &1).await?.seen_by_all(HOUR).await?;

@@ -24,10 +24,10 @@ fn up(db: &Db) -> Option<String> {
 #[tokio::test(start_paused = true)]
 async fn members_that_join_fail_return_and_leave_are_reported() {
     let cluster = Cluster::new(1);
-    let a = cluster.start("a").await;
+    let a = cluster.start_agent("a").await;
     let mut watch = a.watch_members().await.unwrap();
     assert_eq!(next(&mut watch).await, up(&a));
-    let b = cluster.start("b").await;
+    let b = cluster.start_agent("b").await;
     let seen = async |state: MemberState| {
         let members = a.members().await.unwrap().into_iter();
         let members: Vec<_> = members.map(|it| (it.id, it.addr, it.state)).collect();

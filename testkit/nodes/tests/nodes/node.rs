@@ -73,8 +73,8 @@ async fn pair(with: NodeConfig) -> (Node, Node) {
 }
 
 async fn pair_of(cluster: &Cluster, with: NodeConfig) -> (Node, Node) {
-    let first = cluster.start_with("a", with.clone()).await;
-    let second = cluster.start_with("b", with).await;
+    let first = cluster.start_node("a", with.clone()).await;
+    let second = cluster.start_node("b", with).await;
     attach(first.expect("it starts"), second.expect("it starts")).await
 }
 
@@ -198,7 +198,7 @@ async fn sealed_nodes_replicate_and_strangers_stay_out() {
         ),
         (other_cluster, "the other node belongs to another cluster"),
     ] {
-        let stranger = cluster.start_with("stranger", stranger).await;
+        let stranger = cluster.start_node("stranger", stranger).await;
         let stranger = stranger.expect("it starts");
         let refused = stranger.join(&[addr(&first)]).await.unwrap_err();
         assert_eq!(refused.failures[0].reason, reason);
@@ -418,8 +418,8 @@ async fn how_far_a_join_is_can_be_seen_while_it_waits() {
     const ENTRIES: usize = 5_000;
     let cluster = Cluster::new(1);
     let (first, second) = (
-        cluster.start("a").await.into_node(),
-        cluster.start("b").await.into_node(),
+        cluster.start_agent("a").await.into_node(),
+        cluster.start_agent("b").await.into_node(),
     );
     let (network, table) = (network(), table());
     first.join_network(&network).await.unwrap();
@@ -538,7 +538,7 @@ fn put(name: &str) -> Write {
 
 #[tokio::test(start_paused = true)]
 async fn write_is_refused_by_a_closed_node() {
-    let node = Cluster::new(1).start("a").await.into_node();
+    let node = Cluster::new(1).start_agent("a").await.into_node();
     node.join_network(&network()).await.expect("not joined yet");
     node.close().await;
     assert_eq!(node.perform(put("late")).await, Err(WriteError::Closed));
@@ -547,7 +547,7 @@ async fn write_is_refused_by_a_closed_node() {
 
 #[tokio::test(start_paused = true)]
 async fn who_writes_without_end_lets_others_run() {
-    let node = Cluster::new(1).start("a").await.into_node();
+    let node = Cluster::new(1).start_agent("a").await.into_node();
     node.join_network(&network()).await.expect("not joined yet");
     let turns = Arc::new(AtomicUsize::new(0));
     let other = tokio::spawn({

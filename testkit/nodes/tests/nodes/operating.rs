@@ -42,7 +42,10 @@ async fn refused_setting(builder: Builder) -> (&'static str, String) {
 #[tokio::test(start_paused = true)]
 async fn metrics_count_members_entries_changes_and_traffic() {
     let cluster = Cluster::new(1);
-    let (a, b) = (cluster.start("a").await, cluster.start("b").await);
+    let (a, b) = (
+        cluster.start_agent("a").await,
+        cluster.start_agent("b").await,
+    );
     let (here, there) = (table(&a).await, table(&b).await);
     let before = a.metrics().await.unwrap();
     for key in ["one", "two", "three"] {
@@ -158,8 +161,11 @@ async fn node_without_keys_refuses_to_get_some() {
 #[tokio::test(start_paused = true)]
 async fn only_a_dead_member_is_removed_and_all_nodes_learn_it() {
     let cluster = Cluster::new(1);
-    let (a, b) = (cluster.start("a").await, cluster.start("b").await);
-    let c = cluster.start("c").await;
+    let (a, b) = (
+        cluster.start_agent("a").await,
+        cluster.start_agent("b").await,
+    );
+    let c = cluster.start_agent("c").await;
     until(async || state(&a, &c).await == Some(MemberState::Alive)).await;
     let live = a.remove_member(c.id().name()).await;
     assert!(matches!(live, Err(RemovalError::Up { .. })), "{live:?}");

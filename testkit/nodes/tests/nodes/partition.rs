@@ -13,7 +13,7 @@ const SIDES: [[&str; 2]; 2] = [["a", "b"], ["c", "d"]];
 async fn start(cluster: &Cluster) -> Vec<Db> {
     let mut nodes = Vec::new();
     for name in SIDES.concat() {
-        nodes.push(cluster.start(name).await);
+        nodes.push(cluster.start_agent(name).await);
     }
     nodes
 }

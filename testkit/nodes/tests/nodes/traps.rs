@@ -42,7 +42,7 @@ async fn node_without_a_disk_reads_a_stored_table_and_cannot_write_it() {
     first.close().await;
 
     let cluster = Cluster::new(1);
-    let in_memory = table(&cluster.start("a").await, stored).await;
+    let in_memory = table(&cluster.start_agent("a").await, stored).await;
     in_memory.put("k", &1).await.unwrap();
 }
 
@@ -51,7 +51,10 @@ async fn update_keeps_the_time_of_expiry_and_put_ends_it() {
     let plain = TableOptions::default();
     for options in [plain, plain.cluster_owned(), plain.stored()] {
         let cluster = Cluster::new(1);
-        let (a, b) = (cluster.start("a").await, cluster.start("b").await);
+        let (a, b) = (
+            cluster.start_agent("a").await,
+            cluster.start_agent("b").await,
+        );
         let tables = [table(&a, options).await, table(&b, options).await];
         for key in ["here", "there", "any", "put"] {
             tables[0].put_for(key, &1, MINUTE).await.unwrap();
@@ -86,7 +89,7 @@ async fn writer_learns_how_many_nodes_have_a_write() {
     let cluster = Cluster::new(1);
     let mut tables = Vec::new();
     for name in ["a", "b", "c"] {
-        tables.push(table(&cluster.start(name).await, TableOptions::default()).await);
+        tables.push(table(&cluster.start_agent(name).await, TableOptions::default()).await);
     }
     sleep(MINUTE).await;
     for (cut, count) in [(&[][..], 2), (&["b", "c"], 0)] {
@@ -99,7 +102,7 @@ async fn writer_learns_how_many_nodes_have_a_write() {
 #[tokio::test(start_paused = true)]
 async fn reads_name_the_entries_that_they_cannot_decode() {
     let cluster = Cluster::new(1);
-    let network = cluster.start("a").await.network("net").await.unwrap();
+    let network = cluster.start_agent("a").await.network("net").await.unwrap();
     let numbers = network.table::<u32>("t").unwrap();
     let raw = network.table::<Raw>("t").unwrap();
     numbers.put("good", &1).await.unwrap();
@@ -132,7 +135,7 @@ async fn reads_name_the_entries_that_they_cannot_decode() {
 #[tokio::test(start_paused = true)]
 async fn value_that_no_reader_could_decode_is_refused() {
     let cluster = Cluster::new(1);
-    let network = cluster.start("a").await.network("net").await.unwrap();
+    let network = cluster.start_agent("a").await.network("net").await.unwrap();
     let loads = network.table::<(f64, Option<u8>)>("t").unwrap();
     loads.put("k", &(0.5, None)).await.unwrap();
     let refused = loads.put("k", &(f64::NAN, None)).await;

@@ -45,7 +45,7 @@ async fn join(node: &Node, other: &Node) {
 }
 
 async fn create(table: &Table<Raw>, name: &str) {
-    let created = table.create(name, &name.into()).await;
+    let created = table.create(name, name.as_bytes()).await;
     created.expect("the key is free");
 }
 
@@ -64,7 +64,7 @@ async fn next_change(watch: &mut Watch) -> TableChange {
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_gets_the_networks_and_tables_it_asked_for_and_nothing_else() {
-    let node = Cluster::new(1).start("a").await.into_node();
+    let node = Cluster::new(1).start_agent("a").await.into_node();
     let networks = [network("net1"), network("net10")];
     let tables = [table("t"), table("tt")];
     let mut all = Vec::new();
@@ -187,7 +187,7 @@ async fn a_snapshot_and_what_follows_have_neither_gap_nor_double_while_others_wr
 #[tokio::test(start_paused = true)]
 async fn members_that_come_and_go_are_told_to_those_who_asked_for_them() {
     let cluster = Cluster::new(1);
-    let first = cluster.start("a").await.into_node();
+    let first = cluster.start_agent("a").await.into_node();
     let filter = WatchFilter {
         members: true,
         ..WatchFilter::default()
@@ -202,7 +202,7 @@ async fn members_that_come_and_go_are_told_to_those_who_asked_for_them() {
         addr: first.gossip_addr(),
     };
     assert_eq!(next(&mut watch).await, itself);
-    let second = cluster.start("b").await.into_node();
+    let second = cluster.start_agent("b").await.into_node();
     let (node, addr) = (second.id().clone(), second.gossip_addr());
     let up = WatchEvent::MemberUp {
         node: node.clone(),
@@ -210,7 +210,11 @@ async fn members_that_come_and_go_are_told_to_those_who_asked_for_them() {
     };
     assert_eq!(next(&mut watch).await, up);
     second.close().await;
-    let down = WatchEvent::MemberDown { node, left: true };
+    let down = WatchEvent::MemberDown {
+        node,
+        left: true,
+        is_replaced: false,
+    };
     assert_eq!(next(&mut watch).await, down);
     first.close().await;
     assert_eq!(other.next().await, None);
@@ -218,7 +222,7 @@ async fn members_that_come_and_go_are_told_to_those_who_asked_for_them() {
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_goes_on_where_another_one_was() {
-    let node = Cluster::new(1).start("a").await.into_node();
+    let node = Cluster::new(1).start_agent("a").await.into_node();
     let network = network("net");
     node.join_network(&network).await.expect("not joined yet");
     let table = node.typed_table(&network, &table("t"));
@@ -266,8 +270,8 @@ async fn key_of(watch: &mut Watch) -> (String, Option<Position>) {
 async fn the_owner_of_an_entry_is_told_who_took_it_over() {
     let cluster = Cluster::new(1);
     let (first, second) = (
-        cluster.start("a").await.into_node(),
-        cluster.start("b").await.into_node(),
+        cluster.start_agent("a").await.into_node(),
+        cluster.start_agent("b").await.into_node(),
     );
     let (network, table) = (network("net"), table("t"));
     for node in [&first, &second] {

@@ -57,7 +57,7 @@ impl Host {
 
     /// Starts a host whose kernel may reach those of others.
     pub(super) async fn start_at(cluster: &Cluster, name: String, port: Option<Port>) -> Self {
-        let db = cluster.start(&name).await;
+        let db = cluster.start_agent(&name).await;
         let (engine, empty) = (MemoryEngine::default(), cluster.disk(&name));
         if let Some(port) = port {
             port.0.lock().hosts.push((

@@ -121,7 +121,7 @@ impl World {
             None => {
                 config.node_id = Some(self.new_name());
                 self.cluster
-                    .start_with(place, config)
+                    .start_node(place, config)
                     .await
                     .map_err(|it| it.to_string())?
             }
