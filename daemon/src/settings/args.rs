@@ -57,6 +57,10 @@ pub struct AgentArgs {
     #[arg(long, value_name = "HOST[:PORT],...", value_delimiter = ',')]
     #[serde(deserialize_with = "join_list")]
     pub join: Vec<String>,
+    /// Found a new cluster if no host of --join answers. Otherwise the tables wait for one
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(deserialize_with = "lenient")]
+    pub(crate) new_cluster: Option<bool>,
     /// Network to attach to at start; can be repeated
     #[arg(long, value_name = "NID")]
     #[serde(deserialize_with = "network_list")]
@@ -285,6 +289,7 @@ impl AgentArgs {
             bind_port: self.bind_port.or(file.bind_port),
             advertise_addr: self.advertise_addr.or(file.advertise_addr),
             join: list(self.join, file.join),
+            new_cluster: self.new_cluster.or(file.new_cluster),
             network: list(self.network, file.network),
             key_file: self.key_file.or(file.key_file),
             insecure_gossip: self.insecure_gossip.or(file.insecure_gossip),

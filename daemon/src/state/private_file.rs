@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -66,21 +67,51 @@ pub(crate) fn replace(new: &Path, path: &Path) -> io::Result<()> {
     base::file::replace(&File::open(new)?, new, path)
 }
 
+/// Returns true if a file keeps its secret. Root may let a group read its file, as Kubernetes does for `fsGroup`.
+fn is_private(mode: u32, owner: u32) -> bool {
+    let forbidden = if owner == 0 { 0o037 } else { 0o077 };
+    mode & forbidden == 0
+}
+
 /// Reads a file of keys or tokens. Refuses a file that other users may access.
 pub fn read_secret(name: &str, path: &Path) -> Result<String> {
     let unreadable = || format!("cannot read {name}");
     let file = SmallFile::open(path).with_context(unreadable)?;
     let mode = file.metadata().permissions().mode();
-    let kind = file.metadata().file_type();
+    let (kind, owner) = (file.metadata().file_type(), file.metadata().uid());
     let text = file.text_lossy().with_context(unreadable)?;
-    if mode & 0o077 != 0 {
+    if !is_private(mode, owner) {
         let mode = mode & 0o777;
         let path = shell_word(&path.to_string_lossy());
         let advice = match kind.is_file() {
-            true => format!("run `chmod 600 {path}`"),
+            true => format!(
+                "run `chmod 600 {path}`; in Kubernetes, give the volume `defaultMode: 0440` and the pod an `fsGroup`"
+            ),
             false => "use a regular file with the mode 0600".to_owned(),
         };
         bail!("{name} is accessible to other users (mode {mode:04o}): {advice}");
     }
     Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_root_may_let_a_group_read_a_secret() {
+        for (mode, of_root, of_user) in [
+            (0o600, true, true),
+            (0o440, true, false),
+            (0o640, true, false),
+            (0o660, false, false),
+            (0o444, false, false),
+        ] {
+            assert_eq!(
+                [0, 1_000].map(|owner| is_private(mode, owner)),
+                [of_root, of_user],
+                "{mode:o}"
+            );
+        }
+    }
 }

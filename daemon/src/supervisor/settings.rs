@@ -100,6 +100,7 @@ impl Settings {
                 .then_some(protocol.node_reap_interval),
         };
         protocol.storage = expiry.map_or(Storage::Offered, |_| Storage::Ephemeral);
+        protocol.may_found_alone = args.new_cluster.unwrap_or(false);
         let data_path = data_path_settings(&args)?;
         let can_relay = data_path.is_none() || can_rewrite_headers();
         Ok(Self {
@@ -258,11 +259,11 @@ mod tests {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "# test\nAAAAAAAAAAAAAAAAAAAAAA==").unwrap();
         assert!(read_keys(file.path()).is_ok());
-        let mode = std::fs::Permissions::from_mode(0o640);
+        let mode = std::fs::Permissions::from_mode(0o644);
         file.as_file().set_permissions(mode).unwrap();
         let error = format!("{:#}", read_keys(file.path()).unwrap_err());
         assert!(
-            error.contains("mode 0640") && error.contains("chmod 600"),
+            error.contains("mode 0644") && error.contains("chmod 600"),
             "{error}"
         );
     }

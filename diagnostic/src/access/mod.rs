@@ -229,7 +229,8 @@ impl Access {
         self
     }
 
-    /// Applies the rules for every request. `needs_token` is false for static pages, which contain no data of the node.
+    /// Applies the rules for every request. `needs_token` is false for static pages and the readiness probe, which
+    /// contain no data of the node.
     pub(crate) fn check(
         &self,
         head: &Parts,

@@ -106,6 +106,7 @@ impl Failure {
             NetworkError::Full { .. }
             | NetworkError::LastCopy { .. }
             | NetworkError::Incomplete { .. }
+            | NetworkError::NotReady(_)
             | NetworkError::Name(_)
             | NetworkError::Closed => error.to_string(),
             other => other.to_string(),

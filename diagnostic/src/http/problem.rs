@@ -11,7 +11,7 @@ use bytes::Bytes;
 use networkdb::internal::Version;
 use networkdb::internal::engine::Lookup;
 use networkdb::internal::node::JoinError;
-use networkdb::{Closed, NetworkError, NetworkId, WriteError};
+use networkdb::{Closed, NetworkError, NetworkId, NotReady, WriteError};
 use serde::{Deserialize, Serialize};
 use utoipa::{ToResponse, ToSchema};
 
@@ -184,6 +184,8 @@ impl Problem {
         pub no_consent, SERVICE_UNAVAILABLE, "no-consent", "Not all nodes have replied";
         /// The node has just started and does not know the state of the others yet.
         pub starting, SERVICE_UNAVAILABLE, "starting", "The node has just started";
+        /// The node may lack entries.
+        pub(crate) not_ready, SERVICE_UNAVAILABLE, "not-ready", "This node does not have the tables yet";
         /// The node is closed.
         pub closed, SERVICE_UNAVAILABLE, "closed", "The node is closed";
     }
@@ -293,10 +295,22 @@ impl From<WriteError> for Problem {
                 "the change is made, but it is not on the disk of this node, which keeps trying: {reason}"
             )),
             WriteError::Name(_) => Self::name(error),
+            WriteError::NotReady(reason) => reason.into(),
             WriteError::Detaching { .. } | WriteError::Encode { .. } | WriteError::Closed | _ => {
                 Self::closed(error)
             }
         }
+    }
+}
+
+impl From<NotReady> for Problem {
+    fn from(reason: NotReady) -> Self {
+        Self::not_ready(match reason.is_searching() {
+            true => format!(
+                "{reason}; if it is the first node of a new cluster, start it with --new-cluster"
+            ),
+            false => reason.to_string(),
+        })
     }
 }
 

@@ -80,7 +80,8 @@ impl Site {
     ) -> Result<Upload, Refused> {
         let access = Arc::clone(&self.access.read());
         let path = head.uri.path();
-        access.check(head, &connection.remote, !web::is_page(path))?;
+        let is_public = web::is_page(path) || path == "/v1/ready";
+        access.check(head, &connection.remote, !is_public)?;
         let is_change = match web::owns(path) {
             true => !head.method.is_safe(),
             false => self

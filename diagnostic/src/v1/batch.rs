@@ -216,6 +216,9 @@ pub(crate) async fn write(
         });
         refused.push(write.map(|write| valid.push(write)).err());
     }
+    if valid.iter().any(|it| it.action.reads_entry()) {
+        super::readiness::require(&api.db, &names.network, Some(&names.table)).await?;
+    }
     let awaited = valid.iter().filter(|_| wait.is_wanted());
     let awaited = Vec::from_iter(awaited.map(|it| it.key.clone()));
     let written = writes::perform_all(&api.db, valid).await?;

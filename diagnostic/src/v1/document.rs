@@ -60,7 +60,27 @@ pub(super) fn finished(mut document: Document) -> Document {
             }
         }
     }
+    if let Some(components) = &mut document.components {
+        components
+            .schemas
+            .values_mut()
+            .for_each(remove_null_default);
+    }
     document
+}
+
+/// Removes the default `null` of optional members. Many are never null, and for some, null differs from absent.
+fn remove_null_default(schema: &mut RefOr<Schema>) {
+    let default = match schema {
+        RefOr::T(Schema::Object(object)) => {
+            object.properties.values_mut().for_each(remove_null_default);
+            &mut object.default
+        }
+        RefOr::T(Schema::Array(array)) => &mut array.default,
+        RefOr::T(Schema::OneOf(choice)) => &mut choice.default,
+        RefOr::Ref(_) | RefOr::T(_) => return,
+    };
+    default.take_if(|it| it.is_null());
 }
 
 /// Removes `null` from the type of an optional header, because a header can be omitted but is never null.

@@ -16,7 +16,8 @@ use utoipa::openapi::schema::{KnownFormat, ObjectBuilder, Schema, SchemaFormat, 
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use super::extract::{
-    Base64, Condition, EntryPath, Flag, IfNoneMatch, PathParams, QueryParams, body, parse, tags,
+    Base64, Condition, EntryPath, Flag, IfAbsent, IfMatch, IfNoneMatch, PathParams, QueryParams,
+    body, parse, tags,
 };
 use super::prefix::Deleted;
 use super::seen::{SeenBy, SeenQuery, Wait};
@@ -161,11 +162,30 @@ pub(super) fn seconds(ttl: Duration) -> f64 {
     (ttl.as_secs_f64() * 1_000.0).round().max(1.0) / 1_000.0
 }
 
-/// Returns true if `Accept` lists the media type of raw values.
+/// Returns true if `Accept` gives raw values a higher weight than JSON (RFC 9110, section 12.5.1).
 fn accepts_raw(headers: &HeaderMap) -> bool {
-    let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
-    let mut types = accept.into_iter().flat_map(|accept| accept.split(','));
-    types.any(|it| it.split(';').next().is_some_and(|it| it.trim() == RAW))
+    let lines = headers
+        .get_all(ACCEPT)
+        .iter()
+        .filter_map(|it| it.to_str().ok());
+    let ranges = Vec::from_iter(
+        lines
+            .flat_map(|it| it.split(','))
+            .map(str::to_ascii_lowercase),
+    );
+    let weight_of = |wanted: &str| {
+        let mut ranges = ranges.iter().map(|it| it.split(';').map(str::trim));
+        let mut parameters = ranges.find_map(|mut it| (it.next() == Some(wanted)).then_some(it))?;
+        let weight = parameters.find_map(|it| it.strip_prefix("q=")?.parse().ok());
+        Some(weight.unwrap_or(1.0_f32))
+    };
+    // The most specific range decides. Among equal weights, a type that is named wins over one that is not.
+    let rank = |media| {
+        let mut ranges = [media, "application/*", "*/*"].into_iter();
+        let weight = ranges.find_map(weight_of).unwrap_or(0.0);
+        (weight, weight > 0.0 && weight_of(media).is_some())
+    };
+    rank(RAW) > rank("application/json")
 }
 
 /// Returns an entry from this node.
@@ -188,6 +208,7 @@ pub(crate) async fn get(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let known = tags(&headers, &IF_NONE_MATCH)?;
+    super::readiness::require(&api.db, &names.network, Some(&names.table)).await?;
     let tables = networks::tables_in(&api.db, &names.network)?;
     let read = |twin: &TableName, it: &RecordRef<'_>| (it.lookup(), it.lifespan(twin));
     let found = tables
@@ -219,7 +240,7 @@ pub(crate) async fn get(
 /// updates one. If the condition fails, nothing is written and the status is 412.
 #[utoipa::path(put, path = "/v1/networks/{network}/tables/{table}/entries/{*key}", tag = "entries",
     operation_id = "putEntry",
-    params(EntryPath, PutQuery),
+    params(EntryPath, PutQuery, IfMatch, IfAbsent),
     request_body(content((NewValue = "application/json"), (Raw = "application/octet-stream"))),
     responses(
     (status = 200, description = "The entry was updated.", body = WriteResult,
@@ -249,6 +270,9 @@ pub(crate) async fn put(
     let lifetime = Lifetime::new(lasting, query.table_option, query.ttl);
     let lifetime = lifetime.map_err(Problem::bad_request)?;
     let wait = Wait::new(&api, query.seen_by, query.timeout)?;
+    if is_conditional {
+        super::readiness::require(&api.db, &names.network, Some(&names.table)).await?;
+    }
     let accepted = writes::perform(&api.db, new_write(&names, action), lifetime)
         .await
         .map_err(|error| write_problem(error, is_conditional))?;
@@ -278,7 +302,7 @@ pub(crate) async fn put(
 /// versions; otherwise the status is 412.
 #[utoipa::path(delete, path = "/v1/networks/{network}/tables/{table}/entries/{*key}", tag = "entries",
     operation_id = "deleteEntry",
-    params(EntryPath, SeenQuery),
+    params(EntryPath, SeenQuery, IfMatch),
     responses(
     (status = 200, description = "With `seen_by`: the entry was deleted, and the other nodes have confirmed that.", body = Deleted),
     (status = 204, description = "The entry was deleted."),
@@ -303,6 +327,7 @@ pub(crate) async fn delete(
         }
     };
     let wait = Wait::new(&api, query.seen_by, query.timeout)?;
+    super::readiness::require(&api.db, &names.network, Some(&names.table)).await?;
     let deleted = writes::perform(&api.db, new_write(&names, action), Lifetime::default()).await;
     deleted.map_err(|error| write_problem(error, is_conditional))?;
     let keys = [names.key];

@@ -137,10 +137,7 @@ impl Flag {
 
 impl PartialSchema for Flag {
     fn schema() -> RefOr<Schema> {
-        ObjectBuilder::new()
-            .schema_type(Type::String)
-            .enum_values(Some(["false", "true", ""]))
-            .into()
+        ObjectBuilder::new().schema_type(Type::Boolean).into()
     }
 }
 
@@ -337,6 +334,26 @@ pub(crate) struct IfNoneMatch {
     /// Entity tags of cached versions. If the entry still has one of them, the status is 304.
     #[param(rename = "If-None-Match", inline, required = false)]
     if_none_match: EntityTags,
+}
+
+/// Header with the versions that a write may replace.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "describes what Condition reads")]
+pub(crate) struct IfMatch {
+    /// Versions in quotes, or `*` for any. If the entry has none of them, the status is 412.
+    #[param(rename = "If-Match", value_type = String, required = false, pattern = r#"^(\*|(W/)?"[!#-~]{0,64}"(, ?(W/)?"[!#-~]{0,64}")*)$"#)]
+    if_match: String,
+}
+
+/// Header that lets a write only create an entry.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "describes what Condition reads")]
+pub(crate) struct IfAbsent {
+    /// With `*`, the status is 412 if there is an entry. It cannot be combined with `If-Match`.
+    #[param(rename = "If-None-Match", value_type = String, required = false, pattern = r"^\*$")]
+    if_none_match: String,
 }
 
 /// An entity tag of a condition.

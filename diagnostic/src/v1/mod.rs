@@ -127,6 +127,7 @@ fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(networks::holders))
         .routes(routes!(networks::digest))
         .routes(routes!(readiness::get))
+        .routes(routes!(readiness::ready))
         .routes(routes!(networks::tables))
         .routes(routes!(networks::table_digest))
         .routes(routes!(networks::sync))

@@ -391,10 +391,11 @@ pub(crate) async fn list(State(api): State<Api>) -> Json<Networks> {
     let networks = api.db.networks();
     let mut elsewhere = api.db.cluster_networks();
     elsewhere.retain(|it| !it.is_of_agents() && !api.db.is_attached(it));
+    let is_searching = api.db.readiness(None).is_err_and(|it| it.is_searching());
     Json(Networks {
         networks,
         elsewhere,
-        is_complete: Some(!api.db.has_forgotten_hosts()),
+        is_complete: Some(!is_searching && !api.db.has_forgotten_hosts()),
     })
 }
 
@@ -525,6 +526,7 @@ pub(crate) async fn tables(
     State(api): State<Api>,
     PathParams(names): PathParams<NetworkPath>,
 ) -> Result<Json<Tables>, Problem> {
+    super::readiness::require(&api.db, &names.network, None).await?;
     let tables = tables_of(&api.db, &names.network).await?;
     Ok(Json(Tables { tables }))
 }

@@ -174,6 +174,7 @@ pub(crate) async fn list(
         )));
     }
     let range = query.range()?;
+    super::readiness::require(&api.db, &names.network, Some(&names.table)).await?;
     let tables = networks::tables_in(&api.db, &names.network)?;
     if query.hidden == Some(true) && !tables.has_hidden_owners() {
         let (entries, next) = (Vec::new(), None);

@@ -133,6 +133,7 @@ pub(crate) async fn delete(
         }
     };
     let wait = Wait::new(&api, query.seen_by, query.timeout)?;
+    super::readiness::require(&api.db, &names.network, Some(&names.table)).await?;
     let tables = networks::tables_in(&api.db, &names.network)?;
     let mut progress = Progress::default();
     let table = tables.merged(&names.table);

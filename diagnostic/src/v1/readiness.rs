@@ -1,19 +1,20 @@
-//! Endpoint that reports whether this node's copy of a network is complete. If the copy is incomplete, other nodes may
+//! Reports whether this node's copy of a network is complete. If the copy is incomplete, other nodes may
 //! have entries that this node lacks.
 
 use std::time::Duration;
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use networkdb::internal::Node;
 use networkdb::internal::engine::MemberState;
 use networkdb::internal::node::CheckOutcome;
-use networkdb::{NetworkId, TableName, TableOptions};
+use networkdb::{NetworkId, NotReady, TableName, TableOptions};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::extract::{NetworkPath, PathParams};
-use super::networks::tables_in;
+use super::networks::{check_attached, tables_in};
 use super::{Api, Json};
 use crate::client::Call;
 use crate::http::Problem;
@@ -26,6 +27,9 @@ const SEARCH_TIME: Duration = Duration::from_secs(10);
 const START_TIME: Duration = Duration::from_secs(15);
 /// Time limit for the answer of a peer or a name server.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
+
+/// Longest time for which a request waits for the tables. A node that reaches its seeds has them much sooner.
+const TABLES_WAIT: Duration = Duration::from_secs(3);
 
 /// Completeness of this node's copy of a network.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
@@ -51,7 +55,7 @@ pub enum ReadyState {
     Ready,
     /// The first sync is not complete.
     Syncing,
-    /// This node has just started, and has not found its members yet.
+    /// This node has not found its cluster, or has just started and has not found its members yet.
     Searching,
     /// This node reaches none of the other members, or all other nodes of the network are down.
     Alone,
@@ -64,6 +68,58 @@ impl Readiness {
     #[must_use]
     pub fn get(network: &str) -> Call<Self> {
         Call::get(&["networks", network, "readiness"])
+    }
+}
+
+/// Waits a moment until this node may say that an entry is absent, or fails. The agents' own tables are always shown,
+/// because they explain why a host is cut off.
+pub(super) async fn require(
+    db: &Node,
+    network: &NetworkId,
+    table: Option<&TableName>,
+) -> Result<(), Problem> {
+    check_attached(db, network)?;
+    if network.is_of_agents() || table.is_some_and(|it| it.is_read_by_agents(network)) {
+        return Ok(());
+    }
+    Ok(await_tables(db, Some(network)).await??)
+}
+
+/// Works like [`require`] for all networks. A network whose nodes are down does not hold up the others.
+pub(super) async fn require_all(db: &Node) -> Result<(), Problem> {
+    match await_tables(db, None).await? {
+        Ok(()) | Err(NotReady::HolderDown { .. }) => Ok(()),
+        Err(reason) => Err(reason.into()),
+    }
+}
+
+async fn await_tables(
+    db: &Node,
+    network: Option<&NetworkId>,
+) -> Result<Result<(), NotReady>, Problem> {
+    if db.readiness(network).is_ok() {
+        return Ok(Ok(()));
+    }
+    let waiting = db.await_ready(network, |it| !matches!(it, NotReady::HolderDown { .. }));
+    let waited = timeout(TABLES_WAIT, waiting).await;
+    Ok(waited.unwrap_or_else(|_| Ok(db.readiness(network)))?)
+}
+
+/// Reports whether this node has found its cluster, and has the tables of all networks that it is attached to.
+///
+/// It is meant for readiness probes: it needs no token, and never waits. A node that has had its tables stays ready
+/// while it is cut off.
+#[utoipa::path(get, path = "/v1/ready", tag = "node", operation_id = "getReady", responses(
+    (status = 204, description = "The node is ready."),
+))]
+pub(crate) async fn ready(State(api): State<Api>) -> Result<StatusCode, Problem> {
+    match api.db.readiness(None) {
+        Ok(()) => Ok(StatusCode::NO_CONTENT),
+        Err(reason) if reason.is_searching() => Err(reason.into()),
+        // The other reasons name networks and nodes, which a client without a token must not learn.
+        Err(_) => Err(Problem::not_ready(
+            "this node lacks the tables of a network; a request for its entries names the cause",
+        )),
     }
 }
 
@@ -98,6 +154,12 @@ async fn state_of(api: &Api, network: &NetworkId) -> Result<ReadyState, Problem>
     // Only the entries of others take a node beyond the limit.
     if status.memory > status.memory_max {
         return Ok(ReadyState::Full);
+    }
+    match db.readiness(Some(network)) {
+        Ok(()) => {}
+        Err(reason) if reason.is_searching() => return Ok(ReadyState::Searching),
+        Err(NotReady::HolderDown { .. }) => return Ok(ReadyState::Alone),
+        Err(_) => return Ok(ReadyState::Syncing),
     }
     match (is_cut_off, progress.is_done) {
         (true, _) if uptime < SEARCH_TIME => return Ok(ReadyState::Searching),

@@ -36,7 +36,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::entries::seconds;
 use super::extract::{Base64, NetworkPath, PathParams, QueryParams, TablePath, check_prefix};
 use super::watch_budget::{self, Budget};
-use super::{Api, networks};
+use super::{Api, readiness};
 use crate::http::Problem;
 use crate::http::endless::Endless;
 use crate::http::shutdown::ShutdownSignal;
@@ -297,7 +297,11 @@ impl Events {
             WatchEvent::MemberUp { node, addr } => {
                 self.member(node.to_string(), "up", Some(addr.to_string()), id);
             }
-            WatchEvent::MemberDown { node, left } => {
+            // Events name a member only by its name, which its successor has.
+            WatchEvent::MemberDown {
+                is_replaced: true, ..
+            } => {}
+            WatchEvent::MemberDown { node, left, .. } => {
                 let state = if left { "left" } else { "down" };
                 self.member(node.to_string(), state, None, id);
             }
@@ -492,6 +496,8 @@ async fn open(
     let content_type = HeaderValue::from_static("text/event-stream; charset=utf-8");
     headers.insert(CONTENT_TYPE, content_type);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    // nginx would buffer the events.
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
 }
 
@@ -525,6 +531,7 @@ pub(crate) async fn everything(
     QueryParams(query): QueryParams<WatchQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
+    readiness::require_all(&api.db).await?;
     let filter = WatchFilter {
         members: true,
         ..WatchFilter::default()
@@ -547,7 +554,7 @@ pub(crate) async fn network(
     QueryParams(query): QueryParams<WatchQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    networks::check_attached(&api.db, &names.network)?;
+    readiness::require(&api.db, &names.network, None).await?;
     let filter = WatchFilter {
         network: Some(names.network),
         ..WatchFilter::default()
@@ -569,7 +576,7 @@ pub(crate) async fn table(
     QueryParams(query): QueryParams<WatchQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    networks::check_attached(&api.db, &names.network)?;
+    readiness::require(&api.db, &names.network, Some(&names.table)).await?;
     let filter = WatchFilter {
         network: Some(names.network),
         table: Some(names.table),

@@ -22,7 +22,12 @@ struct Reply {
 
 impl Rig {
     async fn start() -> Self {
+        Self::with_seeds(Vec::new()).await
+    }
+
+    async fn with_seeds(join: Vec<String>) -> Self {
         let config = NodeConfig {
+            join,
             bind: ([127, 0, 0, 1], 0).into(),
             ..NodeConfig::default()
         };
@@ -352,4 +357,68 @@ async fn document_lists_endpoints_and_watchers_do_not_block_a_drain() {
     let retired = timeout(Duration::from_secs(10), rig.server.drain()).await;
     assert!(retired.is_ok(), "a watcher must not block the port");
     assert!(Server::bind(addr).await.is_ok());
+}
+
+#[tokio::test]
+async fn accept_is_weighed_and_a_proxy_does_not_buffer_a_watch() {
+    let rig = Rig::start().await;
+    rig.put("k", "", "v").await;
+    for (accept, is_raw) in [
+        ("application/octet-stream", true),
+        ("Application/Octet-Stream, */*", true),
+        ("application/json;q=0.5, application/*", true),
+        ("application/json, application/octet-stream", false),
+        ("application/json, application/octet-stream;q=0", false),
+        ("application/octet-stream; q=0.5, */*", false),
+        ("application/octet-stream;q=0", false),
+        ("*/*", false),
+    ] {
+        let headers = format!("Accept: {accept}\r\n");
+        let reply = rig
+            .request("GET", &format!("{ENTRIES}/k"), &headers, "")
+            .await;
+        assert_eq!(reply.body == "v", is_raw, "{accept}");
+    }
+    let watch = rig.request("GET", "/v1/watch?follow=false", "", "").await;
+    assert!(watch.head.contains("x-accel-buffering: no"));
+}
+
+#[tokio::test]
+async fn node_that_has_not_reached_its_seed_takes_only_plain_writes() {
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let rig = Rig::with_seeds(vec![silent.local_addr().unwrap().to_string()]).await;
+    assert_eq!(rig.put("k", "", "v").await.0.status, 201);
+    let entry = format!("{ENTRIES}/other");
+    let create = r#"{"writes": [{"op": "create", "key": "other", "value": ""}]}"#;
+    let json = "Content-Type: application/json\r\n";
+    let requests = [
+        ("GET", "/v1/ready", "", ""),
+        ("GET", &entry, "", ""),
+        ("GET", ENTRIES, "", ""),
+        ("GET", "/v1/networks/net/tables", "", ""),
+        ("GET", "/v1/networks/net/tables/t/watch", "", ""),
+        ("GET", "/v1/networks/net/watch", "", ""),
+        ("GET", "/v1/watch", "", ""),
+        ("DELETE", &entry, "", ""),
+        ("DELETE", &format!("{ENTRIES}?all"), "", ""),
+        ("PUT", &format!("{entry}?raw"), "If-None-Match: *\r\n", "v"),
+        ("POST", "/v1/networks/net/tables/t/batch", json, create),
+    ];
+    let replies =
+        requests.map(|(method, target, headers, body)| rig.request(method, target, headers, body));
+    for (reply, request) in futures_util::future::join_all(replies)
+        .await
+        .iter()
+        .zip(requests)
+    {
+        assert!(
+            reply.status == 503 && reply.body.contains("not-ready"),
+            "{request:?}: {}",
+            reply.body
+        );
+    }
+    let table = rig
+        .request("GET", "/gettable?nid=net&tname=t", "", "")
+        .await;
+    assert!(table.body.contains("total entries: 1"), "{}", table.body);
 }

@@ -144,13 +144,21 @@ impl<'a> Network<'a> {
                 }
             }
         };
-        timeout(READY_WAIT, waiting).await.unwrap_or_else(|_| {
-            Err(Failure::Unknown(format!(
-                "this host has not received the entries of network {} within {} s; for the reason, run: networkdb status",
-                self.name,
-                READY_WAIT.as_secs()
-            )))
-        })
+        if let Ok(opened) = timeout(READY_WAIT, waiting).await {
+            return opened;
+        }
+        let probe = self.client.call(&Call::<()>::get(&["ready"])).await;
+        let reason = probe.err().filter(|it| code(it) == "not-ready");
+        Err(reason.map_or_else(
+            || {
+                Failure::Unknown(format!(
+                    "this host has not received the entries of network {} within {} s; for the reason, run: networkdb status",
+                    self.name,
+                    READY_WAIT.as_secs()
+                ))
+            },
+            Failure::from,
+        ))
     }
 
     /// Returns the state of the node's copy of the network, or `None` while entries are still arriving.

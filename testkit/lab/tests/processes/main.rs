@@ -11,6 +11,7 @@ mod history;
 mod keys;
 mod life;
 mod records;
+mod redeploy;
 mod reload;
 mod shim;
 mod ssd;

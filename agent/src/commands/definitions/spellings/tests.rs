@@ -103,6 +103,15 @@ fn port_of_the_api_keeps_its_name() {
 }
 
 #[test]
+fn published_port_0_is_refused_like_its_short_form() {
+    let parse = |port| File::parse(&format!("services: {{s: {{network: a, ports: [{port}]}}}}"));
+    for port in ["'0:80'", "{published: 0, target: 80}"] {
+        let error = parse(port).unwrap_err();
+        assert!(error.contains("0:80"), "{port}: {error}");
+    }
+}
+
+#[test]
 fn contradiction_or_key_without_meaning_is_an_error() {
     let of_networks = [
         (
@@ -147,7 +156,6 @@ fn contradiction_or_key_without_meaning_is_an_error() {
         ("deploy: {replicas: 2}", "`replicas`"),
         ("alias: 7", "alias: [www]"),
         ("ports: [{target: 80}]", "`published` is missing"),
-        ("ports: [{published: 0, target: 80}]", "0:80"),
         (
             "ports: [{published: 80, target: 80, mode: host}]",
             "must be ingress",

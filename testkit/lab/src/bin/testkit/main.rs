@@ -2,6 +2,7 @@
 
 mod containers;
 mod hosts;
+mod replica;
 mod soak;
 mod vm;
 
@@ -37,6 +38,8 @@ enum Bed {
     /// kernel is Debian's; apt-get downloads it into ~/.cache/networkdb-vm or $TESTKIT_VM_CACHE. The machine is
     /// emulated, which is slow, and has no network except the one that the program creates.
     Vm(vm::Args),
+    /// Runs a service that embeds a node, for the test of rolling deployments.
+    Replica(replica::Args),
 }
 
 fn main() -> ExitCode {
@@ -45,6 +48,7 @@ fn main() -> ExitCode {
         Bed::Hosts(command) => hosts::run(command),
         Bed::Soak(args) => soak::run(args),
         Bed::Containers(args) => containers::run(args),
+        Bed::Replica(args) => replica::run(args),
         Bed::Vm(args) => return vm::run(args),
     };
     match outcome {

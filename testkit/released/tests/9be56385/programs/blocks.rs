@@ -270,7 +270,7 @@ mod networkdb_src_node_test_1 {
         let cluster = Cluster::new(1);
         let mut flags = Vec::new();
         for name in ["a", "b", "c"] {
-            let db = cluster.start(name).await;
+            let db = cluster.start_agent(name).await;
             flags.push(db.network("app").await?.table::<bool>("flags")?);
         }
         let is_set = |node: usize, key| flags[node].get(key).is_ok_and(|entry| entry.is_some());
