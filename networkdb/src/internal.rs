@@ -64,3 +64,6 @@ pub mod wire {
         compound, decode, frame, proto, sign_node,
     };
 }
+
+#[cfg(all(fuzzing, feature = "disk"))]
+pub use crate::node::state_file::fuzz::state_file as fuzz_state_file;

@@ -340,6 +340,17 @@ impl Persistent {
             ..Self::default()
         }
     }
+
+    /// Returns true if two states are equal, apart from the times that change with each write, or by themselves.
+    #[cfg(feature = "node")]
+    pub(crate) fn differs_only_in_times(&self, other: &Self) -> bool {
+        let with_own_times = Self {
+            table_time_ceiling: self.table_time_ceiling,
+            write_time: self.write_time,
+            ..other.clone()
+        };
+        *self == with_own_times
+    }
 }
 
 /// Progress of the first sync of a network.

@@ -13,7 +13,7 @@ use super::state_dir::{DATABASE_FILE, KEY_FILE, STATE_FILE, State};
 use crate::id::{NodeId, NodeTag};
 
 /// Identifies a file and its last change.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) struct FileStamp {
     inode: (u64, u64),
     len: u64,

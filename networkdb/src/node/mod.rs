@@ -42,6 +42,7 @@ mod disk;
 mod driver;
 #[cfg(feature = "test-util")]
 pub(crate) mod fabric;
+mod files;
 mod guest;
 mod history;
 mod host;
@@ -53,8 +54,6 @@ mod lasting;
 mod member_signal;
 #[cfg(feature = "test-util")]
 mod memory;
-#[cfg(feature = "disk")]
-mod preview;
 mod ready;
 mod refusals;
 mod report;
@@ -64,7 +63,7 @@ mod source;
 mod start;
 mod state_dir;
 #[cfg(feature = "disk")]
-mod state_file;
+pub(crate) mod state_file;
 mod stop;
 mod table_limits;
 mod tcp;

@@ -2,7 +2,7 @@
 //!
 //! `key` has the secret key of the node. `node.json` has the node id, the tag of that key, and the epoch, a number that rises with each
 //! start. Both files are written to a temporary file, synced and renamed, so a crash leaves either the old or the new
-//! file. The rest of the state is in a database, see `state_file.rs`. Programs without the feature `disk` keep that
+//! file. The rest of the state is in a log, see `state_file/`. Programs without the feature `disk` keep that
 //! state in `node.json`, and so did format 1.
 //!
 //! A lock file prevents two processes from running the same node. Other users have no access to the lock file, because
@@ -99,10 +99,13 @@ pub(super) const STATE_FILE: &str = "node.json";
 const FORMAT_1_COPY: &str = "node.json.v1";
 pub(super) const KEY_FILE: &str = "key";
 const LOCK_FILE: &str = "lock";
-/// Database with all state that is not in [`KEY_FILE`] or [`STATE_FILE`].
+/// The log with all state that is not in [`KEY_FILE`] or [`STATE_FILE`]. It has the name of the database of format 2, so a
+/// backup of either format replaces it.
 pub(super) const DATABASE_FILE: &str = "state.redb";
+/// The next content of [`DATABASE_FILE`], while it is rewritten.
+pub(super) const NEW_FILE: &str = "state.new";
 /// Version of the format of [`STATE_FILE`].
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 /// The key of a node, and its state when it last ran.
 pub(crate) type LastRun = (Option<NodeKey>, Option<State>);
@@ -325,7 +328,7 @@ impl StateDir {
         // The directory may have become that of another process.
         self.keep_locked()?;
         // Remove the key first. State without a key is ignored, so a crash in between does no harm.
-        let names = [KEY_FILE, DATABASE_FILE, STATE_FILE, FORMAT_1_COPY];
+        let names = [KEY_FILE, DATABASE_FILE, NEW_FILE, STATE_FILE, FORMAT_1_COPY];
         let paths = names.map(|name| self.path(name));
         for path in paths.into_iter().flat_map(|it| [aside(&it), it]) {
             match fs::remove_file(&path) {
@@ -464,7 +467,7 @@ mod tests {
         let valid = serde_json::to_string(&state()).unwrap();
         for (old, new, reason) in [
             ("}", "", "EOF"),
-            ("\"version\":2", "\"version\":99", "format version 99"),
+            ("\"version\":3", "\"version\":99", "format version 99"),
             (
                 "\"table_time_ceiling\":0",
                 "\"table_time_ceiling\":18446744073709551614",

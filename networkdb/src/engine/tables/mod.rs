@@ -217,7 +217,7 @@ impl Tables {
         for table in closed.tables.with_local() {
             table.retire();
         }
-        self.note_all_unsaved(io);
+        self.note_detached(network, io);
         closed.tables.count_owners(closed.owners.len(), 0);
         let owners = closed.owners.values().chain(closed.writers.values());
         let owners = owners.map(|owner| &owner.shared);

@@ -2,7 +2,7 @@
 //!
 //! [`Unsaved`] lists the names of records that have changed. A thread outside the engine takes the list, reads the
 //! current records from the [`Store`], and writes them to disk. So the engine never waits for the disk, and an entry
-//! that is written often is saved once. When the list is full, all records are saved again.
+//! that is written often is saved once. When the list is longer than the tables, all records are saved again.
 //!
 //! Implements `docs/internals/protocol.md`, section "Resuming".
 
@@ -17,7 +17,7 @@ use crate::engine::io::Output;
 use crate::id::{Key, NetworkId, NodeId, NodeTag, TableName};
 use crate::record::{Body, Standing, TableRecord, WriteKind};
 
-/// Maximum number of names in the list. With more changes, all records are saved again.
+/// Number of names that the list can always hold. It also holds two for each record.
 const NAMES_MAX: usize = 1 << 17;
 
 /// Name of a record: network, table and key.
@@ -28,6 +28,8 @@ pub type RecordName = (NetworkId, TableName, Key);
 pub struct Unsaved {
     /// Names of the records that have changed. A name can occur more than once.
     pub names: Vec<RecordName>,
+    /// The networks that this node has left. Their records are removed from disk before `names` are saved.
+    pub detached: Vec<NetworkId>,
     /// True if `names` is incomplete. All current records must then be saved, and any other record must be removed from
     /// disk.
     pub is_all: bool,
@@ -35,6 +37,8 @@ pub struct Unsaved {
     pub taken: u64,
     /// The time by which the wall clock is ahead of those of the other members.
     pub clock_ahead: Duration,
+    /// Number of records in the tables when the list was taken.
+    records: usize,
     /// True if the driver was notified that the list is not empty.
     is_announced: bool,
     /// True if the list has a change of this node's own records. Such a change is more urgent, because it may exist
@@ -46,28 +50,29 @@ impl Unsaved {
     /// Returns true if nothing has changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.names.is_empty() && !self.is_all
+        self.names.is_empty() && self.detached.is_empty() && !self.is_all
     }
 
     /// Adds later changes.
     pub(crate) fn extend(&mut self, later: Self) {
         self.names.extend(later.names);
+        self.detached.extend(later.detached);
         self.is_all |= later.is_all;
         (self.taken, self.clock_ahead) = (later.taken, later.clock_ahead);
-        self.limit();
+        self.limit_to(later.records);
     }
 
-    fn limit(&mut self) {
-        if self.is_all || self.names.len() >= NAMES_MAX {
+    fn limit_to(&mut self, records: usize) {
+        self.records = records;
+        if self.is_all || self.names.len() >= NAMES_MAX.max(2 * self.records) {
             self.is_all = true;
-            self.names = Vec::new();
+            (self.names, self.detached) = Default::default();
         }
     }
 
     fn add(&mut self, name: RecordName) {
         if !self.is_all {
             self.names.push(name);
-            self.limit();
         }
     }
 }
@@ -112,8 +117,13 @@ impl Tables {
         let unsaved = self.unsaved.as_mut().map(std::mem::take);
         Unsaved {
             taken: now,
+            records: self.count_records(),
             ..unsaved.unwrap_or_default()
         }
+    }
+
+    fn count_records(&self) -> usize {
+        self.networks.values().map(|it| it.entries).sum()
     }
 
     /// Marks a record as unsaved if it is on disk or belongs there. `before` is the owner of the previous record under
@@ -169,18 +179,25 @@ impl Tables {
         }
     }
 
-    /// Marks all records as unsaved, because this node has left a network.
-    pub(super) fn note_all_unsaved(&mut self, io: &mut Io) {
+    /// Notes that this node has left a network.
+    pub(super) fn note_detached(&mut self, network: &NetworkId, io: &mut Io) {
         if let Some(unsaved) = &mut self.unsaved {
             unsaved.is_announced &= unsaved.has_own;
-            unsaved.is_all = true;
             unsaved.has_own = true;
-            unsaved.limit();
+            unsaved.detached.push(network.clone());
             self.announce_unsaved(io);
         }
     }
 
     fn announce_unsaved(&mut self, io: &mut Io) {
+        if self
+            .unsaved
+            .as_ref()
+            .is_some_and(|it| it.names.len() >= NAMES_MAX)
+        {
+            let records = self.count_records();
+            self.unsaved.iter_mut().for_each(|it| it.limit_to(records));
+        }
         if let Some(unsaved) = &mut self.unsaved
             && !unsaved.is_announced
             && !unsaved.is_empty()

@@ -58,13 +58,13 @@ fn own_records_are_saved_and_removed_when_another_node_takes_over() {
 }
 
 #[test]
-fn leaving_a_network_and_a_full_list_save_everything() {
+fn leaving_a_network_is_listed_and_a_full_list_saves_everything() {
     let mut rig = Rig::new();
     rig.engine.list_unsaved(false, rig.now);
     rig.create("k", "v");
     rig.engine.leave_network(&network(), rig.now).unwrap();
     let left = rig.engine.take_unsaved(rig.now);
-    assert!(left.is_all && left.names.is_empty());
+    assert!(!left.is_all && left.detached == [network()]);
     let mut full = Unsaved::default();
     let name = (
         network(),

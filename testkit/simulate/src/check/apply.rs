@@ -182,7 +182,7 @@ impl World {
         };
         let state = engine.persistent();
         let unsaved = self.sim.take_unsaved(node);
-        if unsaved.is_all {
+        if unsaved.is_all || !unsaved.detached.is_empty() {
             self.model.mark_uncertain(node, None);
         }
         for (network, table, key) in &unsaved.names {

@@ -80,7 +80,7 @@ impl World {
     pub(super) fn note_disk(&mut self, node: usize, unsaved: &Unsaved) {
         let is_saved = |network: usize, key: usize| {
             let name = (self.networks[network].clone(), table(), key_of(key));
-            !unsaved.is_all && !unsaved.names.contains(&name)
+            !unsaved.is_all && !unsaved.detached.contains(&name.0) && !unsaved.names.contains(&name)
         };
         let mut disk = StoppedDisk {
             since: self.sim.elapsed(),

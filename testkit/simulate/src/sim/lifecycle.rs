@@ -117,6 +117,7 @@ impl Sim {
         let unsaved = engine.take_unsaved(node.clock.read(now));
         let records = Arc::make_mut(&mut node.records);
         let (store, taken) = (engine.store(), unsaved.taken);
+        records.retain(|name, _| !unsaved.detached.contains(&name.0));
         for name in unsaved.names {
             match store.saved_record(&node.id, &name, taken) {
                 Some(record) => records.insert(name, saved(record)),

@@ -1,21 +1,20 @@
 //! Lets `redb` open a file without changing it.
 //!
 //! redb writes to each file that it opens, and a read-only open refuses the file of a process that was killed. A
-//! [`Preview`] keeps these writes in memory, so a node can inspect a file that it may then refuse.
+//! [`Preview`] keeps these writes in memory, so the file stays as it is until a log replaces it.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::sync::Arc;
 
 use redb::{BackendError, StorageBackend};
 
+use super::volume::OpenFile;
 use crate::sync::Mutex;
 
 /// A file, with changes that stay in memory.
 #[derive(Debug)]
 pub(super) struct Preview {
-    file: File,
+    file: Arc<dyn OpenFile>,
     changes: Mutex<Changes>,
 }
 
@@ -29,9 +28,8 @@ struct Changes {
 }
 
 impl Preview {
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let file = File::open(path)?;
-        let len = file.metadata()?.len();
+    pub(super) fn new(file: Arc<dyn OpenFile>) -> io::Result<Self> {
+        let len = file.len()?;
         let changes = Mutex::new(Changes {
             len,
             kept: len,
@@ -57,7 +55,7 @@ impl StorageBackend for Preview {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         let (of_file, added) = out.split_at_mut(index_of(changes.kept, offset, out.len()));
-        self.file.read_exact_at(of_file, offset)?;
+        self.file.read(offset, of_file)?;
         added.fill(0);
         for (start, data) in &changes.writes {
             let data = &data[index_of(offset, *start, data.len())..];
