@@ -141,9 +141,9 @@ async fn follow_container(rpc: &Rpc, target: &Target) -> Vec<CheckStep> {
         it.port.host_ip.is_none_or(|ip| ip == at.ip() || is_any(ip))
     };
     let Some(publisher) = all.iter().find(is_reached).or(all.first()) else {
-        let text = format!("no service publishes {port}, and no container of host {host} does");
-        let remedy =
-            "to see the published ports, run: networkdb service ls; or on that host: docker ps";
+        let text =
+            format!("no service publishes {port}, and no running container of host {host} does");
+        let remedy = "to see the published ports, run: networkdb service ls; or on that host: docker ps --all";
         return vec![failed(Step::Published, text, None, remedy)];
     };
     let name = foreign(&publisher.container);

@@ -50,8 +50,7 @@ pub(super) fn running(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterConta
         let engine = endpoint.engine().and_then(|it| engines.get(it));
         if let Some((image, started)) = engine.and_then(|it| it.run_of(&container.name)) {
             container.image = image_name(&image);
-            let started = parse_time(&started).filter(|it| !it.is_zero());
-            container.uptime_seconds = started.map(|it| unix_time().saturating_sub(it).as_secs());
+            container.uptime_seconds = seconds_since(&started);
         }
         let of_engine = engine.and_then(|it| it.health(&container.name)).map(word);
         let names = endpoint.service_names();
@@ -63,6 +62,11 @@ pub(super) fn running(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterConta
     };
     let started = endpoints.iter().filter(|it| !it.is_starting);
     started.map(describe).collect()
+}
+
+fn seconds_since(time: &str) -> Option<u64> {
+    let time = parse_time(time).filter(|it| !it.is_zero());
+    time.map(|it| unix_time().saturating_sub(it).as_secs())
 }
 
 /// Describes the containers that keep crashing.
@@ -94,6 +98,7 @@ fn without_endpoints(
                 services: services.collect(),
                 image: image_name(&found.image),
                 exit_code: found.exit_code,
+                uptime_seconds: seconds_since(&found.started).filter(|_| health == Health::Stopped),
                 engine: Some(engine.clone()),
                 name: found.name,
                 aliases: found.aliases,
@@ -118,19 +123,28 @@ pub(crate) fn complete(container: &ClusterContainer, node: &str) -> ClusterConta
 }
 
 /// Returns the stopped containers of a cluster without those that it also lists as running or crashing, and without
-/// earlier versions: their services run only other tags.
+/// earlier versions: their services run only other tags, and one of those has started later.
 pub(super) fn missed(cluster: &Cluster) -> Vec<ClusterContainer> {
     let is_missed = |stopped: &&ClusterContainer| {
         let mut listed = cluster.containers.iter().chain(&cluster.crashing);
         let replicas = cluster.containers.iter();
         let replicas = replicas
             .filter(|it| (&it.network, &it.service) == (&stopped.network, &stopped.service));
+        let mut uptimes = replicas.clone().filter_map(|it| it.uptime_seconds);
+        let is_newest = stopped
+            .uptime_seconds
+            .is_some_and(|own| uptimes.all(|it| it > own));
         let images = Vec::from_iter(replicas.filter_map(|it| it.image.as_deref().map(tag)));
-        let is_current = images.is_empty()
+        let is_current = is_newest
+            || images.is_empty()
             || images.contains(&tag(stopped.image.as_deref().unwrap_or_default()));
         is_current && !listed.any(|it| it.is_same(stopped))
     };
-    cluster.stopped.iter().filter(is_missed).cloned().collect()
+    let missed = cluster.stopped.iter().filter(is_missed);
+    Vec::from_iter(missed.map(|it| ClusterContainer {
+        uptime_seconds: None,
+        ..it.clone()
+    }))
 }
 
 /// Returns the tag or the digest of an image. The rest of its name differs between engines.

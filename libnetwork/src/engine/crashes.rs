@@ -64,6 +64,8 @@ pub struct ContainerSummary {
     pub services: Vec<Name>,
     /// The exit code of its last run, if the engine has reported it.
     pub exit_code: Option<i64>,
+    /// The start of its last run, as the engine reports it.
+    pub started: String,
 }
 
 /// The facts with which the next agent continues a loop.
@@ -355,6 +357,7 @@ pub(super) fn describe(
         network: network.clone(),
         services: services.clone(),
         exit_code,
+        started: container.details.started.clone(),
     }))
 }
 

@@ -73,7 +73,7 @@ pid_of() {
     eventually at 1 networkdb check host2:9093
     fails_with 'let the container listen on port 81' at 1 networkdb check host2:9091
     fails_with 'publishes port 9092/tcp only on 127.0.0.1' at 1 networkdb check host2:9092
-    fails_with 'no container of host host3 does' at 1 networkdb check host3:9090
+    fails_with 'no running container of host host3 does' at 1 networkdb check host3:9090
 }
 
 @test "a connection lasts as long as its container, whatever networks that joins" {

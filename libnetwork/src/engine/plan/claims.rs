@@ -233,6 +233,17 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
             is_stateless,
             ..it.facts.clone()
         };
+        // A sidecar starts after its owner, which seemed to have no data until then.
+        let is_of_sidecar = it
+            .containers
+            .iter()
+            .all(|it| it.0.mounts.data == Data::None);
+        let own = own.map(
+            |own| match own.is_stateless && !is_stateless && is_of_sidecar {
+                true => own.without_new_rights(claims.now),
+                false => own,
+            },
+        );
         let rivals = claims.rivals(network, &described);
         let rival = rivals.first(&described, own.as_ref());
         let claim = rivals.decide(Some((&described, it.presence)), own.as_ref(), claims.now);

@@ -11,6 +11,9 @@ use networkdb::NodeId;
 
 use super::{Claim, Standing};
 
+/// Time within which the first `docker compose up` on a host starts all its containers.
+const FIRST_START: Duration = Duration::from_secs(10 * 60);
+
 /// The state of the containers that a host has of a service.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Presence {
@@ -142,6 +145,14 @@ impl<'a> Rivals<'a> {
 }
 
 impl Claim {
+    /// Returns the claim without its right to share, if it has only just got that.
+    pub(crate) fn without_new_rights(mut self, now: Duration) -> Self {
+        if now < Duration::from_micros(self.number) + FIRST_START {
+            self.accepts = None;
+        }
+        self
+    }
+
     pub(crate) fn without_container(&self) -> Self {
         Self {
             standing: Standing::Reserves,

@@ -119,6 +119,22 @@ fn second_database_that_was_not_refused_lacks_its_names() {
 }
 
 #[test]
+fn second_database_in_a_sidecar_takes_the_names_of_a_new_owner() {
+    for (seconds, withheld) in [(5, "db shop-db-1"), (3_600, "")] {
+        let mut host = second_host();
+        let mut sidecar = host.run_service("shop", "db").clone();
+        host.snapshot.containers[0].mounts.data = Data::None;
+        host.store();
+        host.claims.now += Duration::from_secs(seconds);
+        sidecar.details.shares = Some(std::mem::replace(&mut sidecar.id, "side".to_owned()));
+        sidecar.attachments.clear();
+        host.snapshot.containers.push(sidecar);
+        host.store();
+        assert_eq!(host.withheld_names(), withheld);
+    }
+}
+
+#[test]
 fn other_containers_share_their_names() {
     let changes: [fn(&mut Container); 4] = [
         |it| it.mounts.data = Data::None,
