@@ -195,6 +195,9 @@ fn exit_with_usage(text: String) -> ! {
 
 async fn list(client: &Client, output: OutputFormat) -> Result<()> {
     let networks = daemon::call(client, &NetworkList::get()).await?.networks;
+    if networks.is_empty() {
+        super::definitions::check_arrived(client).await?;
+    }
     if output == OutputFormat::Json {
         return print_json(&networks);
     }

@@ -54,6 +54,9 @@ pub(crate) async fn run(action: &ServiceAction) -> Result<ExitCode> {
 impl Found {
     async fn read(client: &Client, scope: &Scope) -> Result<Self> {
         let mut services = daemon::call(client, &ServiceList::get()).await?.services;
+        if services.is_empty() {
+            super::definitions::check_arrived(client).await?;
+        }
         if let Some(network) = &scope.network {
             // Match the id against the services first, because a service can outlive its network.
             let is_id = services.iter().any(|it| it.network.as_str() == network);

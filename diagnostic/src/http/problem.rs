@@ -305,11 +305,17 @@ impl From<WriteError> for Problem {
 
 impl From<NotReady> for Problem {
     fn from(reason: NotReady) -> Self {
-        Self::not_ready(match reason.is_searching() {
-            true => format!(
+        Self::not_ready(match &reason {
+            NotReady::HolderDown { node, .. } => {
+                let node = base::quote::shell_word(node.as_str());
+                format!("{reason} with: networkdb node rm {node}")
+            }
+            _ if reason.is_searching() => format!(
                 "{reason}; if it is the first node of a new cluster, start it with --new-cluster"
             ),
-            false => reason.to_string(),
+            NotReady::NoAddress | NotReady::NoAnswer | NotReady::Fetching { .. } | _ => {
+                reason.to_string()
+            }
         })
     }
 }

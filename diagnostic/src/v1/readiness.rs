@@ -114,7 +114,8 @@ async fn await_tables(
 ))]
 pub(crate) async fn ready(State(api): State<Api>) -> Result<StatusCode, Problem> {
     match api.db.readiness(None) {
-        Ok(()) => Ok(StatusCode::NO_CONTENT),
+        // A network whose nodes are down does not hold up the others.
+        Ok(()) | Err(NotReady::HolderDown { .. }) => Ok(StatusCode::NO_CONTENT),
         Err(reason) if reason.is_searching() => Err(reason.into()),
         // The other reasons name networks and nodes, which a client without a token must not learn.
         Err(_) => Err(Problem::not_ready(

@@ -383,7 +383,8 @@ async fn document_matches_the_endpoints() {
         if item.get("get").is_some() {
             let query = if is_watch { "?follow=false" } else { "" };
             let answer = rig.client.get(&format!("{target}{query}")).await.unwrap();
-            assert_eq!(answer.status, 200, "{path}: {}", answer.text());
+            let status = if path == "/v1/ready" { 204 } else { 200 };
+            assert_eq!(answer.status, status, "{path}: {}", answer.text());
         }
     }
     assert!(paths.len() >= 20);

@@ -104,11 +104,10 @@ impl Engine {
             .tables
             .networks()
             .filter(|it| network.is_none_or(|only| only == *it));
-        let Some(network) = networks
-            .into_iter()
-            .find(|it| !self.tables.is_complete(it))
-            .cloned()
-        else {
+        let missing = networks.filter(|it| !self.tables.is_complete(it));
+        // A network that can be fetched comes first.
+        let first = missing.min_by_key(|it| self.cluster.absent_holder(it).is_some());
+        let Some(network) = first.cloned() else {
             return Ok(());
         };
         Err(match self.cluster.absent_holder(&network).cloned() {

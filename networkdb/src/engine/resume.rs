@@ -22,6 +22,9 @@ use crate::record::TableRecord;
 /// Times to live that differ by at most this count as equal. A write takes time to arrive, also at a node that is paused.
 pub(super) const SKEW_MAX: Duration = Duration::from_secs(10);
 
+/// Hosts that start within this time have probably had the same power cut.
+const COMMON_START: Duration = Duration::from_secs(5 * 60);
+
 impl Engine {
     /// Applies a record that this node has kept on disk since its last run. Returns false if the record is no longer
     /// needed. For example, this node may have left the network, or may have written the record under an earlier
@@ -111,9 +114,9 @@ impl Engine {
             .retention
             .of_tombstones(&record.table)
             .saturating_sub(record.residual?);
-        // Of two clocks, either may be wrong. Then the node that was already running is right.
-        let is_reliable =
-            clock.missed(moment) <= SKEW_MAX && (clock.has_majority() || age <= moment.running);
+        // Of two clocks, either may be wrong. Then the node that was running long before is right.
+        let is_reliable = clock.missed(moment) <= SKEW_MAX
+            && (clock.has_majority() || age <= moment.running + COMMON_START);
         self.tables.prolonged(record, now).filter(|_| is_reliable)
     }
 }

@@ -83,6 +83,19 @@ async fn has_definitions(client: &Client) -> Result<bool> {
     Ok(false)
 }
 
+/// Fails if this host has not found its cluster, so that an empty list would say nothing.
+pub(super) async fn check_arrived(client: &Client) -> Result<()> {
+    let state = diagnostic::api::Readiness::get("_cluster");
+    let is_searching = client.call(&state).await;
+    let is_searching =
+        is_searching.is_ok_and(|it| it.state == diagnostic::api::ReadyState::Searching);
+    if is_searching && !has_definitions(client).await? {
+        let reason = "this host has not found its cluster yet, so it knows no networks or services; see: networkdb status";
+        return Err(Refused(reason.to_owned()).into());
+    }
+    Ok(())
+}
+
 async fn read(client: &Client) -> Result<Present> {
     Ok(Present {
         networks: daemon::call(client, &NetworkList::get()).await?.networks,

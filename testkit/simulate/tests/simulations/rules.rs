@@ -688,19 +688,21 @@ fn one_of_two_writes_with_equal_times_wins_on_all_nodes() {
     assert!(broken.contains(&1), "{broken:?}");
 }
 
-/// After a packet with the highest possible time, the node would have no time for its next writes.
+/// After a packet with the highest possible time, the node would have no time for the next records of its agent.
 #[test]
 fn forged_time_does_not_exhaust_the_clocks() {
-    let refused = |disabled: &[Rule]| {
+    let is_exhausted = |disabled: &[Rule]| {
         let scenario = "
              n1 poisoned net0 63
              n1 update net0 k0 2
              n1 update net0 k0 3";
         let world = play(scenario, disabled, 1).expect("every invariant holds");
-        world.history.iter().any(|line| line.contains("->"))
+        assert!(!world.history.iter().any(|line| line.contains("->")));
+        let state = world.sim.engine_if_up(1).unwrap().persistent();
+        state.table_time_ceiling.0 > 1 << 62
     };
-    assert!(!refused(&[]));
-    assert!(refused(&[Rule::ClockCap]));
+    assert!(!is_exhausted(&[]));
+    assert!(is_exhausted(&[Rule::ClockCap]));
 }
 
 /// n0 resumes without records on disk, and writes before it receives its earlier writes from peers.

@@ -103,11 +103,12 @@ fn port_of_the_api_keeps_its_name() {
 }
 
 #[test]
-fn published_port_0_is_refused_like_its_short_form() {
+fn published_port_0_becomes_the_short_form_that_is_refused() {
     let parse = |port| File::parse(&format!("services: {{s: {{network: a, ports: [{port}]}}}}"));
     for port in ["'0:80'", "{published: 0, target: 80}"] {
-        let error = parse(port).unwrap_err();
-        assert!(error.contains("0:80"), "{port}: {error}");
+        let file = json!(parse(port).unwrap());
+        let text = file["services"][0]["ports"][0].as_str().unwrap();
+        assert!(text.starts_with("0:80"), "{port}: {text}");
     }
 }
 
