@@ -1,8 +1,11 @@
 //! Request log: records the client, endpoint, URL and outcome of each request, but never the value of an entry.
+//!
+//! Changes and refusals have the level `info`, and reads `debug`.
 
 use axum::response::Response;
 use hyper::{Method, Uri};
-use tracing::info;
+use tracing::field::display;
+use tracing::{Level, Value, enabled, event};
 
 use crate::access::Remote;
 use crate::http::Outcome;
@@ -11,28 +14,42 @@ use crate::http::percent::decode_part;
 /// Longest URL in the log: twice the length of four fully escaped names of maximum length.
 const URL_BYTES_MAX: usize = 8_192;
 
-/// Logs one request.
-pub(crate) fn log(remote: &Remote, method: &Method, uri: &Uri, response: &Response) {
+/// Logs one request. `is_read` is false if it was refused.
+pub(crate) fn log(remote: &Remote, method: &Method, uri: &Uri, response: &Response, is_read: bool) {
+    if is_read && !enabled!(Level::DEBUG) {
+        return;
+    }
     let known = response.extensions().get::<Outcome>();
     let method = known.map_or(method.as_str(), |known| &*known.endpoint);
     let status = response.status();
     let outcome = known.map_or(status.as_str(), |known| &*known.outcome);
     let url = redacted(uri.path(), uri.query());
-    match remote {
-        Remote::Tcp { addr, .. } => {
-            info!(component = "diagnostic", remote = %addr, method, url, outcome, "request");
-        }
-        Remote::Unix { uid } => {
-            info!(
-                component = "diagnostic",
-                remote = "unix",
-                uid,
-                method,
-                url,
-                outcome,
-                "request"
-            );
-        }
+    let (remote, uid): (&dyn Value, _) = match remote {
+        Remote::Tcp { addr, .. } => (&display(addr), None),
+        Remote::Unix { uid } => (&"unix", Some(*uid)),
+    };
+    let component = "diagnostic";
+    match is_read {
+        true => event!(
+            Level::DEBUG,
+            component,
+            remote,
+            uid,
+            method,
+            url,
+            outcome,
+            "request"
+        ),
+        false => event!(
+            Level::INFO,
+            component,
+            remote,
+            uid,
+            method,
+            url,
+            outcome,
+            "request"
+        ),
     }
 }
 

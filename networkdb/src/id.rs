@@ -338,7 +338,7 @@ impl Version {
     #[must_use]
     pub fn tag(&self) -> VersionTag {
         let owner = self.owner.as_str().as_bytes();
-        let mut bytes = Vec::with_capacity(41 + owner.len());
+        let mut bytes = smallvec::SmallVec::<[u8; 128]>::new();
         for number in [self.time.0, self.owner.tag.0, self.stamp.0.0] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }

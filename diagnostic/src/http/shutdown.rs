@@ -18,6 +18,10 @@ pub(crate) struct Shutdown {
 pub(crate) struct ShutdownSignal(pub(crate) watch::Receiver<Option<Shutdown>>);
 
 impl ShutdownSignal {
+    pub(crate) fn is_signalled(&self) -> bool {
+        self.0.borrow().is_some()
+    }
+
     /// Waits for the shutdown. Never completes if the sender was dropped without a signal.
     pub(crate) async fn wait(&mut self) {
         if self.0.wait_for(Option::is_some).await.is_err() {

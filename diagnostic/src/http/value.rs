@@ -3,8 +3,20 @@
 //! Line breaks are skipped, unused bits of the last symbol are ignored, and the offset in an error is the one that Docker's
 //! server reports.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use std::sync::LazyLock;
+
+use base64::Engine as _;
+use base64::engine::GeneralPurposeConfig;
+
+const CONFIG: GeneralPurposeConfig =
+    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);
+
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+static ENGINE: LazyLock<base64::engine::Simd> =
+    LazyLock::new(|| base64::engine::Simd::standard(CONFIG));
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+static ENGINE: LazyLock<base64::engine::GeneralPurpose> =
+    LazyLock::new(|| base64::engine::GeneralPurpose::new(&base64::alphabet::STANDARD, CONFIG));
 
 /// Symbols of a complete group.
 const GROUP: usize = 4;
@@ -19,33 +31,39 @@ pub(crate) struct Base64Error {
 
 /// Encodes a value.
 pub(crate) fn encode(value: &[u8]) -> String {
-    STANDARD.encode(value)
+    ENGINE.encode(value)
+}
+
+/// Appends a value as a string of JSON. Base64 needs no escapes.
+pub(crate) fn push_quoted(value: &[u8], json: &mut Vec<u8>) {
+    let start = json.len() + 1;
+    json.resize(start + value.len().div_ceil(3) * GROUP + 1, b'"');
+    let written = ENGINE.encode_slice(value, &mut json[start..]);
+    written.expect("there is room");
 }
 
 /// Decodes a value.
 pub(crate) fn decode(text: &[u8]) -> Result<Vec<u8>, Base64Error> {
-    let mut value = Vec::with_capacity(text.len() / GROUP * 3 + 3);
-    let mut group = [0; GROUP];
+    ENGINE.decode(text).or_else(|_| {
+        check(text)?;
+        let symbols = Vec::from_iter(text.iter().copied().filter(|it| !is_line_break(*it)));
+        Ok(ENGINE.decode(symbols).expect("the text is checked"))
+    })
+}
+
+/// Finds the first error in a text, as Go does.
+fn check(text: &[u8]) -> Result<(), Base64Error> {
     let mut filled = 0;
     for (offset, &byte) in text.iter().enumerate() {
-        if is_line_break(byte) {
-            continue;
-        }
-        if byte == b'=' {
-            check_padding(text, offset, filled)?;
-            value.extend_from_slice(&bytes_of(group)[..filled - 1]);
-            return Ok(value);
-        }
-        group[filled] = sextet(byte).ok_or(Base64Error { offset })?;
-        filled += 1;
-        if filled == GROUP {
-            value.extend_from_slice(&bytes_of(group));
-            group = [0; GROUP];
-            filled = 0;
+        match byte {
+            b'=' => return check_padding(text, offset, filled),
+            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'+' | b'/' => filled = (filled + 1) % GROUP,
+            _ if is_line_break(byte) => {}
+            _ => return Err(Base64Error { offset }),
         }
     }
     if filled == 0 {
-        return Ok(value);
+        return Ok(());
     }
     // Counted from the end, so that line breaks inside the last group shift the offset, as in Go.
     let offset = text.len() - filled;
@@ -78,21 +96,6 @@ fn next_symbol(text: &[u8], from: usize) -> Option<usize> {
 
 fn is_line_break(byte: u8) -> bool {
     matches!(byte, b'\r' | b'\n')
-}
-
-fn sextet(byte: u8) -> Option<u8> {
-    match byte {
-        b'A'..=b'Z' => Some(byte - b'A'),
-        b'a'..=b'z' => Some(byte - b'a' + 26),
-        b'0'..=b'9' => Some(byte - b'0' + 52),
-        b'+' => Some(62),
-        b'/' => Some(63),
-        _ => None,
-    }
-}
-
-fn bytes_of([a, b, c, d]: [u8; GROUP]) -> [u8; 3] {
-    [a << 2 | b >> 4, b << 4 | c >> 2, c << 6 | d]
 }
 
 #[cfg(test)]
@@ -167,7 +170,7 @@ mod tests {
 
         #[test]
         fn any_symbols_are_decoded_or_refused(text in "[A-D=\r\n]{0,12}") {
-            let expected = STANDARD.decode(text.replace(['\r', '\n'], "")).is_ok();
+            let expected = base64::prelude::BASE64_STANDARD.decode(text.replace(['\r', '\n'], "")).is_ok();
             prop_assert!(!expected || decode(text.as_bytes()).is_ok());
         }
     }

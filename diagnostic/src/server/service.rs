@@ -40,6 +40,12 @@ pub(crate) struct Site {
     pub(crate) is_closing: Arc<AtomicBool>,
 }
 
+/// A request that may reach its endpoint.
+struct Admitted {
+    upload: Upload,
+    is_change: bool,
+}
+
 impl Site {
     /// Answers one request.
     pub(crate) async fn answer(
@@ -52,14 +58,15 @@ impl Site {
         let uri = head.uri.clone();
         let admitted = self.admit(&head, body, &connection).await;
         connection.enter(Phase::Answering);
+        let is_read = admitted.as_ref().is_ok_and(|it| !it.is_change);
         let mut response = match admitted {
-            Ok(upload) => {
+            Ok(Admitted { upload, .. }) => {
                 let request = Request::from_parts(head, Body::from(upload.bytes.clone()));
                 self.app.clone().call(request).await?
             }
             Err(refused) => refused.into_response(web::owns(uri.path())),
         };
-        audit::log(&connection.remote, &method, &uri, &response);
+        audit::log(&connection.remote, &method, &uri, &response, is_read);
         if self.is_closing.load(Ordering::Relaxed) {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(CONNECTION, close);
@@ -77,7 +84,7 @@ impl Site {
         head: &Parts,
         body: Incoming,
         connection: &Connection,
-    ) -> Result<Upload, Refused> {
+    ) -> Result<Admitted, Refused> {
         let access = Arc::clone(&self.access.read());
         let path = head.uri.path();
         let is_public = web::is_page(path) || path == "/v1/ready";
@@ -109,7 +116,7 @@ impl Site {
                 "the request {SECRET_REFUSED}"
             )));
         }
-        Ok(upload)
+        Ok(Admitted { upload, is_change })
     }
 }
 

@@ -5,7 +5,7 @@ use utoipa::openapi::schema::{SchemaType, Type};
 use utoipa::openapi::{OpenApi as Document, Ref, RefOr, Schema};
 use utoipa::{OpenApi, ToResponse};
 
-use super::watch;
+use super::watch_events::{Change, LostEntry, MemberChange};
 use crate::http::Problem;
 
 /// Document to which the endpoints are added.
@@ -19,7 +19,7 @@ use crate::http::Problem;
         license(name = "Apache-2.0", identifier = "Apache-2.0")
     ),
     components(
-        schemas(watch::Change, watch::LostEntry, watch::MemberChange),
+        schemas(Change, LostEntry, MemberChange),
         responses(Problem)
     ),
     tags(

@@ -1,20 +1,18 @@
 //! Endpoints for single entries.
 
-use std::time::Duration;
-
 use axum::extract::{Request, State};
 use axum::http::header::{ACCEPT, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use networkdb::internal::engine::{Lifespan, Lookup, RecordRef, Write, WriteAction, WriteKind};
-use networkdb::internal::{Node, Version};
+use networkdb::internal::engine::{Lookup, RecordRef, Write, WriteAction, WriteKind};
 use networkdb::{Key, NodeName, TableName};
 use serde::{Deserialize, Serialize};
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{KnownFormat, ObjectBuilder, Schema, SchemaFormat, Type};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
+use super::answer::{Answer, seconds};
 use super::extract::{
     Base64, Condition, EntryPath, Flag, IfAbsent, IfMatch, IfNoneMatch, PathParams, QueryParams,
     body, parse, tags,
@@ -137,31 +135,6 @@ pub(crate) struct NewValue {
     value: Base64,
 }
 
-impl Entry {
-    pub(crate) fn new(
-        db: &Node,
-        key: Key,
-        value: Bytes,
-        version: &Version,
-        lifespan: Lifespan,
-    ) -> Self {
-        Self {
-            key,
-            value: Base64(value),
-            owner: version.owner.name().clone(),
-            time: version.time.0,
-            version: version.tag().to_string(),
-            is_lasting: lifespan.is_lasting(),
-            ttl: db.store().time_left(lifespan).map(seconds),
-        }
-    }
-}
-
-/// Returns a time to live in seconds, in whole milliseconds. So a write accepts it again.
-pub(super) fn seconds(ttl: Duration) -> f64 {
-    (ttl.as_secs_f64() * 1_000.0).round().max(1.0) / 1_000.0
-}
-
 /// Returns true if `Accept` gives raw values a higher weight than JSON (RFC 9110, section 12.5.1).
 fn accepts_raw(headers: &HeaderMap) -> bool {
     let lines = headers
@@ -210,24 +183,30 @@ pub(crate) async fn get(
     let known = tags(&headers, &IF_NONE_MATCH)?;
     super::readiness::require(&api.db, &names.network, Some(&names.table)).await?;
     let tables = networks::tables_in(&api.db, &names.network)?;
-    let read = |twin: &TableName, it: &RecordRef<'_>| (it.lookup(), it.lifespan(twin));
-    let found = tables
-        .merged(&names.table)
-        .inspect(names.key.as_str(), read);
-    let (found, lifespan) = found.unwrap_or((Lookup::Absent, Lifespan::default()));
-    let (value, version) = Problem::read(found)?;
-    let tag = version.tag();
-    let etag = [(ETAG, etag(tag))];
-    if known.is_some_and(|known| known.contains(tag)) {
-        return Ok((StatusCode::NOT_MODIFIED, etag).into_response());
-    }
-    let entry = Entry::new(&api.db, names.key, value, &version, lifespan);
-    if query.raw.is_on() || accepts_raw(&headers) {
-        let raw = [(CONTENT_TYPE, HeaderValue::from_static(RAW))];
-        let ttl = entry.ttl.map(|it| [("networkdb-ttl", it.to_string())]);
-        return Ok((etag, raw, ttl, entry.value.0).into_response());
-    }
-    Ok((etag, Json(entry)).into_response())
+    let is_raw = query.raw.is_on() || accepts_raw(&headers);
+    let answer = |twin: &TableName, record: &RecordRef<'_>| {
+        let Some(value) = record.value() else {
+            return Err(record.lookup());
+        };
+        let (tag, store) = (record.version().tag(), api.db.store());
+        let etag = [(ETAG, etag(tag))];
+        if known.is_some_and(|known| known.contains(tag)) {
+            return Ok((StatusCode::NOT_MODIFIED, etag).into_response());
+        }
+        if is_raw {
+            let raw = [(CONTENT_TYPE, HeaderValue::from_static(RAW))];
+            let ttl = store.time_left(record.lifespan(twin)).map(seconds);
+            let ttl = ttl.map(|it| [("networkdb-ttl", it.to_string())]);
+            return Ok((etag, raw, ttl, value.to_vec()).into_response());
+        }
+        let mut entry = Answer::new();
+        entry.push_entry(store, twin, record, value);
+        Ok((etag, entry).into_response())
+    };
+    let table = tables.merged(&names.table);
+    let found = table.inspect(names.key.as_str(), answer);
+    let found = found.unwrap_or(Err(Lookup::Absent));
+    found.map_err(|it| Problem::read(it).expect_err("no entry is visible"))
 }
 
 /// Creates or updates an entry.

@@ -7,8 +7,6 @@ use axum::http::HeaderMap;
 use axum::http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use base::quote::shorten;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Collected};
 use networkdb::internal::NAME_BYTES_MAX;
@@ -137,7 +135,10 @@ impl Flag {
 
 impl PartialSchema for Flag {
     fn schema() -> RefOr<Schema> {
-        ObjectBuilder::new().schema_type(Type::Boolean).into()
+        ObjectBuilder::new()
+            .schema_type(Type::String)
+            .enum_values(Some(["false", "true", ""]))
+            .into()
     }
 }
 
@@ -217,9 +218,10 @@ pub struct Base64(pub Bytes);
 
 impl Serialize for Base64 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // Base64 needs no escapes. The search for them would take several times as long as the encoding.
-        let text = ["\"", &STANDARD.encode(&self.0), "\""].concat();
-        let json = RawValue::from_string(text).expect("base64 in quotes is JSON");
+        // The search for escapes would take several times as long as the encoding.
+        let mut text = Vec::new();
+        value::push_quoted(&self.0, &mut text);
+        let json: &RawValue = serde_json::from_slice(&text).expect("base64 in quotes is JSON");
         json.serialize(serializer)
     }
 }

@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+mod answer;
 mod batch;
 mod consistency;
 mod document;
@@ -34,6 +35,7 @@ mod seen;
 mod span;
 mod watch;
 mod watch_budget;
+mod watch_events;
 mod watch_slots;
 mod writes;
 
@@ -63,6 +65,8 @@ pub(crate) struct Api {
     watches: Arc<watch_slots::WatchSlots>,
     /// Memory for the events that are being sent.
     budget: Arc<watch_budget::Budget>,
+    /// The last changes that a watch has encoded.
+    encoded: Arc<watch_events::Encoded>,
     /// Slots for requests that wait for other nodes.
     waits: Arc<seen::WaitSlots>,
     /// Slots for consistency checks.
@@ -103,6 +107,7 @@ pub(crate) fn router(
         db: db.clone(),
         watches: Arc::default(),
         budget: Arc::new(watch_budget::Budget::within(db.protocol().memory_max)),
+        encoded: Arc::default(),
         waits: Arc::default(),
         checks: Arc::new(Semaphore::new(consistency::CHECKS_MAX)),
         stopped,

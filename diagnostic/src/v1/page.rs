@@ -6,6 +6,7 @@
 use std::ops::Bound;
 
 use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
 use networkdb::Key;
 use networkdb::internal::Node;
 use networkdb::internal::engine::{KeyRange, MergedTable, RecordRef};
@@ -13,6 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use tokio::task::yield_now;
 use utoipa::{IntoParams, ToSchema};
 
+use super::answer::Answer;
 use super::entries::Entry;
 use super::extract::{PathParams, QueryParams, TablePath, check_prefix};
 use super::{Api, Json, networks};
@@ -25,6 +27,8 @@ const LIMIT: u16 = 100;
 const LIMIT_MAX: u16 = 1_000;
 /// Total size of values after which a page ends early.
 const VALUE_BYTES_MAX: usize = 4 << 20;
+/// Number of keys that are read under one lock.
+const KEYS_PER_STEP: usize = 32;
 
 /// Selects a page of a table.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -117,45 +121,37 @@ impl PageQuery {
     }
 }
 
-/// Reads a page. Lets other tasks run while it sorts the keys, or passes over entries that it does not list.
-async fn page(db: &Node, table: &MergedTable<'_>, mut range: KeyRange, query: &PageQuery) -> Page {
+/// Writes a [`Page`]. Lets other tasks run while it sorts the keys, or passes over entries that it does not list.
+async fn page(db: &Node, table: &MergedTable<'_>, range: KeyRange, query: &PageQuery) -> Answer {
     let limit = usize::from(query.limit.unwrap_or(LIMIT));
-    let (mut entries, mut bytes) = (Vec::<Entry>::new(), 0);
-    loop {
+    let (mut count, mut bytes, mut last, mut has_next) = (0, 0, String::new(), false);
+    let (mut page, mut rest) = (Answer::new(), Some(range));
+    page.push(r#"{"entries":["#);
+    while let Some(range) = rest.filter(|_| !has_next) {
         while !table.sort_some() {
             yield_now().await;
         }
         // One more key shows whether there is a next page.
-        let keys = table.keys_in(&range, limit + 1);
-        for key in &keys {
-            let entry = table.inspect(key.as_str(), |twin, record| {
-                let value = query.value_of(record)?.to_vec().into();
-                let version = record.version();
-                Some(Entry::new(
-                    db,
-                    key.clone(),
-                    value,
-                    &version,
-                    record.lifespan(twin),
-                ))
-            });
-            let Some(entry) = entry.flatten() else {
-                continue;
+        let (keys, before) = (KEYS_PER_STEP.min(limit + 1), count);
+        rest = table.step_through(range, keys, &mut |twin, record| {
+            let Some(value) = query.value_of(record) else {
+                return;
             };
-            if entries.len() == limit || bytes >= VALUE_BYTES_MAX {
-                let next = entries.last().map(|last| cursor(last.key.as_str()));
-                return Page { entries, next };
+            has_next = count == limit || bytes >= VALUE_BYTES_MAX;
+            if !has_next {
+                page.push(if count == 0 { "" } else { "," });
+                page.push_entry(db.store(), twin, record, value);
+                record.key().clone_into(&mut last);
+                (count, bytes) = (count + 1, bytes + value.len());
             }
-            bytes += entry.value.0.len();
-            entries.push(entry);
+        });
+        if count == before && rest.is_some() && !has_next {
+            yield_now().await;
         }
-        let Some(last) = keys.get(limit) else {
-            let next = None;
-            return Page { entries, next };
-        };
-        range.skip_through(last.as_str());
-        yield_now().await;
     }
+    page.push_after(r#"],"next":"#, has_next.then(|| cursor(&last)));
+    page.push("}");
+    page
 }
 
 /// Lists the entries of a table in pages, sorted by key.
@@ -167,7 +163,7 @@ pub(crate) async fn list(
     State(api): State<Api>,
     PathParams(names): PathParams<TablePath>,
     QueryParams(query): QueryParams<PageQuery>,
-) -> Result<Json<Page>, Problem> {
+) -> Result<Response, Problem> {
     if !(1..=LIMIT_MAX).contains(&query.limit.unwrap_or(LIMIT)) {
         return Err(Problem::bad_request(format!(
             "limit must be 1 to {LIMIT_MAX}"
@@ -178,11 +174,10 @@ pub(crate) async fn list(
     let tables = networks::tables_in(&api.db, &names.network)?;
     if query.hidden == Some(true) && !tables.has_hidden_owners() {
         let (entries, next) = (Vec::new(), None);
-        return Ok(Json(Page { entries, next }));
+        return Ok(Json(Page { entries, next }).into_response());
     }
-    Ok(Json(
-        page(&api.db, &tables.merged(&names.table), range, &query).await,
-    ))
+    let table = tables.merged(&names.table);
+    Ok(page(&api.db, &table, range, &query).await.into_response())
 }
 
 #[cfg(test)]

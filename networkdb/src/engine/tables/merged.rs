@@ -122,6 +122,20 @@ impl MergedTable<'_> {
         self.in_step(|twins| keys_in(twins, range, limit))
     }
 
+    /// Calls `each` for the newest records under the first `limit` keys of a range. Returns the rest of the range, if it
+    /// may have more keys.
+    pub fn step_through(
+        &self,
+        range: KeyRange,
+        limit: usize,
+        each: &mut dyn FnMut(&TableName, &RecordRef<'_>),
+    ) -> Option<KeyRange> {
+        match self.step(Rest::Keys(range, limit), each)? {
+            Rest::Keys(rest, _) => Some(rest),
+            Rest::FromHash(_) => None,
+        }
+    }
+
     /// Works like [`Table::step`] on the newest records.
     pub(crate) fn step(&self, rest: Rest, each: Each<'_>) -> Option<Rest> {
         while matches!(rest, Rest::Keys(..)) && !self.sort_some() {}

@@ -18,6 +18,8 @@ pub struct WatchFilter {
     pub members: bool,
     /// True if the twins of a name are reported as one table without options.
     pub is_merged: bool,
+    /// True if each snapshot has no entries, for a watcher that reads them itself.
+    pub omits_entries: bool,
 }
 
 /// Selects the keys of a watch.

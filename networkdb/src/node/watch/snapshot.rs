@@ -51,7 +51,8 @@ impl Walk {
         room: usize,
         mut queue: impl FnMut(Vec<TableChange>) -> bool,
     ) {
-        for network in filter.networks_of(store) {
+        let networks = filter.networks_of(store).into_iter();
+        for network in networks.filter(|_| !filter.omits_entries) {
             let Some(tables) = store.network(&network) else {
                 continue;
             };
