@@ -144,10 +144,18 @@ pub(super) fn process_seconds(namespaces: &[PathBuf]) -> Result<f64> {
             .map(|it| Duration::from(it).as_secs_f64())
     };
     let others: f64 = pids
-        .filter_map(|pid| seconds(Pid::from_raw(pid)).ok())
+        .filter_map(|pid| Some(seconds(Pid::from_raw(pid)).ok()? + children_seconds(pid)?))
         .sum();
     // The calling thread only measures.
     Ok(others + seconds(Pid::this())? - thread_seconds())
+}
+
+/// Returns the CPU time of the children that a process has waited for: the fields 16 and 17 of proc_pid_stat(5).
+fn children_seconds(pid: i32) -> Option<f64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let ticks = stat.rsplit_once(") ")?.1.split(' ').skip(13).take(2);
+    let ticks: Option<f64> = ticks.map(|it| it.parse::<f64>().ok()).sum();
+    Some(ticks? / rustix::param::clock_ticks_per_second() as f64)
 }
 
 fn socket() -> Result<OwnedFd> {

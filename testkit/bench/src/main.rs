@@ -89,6 +89,7 @@ mod ps;
 mod rate;
 mod regression;
 mod repair;
+mod rivals;
 mod rows;
 mod scale;
 mod services;

@@ -8,8 +8,8 @@ use crate::figure::Report;
 use crate::{
     addresses, attach, bulk, busy, crowd, datapath, definitions, detect, docker, encrypted,
     failover, fast_path, fdb, features, floor, growth, idle, isolation, join, joins, many_hosts,
-    many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair, scale, services,
-    starts, synced, traffic,
+    many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair, rivals, scale,
+    services, starts, synced, traffic,
 };
 
 /// Amount of work of a row.
@@ -88,6 +88,13 @@ pub(crate) const ROWS: &[Row] = &[
         "each feature through HTTP and the shell (etcd)",
         features::interfaces,
     ),
+    Row::new(
+        "rivals",
+        "one agent (etcd, NATS, Consul, Valkey)",
+        rivals::single,
+    ),
+    Row::new("replicas", "three agents (the same)", rivals::replicated),
+    Row::new("restart", "a million entries (etcd)", rivals::restart),
     Row::new("propagate", "one key to all nodes", propagate::run),
     Row::new("define", "networks and addresses", addresses::define),
     Row::new("ready", "a node joins many networks", addresses::ready),
@@ -219,8 +226,11 @@ pub(crate) const ROOT_ROWS: [&str; 26] = [
 ];
 
 /// Rows that start many hosts or engines, and get more time than the others.
-pub(crate) const LONG_ROWS: [&str; 14] = [
+pub(crate) const LONG_ROWS: [&str; 17] = [
     "interfaces",
+    "rivals",
+    "replicas",
+    "restart",
     "apply",
     "failover",
     "starts",

@@ -63,17 +63,19 @@ impl Connection {
     /// Sends a request with a JSON body, or an empty one, and returns the response.
     pub fn send(&mut self, method: &str, target: &str, body: &str) -> Result<Reply> {
         let addr = self.addr;
-        let read = self
-            .open_stream(method, target, body)
-            .and_then(|mut reply| {
-                reply.body = String::from_utf8(self.body_of(&reply)?)?;
-                Ok(reply)
-            });
+        let sent = self.request(method, target, body);
+        let read = sent.and_then(|()| self.response());
         read.with_context(|| format!("{method} http://{addr}{target}"))
     }
 
     /// Sends a request like [`Connection::send`], and returns the response without its body.
     pub fn open_stream(&mut self, method: &str, target: &str, body: &str) -> Result<Reply> {
+        self.request(method, target, body)?;
+        self.head()
+    }
+
+    /// Sends a request like [`Connection::send`], and does not wait.
+    pub fn request(&mut self, method: &str, target: &str, body: &str) -> Result<()> {
         let (addr, length) = (self.addr, body.len());
         let about_body = match method {
             "GET" => String::new(),
@@ -81,7 +83,17 @@ impl Connection {
         };
         let request =
             format!("{method} {target} HTTP/1.1\r\nHost: {addr}\r\n{about_body}\r\n{body}");
-        self.stream.get_mut().write_all(request.as_bytes())?;
+        Ok(self.stream.get_mut().write_all(request.as_bytes())?)
+    }
+
+    /// Waits for the response to a request.
+    pub fn response(&mut self) -> Result<Reply> {
+        let mut reply = self.head()?;
+        reply.body = String::from_utf8(self.body_of(&reply)?)?;
+        Ok(reply)
+    }
+
+    fn head(&mut self) -> Result<Reply> {
         let status_line = self.line()?;
         let status = status_line
             .split(' ')
