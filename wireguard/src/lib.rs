@@ -18,6 +18,7 @@
 //! | `setup`, `keep` | hand the device to the process, and to its successor after a crash |
 //! | `tap`, `udp` | the device and the socket |
 //! | `peers`, `routes` | the sessions and endpoints of the peers, and their allowed addresses |
+//! | `backlog` | slows a bulk transfer down before it delays other packets |
 //! | `control` | the requests of the agent |
 //! | `split`, `merge` | convert between large TCP packets and their segments |
 //! | `frame`, `segment`, `ip`, `checksum` | the formats of packets |
@@ -26,6 +27,7 @@
 //!
 //! Tests: `encryption/wireguard.bats`, `encryption/transfers.bats`, `vm/wireguard.bats`, `.ci/fuzz 60 wireguard`.
 
+mod backlog;
 pub mod checksum;
 mod control;
 mod frame;

@@ -22,6 +22,7 @@ use rustix::time::{
 };
 use tracing::{info, warn};
 
+use crate::backlog::Backlog;
 use crate::frame::{self, PACKET, Segments};
 use crate::ip::PACKET_MAX;
 use crate::keep::Kept;
@@ -55,6 +56,8 @@ struct Tunnel {
     port: u16,
     peers: Peers,
     merger: Merger,
+    device_backlog: Backlog,
+    socket_backlog: Backlog,
 }
 
 /// Runs WireGuard on the device that the first client of `listener` hands over, until that device is removed. After a
@@ -123,6 +126,8 @@ fn move_packets(
         let mut tunnel = tunnel.lock();
         if has_datagrams {
             tunnel.receive_turn(&mut buffer);
+        } else {
+            tunnel.socket_backlog.note_empty();
         }
         if has_frames {
             match tunnel.send_turn(&mut buffer) {
@@ -132,6 +137,8 @@ fn move_packets(
                 }
                 sent => sent?,
             }
+        } else {
+            tunnel.device_backlog.note_empty();
         }
         let Tunnel {
             device,
@@ -172,6 +179,8 @@ impl Tunnel {
             port,
             peers: Peers::new(setup.mtu, clock()),
             merger: Merger::new(setup.local, has_tunnel_offload),
+            device_backlog: Backlog::default(),
+            socket_backlog: Backlog::default(),
         })
     }
 
@@ -188,10 +197,15 @@ impl Tunnel {
         for _ in 0..TURN_READS {
             let length = match rustix::io::read(&self.device, &mut *buffer) {
                 // The kernel drops a packet whose offload it cannot describe.
-                Err(Errno::AGAIN | Errno::INVAL) => break,
+                Err(Errno::AGAIN | Errno::INVAL) => {
+                    self.device_backlog.note_empty();
+                    break;
+                }
                 read => read?.min(buffer.len()),
             };
-            self.peers.seal(&mut buffer[..length], &mut self.udp);
+            if self.device_backlog.admits(length) {
+                self.peers.seal(&mut buffer[..length], &mut self.udp);
+            }
             total += length;
             if total >= TURN_BYTES {
                 break;
@@ -206,12 +220,15 @@ impl Tunnel {
         let mut total = 0;
         for _ in 0..TURN_READS {
             let Some((path, datagrams)) = self.udp.receive(buffer) else {
+                self.socket_backlog.note_empty();
                 break;
             };
             let now = now();
             for datagram in datagrams {
                 total += datagram.len();
-                if let Some(packet) = self.peers.open(path, datagram, &mut self.udp) {
+                if self.socket_backlog.admits(datagram.len())
+                    && let Some(packet) = self.peers.open(path, datagram, &mut self.udp)
+                {
                     self.merger.push(&packet, now, write);
                 }
             }
