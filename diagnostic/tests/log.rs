@@ -18,7 +18,7 @@ async fn every_request_is_logged_once_without_the_value() {
     let subscriber = tracing_subscriber::fmt()
         .with_ansi(false)
         .with_writer(move || writer.clone());
-    subscriber.init();
+    subscriber.with_max_level(tracing::Level::DEBUG).init();
     let config = NodeConfig {
         bind: ([127, 0, 0, 1], 0).into(),
         ..NodeConfig::default()
@@ -43,6 +43,11 @@ async fn every_request_is_logged_once_without_the_value() {
             "/createentry?nid=n&tname=t&key=b&value=secret",
             "",
             r#"method="createentry" url="/createentry?nid=n&tname=t&key=b&value=<6 bytes>" outcome="FAIL""#,
+        ),
+        (
+            "/getentry?nid=n&tname=t&key=a%20b",
+            "",
+            r#"method="getentry" url="/getentry?nid=n&tname=t&key=a%20b" outcome="OK""#,
         ),
         (
             "/nosuch",
@@ -76,6 +81,13 @@ async fn every_request_is_logged_once_without_the_value() {
             panic!("of {target}: {log}");
         };
         assert!(line.ends_with(expected), "{line}");
+        let is_read = ["/nosuch", "//", "/getentry"]
+            .iter()
+            .any(|it| target.starts_with(it));
+        assert!(
+            line.contains(if is_read { "DEBUG" } else { "INFO" }),
+            "{line}"
+        );
     }
 }
 
@@ -95,7 +107,7 @@ impl io::Write for Log {
 }
 
 fn is_request_line(line: &str) -> bool {
-    line.contains(r#"INFO diagnostic::audit: request component="diagnostic" remote=127.0.0.1:"#)
+    line.contains(r#" diagnostic::audit: request component="diagnostic" remote=127.0.0.1:"#)
 }
 
 /// Sends a form and waits for the response.

@@ -222,11 +222,16 @@ impl Drop for Connection {
 
 /// Limits how much free memory glibc keeps at the end of each heap, because [`release_memory`] cannot return that
 /// memory. By default, glibc raises this limit with the largest buffer that was freed, up to 64 MiB.
+///
+/// The buffer of a page stays below both limits. Otherwise each listing would fetch its memory from the kernel.
 #[cfg(target_env = "gnu")]
 #[expect(unsafe_code, reason = "no crate has a safe form")]
 pub(crate) fn limit_free_memory() {
     // SAFETY: `mallopt` takes no pointers, and locks the settings that it changes.
-    unsafe { nix::libc::mallopt(nix::libc::M_TRIM_THRESHOLD, 1 << 20) };
+    unsafe {
+        nix::libc::mallopt(nix::libc::M_MMAP_THRESHOLD, 2 << 20);
+        nix::libc::mallopt(nix::libc::M_TRIM_THRESHOLD, 4 << 20);
+    }
 }
 
 #[cfg(not(target_env = "gnu"))]

@@ -58,8 +58,8 @@ pub use seen::{Seen, SeenBy};
 pub use span::{Span, Timeout, Ttl, parse_duration};
 
 /// State shared by all handlers.
-#[derive(Clone, Debug)]
-pub(crate) struct Api {
+#[derive(Debug)]
+pub(crate) struct Shared {
     db: networkdb::internal::Node,
     /// Slots for open watches.
     watches: Arc<watch_slots::WatchSlots>,
@@ -74,6 +74,9 @@ pub(crate) struct Api {
     stopped: ShutdownSignal,
     document: Bytes,
 }
+
+/// The router clones its state for each request.
+pub(crate) type Api = Arc<Shared>;
 
 /// A JSON response.
 #[derive(Debug)]
@@ -103,7 +106,7 @@ pub(crate) fn router(
     let (added, documented) = added.split_for_parts();
     document.merge(documented);
     let document = serde_json::to_vec(&document::finished(document));
-    let api = Api {
+    let api = Shared {
         db: db.clone(),
         watches: Arc::default(),
         budget: Arc::new(watch_budget::Budget::within(db.protocol().memory_max)),
@@ -114,7 +117,7 @@ pub(crate) fn router(
         document: document.expect("the document is JSON").into(),
     };
     router
-        .with_state(api)
+        .with_state(Arc::new(api))
         .merge(added)
         .method_not_allowed_fallback(no_method)
 }
@@ -158,7 +161,7 @@ fn routes() -> OpenApiRouter<Api> {
 ))]
 async fn openapi(State(api): State<Api>) -> Response {
     let json = HeaderValue::from_static("application/json");
-    ([(CONTENT_TYPE, json)], api.document).into_response()
+    ([(CONTENT_TYPE, json)], api.document.clone()).into_response()
 }
 
 /// Middleware that rejects requests with query parameters.

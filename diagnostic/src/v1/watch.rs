@@ -194,7 +194,7 @@ async fn open(
     let watch = api.db.watch_from(filter, from).await?;
     let mut events = Events {
         store: Arc::clone(api.db.store()),
-        encoded: api.encoded,
+        encoded: Arc::clone(&api.encoded),
         scope,
         sends_snapshot,
         has_id: false,
@@ -209,7 +209,7 @@ async fn open(
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let connection = Endless::default();
     let pump = Box::new(Pump {
-        budget: api.budget,
+        budget: Arc::clone(&api.budget),
         connection: connection.clone(),
         watch,
         events,
@@ -217,7 +217,7 @@ async fn open(
         has_ended: false,
         keep_alive,
         probes: api.watches.probes.subscribe(),
-        stopped: api.stopped,
+        stopped: api.stopped.clone(),
         sending: None,
         _slot: slot,
     });

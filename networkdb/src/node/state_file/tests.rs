@@ -297,6 +297,7 @@ fn run_failing(file: Option<&[u8]>, seed: u64, step: usize, then: Then) -> (usiz
     // The last confirmed contents, and those that were attempted since.
     let mut allowed = vec![model.clone()];
     let mut rewrites = 0;
+    let has_failed = |it: &simulated::State| it.steps > it.failing.start;
     for round in 10..26 {
         for _ in 0..rng.random_range(1..4) {
             let key = format!("k{}", rng.random_range(0..4));
@@ -327,7 +328,7 @@ fn run_failing(file: Option<&[u8]>, seed: u64, step: usize, then: Then) -> (usiz
             is_allowed(&disk.after_power_cut()),
             "seed {seed}, step {step}, {then:?}, round {round}"
         );
-        if then == Then::Kill && disk.0.lock().steps > disk.0.lock().failing.start {
+        if then == Then::Kill && has_failed(&disk.0.lock()) {
             drop(rig);
             disk.0.lock().failing = usize::MAX..usize::MAX;
             assert!(is_allowed(&disk), "seed {seed}, step {step}");

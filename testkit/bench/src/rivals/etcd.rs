@@ -28,7 +28,7 @@ const WINDOWS: (u32, i64) = (1 << 30, 65_535);
 /// Encodes a message of protobuf whose fields are bytes or messages.
 fn message<const N: usize>(fields: [(u32, &[u8]); N]) -> Vec<u8> {
     let mut out = Vec::new();
-    for (number, bytes) in fields {
+    for (number, bytes) in fields.into_iter().filter(|it| !it.1.is_empty()) {
         encode_key(number, WireType::LengthDelimited, &mut out);
         encode_varint(bytes.len() as u64, &mut out);
         out.extend(bytes);

@@ -28,7 +28,9 @@ impl Nats {
             socket.local_addr()?.port()
         );
         let options = json!({ "verbose": false, "headers": true, "no_responders": true });
-        socket.write_all(format!("CONNECT {options}\r\nSUB {inbox}.* 1\r\n").as_bytes())?;
+        socket.write_all(
+            format!("CONNECT {options}\r\nSUB {inbox}.r 1\r\nSUB {inbox}.d 2\r\n").as_bytes(),
+        )?;
         let mut it = Self {
             socket: BufReader::new(socket),
             inbox,
