@@ -11,6 +11,50 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+/// Targets and forms, each with the end of its line.
+const REQUESTS: [(&str, &str, &str); 8] = [
+    (
+        "/joinnetwork?nid=n",
+        "",
+        r#"method="joinnetwork" url="/joinnetwork?nid=n" outcome="OK""#,
+    ),
+    (
+        "/createentry?nid=n&tname=t&key=a%20b&value=c2VjcmV0",
+        "",
+        r#"method="createentry" url="/createentry?nid=n&tname=t&key=a%20b&value=<8 bytes>" outcome="OK""#,
+    ),
+    (
+        "/createentry?nid=n&tname=t&key=b&value=secret",
+        "",
+        r#"method="createentry" url="/createentry?nid=n&tname=t&key=b&value=<6 bytes>" outcome="FAIL""#,
+    ),
+    (
+        "/getentry?nid=n&tname=t&key=a%20b",
+        "",
+        r#"method="getentry" url="/getentry?nid=n&tname=t&key=a%20b" outcome="OK""#,
+    ),
+    (
+        "/nosuch",
+        "",
+        r#"method="unknown" url="/nosuch" outcome="not implemented""#,
+    ),
+    (
+        "//createentry?value=secret",
+        "",
+        r#"method="redirect" url="//createentry?value=<6 bytes>" outcome="307""#,
+    ),
+    (
+        "/%zz?value=secret",
+        "",
+        r#"method="refused" url="/%zz?value=<6 bytes>" outcome="400: bad path""#,
+    ),
+    (
+        "/createentry",
+        "nid=n&tname=t&key=k&value=c2VjcmV0",
+        r#"method="createentry" url="/createentry" outcome="OK""#,
+    ),
+];
+
 #[tokio::test]
 async fn every_request_is_logged_once_without_the_value() {
     let log = Log::default();
@@ -28,48 +72,7 @@ async fn every_request_is_logged_once_without_the_value() {
         .await
         .expect("a free port")
         .serve(db);
-    for (target, form, expected) in [
-        (
-            "/joinnetwork?nid=n",
-            "",
-            r#"method="joinnetwork" url="/joinnetwork?nid=n" outcome="OK""#,
-        ),
-        (
-            "/createentry?nid=n&tname=t&key=a%20b&value=c2VjcmV0",
-            "",
-            r#"method="createentry" url="/createentry?nid=n&tname=t&key=a%20b&value=<8 bytes>" outcome="OK""#,
-        ),
-        (
-            "/createentry?nid=n&tname=t&key=b&value=secret",
-            "",
-            r#"method="createentry" url="/createentry?nid=n&tname=t&key=b&value=<6 bytes>" outcome="FAIL""#,
-        ),
-        (
-            "/getentry?nid=n&tname=t&key=a%20b",
-            "",
-            r#"method="getentry" url="/getentry?nid=n&tname=t&key=a%20b" outcome="OK""#,
-        ),
-        (
-            "/nosuch",
-            "",
-            r#"method="unknown" url="/nosuch" outcome="not implemented""#,
-        ),
-        (
-            "//createentry?value=secret",
-            "",
-            r#"method="redirect" url="//createentry?value=<6 bytes>" outcome="307""#,
-        ),
-        (
-            "/%zz?value=secret",
-            "",
-            r#"method="refused" url="/%zz?value=<6 bytes>" outcome="400: bad path""#,
-        ),
-        (
-            "/createentry",
-            "nid=n&tname=t&key=k&value=c2VjcmV0",
-            r#"method="createentry" url="/createentry" outcome="OK""#,
-        ),
-    ] {
+    for (target, form, expected) in REQUESTS {
         log.0.lock().clear();
         post(server.local_addr(), target, form).await;
         let log = String::from_utf8(log.0.lock().clone()).expect("text");

@@ -66,7 +66,7 @@ pub fn run(listener: UnixListener) -> io::Result<()> {
     let mut given = ListenFd::from_env();
     if let Some((kept, setup, descriptors)) = Kept::inherit(&mut given) {
         let mut tunnel = match Tunnel::new(setup, descriptors) {
-            // The agent has removed the device meanwhile.
+            // The agent has removed the device since the crash.
             Err(error) if Errno::from_io_error(&error) == Some(Errno::BADFD) => return Ok(()),
             tunnel => tunnel?,
         };

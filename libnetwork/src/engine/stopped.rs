@@ -26,7 +26,7 @@ pub(super) fn replicas(snapshot: &Snapshot, plan: &Plan) -> Vec<ContainerSummary
         .collect()
 }
 
-/// Returns the stopped containers of services, except for those that nobody means to start again: tasks of swarm, which
+/// Returns the stopped containers of services, except for those that will not start again: tasks of swarm, which
 /// it replaces, one-off containers of Compose, and versions that the host no longer uses.
 fn missed<'a>(containers: &[&'a Container]) -> Vec<&'a Container> {
     let is_one_off = |it: &Container| {

@@ -138,7 +138,7 @@ impl Engine {
         }
     }
 
-    /// Ends the search if it may end. Otherwise asks the members and tries the seeds that are missing for that.
+    /// Ends the search if it may end. Otherwise queries the members and tries the seeds that are missing for that.
     pub(super) fn continue_search(&mut self, now: Instant) {
         if !self.io.is_searching {
             return;

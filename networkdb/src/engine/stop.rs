@@ -1,4 +1,4 @@
-//! An orderly stop: the node hands its records over, and tells the members that it stops.
+//! An orderly stop: the node hands its records over, and notifies the members that it stops.
 //!
 //! The *handover* of a network is a first read, whose syncs also send what the peers lack. A sync ends when its records
 //! are sent, so a second read follows, which the peers answer after they have applied them.

@@ -3,7 +3,7 @@
 //! A write takes the microseconds since 2020 by the wall clock. It is also later than the record that it replaces, but
 //! that does not move the clock. So a wrong wall clock affects only the keys that its node writes, and only its own time.
 //!
-//! The wall clocks of the other members correct this node's in three ways, none of which a single wrong one can cause:
+//! The wall clocks of the other members correct this node's in three ways. A single wrong one causes none of them:
 //!
 //! * A node whose clock is behind the *median* writes with the median.
 //! * The clock never moves back, except when it is ahead of the wall clocks of this node and of all others.
@@ -38,7 +38,7 @@ pub(crate) struct Moment {
 pub(crate) struct WriteClock {
     /// The time of the last write, or a later one that this node has confirmed.
     last: u64,
-    /// What the wall clock has shown when this node started.
+    /// The time on the wall clock when this node started.
     started: Duration,
     /// For each live member, what its clock has shown when this node started.
     members: BTreeMap<NodeTag, Duration>,

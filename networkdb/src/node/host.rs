@@ -32,7 +32,7 @@ pub(crate) enum Host {
     Memory(Arc<MemoryHost>),
 }
 
-/// What an in-memory host of a test cluster keeps for its node.
+/// The state that an in-memory host of a test cluster keeps for its node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Keeps {
     /// The node stops without leaving.

@@ -52,7 +52,7 @@ pub(crate) enum StateDirError {
     /// The database is damaged.
     #[cfg(feature = "disk")]
     #[error(
-        "{path}: {reason}; move the file away to start with the stored tables of the other members"
+        "{path}: {reason}; restore a backup, or move the file away; this node then has only the entries that other members keep"
     )]
     Database {
         /// Path of the file.

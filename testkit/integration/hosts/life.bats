@@ -56,7 +56,7 @@ load ../lib/life
     on 1 sh -c "networkdb down; rm $STATE_DIR/key; networkdb up" 3>&-
     on 1 networkdb network inspect app
     eventually reports 'this host has a new identity' on 1
-    on 1 sh -c "networkdb down; : >$STATE_DIR/state.redb; networkdb up" 3>&-
+    on 1 sh -c "networkdb down; rm $STATE_DIR/state.redb; networkdb up" 3>&-
     eventually reports 'has lost its stored networks' on 1
     fails_with 'has not reached its cluster' on 1 networkdb key rotate
     on 1 networkdb up --encrypted=false

@@ -210,7 +210,7 @@ impl Observer {
             (name.to_owned(), values)
         });
         let mut events = self.api.events(Some(EventsOptions {
-            // Docker may answer the first list requests before this subscription. Earlier events, of which it keeps 256,
+            // Docker may answer the first list requests before this subscription. Its last 256 events
             // show the containers that are being stopped, and those that have crashed.
             since: Some("1".to_owned()),
             until: None,

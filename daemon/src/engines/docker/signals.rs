@@ -20,7 +20,7 @@ const RTMAX: u32 = 64;
 /// A container that still runs so long after a signal is not being stopped, unless its own stop timeout is longer.
 const STOPPING_MAX: Duration = Duration::from_secs(120);
 
-/// How a container is stopped, by its configuration.
+/// The way in which a container is stopped, by its configuration.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StopSettings {
     pub(super) signal: Option<String>,

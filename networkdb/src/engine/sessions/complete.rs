@@ -28,7 +28,8 @@ impl Sessions {
             .and_then(|it| it.first_read.as_ref());
         let has_tables = read.is_some_and(|read| {
             let awaits_holder = read.awaits_holder || view.cluster.absent_holder(network).is_some();
-            read.needs_all && (read.has_complete_peer() || is_whole && !awaits_holder)
+            let has_complete_peer = !read.equal.is_subset(&read.incomplete);
+            read.needs_all && (has_complete_peer || is_whole && !awaits_holder)
         });
         if has_tables && !io.is_searching && view.tables.set_complete(network) {
             io.push(Output::Persist);

@@ -65,7 +65,7 @@ pub(super) struct FirstRead {
     /// Attached peers that are ready to decide about new entries (`ready.rs`).
     ready: BTreeSet<NodeTag>,
     /// Attached peers that lack the tables themselves (`complete.rs`).
-    incomplete: BTreeSet<NodeTag>,
+    pub incomplete: BTreeSet<NodeTag>,
     /// True if one of them knows an attached node that is down.
     pub awaits_holder: bool,
     /// Set if this node stops, and the search hands its records over (`handover.rs`).
@@ -97,11 +97,6 @@ impl FirstRead {
     /// Returns true if this node has the records of a peer that is ready.
     pub(super) fn has_ready_peer(&self) -> bool {
         !self.equal.is_disjoint(&self.ready)
-    }
-
-    /// Returns true if this node has the records of a peer that has the tables.
-    pub(super) fn has_complete_peer(&self) -> bool {
-        !self.equal.is_subset(&self.incomplete)
     }
 
     fn needs_cluster(&self, node: &NodeId, view: View<'_>) -> bool {

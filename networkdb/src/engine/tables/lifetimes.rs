@@ -22,7 +22,7 @@ use crate::engine::resume::SKEW_MAX;
 use crate::id::{Key, NetworkId, Stamp, TableName, Version};
 use crate::record::{Body, EXPIRED, TableRecord, WriteKind};
 
-/// Where the end of a time to live comes from.
+/// The source of the end of a time to live.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Origin {
     Running,

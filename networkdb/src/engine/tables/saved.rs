@@ -223,6 +223,27 @@ impl Store {
         table.inspect(key.as_str(), save).flatten()
     }
 
+    /// Estimates the size of the records that the node `me` keeps on disk, if each needs `overhead` bytes more than its
+    /// key and value.
+    #[cfg(feature = "disk")]
+    pub(crate) fn saved_bytes(&self, me: &NodeId, overhead: usize) -> u64 {
+        let networks = self
+            .networks()
+            .into_iter()
+            .filter_map(|it| self.network(&it));
+        let sizes = networks.flat_map(|it| it.with_local()).map(|table| {
+            let all = table.data_bytes() + overhead * table.len();
+            if table.name().is_stored() {
+                return all;
+            }
+            let own = table.stats_of(|it| it.node == *me);
+            let others = table.stats().value_bytes.saturating_sub(own.value_bytes);
+            let rest = all.saturating_sub(own.value_bytes + others) / table.len().max(1);
+            own.value_bytes + rest * (own.entries + own.tombstones)
+        });
+        sizes.sum::<usize>() as u64
+    }
+
     /// Calls `each` with all records that the node `me` keeps on disk, until `each` fails. `now` is in milliseconds
     /// since the engine started. No lock is held during `each`, so a slow `each` does not block writers.
     pub fn each_saved_record<E>(

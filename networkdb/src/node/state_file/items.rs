@@ -35,6 +35,8 @@ const TOMBSTONE: u8 = 6;
 const REMOVED: u8 = 7;
 const DETACHED: u8 = 8;
 
+/// The usual size of a record without its key and value.
+pub(super) const RECORD_BYTES: usize = 34;
 /// Size from which a transaction continues in a further frame.
 const FRAME_BYTES: usize = if cfg!(test) { 8 << 10 } else { 256 << 10 };
 
@@ -171,7 +173,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// What a frame says.
+/// An item of a frame.
 pub(super) enum Item<'a> {
     /// This node, and its state as JSON.
     Node(NodeId, &'a [u8]),
@@ -187,8 +189,6 @@ pub(super) enum Item<'a> {
 pub(super) struct Row<'a> {
     pub table: &'a (NetworkId, TableName),
     pub key: &'a str,
-    /// Size of the item.
-    pub bytes: usize,
     written: Times,
     record: Option<Fields<'a>>,
 }
@@ -204,10 +204,6 @@ struct Fields<'a> {
 }
 
 impl Row<'_> {
-    pub(super) fn is_removal(&self) -> bool {
-        self.record.is_none()
-    }
-
     /// Returns the record with the time that it has left, `None` if it was removed or has expired.
     pub(super) fn record(&self, now: Times) -> io::Result<Option<TableRecord>> {
         let Some(fields) = &self.record else {
@@ -269,7 +265,7 @@ pub(super) fn read(
             }
             OWNER => owners.push((rest.id()?, Stamp(rest.time()?))),
             VALUE | TOMBSTONE | REMOVED => {
-                let (before, key) = (rest.0.len(), rest.text()?);
+                let key = rest.text()?;
                 let record = (kind != REMOVED).then(|| rest.fields(kind == VALUE, &owners));
                 each(Item::Row(Row {
                     record: record.transpose()?,
@@ -277,7 +273,6 @@ pub(super) fn read(
                         .as_ref()
                         .ok_or_else(|| damaged("a record has no table"))?,
                     key,
-                    bytes: 1 + before - rest.0.len(),
                     written: Times { unix, running },
                 }))?;
             }

@@ -84,16 +84,17 @@ impl Log {
         }
     }
 
-    /// Finds the end of a log, and changes nothing. Returns `None` if the file is of another kind.
+    /// Finds the end of a log, and changes nothing. Returns `None` for a file of format 2.
     pub(super) fn open(file: &Arc<dyn OpenFile>) -> io::Result<Option<Self>> {
         let (mut header, len) = ([0; HEADER_BYTES], file.len()?);
         if len < HEADER_BYTES as u64 {
             return Err(damaged("the file is cut off"));
         }
         file.read(0, &mut header)?;
-        let Some(mut fields) = header.strip_prefix(MAGIC) else {
+        if header.starts_with(b"redb") {
             return Ok(None);
-        };
+        }
+        let mut fields = &header[MAGIC.len()..];
         let [salt, offset, checksum] = std::array::from_fn(|_| fields.get_u64_le());
         let mut log = Self::ending_at(Arc::clone(file), salt, Mark { offset, checksum });
         if log.header(log.synced) != header {
@@ -145,6 +146,14 @@ impl Log {
         }
         self.next = self.end;
         Ok(())
+    }
+
+    /// Frees the space of a transaction that is not complete.
+    pub(super) fn cut_tail(&self) -> io::Result<()> {
+        match self.file.len()? > self.end.offset {
+            true => self.file.truncate(self.end.offset),
+            false => Ok(()),
+        }
     }
 
     /// Appends a frame, whose first [`FRAME_HEAD`] bytes are left free.

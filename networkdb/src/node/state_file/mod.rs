@@ -4,7 +4,7 @@
 //! sync. After a crash, the file has either all of these changes or none.
 //!
 //! **Rewriting.** When the log has twice the size of its live records, a thread writes these to a new file. Writes go to
-//! the old file meanwhile. At the end they are added to the new one, which is then renamed. The old file stays if any of
+//! the old file until then. At the end they are added to the new one, which is then renamed. The old file stays if any of
 //! that fails.
 //!
 //! **Errors.** After a failed write, the next transaction takes its place. A failed sync may have dropped pages that the
@@ -18,6 +18,7 @@
 //! |---|---|
 //! | `log`, `items` | the format of the file, and that of its frames |
 //! | `replay`, `saving` | read and write the records |
+//! | `rewriting` | decides when the log is rewritten |
 //! | `format_2`, `preview` | read the file of earlier releases |
 //! | `volume` | the calls to the file system |
 
@@ -28,9 +29,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use self::format_2::Format2;
-use self::items::{Times, Writer};
+use self::items::{RECORD_BYTES, Times, Writer};
 use self::log::Log;
 use self::replay::Index;
+use self::rewriting::{Schedule, is_worthwhile};
 use self::saving::{Records, Rewrite};
 use self::volume::{AtPath, OpenFile, Volume};
 use super::belonging::FileStamp;
@@ -46,6 +48,7 @@ mod items;
 mod log;
 mod preview;
 mod replay;
+mod rewriting;
 mod saving;
 #[cfg(any(test, fuzzing))]
 mod simulated;
@@ -53,10 +56,7 @@ mod simulated;
 mod tests;
 mod volume;
 
-/// Size up to which a log is never rewritten.
-const REWRITE_FROM: u64 = if cfg!(test) { 32 << 10 } else { 1 << 20 };
-
-/// What a file has, apart from records.
+/// The content of a file, apart from records.
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     /// The node whose state this is.
@@ -75,22 +75,6 @@ enum Found {
     InFormat2(Format2),
 }
 
-/// The size of the live records in the file, for each byte that the tables take in memory.
-#[derive(Clone, Copy, Debug, Default)]
-struct Density {
-    live_bytes: u64,
-    memory: usize,
-}
-
-impl Density {
-    /// Estimates the size of the live records. While the tables were small, it assumes the usual ratio.
-    fn live_bytes(self, store: &Store) -> u128 {
-        let live_bytes = u128::from(self.live_bytes + REWRITE_FROM / 8);
-        let memory = self.memory as u128 + u128::from(REWRITE_FROM / 6);
-        store.memory() as u128 * live_bytes / memory
-    }
-}
-
 /// The file, which is created at the first write.
 #[derive(Debug)]
 pub(super) struct StateFile {
@@ -100,14 +84,14 @@ pub(super) struct StateFile {
     held: Option<(Arc<dyn OpenFile>, FileStamp)>,
     /// `None` if the next write must create a new file.
     log: Option<Log>,
-    /// What the file had at the last write.
+    /// The content of the file at the last write.
     pub(super) summary: Summary,
     /// Time for which the node had run before this process started.
     ran: Duration,
     found: Found,
     /// False until this process has synced the directory. The last one may have ended right after a rename.
     is_name_synced: bool,
-    density: Density,
+    schedule: Schedule,
     rewrite: Option<Rewrite>,
     /// True if the rewrite has finished before the present changes were taken.
     is_rewritten: bool,
@@ -130,7 +114,7 @@ impl StateFile {
             ran: Duration::ZERO,
             found: Found::Nothing,
             is_name_synced: false,
-            density: Density::default(),
+            schedule: Schedule::default(),
             rewrite: None,
             is_rewritten: false,
         };
@@ -143,10 +127,6 @@ impl StateFile {
             return Ok(());
         };
         self.held = Some((Arc::clone(&file), file.stamp()?));
-        // Earlier releases took an empty file for a new database.
-        if file.len()? == 0 {
-            return Ok(());
-        }
         self.log = Log::open(&file)?;
         (self.found, self.summary) = match &self.log {
             Some(log) => Index::of(log).map(|(index, all)| (Found::InLog(index), all))?,
@@ -234,31 +214,44 @@ impl StateFile {
             unix: unix.saturating_sub(changes.unsaved.clock_ahead),
             running: self.ran.saturating_add(Duration::from_millis(taken)),
         };
-        let is_recent = times.running < self.summary.running.saturating_add(IDLE_PERIOD);
-        if changes.is_empty() && is_recent && !self.is_rewritten {
-            return Ok(());
-        }
-        if let Found::InLog(Index { live_bytes, .. }) = std::mem::take(&mut self.found) {
-            let memory = store.memory();
-            self.density = Density { live_bytes, memory };
-        }
         let records = Records {
             store: Arc::clone(store),
             me: me.clone(),
             times,
             taken,
         };
-        let saved = self.commit(changes, &records);
+        let is_recent = times.running < self.summary.running.saturating_add(IDLE_PERIOD);
+        let saved = match changes.is_empty() && is_recent && !self.is_rewritten {
+            true => Ok(()),
+            false => self.write(changes, &records),
+        };
+        // Also after an error, because a smaller file can end it.
+        if matches!(self.found, Found::Nothing) {
+            self.rewrite_if_due(records);
+        }
+        saved.map_err(at(&self.path))
+    }
+
+    fn write(&mut self, changes: &Changes, records: &Records) -> io::Result<()> {
+        if !matches!(std::mem::take(&mut self.found), Found::Nothing) {
+            // The last process may have ended during a rewrite.
+            self.volume.remove_new();
+        }
+        let written = self.commit(changes, records);
+        if let (Err(_), Some(log)) = (&written, &self.log) {
+            // The first error says more.
+            drop(log.cut_tail());
+        }
         // A write that fails can change the file too.
         if let Some((file, stamp)) = &mut self.held {
-            *stamp = file.stamp().map_err(at(&self.path))?;
+            *stamp = file.stamp()?;
         }
-        saved.map_err(at(&self.path))?;
-        self.summary.running = times.running;
+        written?;
+        self.summary.running = records.times.running;
         if let Some(state) = &changes.state {
-            (self.summary.id, self.summary.state) = (Some(me.clone()), Some(state.clone()));
+            self.summary.id = Some(records.me.clone());
+            self.summary.state = Some(state.clone());
         }
-        self.rewrite_if_due(records);
         Ok(())
     }
 
@@ -271,7 +264,7 @@ impl StateFile {
             let log = log.and_then(|it| complete(it, &Unsaved::default(), state, records));
             let log = log.and_then(|it| self.volume.rename_new().map(|()| it));
             let log = log.inspect_err(|_| self.volume.remove_new())?;
-            return self.adopt(log, &records.store);
+            return self.adopt(log);
         };
         if let Some(rewrite) = &mut self.rewrite {
             rewrite.since.extend(changes.unsaved.clone());
@@ -283,12 +276,12 @@ impl StateFile {
             let new = rewrite.join();
             let new = new.and_then(|it| complete(it, &rewrite.since, state, records));
             match new.and_then(|it| self.volume.rename_new().map(|()| it)) {
-                Ok(new) => return self.adopt(new, &records.store),
-                Err(error) => self.density = postponed(log, &records.store, &error),
+                Ok(new) => return self.adopt(new),
+                Err(error) => postpone(&mut self.schedule, records.times.running, &error),
             }
         }
         if !self.is_name_synced {
-            self.volume.remove_new();
+            log.cut_tail()?;
             self.volume.sync_names()?;
             self.is_name_synced = true;
         }
@@ -308,28 +301,30 @@ impl StateFile {
     }
 
     /// Continues with a new file that was just renamed.
-    fn adopt(&mut self, log: Log, store: &Store) -> io::Result<()> {
+    fn adopt(&mut self, log: Log) -> io::Result<()> {
         self.held = Some((Arc::clone(&log.file), FileStamp::default()));
         self.log = None;
         self.volume.sync_names()?;
         self.is_name_synced = true;
-        self.density = Density {
-            live_bytes: log.len(),
-            memory: store.memory(),
-        };
         self.log = Some(log);
         Ok(())
     }
 
     fn rewrite_if_due(&mut self, records: Records) {
+        let Times { unix, running } = records.times;
         let Some(log) = self.log.as_ref().filter(|_| self.rewrite.is_none()) else {
             return;
         };
-        let store = Arc::clone(&records.store);
-        if log.len() > REWRITE_FROM && u128::from(log.len()) > 2 * self.density.live_bytes(&store) {
+        if !self.schedule.is_look_due(running, log.len()) {
+            return;
+        }
+        let live = records.store.saved_bytes(&records.me, RECORD_BYTES);
+        // A file system that does not report its size gets the usual rule.
+        let free = || self.volume.free_bytes().unwrap_or(u64::MAX);
+        if self.schedule.has_clock_stepped(unix, running) || is_worthwhile(log.len(), live, free) {
             match Rewrite::start(records, &self.volume) {
                 Ok(rewrite) => self.rewrite = Some(rewrite),
-                Err(error) => self.density = postponed(log, &store, &error),
+                Err(error) => postpone(&mut self.schedule, running, &error),
             }
         }
     }
@@ -352,11 +347,7 @@ fn complete(
     log.seal().map(|()| log)
 }
 
-/// Reports a failed rewrite. Returns the density with which the next one waits until the log has doubled again.
-fn postponed(log: &Log, store: &Store, error: &io::Error) -> Density {
-    tracing::warn!(%error, "could not shrink the state file; keeping the old one");
-    Density {
-        live_bytes: log.len(),
-        memory: store.memory(),
-    }
+fn postpone(schedule: &mut Schedule, running: Duration, error: &io::Error) {
+    tracing::warn!(%error, "could not rewrite the state file; keeping the old one");
+    schedule.note_failure(running);
 }

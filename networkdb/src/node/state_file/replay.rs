@@ -16,17 +16,13 @@ pub(super) struct Index {
     is_last: Vec<bool>,
     /// The number of rows before the last detach from a network.
     detached: BTreeMap<NetworkId, usize>,
-    /// Size of the last rows.
-    pub live_bytes: u64,
 }
 
-/// A row, with a hash in the place of its name. The keys of the hash are random, so nobody can choose names that collide.
+/// A row, with a hash in the place of its name. The keys of the hash are random, so no client can choose names that collide.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 struct Named {
     name: [u64; 2],
     number: usize,
-    /// Size of the row, or 0 for a removal.
-    bytes: usize,
 }
 
 impl Index {
@@ -49,7 +45,6 @@ impl Index {
                         rows.push(Named {
                             name: hashers.each_ref().map(|it| it.hash_one(name)),
                             number: rows.len(),
-                            bytes: if row.is_removal() { 0 } else { row.bytes },
                         });
                     }
                 }
@@ -70,7 +65,6 @@ impl Index {
         let of_names = rows.chunk_by(|a, b| a.name == b.name);
         for last in of_names.filter_map(<[Named]>::last) {
             index.is_last[last.number] = true;
-            index.live_bytes += last.bytes as u64;
         }
         Ok((index, summary))
     }

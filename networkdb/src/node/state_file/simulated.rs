@@ -49,6 +49,8 @@ pub(super) struct State {
     pub failing: std::ops::Range<usize>,
     /// Number of bytes that were written.
     pub written: usize,
+    /// Size of the disk.
+    pub bytes_max: usize,
 }
 
 impl State {
@@ -61,6 +63,12 @@ impl State {
             )),
             false => Ok(()),
         }
+    }
+
+    fn free_bytes(&self) -> usize {
+        let files = self.current().into_iter().chain(self.new);
+        let used = files.map(|it| self.files[it].cached.len()).sum();
+        self.bytes_max.saturating_sub(used)
     }
 
     fn current(&self) -> Option<usize> {
@@ -87,6 +95,7 @@ impl SimulatedDisk {
             steps: 0,
             failing: 0..0,
             written: 0,
+            bytes_max: usize::MAX,
         })))
     }
 
@@ -150,6 +159,10 @@ impl Volume for SimulatedDisk {
         state.named = vec![state.current()];
         Ok(())
     }
+
+    fn free_bytes(&self) -> io::Result<u64> {
+        Ok(self.0.lock().free_bytes() as u64)
+    }
 }
 
 #[derive(Debug)]
@@ -173,10 +186,17 @@ impl OpenFile for SimulatedFile {
     /// A write that fails ends at the border of a sector.
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut state = self.0.0.lock();
-        let (result, start) = (state.step(), index(offset));
+        let (mut result, start) = (state.step(), index(offset));
         let mut end = start + data.len();
         if result.is_err() {
             end = start.max(state.rng.random_range(start..=end) / SECTOR * SECTOR);
+        }
+        let limit = state.files[self.1]
+            .cached
+            .len()
+            .saturating_add(state.free_bytes());
+        if end > limit {
+            (result, end) = (Err(ErrorKind::StorageFull.into()), limit.max(start));
         }
         state.written += end - start;
         let file = &mut state.files[self.1];
@@ -184,6 +204,16 @@ impl OpenFile for SimulatedFile {
         file.cached[start..end].copy_from_slice(&data[..end - start]);
         file.dirty.extend(start / SECTOR..end.div_ceil(SECTOR));
         result
+    }
+
+    /// A power cut undoes it.
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        let mut state = self.0.0.lock();
+        state.step()?;
+        let file = &mut state.files[self.1];
+        file.cached.truncate(index(len));
+        file.dirty.retain(|it| it * SECTOR < index(len));
+        Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {

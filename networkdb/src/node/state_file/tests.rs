@@ -196,7 +196,7 @@ fn any_damage_of_what_was_synced_gives_an_error_that_names_the_file_and_the_way_
         bytes[at] ^= 1 << (at % 8);
         bytes
     });
-    let cut = (1..whole.len()).map(|at| whole[..at].to_vec());
+    let cut = (0..whole.len()).map(|at| whole[..at].to_vec());
     for damaged in flipped.chain(cut).chain([vec![0; 9_999]]) {
         let error = open(&SimulatedDisk::with(Some(damaged), 1)).unwrap_err();
         let error = error.to_string();
@@ -237,6 +237,39 @@ fn disk_is_written_in_proportion_to_a_change_and_shrinks_after_deletes() {
     assert!(rig.disk.bytes().len() < 100 * keys.len());
 }
 
+#[test]
+fn small_disk_takes_overwrites_for_ever_and_gets_back_the_space_of_a_failed_write() {
+    let mut rig = Rig::new();
+    rig.disk.0.lock().bytes_max = 250_000;
+    for number in 0..1_000 {
+        rig.put(&format!("k{}", number % 100), vec![7; 1_000]);
+        rig.file.check_rewrite();
+        rig.save().unwrap();
+    }
+    rig.file.check_rewrite();
+    rig.save().unwrap();
+    let before = rig.disk.bytes().len();
+    (0..30).for_each(|it| rig.put(&format!("large-{it}"), vec![7; 9_000]));
+    assert!(rig.save().unwrap_err().is_full());
+    assert_eq!(rig.disk.bytes().len(), before);
+}
+
+#[test]
+fn entry_keeps_its_time_after_the_clock_is_corrected() {
+    let mut rig = Rig::new().with_records();
+    for _ in 0..2 {
+        let of = (rig.engine.store(), rig.engine.id());
+        rig.changes.unsaved = Unsaved::default();
+        rig.changes.unsaved.taken = 5_000;
+        rig.file.save(&rig.changes, of, UNIX + HOUR).unwrap();
+        while rig.file.is_rewriting() && !rig.file.is_rewritten {
+            rig.file.check_rewrite();
+        }
+    }
+    let timed = load(&rig.disk, UNIX + HOUR).pop().unwrap();
+    assert!(timed.lifetime > Some(Duration::from_secs(50)), "{timed:?}");
+}
+
 /// The values of the lasting entries, and the epoch.
 type Contents = (BTreeMap<String, Vec<u8>>, Option<Epoch>);
 
@@ -272,7 +305,7 @@ fn format_2() -> Vec<u8> {
     std::fs::read(dir.path().join("file")).unwrap()
 }
 
-/// What follows the step that fails.
+/// The event after the step that fails.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Then {
     /// The process tries again.

@@ -28,6 +28,9 @@ pub(super) trait Volume: Debug + Send + Sync {
 
     /// Makes the last rename durable.
     fn sync_names(&self) -> io::Result<()>;
+
+    /// Returns the space that is left for files.
+    fn free_bytes(&self) -> io::Result<u64>;
 }
 
 /// A file that is open.
@@ -37,6 +40,8 @@ pub(super) trait OpenFile: Debug + Send + Sync {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
+
+    fn truncate(&self, len: u64) -> io::Result<()>;
 
     fn sync(&self) -> io::Result<()>;
 
@@ -77,6 +82,15 @@ impl Volume for AtPath {
     fn sync_names(&self) -> io::Result<()> {
         sync_parent(&self.0)
     }
+
+    #[allow(
+        clippy::useless_conversion,
+        reason = "the types have 32 bits on some systems"
+    )]
+    fn free_bytes(&self) -> io::Result<u64> {
+        let sizes = nix::sys::statvfs::statvfs(&self.0)?;
+        Ok(u64::from(sizes.blocks_available()).saturating_mul(sizes.fragment_size().into()))
+    }
 }
 
 impl OpenFile for File {
@@ -90,6 +104,10 @@ impl OpenFile for File {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.write_all_at(data, offset)
+    }
+
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        self.set_len(len)
     }
 
     fn sync(&self) -> io::Result<()> {

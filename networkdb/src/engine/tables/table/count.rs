@@ -58,6 +58,8 @@ pub(super) struct Counts {
     /// Memory of the tombstones.
     pub(super) tombstone_bytes: usize,
     stubs: usize,
+    /// Size of all keys and values.
+    data_bytes: usize,
 }
 
 /// The entries of one owner.
@@ -71,6 +73,7 @@ struct Owned {
 impl Counts {
     pub(super) fn insert(&mut self, slot: &Slot) {
         self.values += usize::from(slot.has_value());
+        self.data_bytes += data_bytes(slot);
         if slot.is_tombstone() {
             self.tombstone_bytes += slot.bytes();
         }
@@ -92,6 +95,7 @@ impl Counts {
 
     pub(super) fn remove(&mut self, slot: &Slot) {
         self.values -= usize::from(slot.has_value());
+        self.data_bytes -= data_bytes(slot);
         if slot.is_tombstone() {
             self.tombstone_bytes -= slot.bytes();
         }
@@ -111,7 +115,18 @@ impl Counts {
     }
 }
 
+fn data_bytes(slot: &Slot) -> usize {
+    let value = slot.has_value().then(|| slot.value().len());
+    slot.key_as_bytes().len() + value.unwrap_or(0)
+}
+
 impl Table {
+    /// Returns the size of the keys and values of all records.
+    #[cfg(feature = "disk")]
+    pub(crate) fn data_bytes(&self) -> usize {
+        self.slots.read().counts.data_bytes
+    }
+
     /// Returns true if any record has a value, visible or not.
     pub(crate) fn has_values(&self) -> bool {
         self.slots.read().counts.values > 0
