@@ -141,6 +141,8 @@ hooks.gone = () => {
 hooks.unauthorized = () => {
   if (isAsked) return;
   isAsked = true;
+  isGone = false;
+  showBanner();
   stop();
   clearEntry();
   byId("content").hidden = true;

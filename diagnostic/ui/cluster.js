@@ -191,6 +191,9 @@ let current = null;
 const short = (digest) => digest.slice(0, 8);
 const known = (text) => (it) => (it.facts === null ? "…" : text(it.facts));
 
+/** False until the node has listed its networks. */
+let hasNetworkList = false;
+
 const networksTable = new Table(byId("networks-table"), {
   label: "Networks",
   key: (it) => it.network,
@@ -232,6 +235,7 @@ export async function readNetworks(chosen) {
   // The networks of the agents themselves come last.
   const isLast = (it) => it === "_cluster" || it.startsWith("_host-");
   const names = (await get("/v1/networks")).networks.toSorted((a, b) => isLast(a) - isLast(b));
+  hasNetworkList = true;
   const there = new Set(names);
   for (const gone of [...networks.keys()].filter((it) => !there.has(it))) {
     networks.delete(gone);
@@ -270,7 +274,7 @@ export function selectNetwork(network) {
   showNetworks();
 }
 
-const showNetworks = () => networksTable.show([...networks.values()].slice(0, NETWORKS_MAX));
+const showNetworks = () => networksTable.show(hasNetworkList ? [...networks.values()].slice(0, NETWORKS_MAX) : null);
 
 /** Returns the data of a network. */
 export const networkOf = (network) => networks.get(network);

@@ -13,7 +13,7 @@ const escapeOf = (found) => {
 export const plain = (text) => String(text).replace(UNSEEN, escapeOf);
 
 /** Escapes invisible characters except line breaks and tabs. */
-export const plainLines = (text) => text.replace(UNSEEN, (it) => (it === "\n" || it === "\t" ? it : escapeOf(it)));
+export const plainLines = (text) => text.replaceAll("\r\n", "\n").replace(UNSEEN, (it) => (it === "\n" || it === "\t" ? it : escapeOf(it)));
 
 export const byId = (id) => document.getElementById(id);
 
@@ -78,6 +78,11 @@ export class Table {
     this.#empty = h("p", { class: "empty" }, empty);
     place.append(h("div", { class: "scroll", tabindex: "0", role: "group", "aria-label": label }, table), this.#empty);
     this.#empty.hidden = true;
+  }
+
+  /** Replaces the text for an empty list. */
+  setEmpty(text) {
+    this.#empty.textContent = text;
   }
 
   /** Shows a list of items, or null if it is not loaded yet. */

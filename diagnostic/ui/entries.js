@@ -111,7 +111,7 @@ function showPeers() {
 const entriesTable = new Table(byId("entries-table"), {
   label: "Entries",
   key: (it) => it.key,
-  empty: "No matching entries.",
+  empty: "",
   columns: [
     {
       title: "Key",
@@ -171,6 +171,7 @@ function showError(of, error) {
 function showPage() {
   setName(byId("entries-of"), place.table ?? "");
   byId("entries").hidden = place.network === null || place.table === null;
+  entriesTable.setEmpty(place.prefix ? "No matching entries." : "No entries.");
   entriesTable.show(page.entries);
   const first = byId("page-first");
   first.hidden = !place.cursor;
@@ -302,7 +303,7 @@ function showEntry({ network, table, key }, entry, owner) {
     ...(entry.ttl === undefined ? [] : [["Expires", `in ${span(Math.ceil(entry.ttl))}`]]),
     ["Lamport time", number(entry.time)],
     ["Version", h("code", {}, entry.version)],
-    ["Size", `${number(sizeOf(entry.value))} bytes`],
+    ["Size", sizeOf(entry.value) === 1 ? "1 byte" : `${number(sizeOf(entry.value))} bytes`],
   ];
   byId("entry-body").replaceChildren(
     h("dl", { class: "record" }, ...facts.flatMap(([title, it]) => [h("dt", {}, title), h("dd", {}, it)])),

@@ -7,6 +7,14 @@ import { preview } from "./value.js";
 
 const ROWS_MAX = 200;
 
+/** The reasons of a removal, other than a delete. */
+const REASONS = new Map([
+  ["expired", "expired"],
+  ["owner-failed", "hidden while its owner is down"],
+  ["owner-left", "its owner has left"],
+  ["detached", "this host has detached"],
+]);
+
 /** Events that are not drawn yet, latest last. */
 let waiting = [];
 let total = 0;
@@ -69,7 +77,7 @@ function row(event) {
 function describe(event) {
   const of = plain(`${networkNames.label(event.network)} / ${event.table}`);
   if (event.kind === "lost") return `${of}: replaced or deleted by ${plain(hostNames.label(event.by))}`;
-  if (event.value === undefined) return of;
+  if (event.value === undefined) return REASONS.has(event.reason) ? `${of}: ${REASONS.get(event.reason)}` : of;
   return `${of}: ${plain(preview(event.table, event.value))}`;
 }
 

@@ -77,7 +77,8 @@ function hostCard(scene, host, isDense) {
   ].filter((it) => it !== false);
   const last = lastRan(host, isDense ? NETWORKS_SHOWN : CONTAINERS_SHOWN);
   const absent = last === undefined ? "Containers unknown" : `Last ran: ${last}`;
-  const tone = state === "up" && host.tunnels.length > 0 ? "bad" : toneOf(state);
+  const usual = host.json.drained && state !== "up" ? "warn" : toneOf(state);
+  const tone = state === "up" && host.tunnels.length > 0 ? "bad" : usual;
   return view("li", { key: host.href }, view("div", { class: "host", "data-tone": tone, "data-related": scene.related.has(host) },
     view("a", { ...linkTo(scene, host), class: "head", title: host.name },
       view("strong", {}, host.name),

@@ -155,7 +155,7 @@ export function readiness(service) {
     existing + lost + unattended === 0 && "no containers",
     existing > 0 && `${number(ready.length)} of ${number(existing)} ready`,
     stopped > 0 && `${number(stopped)} stopped`,
-    unattended > 0 && `${number(unattended)} running on a host whose agent is down`,
+    unattended > 0 && `${number(unattended)} last seen on a host whose agent is down`,
     cut > 0 && `${number(cut)} behind a broken tunnel`,
     lost > 0 && `${number(lost)} on a host whose agent does not answer`,
   ].filter(Boolean).join(", ");
@@ -169,7 +169,7 @@ export function readiness(service) {
  */
 export const stateOf = ({ json }) =>
   view("span", { class: "pill", "data-state": json.drained ? "warn" : toneOf(json.state) },
-    json.state, json.drained === true && ", drained", json.down_seconds !== undefined && ` for ${span(json.down_seconds)}`);
+    json.state, json.down_seconds !== undefined && ` for ${span(json.down_seconds)}`, json.drained === true && ", drained");
 
 /**
  * Returns why a host does not answer. The error of a refused connection has a plain meaning.

@@ -258,6 +258,14 @@ test("an isolated network shows its refusals as text, and the clients that each 
   ]);
 });
 
+test("a drained host that is down has the time of its outage, and no red border", async (t) => {
+  const cluster = small();
+  Object.assign(cluster.hosts[1], { state: "down", drained: true, down_seconds: 14 });
+  const { page } = await open(t, cluster);
+  await untilShown(page, ".host", "down for 14 s, drained");
+  assert.equal(await page.locator(".host[data-tone=bad]").count(), 0);
+});
+
 test("a service on a host whose agent is down still has its container, and the search finds it", async (t) => {
   const cluster = small();
   const last = cluster.containers.filter((it) => it.name === "web2");
@@ -265,7 +273,7 @@ test("a service on a host whose agent is down still has its container, and the s
   const down = { state: "down", reason: "Connection refused (os error 111)", containers: undefined, last_containers: last };
   Object.assign(cluster.hosts[1], down, { is_forwarding: true });
   const { page } = await open(t, cluster);
-  await untilTexts(page, "#cluster-services .pill", ["1 running on a host whose agent is down"]);
+  await untilTexts(page, "#cluster-services .pill", ["1 last seen on a host whose agent is down"]);
   await untilShown(page, ".host", "its containers still answer");
   cluster.hosts[1].is_forwarding = false;
   await untilTexts(page, "#cluster-services .pill", ["1 on a host whose agent does not answer"]);

@@ -47,6 +47,24 @@ test("a consistency check shows each outcome, or the error of the node", async (
   await until(async () => /^1 of 3 differ at \d\d:/.test(await button.textContent()));
 });
 
+test("the tables say nothing before the first answer, and name the reason of a removal", async (t) => {
+  let answer;
+  const answered = new Promise((resolve) => {
+    answer = resolve;
+  });
+  const removal = { network: "net1", table: "table1", key: "key1", reason: "expired" };
+  const prepare = async ({ page }) => {
+    await page.route("**/v1/networks", (route) => answered.then(() => route.continue()));
+    await page.route("**/entries?*", (route) => route.fulfill({ json: { entries: [], next: null } }));
+    await page.route("**/v1/watch?*", (route) => route.fulfill({ contentType: "text/event-stream", body: `event: delete\ndata: ${JSON.stringify(removal)}\n\n` }));
+  };
+  const { page } = await open(t, small(), { hash: "#/tables", prepare });
+  await untilShown(page, "#events-list", "table1: expired");
+  assert.equal(await page.locator("#networks-table .empty").isVisible(), false);
+  answer();
+  await untilTexts(page, "#entries-table .empty", ["No entries."]);
+});
+
 test("records, text and other bytes are decoded, and no bytes cause an error", async (t) => {
   const { page } = await open(t, small(), { hash: "#/tables" });
   const decoded = await page.evaluate(async () => {
