@@ -33,6 +33,9 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ("Data", &["export", "apply", "table", "aside"]),
 ];
 
+/// The commands that only the agent runs, or that a finding names when it is needed.
+const UNLISTED: [&str; 2] = ["datapath", "shim"];
+
 /// The arguments that may contain a token or an invitation. Each either expects such a secret, or holds data that this
 /// program only passes on.
 const WITH_SECRETS: [&str; 5] = [
@@ -103,7 +106,7 @@ fn grouped(command: Command) -> Command {
         .filter(|it| !it.is_hide_set())
         .map(Command::get_name);
     let others: Vec<&str> = visible
-        .filter(|name| GROUPS.iter().all(|it| !it.1.contains(name)))
+        .filter(|name| !UNLISTED.contains(name) && GROUPS.iter().all(|it| !it.1.contains(name)))
         .collect();
     let header = command.get_styles().get_header();
     let literal = command.get_styles().get_literal();

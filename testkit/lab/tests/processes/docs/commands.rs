@@ -18,7 +18,7 @@ const REPEATED_WORDS_MAX: usize = 12;
 
 #[test]
 fn command_reference_is_current() -> Result<()> {
-    let commands = helps(&binary()?, &["networkdb"])?;
+    let commands = all_helps()?;
     let status = commands.iter().find(|it| it.command == "networkdb status");
     let flags = status.context("networkdb status")?.flags.iter();
     let shared = flags.filter(|it| it.heading == CONNECTION || it.name() == "--output");
@@ -41,7 +41,7 @@ fn command_reference_is_current() -> Result<()> {
 
 #[test]
 fn help_calls_a_host_a_host() -> Result<()> {
-    for help in helps(&binary()?, &["networkdb"])? {
+    for help in all_helps()? {
         let flags = help.flags.iter().map(|it| &it.text);
         for line in help.lines.iter().chain(flags) {
             // The command `node` and flags such as `--node-id` keep their names.
@@ -79,6 +79,13 @@ impl Flag {
         let mut words = self.form.split([' ', '[']);
         words.find(|it| it.starts_with("--")).unwrap_or(&self.form)
     }
+}
+
+/// Returns the helps of `networkdb`. Its own help leaves out `datapath`, which findings name.
+fn all_helps() -> Result<Vec<Help>> {
+    let mut all = helps(&binary()?, &["networkdb"])?;
+    all.extend(helps(&binary()?, &["networkdb", "datapath"])?);
+    Ok(all)
 }
 
 /// Returns the help of a command, and those of its subcommands. `command` begins with the program's name.
