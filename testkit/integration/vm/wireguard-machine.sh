@@ -104,6 +104,7 @@ awk -F 'seq=' '/bytes from.*time=/ { seen[$2 + 0]; if ($2 + 0 > last) last = $2 
 
 # Prints the number of fragments that have reached host 3.
 fragments() {
+    # shellcheck disable=SC2016 # awk expands it.
     ip netns exec host3 awk '/^Ip:/ && seen { print $column } /^Ip:/ { for (at = 1; at <= NF; at++) if ($at == "ReasmReqds") column = at; seen = 1 }' /proc/net/snmp
 }
 

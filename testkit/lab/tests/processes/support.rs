@@ -68,7 +68,7 @@ fn archive_flags_an_overlap_and_redacts_values() -> Result<()> {
 
 #[test]
 fn archive_has_what_users_have_written_only_on_request() -> Result<()> {
-    let agent = Agent::start::<&str>("n1", &[])?;
+    let agent = Agent::start("n1", &["--log-level", "debug"])?;
     agent.join_network("shop")?;
     let [key, value] = ["key-of-a-user", "value-of-a-user"];
     // A user can also write to a table that has the name of one of the agent's.
