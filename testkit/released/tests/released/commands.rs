@@ -9,8 +9,8 @@ use lab::e2e::process::{binary, client_binary, networkdb_test_binary, ssd_binary
 
 use crate::facts::{self, Facts};
 
-/// Commands that `--help` does not list. Units, packages and the demo run them.
-const HIDDEN: [&str; 3] = ["hello", "manual", "shim"];
+/// Commands that `--help` does not list. Units, packages and the demo run them, or a finding names them.
+const HIDDEN: [&str; 4] = ["datapath", "hello", "manual", "shim"];
 
 /// Config files with the unknown key `?` in each kind of object.
 const OBJECTS: [(&str, &str); 4] = [
