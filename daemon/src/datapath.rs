@@ -63,7 +63,6 @@ pub(crate) struct DataPathSettings {
     probes: bool,
     has_fast_path: bool,
     pub(crate) image_labels: ImageLabels,
-    expects_encryption: bool,
     load_balancer: LoadBalancer,
     configs: BTreeMap<NetworkId, NetworkConfig>,
 }
@@ -128,7 +127,6 @@ impl DataPathSettings {
                 .unwrap_or_else(|| netns::DIR.into()),
             probes: args.data_path_probe != Some(Switch::Off),
             has_fast_path: args.fast_path.unwrap_or(false),
-            expects_encryption: args.key_file.is_some() && args.encrypted != Some(false),
             image_labels: match (args.image_labels, upgraded) {
                 (Some(true), _) => ImageLabels::Applied,
                 (None, Some(upgrade)) => ImageLabels::AppliedBefore(upgrade),
@@ -282,7 +280,6 @@ impl DataPathSettings {
             dir: self.dir.clone(),
             port: self.port,
             image_labels: self.image_labels,
-            expects_encryption: self.expects_encryption,
         };
         Ok(RunningDataPath {
             parts,

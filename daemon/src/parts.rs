@@ -52,8 +52,6 @@ pub(crate) struct DataPathParts {
     /// Directory of the network namespaces. It also holds the shim's log, unless systemd has started the shim.
     pub(crate) dir: PathBuf,
     pub(crate) image_labels: ImageLabels,
-    /// True if the host has the settings that `init` writes, so its cluster probably encrypts.
-    pub(crate) expects_encryption: bool,
 }
 
 /// The parts of this agent. Cheap to clone.

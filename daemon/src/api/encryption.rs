@@ -10,10 +10,6 @@ use utoipa::ToSchema;
 pub struct Encryption {
     /// True if every new network of the cluster is encrypted.
     pub new_networks: bool,
-    /// True while this host has not reached a member, and so does not know if the cluster encrypts new networks. The
-    /// host then refuses to create unencrypted networks.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unknown: bool,
     /// UDP port of WireGuard on this host; absent without a data path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]

@@ -53,11 +53,8 @@ pub(crate) struct EncryptionChoice {
     new_networks: Option<bool>,
     /// The file that this value may come from.
     config: Option<PathBuf>,
-    has_key: bool,
     /// True if all hosts were given the same key and peers, so that this one may be among the founders.
     is_prepared: bool,
-    /// True if `init` of an earlier release has set up the cluster. Only its operator can have turned encryption off.
-    has_chosen: bool,
 }
 
 impl EncryptionChoice {
@@ -66,29 +63,19 @@ impl EncryptionChoice {
         Self {
             new_networks: args.encrypted,
             config: args.config.clone(),
-            has_key: args.key_file.is_some(),
             is_prepared: first_key.is_some_and(|it| it.exists()),
-            has_chosen: args.print_token == Some(false),
         }
     }
 
-    fn is_default(&self) -> bool {
-        self.new_networks.is_none() && self.has_key
-    }
-
-    /// Keeps this host from creating a plain network between the start of its agent and [`run`].
+    /// Tells the membership whether this host may be among the founders.
     pub(crate) fn announce(&self, definitions: &Definitions) {
-        let first_sync = definitions.membership.first_sync();
-        let mark = self.config.as_deref().map(request::encryption_mark);
-        if self.is_default() {
-            first_sync.found_encrypted(self.is_prepared);
-        } else if self.new_networks == Some(true) && mark.is_some_and(|it| it.exists()) {
-            first_sync.choose_encryption(true);
+        if self.is_prepared {
+            definitions.membership.first_sync().note_prepared();
         }
     }
 }
 
-/// Maintains the WireGuard device until the node stops, and applies `--encrypted` or its default to the cluster.
+/// Maintains the WireGuard device until the node stops, and applies `--encrypted` to the cluster.
 pub(crate) async fn run(parts: Parts, choice: EncryptionChoice) {
     let definitions = &parts.definitions;
     let data_path = parts.data_path.as_ref();
@@ -98,12 +85,6 @@ pub(crate) async fn run(parts: Parts, choice: EncryptionChoice) {
         }
     };
     let set_default = async {
-        if choice.is_default() {
-            let test = |hosts| test_tunnels(&parts, hosts);
-            return definitions
-                .encrypt_by_default(choice.has_chosen, test)
-                .await;
-        }
         while let Some(is_on) = choice.new_networks
             && let Err(error) = definitions.encrypt_new_networks(is_on).await
         {

@@ -522,6 +522,10 @@ libnetwork::codes! {
         run("networkdb service update --network {network} --publish-rm {port} {target}").when("to close it on all hosts instead").on(ANY);
     service_record_rejected(network: Id, record: Id, host: Id, reason: Text, request: Command) in "endpoint" after 5:
         "network {network}: record {record} of {host} is in no service: {reason}", DELETE;
+    new_networks_plain() in "note":
+        "new networks are not encrypted, because they were not before the upgrade",
+        run("networkdb up --encrypted").when("to encrypt them, if UDP port 4788 is open between all hosts").on(ANY),
+        run("networkdb up --encrypted=false").when("if the hosts share a trusted network or a VPN, to end this note").on(ANY);
     isolation_misspelled(network: Word) in "note":
         "network {network} is not isolated, because its option isolate has no effect",
         run("networkdb network update {network} --isolated=watch").when("if you meant isolated").on(ANY);

@@ -129,8 +129,6 @@ pub struct DataPathFacts {
     pub(super) has_ended: bool,
     /// True if a fault counter has grown lately.
     pub(super) has_new_faults: bool,
-    /// True if the host has the settings that `init` writes, so its cluster probably encrypts.
-    pub expects_encryption: bool,
     /// True if the data path has not answered in time. The other facts are then from an earlier reading.
     pub(super) is_busy: bool,
     /// UDP port of VXLAN.

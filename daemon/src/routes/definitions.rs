@@ -363,7 +363,6 @@ pub(super) fn encryption_problem(error: EncryptionError) -> Problem {
     match error {
         EncryptionError::Hosts(error) => hosts_problem(error),
         EncryptionError::Change(error) => change_problem(*error),
-        EncryptionError::Unknown => Problem::no_consent(error),
         EncryptionError::NoGossipKey | EncryptionError::Mtu { .. } | _ => {
             Problem::no_data_path(error)
         }

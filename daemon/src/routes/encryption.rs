@@ -57,13 +57,10 @@ async fn get_encryption(State(rpc): State<Rpc>) -> Result<Json<Encryption>, Prob
         .iter()
         .any(|it| it.options.encrypted);
     let mut state = Encryption::default();
-    let default = definitions.await_encryption_default().await;
-    let default = default.map_err(encryption_problem)?;
-    state.new_networks = default == Some(true);
-    state.unknown = default.is_none();
+    state.new_networks = definitions.network_store.await_encryption_default().await?;
     if let Some(data_path) = &rpc.parts.data_path {
         state.port = Some(data_path.wireguard_port);
-        let is_needed = state.new_networks || has_networks;
+        let is_needed = definitions.membership.expects_encrypted_networks() || has_networks;
         match data_path.wireguard.await_device(is_needed).await {
             Some(Ok(implementation)) => state.wireguard = Some(implementation.to_string()),
             Some(Err(error)) => state.error = Some(error.to_string()),
@@ -96,7 +93,7 @@ async fn get_contacts(State(rpc): State<Rpc>) -> Result<Json<Contacts>, Problem>
 #[utoipa::path(put, path = "/v1/encryption", tag = "definitions", operation_id = "putEncryption",
     request_body = EncryptionSettings, responses(
     (status = 200, description = "The state.", body = Encryption),
-    (status = 409, description = "Some members run an old version, or gossip has no key.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Gossip has no key.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn put_encryption(

@@ -24,7 +24,7 @@ use crate::model::addresses::{Subnets, SubnetsError};
 use crate::model::endpoint::Phase;
 use crate::model::networks::{Conflict, Name, NetworkDefinition, OptionsError};
 use crate::store::leases::Asker;
-use crate::store::{CreateError, EncryptionError, RemovedNetwork};
+use crate::store::{CreateError, RemovedNetwork};
 
 /// Longest wait after the agent's start until the running containers have their addresses back. The wait must be
 /// limited, because Docker does not describe its containers while it starts.
@@ -94,10 +94,9 @@ impl Reconciler {
             .await
         {
             Ok(()) => {}
-            // These errors do not count if the cluster has a network with these subnets, because the request can be for
+            // This error does not count if the cluster has a network with these subnets, because the request can be for
             // the engine's copy of that network.
-            Err(CreateError::Encryption(EncryptionError::Unknown) | CreateError::Hosts(_))
-                if is_defined => {}
+            Err(CreateError::Hosts(_)) if is_defined => {}
             Err(CreateError::Options(error)) => return Err(error.into()),
             Err(CreateError::Config(error)) => return Err(error.into()),
             Err(error) => return Err(RequestError::Network(error.to_string())),

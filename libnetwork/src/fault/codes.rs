@@ -28,8 +28,6 @@ const REMOVE_OURS: Advice = run("networkdb network rm {ours}")
     .on(ANY);
 const REMOVE_OTHER: Advice =
     run("{engine} network rm {other}").when("if no container needs the other network");
-const STAY_PLAIN: Advice =
-    run("networkdb up --encrypted=false").when("if the hosts share a trusted network or a VPN");
 const WITH_COMPOSE: Advice = run("docker compose up -d --force-recreate")
     .when("with Compose, in the directory of its project");
 crate::codes! {
@@ -117,12 +115,6 @@ crate::codes! {
     member_address_unreachable(answered: Ip, advertised: Ip) in "address" after 5:
         "another host answers this one at {answered}, but not at {advertised}, the address that it advertises",
         run("networkdb up --advertise-addr {answered}").when("if all hosts reach it at {answered}").on("that host");
-    encryption_awaits_hosts(hosts: Phrase) in "note":
-        "new networks are not encrypted yet, because these hosts are down or not upgraded: {hosts}",
-        tell("upgrade and start them, or remove them from the cluster"), STAY_PLAIN;
-    encryption_awaits_tunnels(host: Id, reason: Text) in "tunnel" after 5:
-        "new networks are not encrypted yet, because the test of WireGuard fails on {host}: {reason}",
-        tell("open that port between all hosts, and give /dev/net/tun to hosts whose kernel has no WireGuard; the agents test again"), STAY_PLAIN;
     path_needs_relay(address: Ip) in "tunnel" after 10:
         "this host has no direct path to the one at {address}, and cannot use a relay: one of the two has --relay=false, or runs in a user namespace in which the kernel refuses the rules for relays",
         tell("give it a direct path, or a privileged container").when("if one of them has the note about its user namespace"),

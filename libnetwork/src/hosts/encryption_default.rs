@@ -1,69 +1,39 @@
-//! Decides whether a host knows if new networks are encrypted, and which plain networks should not exist. Does no I/O.
+//! Whether new networks are encrypted, and which plain networks should not exist.
 //!
-//! The setting is a table entry that exists while encryption of new networks is on. A missing entry means "off" only on
-//! a host that has the tables of its cluster. A host has the tables if it has founded the cluster. It also has them if,
-//! since its start, it has synced with a host that has them.
+//! With a gossip key, a new network is plain only if the host sees the entry [`PLAIN`], and not the entry [`ENCRYPTED`].
+//! So a host that lacks entries encrypts.
 //!
-//! A running host that is cut off cannot notice that the others turn encryption on. The host that turns it on therefore
-//! lists the plain networks that exist at that moment, and every host encrypts any unlisted plain network that it finds
-//! later. If several hosts have turned encryption on independently, the earliest list wins.
+//! A host that is cut off cannot notice that the others turn encryption on. The host that turns it on therefore lists the
+//! plain networks that exist at that moment, and every host encrypts any unlisted plain network that it finds later. If
+//! several hosts have turned encryption on independently, the earliest list wins. Requiring a majority would also stop a
+//! host that is cut off, but dead hosts would then block new networks.
 //!
-//! A second entry says that the setting has been chosen. Without it, the agents choose encryption: the founder of a
-//! cluster at once, and the hosts of an existing cluster when each of them has passed its [`Trial`].
-//!
-//! Requiring a majority would also stop a host that is cut off, but dead hosts would then block new networks.
-//!
-//! Tests: `libnetwork --test clusters encryption`, `encryption/leaks.bats`.
+//! Tests: `libnetwork --test clusters encryption`, `encryption/leaks.bats`, `packages/upgrade-defaults.bats`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use networkdb::WriteError;
+use networkdb::internal::Node;
+use networkdb::internal::engine::Store;
 use serde::{Deserialize, Serialize};
 
+use crate::hosts::bootstrap::Bootstrap;
+use crate::hosts::list::HostRecord;
 use crate::model::networks::NetworkDefinition;
+use crate::model::tables::{SECURITY, each_record, table, table_name};
+
+/// Key of the entry that allows plain networks.
+pub(crate) const PLAIN: &str = "plain";
+
+/// Key of the entry that exists after encryption was turned on. It overrides [`PLAIN`].
+pub(crate) const ENCRYPTED: &str = "encrypted";
+
+/// Key of the entry that exists once the setting was chosen. Without it, [`PLAIN`] comes from an upgrade.
+pub(crate) const CHOSEN: &str = "chosen";
 
 /// Number of digits of a network id that a list stores. With this length, a list has room for over 5,000 networks.
 const ID_DIGITS: usize = 8;
-
-/// Progress of a host in joining its cluster. It is part of the host's record.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Bootstrap {
-    /// The host has had the tables of the cluster.
-    Done,
-    /// The host had the tables, and has lost its state.
-    Lost,
-    /// The host is new, and reaches all of its seeds.
-    Found,
-    /// The host is new, and does not reach all of its seeds.
-    #[serde(other)]
-    Searching,
-}
-
-/// Result of the test of a host's tunnels. It is part of the host's record until the cluster has chosen the setting.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Trial {
-    /// The host waits until all hosts can take part.
-    Waiting,
-    /// The host cannot encrypt, or does not reach another one, for this reason.
-    Failed(String),
-    Passed,
-}
-
-/// A host's view of its cluster.
-#[derive(Clone, Debug)]
-pub(crate) struct View {
-    pub(crate) own: Bootstrap,
-    /// The host is new, and has a seed other than itself.
-    pub(crate) has_seeds: bool,
-    /// The progress of the other hosts that are up.
-    pub(crate) live: Vec<Bootstrap>,
-    /// The host knows other hosts that are not up.
-    pub(crate) has_absent_hosts: bool,
-    /// No first sync is in progress, and no live host is known to have a setting that this host lacks.
-    pub(crate) is_synced: bool,
-}
 
 /// The networks that were plain when a host turned encryption on. They stay plain.
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
@@ -72,32 +42,6 @@ pub(crate) struct Exemptions {
     /// because lists are compared by it.
     since_ms: u128,
     plain: BTreeSet<String>,
-}
-
-impl View {
-    /// Returns true if this host is new, and reaches only other hosts that do not have the tables either. Returns false
-    /// if it reaches no host.
-    pub(crate) fn is_among_new(&self) -> bool {
-        matches!(self.own, Bootstrap::Found | Bootstrap::Searching)
-            && !self.live.is_empty()
-            && !self.live.contains(&Bootstrap::Done)
-    }
-
-    /// Returns true if the host has the tables of its cluster.
-    pub(crate) fn has_tables(&self) -> bool {
-        let is_founding = |host: &Bootstrap| *host == Bootstrap::Found;
-        let is_complete = !self.has_absent_hosts;
-        self.is_synced
-            && match self.own {
-                _ if self.live.contains(&Bootstrap::Done) => true,
-                // The host may have missed a change while it was stopped. So it must reach another host, unless no host
-                // is absent.
-                Bootstrap::Done => is_complete || !self.live.is_empty(),
-                Bootstrap::Found if !self.has_seeds => is_complete,
-                Bootstrap::Found => is_complete && self.live.iter().all(is_founding),
-                Bootstrap::Lost | Bootstrap::Searching => false,
-            }
-    }
 }
 
 impl Exemptions {
@@ -119,40 +63,43 @@ impl Exemptions {
     }
 }
 
-fn short_id(network: &NetworkDefinition) -> String {
-    network.id().as_str()[..ID_DIGITS].to_owned()
+/// Returns true if a node encrypts every new network.
+#[must_use]
+pub fn encrypts_new_networks(node: &Node) -> bool {
+    let has = |key| entry(node.store(), key).is_some();
+    has(ENCRYPTED) || node.keyring().borrow().is_some() && !has(PLAIN)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::Bootstrap::{Done, Found, Lost, Searching};
-    use super::*;
+/// Returns true if new networks are plain only because they were so before an upgrade.
+#[must_use]
+pub fn is_plain_by_upgrade(node: &Node) -> bool {
+    let has = |key| entry(node.store(), key).is_some();
+    has(PLAIN) && !has(ENCRYPTED) && !has(CHOSEN)
+}
 
-    #[test]
-    fn tables_come_from_a_member_or_from_a_complete_group_of_founders() {
-        let cases: [(Bootstrap, &[Bootstrap], bool, bool); 10] = [
-            (Found, &[Found, Found], false, true),
-            (Found, &[Found], true, false),
-            (Found, &[Searching], false, false),
-            (Found, &[Lost], false, false),
-            (Searching, &[], false, false),
-            (Searching, &[Searching, Done], true, true),
-            (Lost, &[], false, false),
-            (Lost, &[Done], true, true),
-            (Done, &[], false, true),
-            (Done, &[], true, false),
-        ];
-        for (own, live, has_absent_hosts, expected) in cases {
-            let mut view = View {
-                own,
-                has_seeds: true,
-                live: live.to_vec(),
-                has_absent_hosts,
-                is_synced: true,
-            };
-            assert_eq!(view.has_tables(), expected, "{view:?}");
-            view.is_synced = false;
-            assert!(!view.has_tables(), "{view:?}");
-        }
+/// Keeps a cluster plain that was so with release 0.1.7 or earlier, in which a missing entry has meant "plain". `stored`
+/// is the record of this host from its last run.
+pub(crate) async fn keep_plain(node: &Node, stored: &HostRecord) -> Result<(), WriteError> {
+    let had_tables = stored.bootstrap.is_none_or(|it| it == Bootstrap::Done);
+    let was_plain = had_tables && !stored.encrypts_by_default && !stored.wants_encryption;
+    if was_plain && encrypts_new_networks(node) && entry(node.store(), ENCRYPTED).is_none() {
+        let entries = table(node, SECURITY).unsynced();
+        entries.put(PLAIN, &Vec::new()).await?;
     }
+    Ok(())
+}
+
+/// Returns the value of one of the three entries.
+pub(crate) fn entry(store: &Store, key: &str) -> Option<Vec<u8>> {
+    let mut found = None;
+    each_record(store, &table_name(SECURITY), key, |record, value| {
+        if record.key() == key {
+            found = Some(value.to_vec());
+        }
+    });
+    found
+}
+
+fn short_id(network: &NetworkDefinition) -> String {
+    network.id().as_str()[..ID_DIGITS].to_owned()
 }

@@ -272,11 +272,6 @@ impl Lives {
         found.map(|(id, _)| id.clone()).collect()
     }
 
-    pub(crate) fn records(&self) -> impl Iterator<Item = (&NodeId, &HostRecord)> {
-        let all = self.hosts.iter();
-        all.filter_map(|(id, (_, facts))| Some((id, facts.record.as_deref()?)))
-    }
-
     /// Returns this host's extra delay before a write. The delay grows with the number of members that have a lower id,
     /// so that not all hosts write the same entry.
     pub(crate) fn turn(&self) -> Duration {

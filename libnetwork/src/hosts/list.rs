@@ -19,7 +19,7 @@ use networkdb::internal::Epoch;
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use serde::{Deserialize, Serialize};
 
-use crate::hosts::encryption_default::{Bootstrap, Trial};
+use crate::hosts::bootstrap::Bootstrap;
 
 /// Version of a host without a current record.
 pub(crate) const UNKNOWN_VERSION: &str = "unknown";
@@ -61,16 +61,12 @@ pub(crate) struct HostRecord {
     /// The host's progress in joining its cluster. `None` in a record that release 0.1.2 has stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) bootstrap: Option<Bootstrap>,
-    /// True if the host's operator has turned encryption on, and the host has not yet written that to the cluster's
-    /// tables.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// True if release 0.1.7 or earlier was about to turn encryption on when it stored the record.
+    #[serde(default, skip_serializing)]
     pub(crate) wants_encryption: bool,
-    /// True if the host's tables say that new networks are encrypted.
+    /// False in a record of release 0.1.7 or earlier.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) encrypts: bool,
-    /// The test of the host's tunnels, until the cluster has chosen whether new networks are encrypted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) trial: Option<Trial>,
+    pub(crate) encrypts_by_default: bool,
     /// Downtime in seconds after which the other hosts remove this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) expires_after: Option<u64>,
@@ -168,8 +164,7 @@ impl HostRecord {
             underlay: None,
             bootstrap: None,
             wants_encryption: false,
-            encrypts: false,
-            trial: None,
+            encrypts_by_default: true,
             expires_after: None,
         }
     }

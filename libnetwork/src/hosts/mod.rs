@@ -8,11 +8,13 @@
 //! | `sites`, `peers` | the site number of this host, where it looks for others, and its WireGuard peers |
 //! | `underlay` | the physical networks, which subnets and MTUs have to fit |
 //! | `inventory` | the list of a host's containers, which others show while the host is down |
-//! | `encryption_default` | the rule by which a host knows that new networks are encrypted |
+//! | `bootstrap` | the rule by which a host knows that it has the tables of its cluster |
+//! | `encryption_default` | the setting that new networks are encrypted |
 //!
-//! `life`, `sites`, `peers` and `encryption_default` only decide. Their I/O is in `membership` and in the crate's
+//! `life`, `sites`, `peers` and `bootstrap` only decide. Their I/O is in `membership` and in the crate's
 //! `store`.
 
+pub(crate) mod bootstrap;
 pub(crate) mod encryption_default;
 pub mod inventory;
 pub mod life;

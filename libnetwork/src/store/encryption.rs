@@ -10,106 +10,63 @@ use tracing::{debug, warn};
 
 use super::commands::await_creation;
 use super::{EncryptionError, NetworkStore, SECURITY, each_record, network_in, table, table_name};
-use crate::hosts::encryption_default::Exemptions;
-use crate::hosts::membership::bootstrap::{
-    CHOSEN, DEFAULT, encrypts_new_networks, is_chosen, setting,
-};
+use crate::hosts::encryption_default::{CHOSEN, ENCRYPTED, Exemptions, PLAIN, entry};
 use crate::model::networks::NetworkDefinition;
+use crate::model::tables::delete;
 
 /// Value of the entry that turns encryption on for new networks.
 ///
-/// Release 0.1.2 has stored an empty value, without the lists of [`Exemptions`]. The lists are therefore
-/// valid only if the entry has this value.
+/// The lists of [`Exemptions`] are valid only if the entry has this value. A host that lacks the tables cannot list the plain
+/// networks, and writes an empty one.
 const HAS_LISTS: &[u8] = b"listed";
 
 /// Start of the keys of the lists of [`Exemptions`]. The tag of the node follows.
 const LISTS: &str = "plain/";
 
 impl NetworkStore {
-    /// Returns whether new networks are encrypted, or `None` if this host does not know. Waits up to 5 s for the tables of live hosts.
-    pub(super) async fn await_encryption_default(&self) -> Result<Option<bool>, EncryptionError> {
-        self.membership.attach().await?;
-        let can_encrypt = self.node.keyring().borrow().is_some();
-        let is_known = encrypts_new_networks(&self.node)
-            || !can_encrypt
-            || self.membership.await_tables().await?;
-        let is_due = self.membership.first_sync().is_encryption_due();
-        let is_on = is_due || encrypts_new_networks(&self.node);
-        Ok((is_known || is_on).then_some(is_on))
-    }
-
-    /// Refuses unless the cluster can have encrypted networks.
-    pub(super) async fn require_encryption(&self) -> Result<(), EncryptionError> {
-        self.log.require_gossip_key()?;
-        Ok(self.membership.require_fit().await??)
-    }
-
     /// Implements [`Definitions::encrypt_new_networks`](super::Definitions::encrypt_new_networks).
     pub(super) async fn set_encryption_default(&self, is_on: bool) -> Result<(), EncryptionError> {
         self.membership.attach().await?;
-        self.membership.await_tables().await?;
-        let is_set = setting(self.node.store()).is_some();
-        if is_on && !is_set {
-            self.require_encryption().await?;
-        } else if !is_on && is_set {
-            table(&self.node, SECURITY)
-                .unsynced()
-                .delete(DEFAULT)
-                .await?;
+        let has_tables = self.membership.await_tables().await?;
+        let entries = table(&self.node, SECURITY).unsynced();
+        let has = |key| entry(self.node.store(), key).is_some();
+        if is_on {
+            self.log.require_gossip_key()?;
+            if !has(ENCRYPTED) {
+                self.turn_encryption_on(has_tables).await?;
+            }
+            delete(&entries, PLAIN).await?;
+        } else {
+            for key in [CHOSEN, PLAIN].into_iter().filter(|it| !has(it)) {
+                entries.put(key, &Vec::new()).await?;
+            }
+            delete(&entries, ENCRYPTED).await?;
             self.delete_lists().await?;
-        }
-        self.membership.first_sync().choose_encryption(is_on);
-        self.write_setting().await?;
-        if !is_on {
-            self.note_choice().await?;
+            self.membership.first_sync().go_on();
         }
         let status = self.node.status().await?;
         self.membership.publish_host(&status).await?;
         Ok(self.node.flush_to_disk().await?)
     }
 
-    /// Stores that the setting has been chosen, so that the agents leave it as it is.
-    pub(super) async fn note_choice(&self) -> Result<(), WriteError> {
-        if !is_chosen(self.node.store()) {
-            let entries = table(&self.node, SECURITY).unsynced();
-            entries.put(CHOSEN, &Vec::new()).await?;
+    async fn turn_encryption_on(&self, has_tables: bool) -> Result<(), WriteError> {
+        let entries = table(&self.node, SECURITY).unsynced();
+        if !has_tables {
+            return entries.put(ENCRYPTED, &Vec::new()).await.map(drop);
         }
-        Ok(())
-    }
-
-    /// Writes the entry that turns encryption on for new networks, if the operator has requested that. Does nothing
-    /// until this host has the tables of its cluster.
-    pub(super) async fn write_setting(&self) -> Result<(), EncryptionError> {
-        if !self.membership.first_sync().is_encryption_due() {
-            return Ok(());
-        }
-        if setting(self.node.store()).is_none() {
-            self.require_encryption().await?;
-        }
-        // Check again: during the wait above, another host's entry may have arrived with an earlier list.
-        if setting(self.node.store()).is_none() {
-            self.delete_lists().await?;
-            let list = Exemptions::new(self.known().iter(), self.node.unix_time());
-            let list = serde_json::to_vec(&list).expect("a number and texts are JSON");
-            let entries = table(&self.node, SECURITY).unsynced();
-            let key = format!("{LISTS}{}", self.node.id().tag());
-            entries.put(&key, &list).await?;
-            entries.put(DEFAULT, &HAS_LISTS.to_vec()).await?;
-        }
-        self.membership.first_sync().note_encryption_stored();
-        Ok(())
+        self.delete_lists().await?;
+        let list = Exemptions::new(self.known().iter(), self.node.unix_time());
+        let list = serde_json::to_vec(&list).expect("a number and texts are JSON");
+        let key = format!("{LISTS}{}", self.node.id().tag());
+        entries.put(&key, &list).await?;
+        entries.put(ENCRYPTED, &HAS_LISTS.to_vec()).await.map(drop)
     }
 
     async fn delete_lists(&self) -> Result<(), WriteError> {
         let entries = table(&self.node, SECURITY).unsynced();
         let keys: Vec<_> = entries.iter().map(|entry| entry.key).collect();
         for key in keys.iter().filter(|key| key.as_str().starts_with(LISTS)) {
-            match entries.delete(key.as_str()).await {
-                // A missing entry is no error, because a request and the background task can write the setting at the
-                // same time.
-                Ok(_) | Err(WriteError::Missing { .. }) => {}
-                Err(error) => return Err(error),
-            }
+            delete(&entries, key.as_str()).await?;
         }
         Ok(())
     }
@@ -185,12 +142,12 @@ impl NetworkStore {
 /// proposed by a host that has just returned and does not know the setting yet.
 pub(super) fn objection(store: &Store, new: &NetworkDefinition) -> Option<String> {
     let text = "all new networks of this cluster are encrypted, and this one is not";
-    (!new.options.encrypted && setting(store).is_some()).then(|| text.to_owned())
+    (!new.options.encrypted && entry(store, ENCRYPTED).is_some()).then(|| text.to_owned())
 }
 
 /// Returns the networks that may stay plain. Returns `None` if the setting is off, or if the list is not known.
 fn exemptions(store: &Store) -> Option<Exemptions> {
-    setting(store).filter(|value| value == HAS_LISTS)?;
+    entry(store, ENCRYPTED).filter(|value| value == HAS_LISTS)?;
     let mut lists = Vec::new();
     each_record(store, &table_name(SECURITY), LISTS, |_, value| {
         lists.extend(serde_json::from_slice::<Exemptions>(value));

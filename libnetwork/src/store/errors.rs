@@ -126,12 +126,6 @@ pub enum EncryptionError {
         "encryption needs a gossip key, or anyone could pose as a host: start the agents with --key-file"
     )]
     NoGossipKey,
-    /// This host lacks the tables of its cluster, and so does not know whether a new network may be plain.
-    #[error(
-        "this host does not know whether its cluster encrypts new networks, because it has not reached another host since it started. \
-         Wait until it has, or choose on this host: networkdb up --encrypted, or --encrypted=false"
-    )]
-    Unknown,
     /// A host leaves too little room for the packets of a network.
     #[error("with encryption host {host} allows an MTU of {mtu}, and network {name} needs {min}")]
     Mtu {

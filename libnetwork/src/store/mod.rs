@@ -18,8 +18,7 @@
 //!
 //! The agent, the simulators and the tests all read and write definitions through `NetworkStore` and `ServiceStore`.
 //! `commands` refuses encryption and isolation unless every host is known to support them. `keeping` keeps this host in
-//! the networks with lasting entries of users. `stranded` finds the services whose hosts are all down, and `trial`
-//! turns encryption on in a cluster that has not chosen.
+//! the networks with lasting entries of users. `stranded` finds the services whose hosts are all down.
 //!
 //! Tests: `simulate-containers`.
 
@@ -42,7 +41,6 @@ mod service_index;
 mod service_records;
 mod services;
 mod stranded;
-mod trial;
 mod upkeep;
 mod vips;
 
@@ -80,7 +78,7 @@ use crate::fault::{Fault, Registry};
 use crate::hosts::list::Hosts;
 use crate::hosts::membership::Membership;
 #[doc(inline)]
-pub use crate::hosts::membership::bootstrap::encrypts_new_networks;
+pub use crate::hosts::encryption_default::{encrypts_new_networks, is_plain_by_upgrade};
 #[doc(inline)]
 pub(crate) use crate::hosts::membership::records::hosts;
 pub use crate::model::addresses::defaults::RemovedNetwork;
@@ -302,15 +300,9 @@ impl Definitions {
             .author()
     }
 
-    /// Returns whether new networks are encrypted, or `None` if this host does not know. Waits up to 5 s for the tables of live hosts.
-    pub async fn await_encryption_default(&self) -> Result<Option<bool>, EncryptionError> {
-        self.network_store.await_encryption_default().await
-    }
-
     /// Selects whether every new network of the cluster is encrypted. Existing ones stay as they are.
     ///
-    /// If this host does not have the tables of its cluster yet, it stores `true` locally and publishes the setting
-    /// once it has the tables. In that state, `false` applies only until the host learns the cluster's setting.
+    /// A host that lacks the tables of its cluster then goes on without them.
     pub async fn encrypt_new_networks(&self, is_on: bool) -> Result<(), EncryptionError> {
         self.network_store.set_encryption_default(is_on).await
     }

@@ -16,10 +16,10 @@ use tracing::warn;
 use super::changes::{ChangeLog, Held, Stored as _};
 use super::commands::{Checked, Proposal, Run};
 use super::leases::leases_in;
-use super::{ChangeError, CreateError, Created, EncryptionError, Undefined, check_network};
+use super::{ChangeError, CreateError, Created, Undefined, check_network};
 use crate::hosts::list::Hosts;
 use crate::hosts::membership::Membership;
-use crate::hosts::membership::bootstrap::encrypts_new_networks;
+use crate::hosts::encryption_default::encrypts_new_networks;
 use crate::model::addresses::defaults::RemovedNetwork;
 use crate::model::changes::{Change, Mergeable as _};
 use crate::model::locks::Locks;
@@ -71,8 +71,8 @@ impl NetworkStore {
 
     /// Creates a network, or returns the [existing](NetworkDraft::existing) one. All live hosts know it when this returns.
     ///
-    /// The network is encrypted if the cluster demands that. The call fails if this host does not know the cluster's
-    /// setting. If the draft is for swarm, an existing network is made available to swarm too.
+    /// The network is encrypted if the cluster demands that. If the draft is for swarm, an existing network is made
+    /// available to swarm too.
     pub async fn create(
         &self,
         draft: &NetworkDraft,
@@ -93,7 +93,7 @@ impl NetworkStore {
             // The network exists, so this value matters only if another host removes the network right now and this
             // call creates it again.
             Some(existing) => options.encrypted || existing.options.encrypted,
-            None => self.encrypts(options.encrypted).await?,
+            None => options.encrypted || self.await_encryption_default().await?,
         };
         if draft.is_strict {
             options.check(draft.definition.subnets)?;
@@ -119,20 +119,17 @@ impl NetworkStore {
         &self,
         mut network: NetworkDefinition,
     ) -> Result<(), CreateError> {
-        let encrypts = self.encrypts(network.options.encrypted).await;
-        network.options.encrypted = matches!(encrypts, Ok(true));
+        network.options.encrypted |= self.await_encryption_default().await?;
         let gains = check_network(None, &network, &Networks::default(), &Hosts::default())?;
-        self.log.require(gains).await?;
-        Ok(encrypts.map(drop)?)
+        Ok(self.log.require(gains).await?)
     }
 
-    /// Returns true if a new network is encrypted. Fails if that depends on a default which this host does not know.
-    async fn encrypts(&self, is_requested: bool) -> Result<bool, EncryptionError> {
-        let default = match is_requested {
-            true => Some(true),
-            false => self.await_encryption_default().await?,
-        };
-        default.ok_or(EncryptionError::Unknown)
+    /// Returns true if new networks are encrypted. A new host first waits up to 5 s for the tables of live hosts.
+    pub async fn await_encryption_default(&self) -> Result<bool, Closed> {
+        if self.membership.first_sync().is_new() {
+            self.membership.await_tables().await?;
+        }
+        Ok(encrypts_new_networks(&self.node))
     }
 
     /// Writes the record of a new network and its first change, unless the network exists. `asked` is the protection

@@ -74,8 +74,6 @@ pub(super) async fn run(all: &Definitions) {
             Err(NetworkError::Closed) => return,
             Err(_) => continue,
         }
-        let encrypted = networks.write_setting().await;
-        report(&all.faults, "turn encryption on", &encrypted);
         let digests = [NETWORKS, SERVICES, SECURITY].map(|it| log.digest_of(it));
         if defined.replace(digests) != Some(digests) || !plain.is_empty() || !resumed.is_empty() {
             changed_at = check;

@@ -30,11 +30,6 @@ pub(super) async fn set_up(
     };
     let request = new_networks.map_or_else(Encryption::get, Encryption::put);
     let state = match daemon::call(&client, &request).await {
-        Err(ClientError::Refused(problem)) if request::encryption_mark(&home.config()).exists() => {
-            bail!(
-                "--encrypted: {problem}. The agent keeps trying, and creates no plain network; to allow unencrypted networks, use `networkdb up --encrypted=false`"
-            )
-        }
         Err(ClientError::Refused(problem)) => bail!("--encrypted: {problem}"),
         state => state?,
     };
@@ -58,7 +53,6 @@ pub(super) async fn set_up(
     };
     let is_inner = super::contacts(home).await?.inner_address;
     lines.push(match (state.new_networks, is_public(ip)) {
-        _ if state.unknown => "Until it reaches another host, this host does not know whether the cluster encrypts, and creates no plain network.".to_owned(),
         (true, _) => "Traffic of new networks between hosts is encrypted.".to_owned(),
         (false, _) if is_inner => "It can use only encrypted networks. To encrypt all new ones, run: networkdb up --encrypted".to_owned(),
         (false, false) => format!("{subject} between hosts is not encrypted."),
@@ -78,8 +72,7 @@ pub(super) async fn set_up(
         ));
     }
     describe_device(&state, is_inner, lines);
-    Ok(before
-        .is_some_and(|it| (it.new_networks, it.unknown) != (state.new_networks, state.unknown)))
+    Ok(before.is_some_and(|it| it.new_networks != state.new_networks))
 }
 
 fn describe_device(state: &Encryption, is_inner: bool, lines: &mut Vec<String>) {

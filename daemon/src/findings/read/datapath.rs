@@ -48,7 +48,6 @@ impl Inspector {
         let path = &source.path;
         let facts = &mut self.facts;
         facts.pid = std::process::id();
-        facts.expects_encryption = source.expects_encryption;
         facts.port = source.port;
         facts.wireguard_port = source.wireguard_port;
         facts.wireguard = source.wireguard.state();

@@ -380,11 +380,9 @@ impl Reader {
         let reports = path.iter().flat_map(|it| &it.networks);
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
-        let encrypts = self.membership.first_sync().is_encryption_due()
-            || self.membership.encrypts_new_networks();
         let walk = move || {
             (
-                tables::walk(&db, (&members, &hosts), &running, encrypts),
+                tables::walk(&db, (&members, &hosts), &running),
                 hosts,
             )
         };
@@ -393,11 +391,6 @@ impl Reader {
             false => walk(),
         };
         self.walked = walked;
-        // A new host whose firewall blocks gossip cannot learn from the members that the cluster encrypts. The findings
-        // must still advise it to open the WireGuard port instead of the VXLAN port. So infer encryption from the
-        // host's own settings.
-        self.tables.is_all_encrypted |=
-            self.membership.first_sync().is_new() && path.is_some_and(|it| it.expects_encryption);
         let turn = Turn::among(self.walked.1.len(), self.tables.causes.is_empty());
         self.walk_due = Some(SLOW_CHECK.next(turn.with_cost(stopwatch.cost())));
     }

@@ -61,7 +61,6 @@ pub(in crate::findings) fn walk(
     db: &Node,
     (members, hosts): (&[MemberStatus], &Hosts),
     running: &BTreeSet<String>,
-    encrypts_new_networks: bool,
 ) -> TableFacts {
     let mut facts = TableFacts::default();
     let networks = store::known_networks(db);
@@ -90,8 +89,12 @@ pub(in crate::findings) fn walk(
     facts.has_services |= services.iter().any(|it| !it.ports.is_empty());
     facts.stranded = store::stranded_services(db, hosts, &services);
     outdated_hosts(hosts, &mut facts.causes);
-    let is_used = networks.iter().any(|it| it.options.encrypted) || encrypts_new_networks;
+    let is_used = networks.iter().any(|it| it.options.encrypted) || store::encrypts_new_networks(db);
     facts.is_all_encrypted = is_used && networks.iter().all(|it| it.options.encrypted);
+    if store::is_plain_by_upgrade(db) {
+        let note = codes::new_networks_plain();
+        facts.causes.push(Cause::new("plain", note));
+    }
     isolation::of_definitions(&networks, &mut facts.causes);
     facts.revoked = Revocations::read(db);
     facts.underlay = underlay::find(&networks, hosts, &mut facts.causes);

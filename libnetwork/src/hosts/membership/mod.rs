@@ -54,7 +54,7 @@
 //! 6. B's data path replaces the rows for A's containers. It follows their records, not the map.
 
 pub mod address;
-pub(crate) mod bootstrap;
+mod bootstrap;
 mod decoded;
 mod device;
 pub(crate) mod drain;
@@ -87,6 +87,7 @@ use overlay_sync::driver::BrokenTunnels;
 use overlay_sync::pace::Pace;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tracing::warn;
 
 use self::address::AddressHandle;
 pub use self::bootstrap::FirstSync;
@@ -103,6 +104,7 @@ use self::removal::Reception;
 use self::task::Task;
 pub use self::token::TokenAddresses;
 use crate::fault::Registry;
+use crate::hosts::encryption_default::keep_plain;
 use crate::hosts::life::Lives;
 use crate::hosts::list::Underlay;
 use crate::hosts::sites::Site;
@@ -172,6 +174,12 @@ impl Membership {
         networks: Decoded,
         faults: Registry,
     ) -> Result<Self, Closed> {
+        let stored = DecodedHosts::default().records(node).remove(node.id());
+        if let Some(stored) = &stored
+            && let Err(error) = keep_plain(node, stored).await
+        {
+            warn!(%error, "new networks are encrypted from now on, because the setting cannot be stored");
+        }
         let empty = HostMap {
             me: node.id().clone(),
             entries: BTreeMap::new(),
@@ -209,7 +217,7 @@ impl Membership {
 
             has_synced: AtomicBool::default(),
             is_started: AtomicBool::default(),
-            first_sync: FirstSync::new(node, &wake),
+            first_sync: FirstSync::new(node, stored.as_deref(), &wake),
             awaited: Mutex::default(),
             life: LifeWriter {
                 node: node.clone(),

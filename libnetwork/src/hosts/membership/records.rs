@@ -10,8 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::decoded::DecodedHosts;
-use super::{Membership, bootstrap, life};
-use crate::hosts::encryption_default::Bootstrap;
+use super::{Membership, life};
 use crate::hosts::list::{Host, HostRecord, Hosts, UnfitHosts};
 use crate::model::tables::cluster;
 
@@ -89,12 +88,7 @@ impl Membership {
         );
         record.underlay.clone_from(&settings.underlay);
         record.expires_after = settings.expiry.map(|it| it.as_secs());
-        let known = self.0.first_sync.known.lock();
-        record.bootstrap = Some(known.bootstrap);
-        record.wants_encryption = known.wants_encryption;
-        record.trial.clone_from(&known.trial);
-        record.encrypts =
-            known.bootstrap == Bootstrap::Done && bootstrap::setting(self.0.node.store()).is_some();
+        record.bootstrap = Some(self.0.first_sync.known.lock().bootstrap);
         let stored = records(&self.0.node).get(&key(me)).ok().flatten();
         stored
             .is_none_or(|it| it.value != encode(&record) || it.owner != *me)
@@ -106,11 +100,8 @@ impl Membership {
         let Some(record) = self.outdated_record(status) else {
             return Ok(());
         };
-        let records = match record.wants_encryption {
-            true => records(&self.0.node),
-            false => records(&self.0.node).unsynced(),
-        };
-        records
+        records(&self.0.node)
+            .unsynced()
             .put(&key(self.0.node.id()), &encode(&record))
             .await
             .map(drop)

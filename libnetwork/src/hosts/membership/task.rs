@@ -30,7 +30,7 @@ use super::plan::{
     DeviceFacts, Facts, Joining, KeyState, Outcome, Plan, Planner, Standing, Step, caller_faults,
     gossip_mtu, nat, plan_device,
 };
-use super::{Membership, PERIOD, bootstrap, records};
+use super::{Membership, PERIOD, records};
 use crate::fault::{Coded, Subject, codes};
 use crate::model::networks::Networks;
 use crate::model::tables::{NETWORKS, SECURITY, cluster, table, table_name};
@@ -267,14 +267,9 @@ impl Task {
             .update_map(Precision::Smoothed, status.uptime)
             .await?;
         membership.bar_removed(&map, status.uptime);
-        let encrypts = match &self.configured {
-            Some(it) if Arc::ptr_eq(&it.map, &map) && it.encrypts => true,
-            Some(_) | None => {
-                let is_encrypted = || self.networks.iter().any(|it| it.options.encrypted);
-                membership.device().is_some()
-                    && (is_encrypted() || bootstrap::encrypts_among(db, map.lives().records()))
-            }
-        };
+        let is_encrypted = || self.networks.iter().any(|it| it.options.encrypted);
+        let encrypts = membership.device().is_some()
+            && (is_encrypted() || membership.expects_encrypted_networks());
         let plan = self.plan(&map, &status, has_site, encrypts);
         membership.0.settings.lock().is_choosing_address =
             self.planner.joining.is_choosing_address();

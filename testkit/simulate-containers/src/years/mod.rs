@@ -238,9 +238,6 @@ impl World {
         let file = File::new(ring, Stored::default());
         self.add_machine(&first, None, file, Settings::default())
             .await?;
-        let definitions = self.machines[&first].agent.definitions.clone();
-        let encrypted = definitions.encrypt_new_networks(true).await;
-        encrypted.map_err(|it| it.to_string())?;
         self.create_first_network(&first).await?;
         // The others may meet each other before they meet the first one.
         if self.rng.random_bool(0.3) {

@@ -87,7 +87,6 @@ impl findings::Machine for Probes {
     async fn read_data_path(&mut self, _: usize, _: bool) -> Option<DataPathFacts> {
         let mut facts = DataPathFacts::default();
         (facts.port, facts.wireguard_port) = (4_789, WIREGUARD_PORT);
-        facts.expects_encryption = true;
         facts.wireguard = self.device.state(self.db.unix_time());
         let is_defined = self.definitions.network_store.known().find(APP).is_some();
         if let Some(mut report) = self.report.clone().filter(|_| is_defined) {

@@ -103,12 +103,8 @@ impl World {
             .await?;
         if has_key_file && place == FIRST {
             // The command is that which has founded the cluster.
-            let encrypted = self.machines[place]
-                .agent
-                .definitions
-                .encrypt_new_networks(true)
-                .await;
-            encrypted.map_err(|it| it.to_string())?;
+            let membership = &self.machines[place].agent.definitions.membership;
+            membership.first_sync().note_prepared();
         }
         Ok(())
     }
