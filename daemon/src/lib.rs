@@ -50,7 +50,6 @@ pub mod text;
 use std::pin::pin;
 use std::time::Duration;
 
-use diagnostic::api::Problem;
 use diagnostic::{Call, Client, ClientError};
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
@@ -73,12 +72,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Sends a request. Repeats it while the agent restarts or has just started, and while a member is too slow to reply.
 pub async fn call<T: DeserializeOwned>(client: &Client, call: &Call<T>) -> Result<T, ClientError> {
     let is_passing = |error: &ClientError| {
-        let is_refused_for_now = |it: &Problem| {
-            it.is_starting()
-                || it.code() == "no-consent" && it.to_string().contains("no reply from")
-        };
-        client.is_restart(error)
-            || matches!(error, ClientError::Refused(it) if is_refused_for_now(it))
+        client.is_restart(error) || matches!(error, ClientError::Refused(it) if it.is_passing())
     };
     let mut deadline = pin!(sleep(RETRY_MAX));
     loop {
@@ -123,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers one request with each reply: `None` hangs up, and an empty text is a success.
+    /// Answers one request with each reply: `None` hangs up, an empty text is a success, and another one is `retry` of a problem.
     async fn serve(listener: UnixListener, replies: &[Option<&str>]) {
         for reply in replies {
             let mut stream = listener.accept().await.unwrap().0;
@@ -136,7 +130,9 @@ mod tests {
                 Some("") => (200, "7".to_owned()),
                 Some(it) => (
                     503,
-                    format!(r#"{{"type":"urn:networkdb:problem:no-consent","detail":"{it}"}}"#),
+                    format!(
+                        r#"{{"type":"urn:networkdb:problem:no-consent","detail":"a","retry":{it}}}"#
+                    ),
                 ),
             };
             let head = format!("content-length: {}\r\nconnection: close", body.len());
@@ -152,10 +148,10 @@ mod tests {
 
     #[tokio::test]
     async fn request_is_repeated_only_for_a_slow_member_or_an_announced_restart() {
-        let slow = Some("no reply from host2");
+        let slow = Some("true");
         for (replies, restarts, passes) in [
             ([slow, slow], false, true),
-            ([slow, Some("host2 has refused it")], false, false),
+            ([slow, Some("false")], false, false),
             ([None, None], true, true),
             ([slow, None], false, false),
         ] {

@@ -13,7 +13,8 @@
  * @typedef {{ name: string, network: string, vip?: string, ports: string[] }} ServiceJson
  * @typedef {{ name: string, node: string, network: string, addresses: string[], aliases: string[], ports: string[], identity?: string, admits?: string[],
  *   services?: { name: string, health?: string, reason?: string }[], health?: string, engine?: string }} ContainerJson
- * @typedef {{ kind: string, text: string, value?: string, remedy: string, steps?: StepJson[], nodes: string[] }} FindingJson
+ * @typedef {{ kind: string, code: string, text: string, value?: string, remedy: string, steps?: StepJson[], about?: string,
+ *   nodes: string[] }} FindingJson
  * @typedef {{ text: string, summary?: string, steps?: StepJson[], nodes?: string[] }} NoteJson
  * @typedef {{ node: string, hosts: HostJson[], networks: NetworkJson[], services: ServiceJson[], containers: ContainerJson[],
  *   crashing?: ContainerJson[], stopped?: ContainerJson[], findings: FindingJson[], notes?: NoteJson[] }} ClusterJson

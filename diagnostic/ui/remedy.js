@@ -11,11 +11,10 @@ const CONFIRMATION_MS = 3000;
 /**
  * Describes a remedy.
  * @param {{ steps?: StepJson[] }} json
- * @param {(text: string) => string} [reword] Changes the words of a step, but not its command.
  */
-export const remedy = ({ steps = [] }, reword = (it) => it) =>
+export const remedy = ({ steps = [] }) =>
   view("ol", { class: "steps" }, steps.map((step) => view("li", {},
-    view("span", {}, reword(words(step))),
+    view("span", {}, words(step)),
     step.command !== undefined && view("span", { class: "paste" },
       view("code", { class: "command" }, step.sudo_command ?? step.command),
       view("button", { type: "button", "data-copy": true, "aria-label": "Copy the command" }, "Copy")))));

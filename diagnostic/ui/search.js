@@ -48,7 +48,7 @@ export function search(cluster, query) {
     tunnels: cluster.tunnels.filter((it) => [it.from, it.to].some((host) => direct.has(host))
       || (shown.has(it.from) && shown.has(it.to)) || it.networks.some((network) => direct.has(network))),
     findings: cluster.findings.filter((it) => match([it.json.kind, it.json.text, it.json.value], text) !== NONE
-      || it.hosts.some((host) => direct.has(host))),
+      || it.hosts.some((host) => direct.has(host)) || cluster.hosts.some((host) => host.json.node === it.json.about && shown.has(host))),
     notes: cluster.notes.filter((it) => match([it.json.text], text) !== NONE || it.hosts.some((host) => direct.has(host))),
     items: cluster.items,
   };

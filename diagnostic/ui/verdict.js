@@ -64,16 +64,16 @@ export function findings(scene, cluster) {
  * @param {Finding} finding
  */
 export const findingRow = (scene, { json, hosts }) =>
-  // The value and the time at the end of the text change while a finding lasts, so they are no part of the key.
-  view("li", { key: `${json.kind} ${json.text.split(" (down for ")[0]}` },
-    summary(scene, json.kind, json.value === undefined ? json.text : `${json.text} ${json.value}`, hosts), remedy(json, (it) => withReporter(it, hosts)));
+  // The text about an outage has its duration, so it is no part of the key.
+  view("li", { key: [json.code, json.about, json.nodes, ["alone", "down"].includes(json.kind) || json.text].join(" ") },
+    summary(scene, json.kind, json.value === undefined ? json.text : `${json.text} ${json.value}`, hosts), remedy(json));
 
 /**
  * @param {Scene} scene
  * @param {Note} note
  */
 const noteRow = (scene, { json, hosts }) =>
-  view("li", { key: json.text }, summary(scene, "note", json.summary ?? json.text, hosts), json.steps !== undefined && remedy(json, (it) => withReporter(it, hosts)));
+  view("li", { key: json.text }, summary(scene, "note", json.summary ?? json.text, hosts), json.steps !== undefined && remedy(json));
 
 /**
  * @param {Scene} scene
@@ -83,17 +83,5 @@ const noteRow = (scene, { json, hosts }) =>
  */
 const summary = (scene, kind, text, hosts) =>
   view("p", {},
-    view("strong", {}, kind), " ", view("bdi", {}, withReporter(text, hosts)), " ",
+    view("strong", {}, kind), " ", view("bdi", {}, text), " ",
     hosts.length > 0 && view("span", { class: "note" }, "Reported by ", enumerate(hosts, REPORTERS_SHOWN, (it) => link(scene, it))));
-
-/**
- * Replaces the words "this host" outside of quotes. A host means itself by them, but on the page they mean the host that serves it.
- * @param {string} text
- * @param {Host[]} hosts The hosts that report the text.
- */
-function withReporter(text, hosts) {
-  if (hosts.length === 1 && hosts[0].isLocal) return text;
-  const name = hosts.length === 1 ? JSON.stringify(hosts[0].name) : "each reporting host";
-  // In `this host, "a", has left` the name follows already.
-  return text.replace(/"(?:[^"\\]|\\.)*"|\b[Tt]his host\b(?:, "(?:[^"\\]|\\.)*",)?/g, (it) => (it.startsWith('"') ? it : name));
-}

@@ -79,21 +79,6 @@ test("an error of the node is shown, and the last events stay", async (t) => {
   await untilTexts(page, "#timeline-count", ["7 events"]);
 });
 
-test('"this host" means only the host that serves the page', async (t) => {
-  const finding = (text, ...hosts) => ({ kind: "port", text, steps: [{ situation: "if this host is meant", action: "open it" }], nodes: hosts.map(idOf) });
-  const findings = [
-    finding("the firewall of this host is closed", "host1"),
-    finding('this host, "host2", drops "this host"', "host2"),
-    finding("the disk of this host is full", "host1", "host3"),
-  ];
-  const { page } = await open(t, { ...small(), findings });
-  await untilTexts(page, ".problems bdi", ["the firewall of this host is closed", '"host2" drops "this host"', "the disk of each reporting host is full"]);
-  await untilTexts(page, ".steps li", ["If this host is meant, open it.", 'If "host2" is meant, open it.', "If each reporting host is meant, open it."]);
-  await page.locator(".host .head", { hasText: "host3" }).click();
-  await untilShown(page, "#details", "the disk of");
-  assert.doesNotMatch(await page.locator("#details").textContent(), /this host/i);
-});
-
 const hoursAgo = (hours) => NOW - hours * 3_600_000;
 const ofHost = (hours, kind, host, text, more) => ({ time_ms: hoursAgo(hours), kind, subject: host, node: idOf(host), host, text, witnesses: 1, ...more });
 const allUp = (events, ongoing = []) => ({ now_ms: NOW, hosts: bare(2).hosts, events, ongoing });

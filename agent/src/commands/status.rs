@@ -10,7 +10,7 @@ use base::tasks::now;
 use daemon::api::cluster::{Cluster, HostState};
 use daemon::api::{CodedStatus, Finding, Note, RemedyStep};
 use daemon::process::print_line;
-use daemon::process::sudo::for_reader;
+use daemon::process::sudo::needs_sudo;
 use daemon::text::directory;
 use diagnostic::Client;
 use libnetwork::fault::{foreign, phrase};
@@ -110,7 +110,7 @@ fn lines(status: &CodedStatus) -> Vec<String> {
 fn finding(start: &str, found: &Finding, steps: &[RemedyStep]) -> Vec<String> {
     let value = found.value.as_ref().map(|it| format!(" {it}"));
     let head = format!("{start}{}: {}", found.kind, phrase(&found.text));
-    with_remedy(head + &value.unwrap_or_default(), &found.remedy, steps)
+    with_remedy(head + &value.unwrap_or_default(), steps)
 }
 
 /// Formats a note like a finding, and names its hosts unless this host is among them.
@@ -123,12 +123,7 @@ fn note(note: &Note, me: &str, more: &str) -> Vec<String> {
             named(&note.nodes, |it| directory.host(it).to_owned())
         ),
     };
-    let rest = note.text.strip_prefix(&note.summary).unwrap_or_default();
-    with_remedy(
-        start + &phrase(&note.summary) + more,
-        rest.trim_start_matches("; "),
-        &note.steps,
-    )
+    with_remedy(start + &phrase(&note.summary) + more, &note.steps)
 }
 
 /// Formats the notes. Of many with one code, the first stands for all.
@@ -147,10 +142,13 @@ fn notes(all: &[Note], me: &str) -> Vec<String> {
     lines.collect()
 }
 
-fn with_remedy(head: String, remedy: &str, steps: &[RemedyStep]) -> Vec<String> {
-    match remedy::is_read() && !steps.is_empty() {
+fn with_remedy(head: String, steps: &[RemedyStep]) -> Vec<String> {
+    match remedy::is_read() {
         true => [vec![head], remedy::lines(steps)].concat(),
-        false => vec![format!("{head}; {}", for_reader(remedy))],
+        false => vec![format!(
+            "{head}; {}",
+            RemedyStep::in_one_line(steps, needs_sudo())
+        )],
     }
 }
 

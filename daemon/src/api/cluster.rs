@@ -334,7 +334,7 @@ pub enum Health {
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 #[non_exhaustive]
 pub struct ClusterFinding {
-    /// The finding, as worded by the first host that reports it.
+    /// The finding. In it, "this host" is the one that has asked.
     #[serde(flatten)]
     pub finding: Finding,
     /// The code of the cause, such as `agent-stopped`.
@@ -342,6 +342,10 @@ pub struct ClusterFinding {
     /// The steps of the remedy, the most likely fix first. A step that must run on a particular host names that host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<RemedyStep>,
+    /// The id of the node that the finding is about, if it is about one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub about: Option<String>,
     /// The ids of the nodes that report the finding.
     pub nodes: Vec<String>,
 }

@@ -4,6 +4,8 @@ use diagnostic::Call;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::text::message::Message;
+
 /// The events of the whole cluster. All times are Unix times in milliseconds, by the clock of the node that has asked.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
 #[non_exhaustive]
@@ -77,7 +79,14 @@ pub struct Event {
     #[schema(required = false, nullable = false)]
     pub removed_host: Option<String>,
     /// One line that continues the name of the host. Foreign texts are quoted, and control characters are escaped.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(required = true)]
     pub text: String,
+    /// The code and the arguments from which the text is written. Only agents exchange and store it.
+    #[serde(default, skip_serializing_if = "Message::is_missing")]
+    #[schema(ignore, value_type = Object)]
+    #[doc(hidden)]
+    pub message: Message,
     /// The code of a finding.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]

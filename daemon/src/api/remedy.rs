@@ -1,6 +1,6 @@
 //! The steps of the remedy of a finding or a note.
 
-use libnetwork::fault::remedy::Step;
+use libnetwork::fault::remedy::{Step, in_one_line};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -32,13 +32,25 @@ impl RemedyStep {
     /// Returns the text of the step without its command.
     #[must_use]
     pub fn words(&self) -> String {
-        let step = Step::<&str> {
-            situation: &self.situation,
-            host: &self.host,
-            action: &self.action,
-            command: &self.command,
+        self.step(false).words()
+    }
+
+    /// Writes steps in one line, with the commands for a user with sudo or for root.
+    #[must_use]
+    pub fn in_one_line(steps: &[Self], has_sudo: bool) -> String {
+        in_one_line(&Vec::from_iter(steps.iter().map(|it| it.step(has_sudo))))
+    }
+
+    fn step(&self, has_sudo: bool) -> Step<String> {
+        Step {
+            situation: self.situation.clone(),
+            host: self.host.clone(),
+            action: self.action.clone(),
+            command: match has_sudo {
+                true => self.sudo_command.clone(),
+                false => self.command.clone(),
+            },
             condition: None,
-        };
-        step.words()
+        }
     }
 }

@@ -1,30 +1,53 @@
-//! Creates events. Every text passes through here, so none has a secret or a control character.
+//! Creates events. Every argument passes through here, so none has a secret or a control character.
 
 use base::quote::one_line;
 use base::secret::hide_secrets;
-use libnetwork::fault::{foreign, mask_quoted};
+use libnetwork::fault::Coded;
+use serde::Deserialize as _;
+use serde::de::value::{Error, StrDeserializer};
 use sha2::{Digest as _, Sha256};
 
 use super::clock::Correction;
 use crate::api::events::{Event, EventKind};
+use crate::text::message::Message;
 use crate::text::names::span;
-
-/// The start of a duration. It reaches to the first colon, or to the end of the text.
-const AFTER: &str = " after ";
 
 /// Largest number of characters of a text. It suffices for the names of about 100 containers.
 const TEXT_MAX: usize = 2_000;
 
 impl Event {
     /// Creates an event. `subject` can be any text, because the event keeps only its hash.
-    pub(super) fn new(time_ms: u64, kind: EventKind, subject: &str, text: &str) -> Self {
+    pub(super) fn new(time_ms: u64, subject: &str, cause: &Coded) -> Self {
+        let kind = EventKind::deserialize(StrDeserializer::<Error>::new(cause.code.kind));
+        let mut message = Message::from(cause);
+        message.arguments_mut().for_each(|it| *it = clean(it));
         Self {
             time_ms,
-            kind,
+            kind: kind.expect("an unknown kind is `Other`"),
             subject: fingerprint(subject),
-            text: clean(text),
+            message,
             ..Self::default()
         }
+    }
+
+    /// Adds the text, unless an earlier release has stored one.
+    pub(super) fn written(mut self) -> Self {
+        if let Some(sentences) = self.message.write("") {
+            // Another host can have sent the arguments.
+            self.text = clean(&sentences.text);
+        }
+        self
+    }
+
+    /// Replaces the words of [`after`], if the event has a duration.
+    pub(super) fn replace_duration(&mut self, words: &str) {
+        if self.has_duration() {
+            self.message.set("after", words);
+        }
+    }
+
+    pub(super) fn has_duration(&self) -> bool {
+        !self.message.get("after").is_empty()
     }
 
     /// Sets the host that has done it, or that it has happened to.
@@ -59,18 +82,7 @@ impl Event {
 
 /// Returns the words for the length of an outage or a finding.
 pub(super) fn after(seconds: u64) -> String {
-    format!("{AFTER}{}", span(seconds))
-}
-
-/// Replaces the words of [`after`] in a text, if it has them.
-pub(super) fn replace_duration(text: &str, words: &str) -> String {
-    let masked = mask_quoted(text);
-    let head = masked.split(": ").next().unwrap_or_default();
-    let has_number = |(_, rest): &(_, &str)| rest.starts_with(|it: char| it.is_ascii_digit());
-    match head.split_once(AFTER).filter(has_number) {
-        Some((start, _)) => [&text[..start.len()], words, &text[head.len()..]].concat(),
-        None => text.to_owned(),
-    }
+    format!(" after {}", span(seconds))
 }
 
 /// Returns a short hash of a text.
@@ -85,22 +97,4 @@ pub(super) fn clean(text: &str) -> String {
         text.replace_range(end.., "...");
     }
     text
-}
-
-/// Replaces the words "this host" in a finding by the name of the host, because the reader can be on another one.
-pub(super) fn with_name(text: &str, name: &str) -> String {
-    const WORDS: &str = "this host";
-    let masked = mask_quoted(text);
-    let mut named = String::new();
-    let mut done = 0;
-    for (at, _) in masked.match_indices(WORDS) {
-        named.extend([&text[done..at], &foreign(name)]);
-        done = at + WORDS.len();
-        // In `this host, "a", has left` the name follows already.
-        let apposition = masked[done..].strip_prefix(", \"");
-        if let Some(rest) = apposition.and_then(|it| it.trim_start_matches('"').strip_prefix(',')) {
-            done = masked.len() - rest.len();
-        }
-    }
-    named + &text[done..]
 }

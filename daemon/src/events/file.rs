@@ -14,7 +14,8 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::history::History;
-use super::recorder::Known;
+use super::recorder::{CONTAINER, Known};
+use super::stored;
 use crate::api::events::Event;
 
 /// Largest size of the file: the budgets of all kinds, the facts, and the appended lines.
@@ -57,7 +58,20 @@ pub(super) fn parse(bytes: &[u8], tag: &str) -> Contents {
             Ok(Line::Node(other)) if other != tag => return Contents::default(),
             Ok(Line::Node(_)) => {}
             Ok(Line::Event(number, event)) => contents.history.put(number, event),
-            Ok(Line::Fact(key, Some(fact))) => drop(contents.known.insert(key, fact)),
+            Ok(Line::Fact(key, Some(fact))) => {
+                let fact = match fact {
+                    Known::Open(event) => Known::Open(stored::with_message(event)),
+                    Known::Value(words) if key.starts_with(CONTAINER) => {
+                        Known::Container(stored::end_of_container(&words))
+                    }
+                    Known::Host(_)
+                    | Known::Definition(_)
+                    | Known::Value(_)
+                    | Known::Ready
+                    | Known::Container(_) => fact,
+                };
+                contents.known.insert(key, fact);
+            }
             Ok(Line::Fact(key, None)) => drop(contents.known.remove(&key)),
             Ok(Line::Time(ms)) => contents.time_ms = Some(ms).filter(|_| contents.damaged == 0),
             Err(_) => contents.damaged += 1,
@@ -147,6 +161,12 @@ mod tests {
         let contents = parse(stored.as_bytes(), "86b4147be5f1b207");
         assert_eq!(contents.history.iter().count(), 48);
         assert_eq!(contents.known.len(), 25);
+        for (_, event) in contents.history.iter() {
+            assert_eq!(
+                stored::with_message(event.clone()).written().text,
+                event.text
+            );
+        }
     }
 
     #[test]

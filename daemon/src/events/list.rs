@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use libnetwork::fault::{foreign, mask_quoted, shown};
 use serde::{Deserialize, Serialize};
 
 use super::clock::Correction;
@@ -13,6 +12,7 @@ use super::merge::{SPREAD_MS, merge};
 use super::recorder::Recorder;
 use super::summary::summarize;
 use crate::api::events::{Event, EventKind as Kind, Selection};
+use crate::text::message::Message;
 
 /// Smallest difference between the times of two hosts that is converted. A smaller one can be the delay of the request.
 const DELAY_MAX_MS: u64 = 4_000;
@@ -40,7 +40,8 @@ impl Excerpt {
         let ahead_ms = ahead_ms * i64::from(ahead_ms.unsigned_abs() >= DELAY_MAX_MS);
         let correction = Correction(doubtful.clone().unwrap_or(0..=u64::MAX), ahead_ms);
         let converted = |event: &Event, is_doubtful: bool| {
-            let mut event = event.clone();
+            // Release 0.1.7 needs the text.
+            let mut event = event.clone().written();
             if is_doubtful {
                 event.correct(&correction);
             }
@@ -102,7 +103,14 @@ pub(crate) fn list(
         Some(false) => events,
         Some(true) | None => summarize(events),
     };
-    (events, converted(ongoing).collect())
+    let written = |event: Event| Event {
+        message: Message::default(),
+        ..event.written()
+    };
+    (
+        events.into_iter().map(written).collect(),
+        converted(ongoing).map(written).collect(),
+    )
 }
 
 /// Drops the end of a finding that another host has reported for longer, or still reports.
@@ -129,27 +137,15 @@ fn concerns(event: &Event, selection: &Selection) -> bool {
         // If hosts share a name, it is followed by the id.
         let is_same =
             |it: &String| it.eq_ignore_ascii_case(wanted) || it.starts_with(&format!("{wanted} ("));
-        // The host of a command is the one on which it ran. The drained one follows the verb.
+        // The host of a command is the one on which it ran.
         let is_drain = matches!(event.kind, Kind::HostDrained | Kind::HostResumed);
-        let drained = event.text.split_once(' ').filter(|_| is_drain);
-        names.into_iter().flatten().any(is_same)
-            || drained.is_some_and(|(_, name)| {
-                event.subject == fingerprint(wanted) || name.eq_ignore_ascii_case(&foreign(wanted))
-            })
+        let is_drained = event.subject == fingerprint(wanted)
+            || event.message.get("host").eq_ignore_ascii_case(wanted);
+        names.into_iter().flatten().any(is_same) || is_drain && is_drained
     };
-    // The text decides, because findings and the events of earlier releases name their service only there.
     let is_service = |wanted: &String| {
-        const WORD: &str = "service ";
-        let masked = mask_quoted(&event.text);
-        masked.match_indices(WORD).any(|(at, _)| {
-            let words = event.text[at + WORD.len()..].split([' ', ',', ':', ';']);
-            let mut name = words.take(1);
-            name.any(|it| {
-                [foreign(wanted), shown(wanted)]
-                    .iter()
-                    .any(|form| form.eq_ignore_ascii_case(it))
-            })
-        })
+        let names = event.message.services();
+        names.iter().any(|it| it.eq_ignore_ascii_case(wanted))
     };
     selection.host.as_ref().is_none_or(is_host) && selection.service.as_ref().is_none_or(is_service)
 }

@@ -9,7 +9,9 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use super::event::{after, clean, replace_duration};
+use super::codes::{ALL, Name};
+use super::event::{after, clean};
+use super::stored::unfold;
 use crate::api::events::{Event, EventKind as Kind};
 
 /// Time within which all hosts notice an event.
@@ -42,7 +44,8 @@ struct Outages<'a>(BTreeMap<&'a str, Vec<Outage>>);
 pub(super) fn merge<'a>(seen: impl IntoIterator<Item = (&'a str, &'a Event)>) -> Vec<Event> {
     let seen = seen.into_iter();
     let seen = seen.flat_map(|(node, it)| unfold(it).map(move |it| (node, it)));
-    let seen = Vec::from_iter(seen);
+    let mut seen = Vec::from_iter(seen);
+    drop_witnessed_stops(&mut seen);
     let all = group(&seen);
     let outages = Outages::of(&all);
     let trusted = Vec::from_iter(all.iter().flat_map(|it| outages.trusted(it)));
@@ -51,18 +54,31 @@ pub(super) fn merge<'a>(seen: impl IntoIterator<Item = (&'a str, &'a Event)>) ->
     events
 }
 
-/// Returns an event. Of a summary that release 0.1.6 has stored, returns the first and the last event. Only their times are
-/// known, because that release has joined outages of any length.
-fn unfold(event: &Event) -> impl Iterator<Item = Event> {
-    let mut first = event.clone();
-    let last = first.repeats.take().map(|it| Event {
-        time_ms: it.last_ms,
-        text: replace_duration(&first.text, "") + &format!(" (the last of {} times)", it.count),
-        began_ms: None,
-        earliest_ms: None,
-        ..first.clone()
+/// Drops what a host has recorded about a stop of its own agent, if another host has seen that outage.
+fn drop_witnessed_stops(seen: &mut Vec<Sighting<'_>>) {
+    let outages = seen
+        .iter()
+        .filter(|(node, it)| it.kind == Kind::HostDown && it.node.as_deref() != Some(node));
+    let outages = Vec::from_iter(outages.map(|(_, it)| {
+        let from = it
+            .earliest_ms
+            .unwrap_or(it.time_ms)
+            .saturating_sub(SPREAD_MS);
+        (
+            it.subject.clone(),
+            from..=it.time_ms.saturating_add(SPREAD_MS),
+        )
+    }));
+    seen.retain(|(_, event)| {
+        let is_own = [Name::agent_went_off, Name::agent_came_on]
+            .iter()
+            .any(|it| event.message.is(it.code()));
+        let stopped_ms = event.began_ms.unwrap_or(event.time_ms);
+        !is_own
+            || !outages
+                .iter()
+                .any(|it| it.0 == event.subject && it.1.contains(&stopped_ms))
     });
-    [first].into_iter().chain(last)
 }
 
 /// Groups the sightings of each event.
@@ -127,7 +143,7 @@ fn group_alike<'a>(mut group: Vec<&'a Sighting<'a>>, ends: &BTreeSet<u64>) -> Ve
 /// Returns the settings that an event has changed.
 fn details(event: &Event) -> Option<&str> {
     let is_change = matches!(event.kind, Kind::NetworkChanged | Kind::ServiceChanged);
-    Some(event.text.split_once(": ").filter(|_| is_change)?.1)
+    is_change.then(|| event.message.get("details"))
 }
 
 impl Merged<'_> {
@@ -141,14 +157,13 @@ impl Merged<'_> {
         let first = &self.0[0].1;
         let rank = |it: &&Event| {
             let is_observed = it.earliest_ms.is_none();
-            let has_duration = replace_duration(&it.text, "") != it.text;
-            // A longer text has more details, except that "running" says less than "ready".
-            let length = it.text.replace("running", "").len();
+            let code = ALL.iter().position(|code| it.message.is(code));
             let extent = (
                 it.node.is_some(),
-                has_duration,
+                it.has_duration(),
                 it.began_ms.is_some(),
-                length,
+                code,
+                it.message.size(),
             );
             (
                 is_observed,
@@ -160,25 +175,24 @@ impl Merged<'_> {
         let best = all().rev().max_by_key(rank).unwrap_or(first);
         let removed = all().find(|it| best.kind == Kind::HostRemoved && !it.is_command);
         let mut began_ms = best.began_ms.or_else(|| all().find_map(|it| it.began_ms));
-        let mut text = best.text.clone();
+        let mut event = best.clone();
         // Witnesses find a fault seconds apart. The list has the first time of its beginning, and of its end.
         if best.kind == Kind::FindingEnded {
             let is_same = |it: &u64| began_ms.is_some_and(|own| own.abs_diff(*it) <= SPREAD_MS);
             began_ms = all().filter_map(|it| it.began_ms).filter(is_same).min();
             let seconds = first.time_ms.saturating_sub(began_ms.unwrap_or(0)) / 1_000;
-            text = replace_duration(&text, &began_ms.map(|_| after(seconds)).unwrap_or_default());
+            event.replace_duration(&began_ms.map(|_| after(seconds)).unwrap_or_default());
         }
         Event {
             time_ms: first.time_ms,
             earliest_ms: first.earliest_ms,
             began_ms,
             witnesses: self.nodes().len(),
-            // Another host has written these texts.
-            text: clean(&text),
+            // Another host has written these names.
             host: best.host.as_deref().map(clean),
             removed_host: removed.and_then(|it| it.host.as_deref()).map(clean),
             spans_ms: Vec::new(),
-            ..best.clone()
+            ..event
         }
     }
 }
@@ -239,16 +253,14 @@ impl<'a> Outages<'a> {
             }
             let has_gap = |began: &mut u64| is_of_host && was_cut_off(node, *began, event.time_ms);
             if event.began_ms.take_if(has_gap).is_some() {
-                event.text = replace_duration(&event.text, "");
+                event.replace_duration("");
             }
             let is_of_cut = match event.began_ms.filter(|_| event.kind == Kind::ServiceReady) {
                 Some(began) => was_cut_off(node, began, began),
                 None => event.kind == Kind::ServiceUnready,
             };
-            if is_of_cut && are_all_doubtful {
-                event.text += ", as seen by hosts that were cut off";
-            }
-            Some((*node, event))
+            // A host that is cut off misses the containers of all others.
+            (!is_of_cut || !are_all_doubtful).then_some((*node, event))
         });
         trusted.collect()
     }

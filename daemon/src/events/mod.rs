@@ -18,11 +18,13 @@
 //!    two sightings for one event if kind and subject are equal, the times are close, and the hosts differ. `summary`
 //!    joins repetitions.
 //!
+//! An event is a code with arguments (`codes`), and gets its text when it leaves the agent. `stored` reads those of earlier releases.
 //! `diagnostic/ui/timeline.js` shows the events on the page.
 //!
 //! Tests: `hosts/events.bats`, `everything/run`.
 
 mod clock;
+pub(crate) mod codes;
 mod event;
 mod file;
 mod history;
@@ -30,6 +32,7 @@ mod list;
 mod merge;
 mod read;
 mod recorder;
+mod stored;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -41,7 +44,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::tasks::{self, now};
-use libnetwork::fault::foreign;
+use libnetwork::fault::Coded;
 use libnetwork::keys::invitations::Activity;
 use libnetwork::store::CLUSTER;
 use networkdb::Closed;
@@ -56,9 +59,9 @@ use self::history::History;
 pub(crate) use self::list::{Excerpt, list};
 pub(crate) use self::merge::SPREAD_MAX_MS;
 use self::read::Inputs;
-use self::recorder::{Now, Outcome, Recorder};
+use self::recorder::{Known, Now, Outcome, Recorder, STOPPED};
 use self::view::View;
-use crate::api::events::{Event, EventKind};
+use crate::api::events::Event;
 use crate::findings::{Losses, Monitor};
 use crate::parts::Parts;
 use crate::state::private_file::{remove_file, write_private};
@@ -155,10 +158,9 @@ impl Journal {
 
     /// Records something that a command has done on this host. Never waits and never fails.
     ///
-    /// `subject` names the object of the command, and is stored only as a hash. `text` continues the name of this host, as in
-    /// "removed host2". The caller quotes its foreign parts.
-    pub(crate) fn record(&self, kind: EventKind, subject: &str, text: &str) {
-        let event = self.own_event(self.time_ms(), kind, subject, text);
+    /// `subject` names the object of the command, and is stored only as a hash.
+    pub(crate) fn record(&self, subject: &str, cause: &Coded) {
+        let event = self.own_event(self.time_ms(), subject, cause);
         let mut commands = self.0.commands.lock();
         commands.push(event);
         commands.truncate(COMMANDS_MAX);
@@ -256,9 +258,9 @@ impl Journal {
         time_ms
     }
 
-    fn own_event(&self, time_ms: u64, kind: EventKind, subject: &str, text: &str) -> Event {
+    fn own_event(&self, time_ms: u64, subject: &str, cause: &Coded) -> Event {
         let node = self.0.parts.db.id().as_str();
-        let mut event = Event::new(time_ms, kind, subject, text);
+        let mut event = Event::new(time_ms, subject, cause);
         event.is_command = true;
         event.on(node, directory::current().host(node))
     }
@@ -315,20 +317,15 @@ impl Journal {
 
     /// Returns the event for an invitation. It leaves out the number, which only root can list.
     fn of_invitation(&self, (time, number, activity): &(Duration, u64, Activity)) -> Event {
-        let (kind, text) = match activity {
+        let cause = match activity {
             Activity::Issued { seconds, uses } => {
                 let hosts = if *uses == 1 { "host" } else { "hosts" };
-                let life = span(*seconds);
-                let text = format!("issued an invitation for {uses} {hosts}, valid for {life}");
-                (EventKind::InvitationIssued, text)
+                codes::invitation_issued(format!("{uses} {hosts}"), span(*seconds))
             }
-            Activity::Used { name, from } => {
-                let text = format!("admitted {} from {from} with an invitation", foreign(name));
-                (EventKind::InvitationUsed, text)
-            }
+            Activity::Used { name, from } => codes::invitation_used(name, from),
         };
         let time_ms = millis(*time).saturating_add_signed(self.ahead_ms());
-        self.own_event(time_ms, kind, &format!("{number} {text}"), &text)
+        self.own_event(time_ms, &format!("{number} {activity:?}"), &cause)
     }
 
     /// Adds events to the history, and writes them with the changed facts. After a failure, the history still has them.
@@ -386,8 +383,9 @@ impl Drop for StopMark {
         };
         let is_current = state.has_facts && state.appended.is_some();
         if let Some(path) = state.path.as_ref().filter(|_| is_current) {
-            let known = &state.recorder.known;
-            let text = file::changes(Vec::new(), &[].into(), known, self.0.time_ms());
+            let known = [(STOPPED.to_owned(), Known::Value(String::new()))].into();
+            let keys = [STOPPED.to_owned()].into();
+            let text = file::changes(Vec::new(), &keys, &known, self.0.time_ms());
             // Without the mark, the next agent dates missed changes from the last event.
             drop(file::append(path, &text));
         }

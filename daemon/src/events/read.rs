@@ -20,8 +20,8 @@ use super::view::{
 };
 use crate::api::Kind;
 use crate::findings::Located;
+use crate::findings::codes::Name;
 use crate::text::directory::{self, Directory};
-use crate::text::names::without_down_for;
 
 /// Prefix of the keys of networks and services in a view.
 const DEFINITION: &str = "definition/";
@@ -124,7 +124,7 @@ pub(super) async fn view(
             let readiness = match (hosts.is_empty(), listed.contains(it.name.as_str())) {
                 (true, _) if has_hosts => Readiness::Abandoned,
                 (true, _) => Readiness::Unready,
-                (false, true) => Readiness::Running,
+                (false, true) => Readiness::Listed,
                 (false, false) => Readiness::Unwatched,
             };
             (service_key(it), readiness)
@@ -203,8 +203,11 @@ fn container_names(inventory: &Inventory) -> String {
 }
 
 /// Returns the findings for a view. Those about hosts that are down are left out, because the outage is an event itself.
+/// So is the flapping of this host, which the others report.
 pub(super) fn findings(all: Vec<Located>) -> BTreeMap<String, FindingView> {
-    let wanted = all.into_iter().filter(|it| it.finding.kind != Kind::Down);
+    let wanted = all
+        .into_iter()
+        .filter(|it| it.finding.kind != Kind::Down && !it.is(Name::own_flapping));
     let views = wanted.map(|it| {
         let key = fingerprint(&format!("{} {}", it.finding.kind, it.subject));
         let view = FindingView {
@@ -212,7 +215,8 @@ pub(super) fn findings(all: Vec<Located>) -> BTreeMap<String, FindingView> {
             subject: (it.place.host).map(|_| format!("Some({:?}) {:?}", it.code, it.place)),
             code: Some(it.code),
             about: it.place.host,
-            text: without_down_for(&it.finding.text).to_owned(),
+            node: it.node,
+            message: it.message.without("since"),
         };
         (format!("finding/{key}"), view)
     });

@@ -11,13 +11,16 @@ use std::mem::take;
 use std::time::Duration;
 
 use base::quote::abridged;
-use libnetwork::fault::{foreign, mask_quoted, shown};
+use libnetwork::fault::{Coded, foreign};
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::services::CONTAINER;
 use super::clock::Correction;
-use super::event::{after, clean, with_name};
+use super::codes::{self, Name};
+use super::event::after;
 use super::view::{Definition, End, FindingView, Host, HostView, Outage, View, differences};
 use crate::api::events::{Event, EventKind as Kind};
+use crate::text::message::Message;
 
 /// Time for which a host must be down. A restart of its agent takes less.
 const DOWN_HOLD: Duration = Duration::from_secs(5);
@@ -36,8 +39,8 @@ const SYNC: Duration = Duration::from_secs(10);
 /// Largest number of settings or containers that an event names.
 const NAMED_MAX: usize = 8;
 
-/// The words in the beginning of an outage while only the agent is down.
-const FORWARDING: &str = "went down, but its containers still answer";
+/// The key of the fact that the last agent has stopped in order, so that the time of the stop is exact.
+pub(super) const STOPPED: &str = "stopped";
 
 /// The key of the fact with the difference between the time of the events and this host's clock.
 const CLOCK: &str = "clock";
@@ -45,12 +48,15 @@ const CLOCK: &str = "clock";
 /// One fact that the recorder remembers.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
+#[expect(clippy::large_enum_variant, reason = "a cluster has few facts")]
 pub(super) enum Known {
     Host(Host),
     Definition(Definition),
     Value(String),
     /// A service has a ready container.
     Ready,
+    /// A container of this host is ready. The field is the event for its end.
+    Container(Message),
     /// The event with which an outage or a finding has begun.
     Open(Event),
 }
@@ -113,7 +119,11 @@ impl Recorder {
     pub(super) fn ongoing(&self) -> impl Iterator<Item = &Event> {
         self.known.values().filter_map(|it| match it {
             Known::Open(event) => Some(event),
-            Known::Host(_) | Known::Definition(_) | Known::Value(_) | Known::Ready => None,
+            Known::Host(_)
+            | Known::Definition(_)
+            | Known::Value(_)
+            | Known::Ready
+            | Known::Container(_) => None,
         })
     }
 
@@ -161,7 +171,7 @@ impl Recorder {
                 Known::Host(host) => self.end_host(&key, &host, view.ended.get(&key)),
                 Known::Definition(old) => self.define(view, &key, (Some(&old), None), author),
                 Known::Open(began) => self.end_finding(&key, &began),
-                Known::Value(_) | Known::Ready => {}
+                Known::Value(_) | Known::Ready | Known::Container(_) => {}
             }
         }
         for (key, new) in &view.definitions {
@@ -178,17 +188,40 @@ impl Recorder {
             self.begin_finding(view, key, finding, me);
         }
         if self.replace_value("key", &view.key) {
-            let event = self.event(Kind::KeyRotated, "key", "the gossip key was rotated");
+            let event = self.event("key", &codes::key_was_rotated());
             self.emit(event.not_before(self.gap_ms()));
         }
-        // If all hosts lose power at once, none sees another one go down.
-        if self.replace_value("boot", &view.boot) {
-            self.emit(self.of_host(Kind::HostReturned, me, "returned after a reboot"));
-        }
+        self.observe_start(view, me);
         if let Some(ms) = view.ahead_ms {
             self.replace_value(CLOCK, &ms.to_string());
         }
         take(&mut self.outcome)
+    }
+
+    /// Records the absence of this host. If all hosts stop at once, none sees another one go down.
+    fn observe_start(&mut self, view: &View, me: &Host) {
+        let has_rebooted = self.replace_value("boot", &view.boot);
+        let is_long = |it: &u64| {
+            u128::from(self.now.unix_ms.saturating_sub(*it)) >= 2 * DOWN_HOLD.as_millis()
+        };
+        let stopped_ms = self
+            .stopped_ms
+            .filter(|it| self.known.contains_key(STOPPED) && is_long(it));
+        self.set(STOPPED, None);
+        if let Some(time_ms) = stopped_ms {
+            let stop = Event {
+                time_ms,
+                ..self.of_host(me, &codes::agent_went_off())
+            };
+            let mut start = self.of_host(me, &codes::agent_came_on(""));
+            start.began_ms = Some(time_ms);
+            start.message.set("after", &duration(&stop, &start));
+            self.emit(stop);
+            self.outcome.events.extend((!has_rebooted).then_some(start));
+        }
+        if has_rebooted {
+            self.emit(self.of_host(me, &codes::rebooted()));
+        }
     }
 
     /// Returns a host with its name. A host that restarts has no valid record for a moment.
@@ -227,7 +260,7 @@ impl Recorder {
             Known::Host(_) => !view.hosts.contains_key(*key),
             Known::Definition(_) => !view.definitions.contains_key(*key),
             Known::Open(it) => it.kind == Kind::FindingBegan && !view.findings.contains_key(*key),
-            Known::Value(_) | Known::Ready => false,
+            Known::Value(_) | Known::Ready | Known::Container(_) => false,
         });
         all.map(|(key, it)| (key.clone(), it.clone())).collect()
     }
@@ -243,8 +276,8 @@ impl Recorder {
             }
             return;
         }
-        let returned = self.of_host(Kind::HostReturned, host, "returned");
-        if let Some(began) = self.end_outage(key, returned, "") {
+        let returned = self.of_host(host, &codes::returned(""));
+        if let Some(began) = self.end_outage(key, returned) {
             let from = began.earliest_ms.unwrap_or(began.time_ms);
             let earlier = self.gap.unwrap_or((from, Duration::ZERO));
             self.gap = Some((earlier.0.min(from), earlier.1.max(self.now.uptime + SYNC)));
@@ -256,32 +289,34 @@ impl Recorder {
         let Some(Known::Open(mut began)) = self.known.get(&open(key)).cloned() else {
             return;
         };
-        let text = match (began.text.starts_with(FORWARDING), outage.is_forwarding) {
-            (true, Some(false)) => "is still down, and its containers no longer answer",
-            (false, Some(true)) => "is still down, but its containers answer",
+        let was_forwarding = began.message.is(Name::went_down_forwarding.code());
+        let cause = match (was_forwarding, outage.is_forwarding) {
+            (true, Some(false)) => codes::containers_silent(),
+            (false, Some(true)) => codes::containers_answer(),
             _ => return,
         };
         // After a start, the containers of all hosts are missing until they answer.
         let stopped_ms = self.stopped_ms.filter(|_| self.now.uptime < STARTUP);
-        let event = self.of_host(Kind::HostContainers, host, text);
+        let event = self.of_host(host, &cause);
         let hold = stopped_ms.map_or(FORWARDING_HOLD, |_| STARTUP);
         if let Some(mut event) = self.hold(&open(key), event.not_before(stopped_ms), hold) {
             event.began_ms = Some(began.time_ms);
-            began.text = self.went_down(host, outage).text;
+            began.message = self.went_down(host, outage).message;
             self.set(&open(key), Some(Known::Open(began)));
             self.emit(event);
         }
     }
 
     fn went_down(&self, host: &Host, outage: &Outage) -> Event {
-        let mut text = match outage.is_forwarding {
-            Some(true) => FORWARDING.to_owned(),
-            Some(false) | None => "went down".to_owned(),
+        // A host publishes the end of a container two minutes late.
+        let listed = match outage.containers.is_empty() {
+            true => String::new(),
+            false => format!("; it last listed {}", outage.containers),
         };
-        if !outage.containers.is_empty() {
-            text += &format!("; it ran {}", outage.containers);
+        match outage.is_forwarding {
+            Some(true) => self.of_host(host, &codes::went_down_forwarding(listed)),
+            Some(false) | None => self.of_host(host, &codes::went_down(listed)),
         }
-        self.of_host(Kind::HostDown, host, &text)
     }
 
     /// Records a host that is new, or has another address or release.
@@ -295,27 +330,22 @@ impl Recorder {
             Some(Known::Host(_)) if seen.outage.is_some() => return,
             Some(Known::Host(old)) => {
                 if let Some((from, to)) = old.address.zip(new.address).filter(|it| it.0 != it.1) {
-                    let text = format!("moved from {from} to {to}");
                     self.emit(
-                        self.of_host(Kind::HostAddress, new, &text)
+                        self.of_host(new, &codes::moved(from, to))
                             .not_before(earliest),
                     );
                 }
                 if old.release != new.release && !old.release.is_empty() {
-                    let [from, to] = [&old.release, &new.release].map(|it| foreign(it));
-                    let text = format!("changed from release {from} to {to}");
-                    self.emit(
-                        self.of_host(Kind::HostRelease, new, &text)
-                            .not_before(earliest),
-                    );
+                    let cause = codes::release_changed(&old.release, &new.release);
+                    self.emit(self.of_host(new, &cause).not_before(earliest));
                 }
             }
             Some(_) | None => {
-                let verb = match view.hosts.len() {
-                    1 => "created the cluster",
-                    _ => "joined",
+                let cause = match view.hosts.len() {
+                    1 => codes::cluster_created(),
+                    _ => codes::host_joined(),
                 };
-                let event = self.of_host(Kind::HostJoined, new, verb);
+                let event = self.of_host(new, &cause);
                 let hold = DETAIL_HOLD * u32::from(!seen.is_described);
                 let Some(event) = self.hold(key, event.not_before(earliest), hold) else {
                     return;
@@ -334,14 +364,14 @@ impl Recorder {
         self.set(key, None);
         self.confirmed.remove(key);
         let earliest = self.gap_ms();
-        let (kind, text) = match (end, &began, earliest) {
-            (Some(End::Replaced), ..) => (Kind::HostRemoved, "was replaced by a new host"),
-            (Some(End::Revoked), ..) => (Kind::HostRemoved, "was removed for good"),
-            (_, Some(_), _) => (Kind::HostRemoved, "was removed"),
-            (Some(End::Gone), None, None) => (Kind::HostLeft, "left"),
-            (_, None, _) => (Kind::HostLeft, "left or was removed"),
+        let cause = match (end, &began, earliest) {
+            (Some(End::Replaced), ..) => codes::was_replaced(),
+            (Some(End::Revoked), ..) => codes::was_revoked(),
+            (_, Some(_), _) => codes::was_removed(),
+            (Some(End::Gone), None, None) => codes::left(),
+            (_, None, _) => codes::left_or_removed(),
         };
-        let mut event = self.of_host(kind, host, text).not_before(earliest);
+        let mut event = self.of_host(host, &cause).not_before(earliest);
         event.began_ms = began.map(|it| it.time_ms);
         self.emit(event);
     }
@@ -355,12 +385,6 @@ impl Recorder {
         author: Author<'_>,
     ) {
         let it = new.or(old).expect("one of the two exists");
-        let (verb, of_network, of_service) = match (old, new) {
-            (None, _) => ("created", Kind::NetworkCreated, Kind::ServiceCreated),
-            (_, None) => ("removed", Kind::NetworkRemoved, Kind::ServiceRemoved),
-            (_, _) => ("changed", Kind::NetworkChanged, Kind::ServiceChanged),
-        };
-        let kind = it.network.as_ref().map_or(of_network, |_| of_service);
         let details = match old.zip(new).map(|(old, new)| differences(old, new)) {
             Some(names) if names.is_empty() => {
                 return self.set(key, Some(Known::Definition(it.clone())));
@@ -368,18 +392,20 @@ impl Recorder {
             Some(names) => format!(": {}", abridged(names, NAMED_MAX)),
             None => String::new(),
         };
-        let title = it.title();
         let node = author(key, it).filter(|_| !it.is_from_labels);
         let is_own = node.as_ref() == Some(&view.hosts[&view.me].host.node);
         let hold = DETAIL_HOLD * u32::from(node.is_none() && !it.is_from_labels);
+        let event = self.event(
+            key,
+            &definition_event(it, (old, new), &details, node.is_some()),
+        );
         let event = match &node {
             Some(node) => {
                 let mut hosts = view.hosts.iter().map(|(key, it)| self.described(key, it));
                 let name = hosts.find(|it| it.node == *node).map(|it| &it.name);
-                let event = self.event(kind, key, &format!("{verb} {title}{details}"));
                 event.on(node, name.unwrap_or(node))
             }
-            None => self.event(kind, key, &format!("{title} was {verb}{details}")),
+            None => event,
         };
         let earliest = self.gap_ms().filter(|_| !is_own);
         let Some(event) = self.hold(key, event.not_before(earliest), hold) else {
@@ -397,16 +423,25 @@ impl Recorder {
         if self.known.contains_key(key) {
             return;
         }
-        // Agents on one machine share an address. Then the name in the text shows which one it means.
+        // Agents on one machine share an address.
         let hosts = view.hosts.iter().map(|(key, it)| self.described(key, it));
         let there = hosts.filter(|it| it.address.is_some() && it.address == finding.about);
-        let about = there.max_by_key(|it| (finding.text.contains(&shown(&it.name)), *it == me));
+        let about = there.max_by_key(|it| (finding.node.as_ref() == Some(&it.node), *it == me));
         let about = about.unwrap_or(me).clone();
-        let by = (about.node != me.node).then(|| format!(" by {}", foreign(&me.name)));
-        let words = with_name(&finding.text, &me.name);
-        let text = format!("found{}: {words}", by.unwrap_or_default());
-        let subject = finding.subject.as_ref().unwrap_or(&text);
-        let mut event = self.event(Kind::FindingBegan, subject, &text);
+        let name = foreign(&me.name);
+        let by = (about.node != me.node).then(|| format!(" by {name}"));
+        let words = finding
+            .message
+            .write(&name)
+            .expect("a code of this release")
+            .text;
+        let subject = finding
+            .subject
+            .clone()
+            .unwrap_or_else(|| format!("found: {words}"));
+        let services = finding.message.services().join(", ");
+        let cause = codes::finding_began(by.unwrap_or_default(), format!(": {words}"), services);
+        let mut event = self.event(&subject, &cause);
         event.code.clone_from(&finding.code);
         let event = event.on(&about.node, &about.name);
         self.set(key, Some(Known::Open(event.clone())));
@@ -423,8 +458,12 @@ impl Recorder {
         event.time_ms = self.now.unix_ms;
         event.began_ms = Some(began.time_ms);
         event = event.not_before(self.stopped_ms.filter(|_| !is_observed));
-        let colon = mask_quoted(&began.text).find(": ").unwrap_or_default();
-        event.text = format!("ended{}{}", duration(began, &event), &began.text[colon..]);
+        let [details, service] = ["details", "service"].map(|it| began.message.get(it));
+        event.message = Message::from(&codes::finding_ended(
+            duration(began, &event),
+            details,
+            service,
+        ));
         self.set(key, None);
         self.emit(event);
     }
@@ -445,18 +484,17 @@ impl Recorder {
         true
     }
 
-    /// Notes that a host or a service works. If that ends an outage, records `event` with its duration and
-    /// `details`, and returns the beginning.
-    fn end_outage(&mut self, key: &str, event: Event, details: &str) -> Option<Event> {
+    /// Notes that a host or a service works. If that ends an outage, records `event` with its duration, and
+    /// returns the beginning.
+    fn end_outage(&mut self, key: &str, event: Event) -> Option<Event> {
         let is_first = self.confirmed.insert(key.to_owned()) && self.now.uptime < STARTUP;
         let is_watched = self.watched.contains(key);
         let began = self.take_open(key)?;
         let mut event = event.not_before(self.stopped_ms.filter(|_| is_first));
         event.began_ms = Some(began.time_ms);
         if is_watched {
-            event.text += &duration(&began, &event);
+            event.message.set("after", &duration(&began, &event));
         }
-        event.text = clean(&(event.text + details));
         self.emit(event);
         Some(began)
     }
@@ -506,17 +544,40 @@ impl Recorder {
         self.gap.map(|(from, _)| from)
     }
 
-    fn event(&self, kind: Kind, subject: &str, text: &str) -> Event {
-        Event::new(self.now.unix_ms, kind, subject, text)
+    fn event(&self, subject: &str, cause: &Coded) -> Event {
+        Event::new(self.now.unix_ms, subject, cause)
     }
 
-    fn of_host(&self, kind: Kind, host: &Host, text: &str) -> Event {
-        self.event(kind, &host.node, text)
-            .on(&host.node, &host.name)
+    fn of_host(&self, host: &Host, cause: &Coded) -> Event {
+        self.event(&host.node, cause).on(&host.node, &host.name)
     }
 
     fn emit(&mut self, event: Event) {
         self.outcome.events.push(event);
+    }
+}
+
+/// Returns the event for a network or a service `it` that has changed from `old` to `new`.
+fn definition_event(
+    it: &Definition,
+    (old, new): (Option<&Definition>, Option<&Definition>),
+    details: &str,
+    has_author: bool,
+) -> Coded {
+    let name = &it.name;
+    match (&it.network, old, new, has_author) {
+        (None, None, _, false) => codes::network_was_created(name),
+        (None, None, _, true) => codes::created_network(name),
+        (None, _, None, false) => codes::network_was_removed(name),
+        (None, _, None, true) => codes::removed_network(name),
+        (None, _, _, false) => codes::network_was_changed(name, details),
+        (None, _, _, true) => codes::changed_network(name, details),
+        (Some(network), None, _, false) => codes::service_was_created(name, network),
+        (Some(network), None, _, true) => codes::created_service(name, network),
+        (Some(network), _, None, false) => codes::service_was_removed(name, network),
+        (Some(network), _, None, true) => codes::removed_service(name, network),
+        (Some(network), _, _, false) => codes::service_was_changed(name, network, details),
+        (Some(network), _, _, true) => codes::changed_service(name, network, details),
     }
 }
 

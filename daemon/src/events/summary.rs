@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::event::{after, replace_duration};
+use super::event::after;
 use crate::api::events::{Event, Repeats};
 use crate::text::names::span;
 
@@ -51,7 +51,7 @@ pub(super) fn summarize(events: Vec<Event>) -> Vec<Event> {
 /// Returns the number of episodes in the series with which a list begins.
 fn series_length(episodes: &[Episode<'_>]) -> usize {
     let words = |episode: Episode<'_>| {
-        let words = |it: &Event| (it.kind, it.node.clone(), replace_duration(&it.text, ""));
+        let words = |it: &Event| (it.kind, it.node.clone(), it.message.without("after"));
         Vec::from_iter(episode.iter().map(words))
     };
     let is_over = |it: Episode<'_>| it.len() == 2 || it[0].kind.opposite().is_none();
@@ -93,7 +93,7 @@ fn join(series: &[Episode<'_>]) -> Vec<Event> {
         if words != after(longest) {
             words += &format!(" to {}", span(longest));
         }
-        ended.text = replace_duration(&ended.text, &words);
+        ended.replace_duration(&words);
     }
     joined
 }

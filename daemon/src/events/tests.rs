@@ -8,17 +8,20 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::clock::{Clock, Correction, Reading};
-use super::event::with_name;
+use super::codes;
 use super::file::{self, APPENDED_MAX, BYTES_MAX};
 use super::history::History;
 use super::merge::merge;
-use super::recorder::{Now, Recorder};
+use super::recorder::{Known, Now, Recorder, STOPPED};
 use super::summary::summarize;
 use super::view::{
     Container, Definition, End, FindingView, Host, HostView, Outage, Readiness, View,
 };
 use super::{Excerpt, list};
 use crate::api::events::{Event, EventKind as Kind, Repeats, Selection};
+use crate::findings::codes as findings;
+use crate::findings::tests::templates::with_both;
+use crate::text::message::Message;
 
 const START_MS: u64 = 1_799_020_800_000;
 const HOUR_MS: u64 = 3_600_000;
@@ -40,7 +43,7 @@ fn dead_host_keeps_its_containers_although_it_is_replaced_at_once() {
     agent.view.hosts.insert("new".to_owned(), host("host4"));
     let story = [
         "102 host4 joined",
-        "100 host2 went down; it ran db",
+        "100 host2 went down; it last listed db",
         "102 host2 was replaced by a new host",
     ];
     assert_eq!(agent.run(3_600), story);
@@ -73,7 +76,7 @@ fn short_absence_is_no_outage_and_a_long_one_has_its_real_beginning() {
         .insert("web".to_owned(), Readiness::Unready);
     let story = [
         "110 - service web in app has no ready container",
-        "110 host2 went down; it ran db",
+        "110 host2 went down; it last listed db",
     ];
     assert_eq!(agent.run(240), story);
     agent.view = cluster();
@@ -90,7 +93,7 @@ fn restart_invents_nothing() {
     agent.view.findings.insert("disk".to_owned(), finding());
     assert_eq!(
         agent.run(10),
-        ["100 host1 found: the disk of host1 is full"]
+        ["100 host1 found: the data path of host1 has stopped"]
     );
     let settled = agent.view.clone();
     agent.restart(50);
@@ -131,8 +134,8 @@ fn changes_during_a_stop_have_an_interval_and_no_duration() {
         "110..1000 host3 changed service web in app: check (not set) -> tcp:80, label a",
         "110..1000 - the gossip key was rotated",
         "1000 host1 returned after a reboot",
-        "110..1000 host2 went down; it ran db",
-        "110..1060 host1 ended: the disk of host1 is full",
+        "110..1000 host2 went down; it last listed db",
+        "110..1060 host1 ended: the data path of host1 has stopped",
     ];
     assert_eq!(agent.run(100), story);
 }
@@ -153,17 +156,19 @@ fn change_from_the_other_side_of_a_partition_is_unobserved() {
 }
 
 #[test]
-fn texts_have_no_secret_no_control_character_and_no_this_host() {
+fn texts_have_no_secret_and_no_control_character() {
     let text = format!("a\n\x1b[2J {}", TOKEN.trim());
-    let event = Event::new(0, Kind::Other, &text, &text).on("a", &text);
-    assert_eq!(event.text, r"a\u{a}\u{1b}[2J <secret>");
+    let cause = codes::finding_began("", &text, "");
+    let event = Event::new(0, &text, &cause).on("a", &text);
+    assert_eq!(
+        event.clone().written().text,
+        r"founda\u{a}\u{1b}[2J <secret>"
+    );
     assert!(
         !serde_json::to_string(&event)
             .unwrap()
             .contains(&TOKEN[10..20])
     );
-    let named = with_name(r#"this host, "a", drops "this host" on this host"#, "a b");
-    assert_eq!(named, r#""a b" drops "this host" on "a b""#);
 }
 
 #[test]
@@ -249,27 +254,31 @@ fn finding_about_another_host_is_an_event_of_that_host() {
     let mut agent = Agent::new();
     let about = Some([192, 0, 2, 2].into());
     agent.view.hosts.get_mut("host2").unwrap().host.address = about;
-    let text = "host2 flaps".to_owned();
+    let message = Message::from(&findings::member_flapping("host2", 3));
+    let words = r#""host2" was declared down 3 times within five minutes and came back"#;
     agent.view.findings = [(
         "a".to_owned(),
         FindingView {
             about,
-            text,
+            message,
             ..finding()
         },
     )]
     .into();
-    assert_eq!(agent.run(9), ["100 host2 found by host1: host2 flaps"]);
+    assert_eq!(agent.run(9), [format!("100 host2 found by host1: {words}")]);
     agent.view.findings.clear();
-    assert_eq!(agent.run(9), ["109 host2 ended after 9 s: host2 flaps"]);
+    assert_eq!(
+        agent.run(9),
+        [format!("109 host2 ended after 9 s: {words}")]
+    );
 }
 
 #[test]
 fn duration_of_a_finding_is_the_time_between_its_lines() {
     let seen = [("a", 0, 55), ("b", 5, 45)].map(|(by, from, to)| {
-        let began = Event::new(START_MS + from * 1_000, Kind::FindingBegan, "s", "found: x");
+        let began = old(START_MS + from * 1_000, Kind::FindingBegan, "s", "found: x");
         let text = format!("ended after {} s: x", to - from);
-        let mut ended = Event::new(START_MS + to * 1_000, Kind::FindingEnded, "s", &text);
+        let mut ended = old(START_MS + to * 1_000, Kind::FindingEnded, "s", &text);
         ended.began_ms = Some(began.time_ms);
         (by, [began, ended])
     });
@@ -282,8 +291,8 @@ fn duration_of_a_finding_is_the_time_between_its_lines() {
 
 #[test]
 fn finding_ends_with_its_last_reporter() {
-    let began = Event::new(START_MS, Kind::FindingBegan, "port", "found");
-    let mut ended = Event::new(START_MS + HOUR_MS, Kind::FindingEnded, "port", "ended");
+    let began = old(START_MS, Kind::FindingBegan, "port", "found");
+    let mut ended = old(START_MS + HOUR_MS, Kind::FindingEnded, "port", "ended");
     ended.began_ms = Some(START_MS);
     let excerpt = |events: &[&Event], ongoing: &[&Event]| Excerpt {
         events: events.iter().copied().cloned().collect(),
@@ -304,7 +313,7 @@ fn finding_ends_with_its_last_reporter() {
 
 #[test]
 fn selection_has_a_period_a_host_and_a_service() {
-    let at = |second: u64, kind, text: &str| Event::new(START_MS + second * 1_000, kind, "s", text);
+    let at = |second: u64, kind, text: &str| old(START_MS + second * 1_000, kind, "s", text);
     let mut command = at(3, Kind::HostRemoved, "removed b").on("1", "a");
     command.is_command = true;
     let events = vec![
@@ -340,10 +349,116 @@ fn selection_has_a_period_a_host_and_a_service() {
 }
 
 #[test]
+fn merges_and_filters_do_not_depend_on_the_templates() {
+    let record = |me: &str, lag: u64| {
+        let mut agent = Agent::new();
+        agent.view.me = me.to_owned();
+        agent.run(lag);
+        for round in 0..8 {
+            agent.take_down("host2");
+            agent
+                .view
+                .readiness
+                .insert("web".to_owned(), Readiness::Unready);
+            let message = Message::from(&findings::service_without_network("web", "app", ""));
+            agent.view.findings.insert(
+                "f".to_owned(),
+                FindingView {
+                    message,
+                    ..finding()
+                },
+            );
+            agent.run(40);
+            agent.view = View {
+                me: me.to_owned(),
+                ..cluster()
+            };
+            agent.view.definitions.get_mut("web").unwrap().settings =
+                [(format!("s{}", round % 2), String::new())].into();
+            agent.run(200);
+        }
+        Excerpt {
+            events: agent.events.into_iter().map(Event::written).collect(),
+            ..Excerpt::default()
+        }
+    };
+    let lists = with_both(|| {
+        let [one, three] = [record("host1", 1), record("host3", 3)];
+        [
+            (None, None),
+            (Some("host2"), None),
+            (None, Some("web")),
+            (None, Some("db")),
+        ]
+        .map(|(host, service)| {
+            let [host, service] = [host, service].map(|it| it.map(str::to_owned));
+            let selection = Selection {
+                host,
+                service,
+                ..Selection::default()
+            };
+            let (events, _) = list(&[("host1", &one), ("host3", &three)], &selection, (0, 0));
+            Vec::from_iter(events.into_iter().map(|it| {
+                (
+                    it.time_ms,
+                    it.kind,
+                    it.host,
+                    it.began_ms,
+                    it.repeats,
+                    it.witnesses,
+                )
+            }))
+        })
+    });
+    assert!(lists[1].iter().all(|it| it.5 == 2) && lists[1][0].4.is_some());
+    assert!(lists[2].iter().any(|it| it.1 == Kind::FindingEnded) && lists[3].is_empty());
+}
+
+#[test]
+fn each_code_has_a_kind() {
+    for code in &codes::ALL[1..] {
+        let cause = libnetwork::fault::Coded {
+            code,
+            arguments: Vec::new(),
+        };
+        assert_ne!(
+            Event::new(0, "", &cause).kind,
+            Kind::Other,
+            "{}",
+            code.function
+        );
+    }
+}
+
+#[test]
+fn host_records_its_own_stop_and_the_list_has_it_unless_another_host_has_seen_it() {
+    let mut agent = Agent::new();
+    for (seconds, count) in [(3, 0), (60, 2)] {
+        agent
+            .recorder
+            .known
+            .insert(STOPPED.to_owned(), Known::Value(String::new()));
+        agent.restart(seconds);
+        assert_eq!(agent.run(10).len(), count);
+    }
+    let own = agent.events[1..].iter().map(|it| ("host1", it));
+    let story = [
+        "113 host1 stopped its agent",
+        "173 host1 started its agent again after 60 s",
+    ];
+    assert_eq!(Vec::from_iter(merge(own.clone()).iter().map(told)), story);
+    let seen = old(START_MS + 114_000, Kind::HostDown, "host1", "went down").on("host1", "host1");
+    assert_eq!(
+        Vec::from_iter(merge(own.chain([("host2", &seen)])).iter().map(told)),
+        ["114 host1 went down"]
+    );
+}
+
+#[test]
 fn host_that_was_cut_off_does_not_report_the_others_as_down() {
     let outage = |about: &str| {
-        let down = Event::new(START_MS, Kind::HostDown, about, "went down");
-        let mut up = Event::new(START_MS + HOUR_MS, Kind::HostReturned, about, "returned");
+        let down = old(START_MS, Kind::HostDown, about, "went down");
+        let mut up = old(START_MS + HOUR_MS, Kind::HostReturned, about, "returned");
         up.began_ms = Some(START_MS);
         [down, up].map(|it| it.on(about, about))
     };
@@ -355,14 +470,13 @@ fn host_that_was_cut_off_does_not_report_the_others_as_down() {
         let story = Vec::from_iter(merged.iter().map(told));
         assert_eq!(story, ["0 c went down", "3600 c returned"]);
     }
-    let mut ready = Event::new(START_MS + HOUR_MS, Kind::ServiceReady, "web", "is ready");
+    let mut ready = old(START_MS + HOUR_MS, Kind::ServiceReady, "web", "is ready");
     ready.began_ms = Some(START_MS);
     let all = seen
         .iter()
         .flat_map(|(by, all)| all.iter().map(|it| (*by, it)));
     let story = Vec::from_iter(merge(all.chain([("c", &ready)])).iter().map(told));
-    let line = "3600 - is ready, as seen by hosts that were cut off".to_owned();
-    assert!(story.contains(&line), "{story:?}");
+    assert_eq!(story, ["0 c went down", "3600 c returned"]);
 }
 
 #[test]
@@ -376,13 +490,13 @@ fn summary_joins_only_outages_that_are_alike_and_over() {
     }
     let lines = summarize(agent.events[1..].to_vec());
     let story = [
-        ("120 host2 went down; it ran db", Some(7)),
+        ("120 host2 went down; it last listed db", Some(7)),
         ("131 host2 returned after 11 s to 14 s", Some(7)),
-        ("344 host2 went down; it ran db", None),
+        ("344 host2 went down; it last listed db", None),
         ("355 host2 returned after 11 s", None),
-        ("375 host2 went down; it ran db", None),
+        ("375 host2 went down; it last listed db", None),
         ("525 host2 returned after 2 min", None),
-        ("545 host2 went down; it ran db", None),
+        ("545 host2 went down; it last listed db", None),
     ];
     let told = lines
         .iter()
@@ -399,7 +513,7 @@ fn summary_joins_only_outages_that_are_alike_and_over() {
 
 #[test]
 fn summary_of_the_last_release_claims_no_duration_for_its_last_event() {
-    let mut summary = Event::new(START_MS, Kind::HostReturned, "b", "returned after 11 s");
+    let mut summary = old(START_MS, Kind::HostReturned, "b", "returned after 11 s");
     summary.repeats = Some(Repeats {
         count: 4,
         last_ms: START_MS + 400_000,
@@ -417,10 +531,10 @@ fn summary_of_the_last_release_claims_no_duration_for_its_last_event() {
 #[test]
 fn outage_is_not_kept_longer_than_its_end() {
     let mut history = History::default();
-    history.add(Event::new(START_MS, Kind::HostDown, "old", "went down"));
-    history.add(Event::new(START_MS, Kind::HostReturned, "old", "returned"));
+    history.add(old(START_MS, Kind::HostDown, "old", "went down"));
+    history.add(old(START_MS, Kind::HostReturned, "old", "returned"));
     for at in 0..200 {
-        history.add(Event::new(
+        history.add(old(
             START_MS,
             Kind::HostReturned,
             &at.to_string(),
@@ -432,8 +546,8 @@ fn outage_is_not_kept_longer_than_its_end() {
 
 #[test]
 fn return_is_not_merged_with_a_reboot_before_its_outage() {
-    let reboot = Event::new(START_MS, Kind::HostReturned, "b", "rebooted");
-    let mut returned = Event::new(START_MS + 20_000, Kind::HostReturned, "b", "returned");
+    let reboot = old(START_MS, Kind::HostReturned, "b", "rebooted");
+    let mut returned = old(START_MS + 20_000, Kind::HostReturned, "b", "returned");
     returned.began_ms = Some(START_MS + 10_000);
     assert_eq!(merge([("b", &reboot), ("a", &returned)]).len(), 2);
     returned.began_ms = Some(START_MS - 10_000);
@@ -444,9 +558,9 @@ fn return_is_not_merged_with_a_reboot_before_its_outage() {
 fn flapping_finding_displaces_no_other_finding() {
     let mut history = History::default();
     let text = "x".repeat(400);
-    history.add(Event::new(START_MS, Kind::FindingBegan, "rare", &text));
+    history.add(old(START_MS, Kind::FindingBegan, "rare", &text));
     for minute in 0..24 * 60 {
-        history.add(Event::new(
+        history.add(old(
             START_MS + minute * 60_000,
             Kind::FindingBegan,
             "flaps",
@@ -480,7 +594,7 @@ proptest! {
         for (kind, count, length) in ordinary {
             for (at, seed) in seeds.iter().cycle().take(count).enumerate() {
                 let time = START_MS + seed.wrapping_mul(at as u64 * 2 + 1) % (30 * DAY_MS);
-                let mut event = Event::new(time, kind, &(at % 20).to_string(), &"x".repeat(length));
+                let mut event = old(time, kind, &(at % 20).to_string(), &"x".repeat(length));
                 event.began_ms = Some(time).filter(|_| matches!(kind, Kind::HostReturned | Kind::FindingEnded | Kind::ServiceReady));
                 let has_host = !matches!(kind, Kind::ServiceUnready | Kind::ServiceReady);
                 events.push(if has_host { event.on("0123456789ab", "web-server-12") } else { event });
@@ -498,11 +612,11 @@ proptest! {
     #[test]
     fn flood_displaces_no_other_kind(flooded in prop::sample::select(kinds()), subjects in 1..900_u64, step_ms in 1..HOUR_MS) {
         let mut history = History::default();
-        let others = Vec::from_iter(kinds().into_iter().filter(|it| *it != flooded).map(|it| Event::new(START_MS, it, "a", "rare")));
+        let others = Vec::from_iter(kinds().into_iter().filter(|it| *it != flooded).map(|it| old(START_MS, it, "a", "rare")));
         others.iter().for_each(|it| drop(history.add(it.clone())));
         let text = "x".repeat(1_500);
         for at in 0..400 {
-            history.add(Event::new(START_MS + at * step_ms, flooded, &(at % subjects).to_string(), &text));
+            history.add(old(START_MS + at * step_ms, flooded, &(at % subjects).to_string(), &text));
         }
         let kept = history.iter().map(|(_, it)| it.clone()).filter(|it| it.kind != flooded);
         let mut others = others;
@@ -524,7 +638,7 @@ proptest! {
         let mut expected = Vec::new();
         for (subject, pause, delays) in truth {
             time += pause;
-            let event = Event::new(time, Kind::NetworkChanged, &subject.to_string(), "changed");
+            let event = old(time, Kind::NetworkChanged, &subject.to_string(), "changed");
             for (host, delay) in ["b", "c", "d", "e"].into_iter().zip(delays) {
                 let mut late = event.clone();
                 late.time_ms += delay.unwrap_or(HOUR_MS);
@@ -542,7 +656,7 @@ proptest! {
     fn damage_costs_only_events(at in any::<prop::sample::Index>(), length in 1..300_usize, is_cut in any::<bool>()) {
         let known = Agent::new().recorder.known;
         let mut history = History::default();
-        let events = Vec::from_iter(kinds().into_iter().map(|it| history.add(Event::new(START_MS, it, "a", "text")).1));
+        let events = Vec::from_iter(kinds().into_iter().map(|it| history.add(old(START_MS, it, "a", "text")).1));
         let mut bytes = file::whole("tag", &history, &known, START_MS).0.into_bytes();
         prop_assert_eq!(&file::parse(&bytes, "tag").known, &known);
         prop_assert_eq!(file::parse(&bytes, "other").history.iter().count(), 0);
@@ -656,9 +770,20 @@ fn host(name: &str) -> HostView {
     }
 }
 
+/// Returns an event as release 0.1.7 has stored it.
+fn old(time_ms: u64, kind: Kind, subject: &str, text: &str) -> Event {
+    Event {
+        time_ms,
+        kind,
+        subject: super::event::fingerprint(subject),
+        text: text.to_owned(),
+        ..Event::default()
+    }
+}
+
 fn finding() -> FindingView {
     FindingView {
-        text: "the disk of this host is full".to_owned(),
+        message: Message::from(&findings::data_path_stopped()),
         ..FindingView::default()
     }
 }
@@ -679,6 +804,6 @@ fn told(event: &Event) -> String {
         "{}{} {host} {}",
         earliest.unwrap_or_default(),
         seconds(event.time_ms),
-        event.text
+        event.clone().written().text
     )
 }

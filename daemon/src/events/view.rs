@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use libnetwork::fault::foreign;
 use serde::{Deserialize, Serialize};
 
+use crate::text::message::Message;
+
 /// The state of the cluster, as this host sees it. The keys of all maps differ from each other.
 #[derive(Clone, Debug, Default)]
 pub(super) struct View {
@@ -54,7 +56,7 @@ pub(super) struct Outage {
     pub(super) since_ms: Option<u64>,
     /// True if only the agent is down. `None` if this host cannot know, because it is in no network of the containers.
     pub(super) is_forwarding: Option<bool>,
-    /// The names of its containers, as a part of a sentence; empty if it has listed none.
+    /// The containers in its last list, as a part of a sentence; empty if it has listed none.
     pub(super) containers: String,
 }
 
@@ -94,30 +96,22 @@ pub(super) enum Readiness {
     Unready,
     /// All hosts in its network are down. If only their agents are, its containers still run.
     Abandoned,
-    /// This host is not in the network, and a host that is up lists a container of the service.
-    Running,
+    /// This host is not in the network, and a host that is up lists a container of the service. That list can be old.
+    Listed,
     /// This host is not in the network, and leaves the service to the hosts that are.
     Unwatched,
 }
 
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(super) struct FindingView {
-    /// Equal on all hosts that report the same fault about one host. Without it, the text decides.
+    /// Equal on all hosts that report the same fault about one host. Without it, the sentence decides.
     pub(super) subject: Option<String>,
     pub(super) code: Option<String>,
     /// The address of the host that it is about.
     pub(super) about: Option<IpAddr>,
-    pub(super) text: String,
-}
-
-impl Definition {
-    /// Returns the words for it, such as "network app".
-    pub(super) fn title(&self) -> String {
-        match &self.network {
-            Some(network) => format!("service {} in {}", foreign(&self.name), foreign(network)),
-            None => format!("network {}", foreign(&self.name)),
-        }
-    }
+    /// The id of that host's node, if it is another host.
+    pub(super) node: Option<String>,
+    pub(super) message: Message,
 }
 
 /// Returns true for the name of a setting that is a label.

@@ -20,7 +20,7 @@ const LEAVE_OWN: Advice =
 /// The next three steps reconnect hosts that run at addresses which the other members do not know. The argument `own`
 /// is the address of this host, and is empty behind a NAT.
 const ADVERTISE: Advice = run("networkdb up --advertise-addr NEW")
-    .when("if the public address of this host has changed")
+    .when("if the public address of {me} has changed")
     .only("is_translated");
 const CALL_THIS: Advice = run("networkdb up --peer {own}")
     .when("if an address has changed")
@@ -30,19 +30,30 @@ const CALL_SERVER: Advice = run("networkdb up --peer SERVER")
     .when("if the server has a new address")
     .on("each host behind a NAT")
     .unless("own");
+const USE_RELAYS: Advice = run("networkdb up --relay")
+    .when("if a host runs that has no direct path to this one")
+    .on("the hosts with --relay=false")
+    .only("lacks_relay");
 const PRUNE: Advice = run("networkdb node prune")
     .when("only if they will not return")
     .on(ANY);
 
-/// The next three steps apply to a blocked port if no firewall rule of this host was found that blocks it.
-const OPEN: Advice = tell("no rule of this host was found that closes the port, so open it in the firewalls between the hosts, such as a security group").unless("command");
+/// The step for a rule of this host that may close a port on which another host is silent.
+const OPEN_OWN: Advice = GIVEN
+    .when("if a rule of {me} closes the port")
+    .only("command");
+
+/// The next three steps apply if there is no such rule.
+const OPEN: Advice = tell("open it there")
+    .when("if a firewall between the hosts, such as a security group, closes {ports}")
+    .unless("command");
 const ASK_OTHER: Advice = run("networkdb status")
-    .when("for its own firewall")
+    .when("if its own firewall does")
     .on("{host}")
     .unless("command");
 
 const SHOW_RULES: Advice = run("nft list ruleset | grep -E 'table|chain|drop|reject'")
-    .when("to see the rules of this host that the agent may not understand")
+    .when("if neither does, to see the rules of {me}")
     .unless("command");
 
 const AWAIT_SHIM: Advice = tell("wait, because the agent starts another one").unless("stuck");
@@ -62,29 +73,29 @@ const RAISE: Advice =
 const RESTART_DOCKER: Advice = run("systemctl restart docker")
     .when("to restore Docker's rules (this stops containers, unless live-restore is on)");
 const SHOW_LOAD: Advice = run("top -b -n 1 | head -n 15; nstat -asz 'Udp*Errors'")
-    .when("to see the load and the lost packets");
+    .when("if it stalls, or the network to it loses packets");
 
 libnetwork::codes! {
     pub
     // Members.
-    node_left(node: Id, request: Command) in "left": "this host, {node}, has left the cluster", run("{request}");
-    host_removed() in "left": "this host was removed from the cluster for good",
+    node_left(request: Command) in "left": "{me} has left the cluster", run("{request}");
+    host_removed() in "left": "{me} was removed from the cluster for good",
         run("networkdb leave --force").when("to join as a new host"),
         INVITE.when(THEN).on("a host of the cluster"),
         PASTE.on(HERE);
-    host_removed_until_join() in "left": "this host was removed from the cluster, and stays out until it joins again",
+    host_removed_until_join() in "left": "{me} was removed from the cluster, and stays out until it joins again",
         INVITE.when("if it should return").on("a host of the cluster"),
         PASTE.on(HERE);
     messages_refused(host: Phrase, reason: Phrase, has_members: Flag) in "refused": "messages of {host} are refused: {reason}",
         LEAVE_OWN.when("if that host has created a cluster of its own by mistake").on("{host}").only("has_members"),
         INVITE.when("if that host should be in this cluster").on(HERE).only("has_members"),
         PASTE.only("has_members"),
-        LEAVE_OWN.when("if this host has created a cluster of its own by mistake").unless("has_members"),
-        INVITE.when("if this host should join that host's cluster").on("{host}").unless("has_members"),
+        LEAVE_OWN.when("if {me} has created a cluster of its own by mistake").unless("has_members"),
+        INVITE.when("if {me} should join that host's cluster").on("{host}").unless("has_members"),
         PASTE.on(HERE).unless("has_members"),
         tell("undo that change").when("if the key file, cluster name or version of one host was changed by hand").on("the changed host").run("networkdb down && networkdb up");
     own_key_outdated(host: Phrase) in "refused":
-        "this host is cut off, because its cluster has rotated the gossip key without it: {host} has the new one",
+        "{me} is cut off, because its cluster has rotated the gossip key without it: {host} has the new one",
         INVITE.when("").on("{host}"),
         PASTE.on(HERE),
         tell("restore the key file from a backup").when("only if no rotation has happened").on("{host}").run("networkdb down && networkdb up");
@@ -99,36 +110,37 @@ libnetwork::codes! {
         INVITE.when("if the key was rotated there").on("{host}"),
         PASTE.on("each other host");
     not_joined(members: Phrase, request: Command) in "alone" after 10:
-        "this host is alone: no host answers at {members}",
+        "{me} is alone: no host answers at {members}",
         tell("open the port of NetworkDB, by default 7946, for TCP and UDP in its firewall and its security group").when("if NetworkDB runs there"),
         run("networkdb status").when("to get the commands for its firewall").on("that host"),
         run("{request}").when("to see why each attempt has failed");
     members_behind_nat(own: Text) in "alone" after 10:
-        "this host is alone: it reaches no other host, and those behind a NAT have not contacted it",
-        run("networkdb up --peer {own}").when("if they can reach this host").on("one of them");
+        "{me} is alone: it reaches no other host, and those behind a NAT have not contacted it",
+        run("networkdb up --peer {own}").when("if they can reach {me}").on("one of them");
     only_new_members() in "alone" after 30:
-        "this host may lack the networks and settings of its cluster, because it reaches only hosts that have not joined it either",
+        "{me} may lack the networks and settings of its cluster, because it reaches only hosts that have not joined it either",
         tell("start the other peers"),
         INVITE.when("if the cluster runs elsewhere").on("one of its hosts"),
         PASTE.on(HERE),
         CHOOSE_ENCRYPTION;
-    join_refused(reason: Phrase) in "alone": "this host cannot join: {reason}",
+    join_refused(reason: Phrase) in "alone": "{me} cannot join: {reason}",
         run("networkdb leave").on("one of those hosts that is not needed");
-    no_member_reached(count: Number, since: Words, own: Word, is_translated: Flag) in "alone" after 10:
-        "this host reaches none of the {count} other hosts{since}",
-        tell("start them"),
+    no_member_reached(count: Number, since: Words, own: Word, is_translated: Flag, lacks_relay: Flag) in "alone" after 10:
+        "{me} reaches none of the {count} other hosts{since}",
+        tell("start them").when("if they are off"),
+        USE_RELAYS,
         ADVERTISE,
         CALL_THIS.on("each of them"),
         CALL_SERVER,
         PRUNE.on(""),
-        run("ip -br addr; ip route").when("to check the network of this host");
+        run("ip -br addr; ip route").when("to check the network of {me}");
     member_silent(host: Id) in "silent":
         "{host} is up but does not answer requests, so no network and no service can be created, and hosts get no more addresses",
         RESTART_AGENT.on("{host}"),
         run("networkdb status --all").when("if this lasts, to find the cause");
     own_not_ready() in "silent":
-        "this host cannot compare its tables with those of the other hosts, so no host can create a network or a service, or get more addresses",
-        run("networkdb status --all").when("to find a host or a port that this host does not reach"),
+        "{me} cannot compare its tables with those of the other hosts, so no host can create a network or a service, or get more addresses",
+        run("networkdb status --all").when("to find a host or a port that {me} does not reach"),
         run("networkdb down").when("to let the other hosts go on without this one");
     report_unanswered(host: Id, reason: Phrase) in "silent":
         "{host} does not answer, so its containers and findings are not known: {reason}", run("networkdb status").on("{host}");
@@ -140,18 +152,18 @@ libnetwork::codes! {
     node_id_shared(id: Id, addresses: Phrase) in "node-id" after 8: "{id} is the id of several hosts, at {addresses}",
         tell("stop the containers, and change \"node-id\" if agent.json has it").on("one of them").run("networkdb down && rm /var/lib/networkdb/key /var/lib/networkdb/node.json && networkdb up");
     own_clock(seconds: Number, direction: Phrase) in "clock":
-        "the clock of this host is {seconds} s {direction} those of the other hosts", run("timedatectl set-ntp true");
-    member_clock(host: Id, seconds: Number, direction: Phrase) in "clock":
-        "the clock of {host} is {seconds} s {direction} that of this host", run("timedatectl set-ntp true").on("both hosts");
-    gossip_port_blocked(host: Id, address: Ip, open: Text, closed: Text, port: Number, action: Words, command: Command) in "port" after 5 unless starved:
-        "{host} at {address} answers over {open} but not over {closed}: {closed} port {port} is blocked between it and this host",
-        GIVEN.only("command"),
+        "the clock of {me} is {seconds} s {direction} those of the other hosts", run("timedatectl set-ntp true");
+    member_clock(host: Id, seconds: Number, direction: Phrase) in "clock" explained by drained_host_down | member_key_outdated | member_key_changed:
+        "the clock of {host} is {seconds} s {direction} that of {me}", run("timedatectl set-ntp true").on("both hosts");
+    gossip_port_blocked(host: Id, address: Ip, open: Text, ports: Words, action: Words, command: Command) in "port" after 5 unless starved:
+        "{host} at {address} answers over {open} but not over {ports}",
+        OPEN_OWN,
         OPEN,
         ASK_OTHER,
         SHOW_RULES;
     member_unreachable(host: Id, address: Ip, port: Number) in "port" after 5 unless starved:
-        "{host} at {address} is up, but this host gets no answer from it over UDP or TCP port {port}",
-        tell("correct the routes and firewalls between the two hosts"),
+        "{host} at {address} is up, but {me} gets no answer from it over UDP or TCP port {port}",
+        tell("correct it").when("if a route or a firewall between the two hosts is wrong"),
         run("ping -c 3 {address}").when("to test them");
     agent_stopped(host: Id, address: Ip, since: Words) in "down" after 10:
         "{host} at {address} is down: its host answers, but NetworkDB is not running on it{since}",
@@ -160,9 +172,11 @@ libnetwork::codes! {
         PASTE;
     agent_hangs(host: Id, address: Ip, since: Words) in "down" after 10:
         "{host} at {address} is down: its agent hangs{since}", RESTART_AGENT.on("{host}");
-    host_down(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} at {address} is down: its host does not answer, so it is off or a firewall blocks NetworkDB{since}",
-        tell("start it"),
+    host_down(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag, lacks_relay: Flag) in "down" after 10:
+        "{host} at {address} is down: its host does not answer{since}",
+        tell("start it").when("if it is off"),
         run("networkdb status").when("if it runs, to check its firewall").on("{host}"),
+        USE_RELAYS,
         INVITE,
         PASTE,
         ADVERTISE,
@@ -178,88 +192,104 @@ libnetwork::codes! {
         CALL_THIS,
         CALL_SERVER,
         run("networkdb node rm {host}").when("only if it will not return").on(ANY);
-    host_outside_tunnel(host: Id, address: Ip) in "down" after 10 unless starved: "{host} at {address} answers over TCP, but not through WireGuard",
-        tell("let UDP pass between the two").when("if this lasts"),
+    host_outside_tunnel(host: Phrase, endpoint: Word) in "port" after 10 unless starved:
+        "{host} answers over TCP, but WireGuard gets no answer from {endpoint}",
+        tell("open it").when("if that UDP port is closed there, or on the way from {me}"),
         run("networkdb status").when("for its own findings").on("{host}");
+    caller_without_tunnel(address: Ip, port: Number) in "port":
+        "a host at {address} reaches this one over TCP and wants to join, but WireGuard gets no answer from it",
+        tell("open it").when("if UDP port {port} of {me} is closed for it"),
+        run("networkdb status").when("for its own findings").on("the host at {address}");
+    path_needs_relay(address: Ip) in "tunnel" after 10:
+        "{me} has no direct path to the one at {address}, and cannot use a relay: one of the two has --relay=false, or runs in a user namespace in which the kernel refuses the rules for relays",
+        tell("give it a direct path, or a privileged container").when("if one of them has the note about its user namespace"),
+        run("networkdb up --relay").when("otherwise").on("the one with --relay=false");
+    path_missing(address: Ip, port: Number) in "tunnel" after 10:
+        "{me} has no path to the one at {address}, neither direct nor through a relay",
+        tell("open it").when("if UDP port {port} is closed on the hosts that both can reach"),
+        run("networkdb up --relay").when("if it has --relay=false").on("that host"),
+        run("networkdb node ls").when("to see the paths");
     host_returning(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers, but is not in the cluster",
         run("networkdb status").when("if this lasts").on("{host}");
     host_missing(host: Id, id: Word, since: Words) in "down" after 10: "{host} is down, and its address is not known{since}",
-        tell("start it"),
+        tell("start it").when("if it is off"),
         INVITE,
         PASTE,
         run("networkdb node rm {id}").when("only if it will not return").on(ANY);
-    hosts_down(count: Number, hosts: Phrase, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{count} hosts are down and do not answer: {hosts}{since}",
-        tell("start them"),
+    hosts_down(count: Number, hosts: Phrase, since: Words, own: Word, is_translated: Flag, lacks_relay: Flag) in "down" after 10:
+        "{count} hosts are down and do not answer: {hosts}{since}",
+        tell("start them").when("if they are off"),
+        USE_RELAYS,
         ADVERTISE,
         CALL_THIS.on("each of them"),
         CALL_SERVER,
         PRUNE;
-    containers_without_agent(host: Id) in "down" after 15:
+    containers_without_agent(host: Id) in "down" after 15 explained by drained_host_down:
         "{host} is down: its containers run, but no agent", START;
-    own_flapping(host: Id, count: Number) in "flapping":
-        "this host, {host}, was declared down {count} times within five minutes and came back: it stalls, or the network to it loses packets",
+    own_flapping(count: Number) in "flapping" explained by host_drained:
+        "{me} was declared down {count} times within five minutes and came back",
         SHOW_LOAD;
-    member_flapping(host: Id, count: Number) in "flapping":
-        "{host} was declared down {count} times within five minutes and came back: it stalls, or the network to it loses packets",
+    member_flapping(host: Id, count: Number) in "flapping" explained by host_drained | drained_host_down | member_key_outdated | member_key_changed:
+        "{host} was declared down {count} times within five minutes and came back",
         SHOW_LOAD.on("{host}");
 
     // The address of this host.
     address_lost(address: Ip, interface: Id) in "alone" after 4:
-        "this host no longer has its address {address} on {interface}", tell("restore it; the agent then continues");
+        "{me} no longer has its address {address} on {interface}", tell("restore it; the agent then continues");
     address_lost_with_other(address: Ip, interface: Id, other: Phrase, other_address: Ip) in "alone" after 4:
-        "this host no longer has its address {address} on {interface}",
+        "{me} no longer has its address {address} on {interface}",
         tell("restore it"),
         run("networkdb up --advertise-addr {other_address}").when("if the other hosts may reach this one at {other} instead");
     address_changed(address: Ip, new: Phrase) in "alone":
-        "the address of this host has changed from {address} to {new}, and an agent without --state-dir keeps the old one",
+        "the address of {me} has changed from {address} to {new}, and an agent without --state-dir keeps the old one",
         tell("start the agent again");
     address_replaced(wanted: Text, address: Ip) in "address":
-        "this host no longer has {wanted}, the address of its settings, and uses {address}",
+        "{me} no longer has {wanted}, the address of its settings, and uses {address}",
         run("networkdb up --advertise-addr {address}");
     address_not_reached(seen: Ip, address: Ip) in "alone" after 4:
-        "the others see this host at {seen}, and do not reach it at its advertised address {address}",
+        "the others see {me} at {seen}, and do not reach it at its advertised address {address}",
         run("networkdb up --advertise-addr {seen}");
     behind_nat(seen: Ip, address: Ip, ports: Phrase) in "alone" after 4:
-        "this host is behind a NAT: the others see it at {seen}, and do not reach it at {address}. Without forwarded ports, it can join only if it has no fixed address",
-        tell("forward {ports} of {seen} to this host, unless the NAT is 1:1").run("networkdb up --advertise-addr {seen}");
+        "{me} is behind a NAT: the others see it at {seen}, and do not reach it at {address}. Without forwarded ports, it can join only if it has no fixed address",
+        tell("forward {ports} of {seen} to {me}, unless the NAT is 1:1").run("networkdb up --advertise-addr {seen}");
     nat_closed(address: Ip, ports: Phrase) in "alone" after 4:
-        "this host is behind a NAT that forwards no ports: the others do not reach it at {address}",
-        tell("forward {ports} of {address} to this host");
+        "{me} is behind a NAT, and the others do not reach it at {address}",
+        tell("forward {ports} of {address} to {me}").when("if the NAT does not");
     nat_closed_for_tunnels(seen: Ip, ports: Phrase) in "port" after 4 unless starved:
-        "this host is behind a NAT at {seen}, and none of its tunnels works, as with a NAT that forwards no ports",
-        tell("forward {ports} of {seen} to this host");
+        "{me} is behind a NAT at {seen}, and none of its tunnels works",
+        tell("forward {ports} of {seen} to {me}").when("if the NAT does not");
 
     // The database.
     node_late(score: Number) in "late" after 15:
-        "this host runs late (score {score} of 8): its timers are delayed, probably for lack of CPU time",
-        tell("give the agent more CPU time: lower the load, or raise the limit of its cgroup"),
+        "{me} runs late (score {score} of 8): its timers are delayed",
+        tell("lower the load, or raise the limit of its cgroup").when("if the agent lacks CPU time"),
         run("top -b -n 1 | head -n 15").when("to see the load");
-    state_not_stored(error: Text, dir: Word, is_full: Flag) in "disk": "the state of this host is not stored: {error}",
+    state_not_stored(error: Text, dir: Word, is_full: Flag) in "disk": "the state of {me} is not stored: {error}",
         tell("free disk space, or delete files if no inodes are left").only("is_full"),
         run("df -h {dir}; df -i {dir}").when("to see which of the two has run out").only("is_full"),
         tell("let the agent write there again").unless("is_full"),
         run("findmnt -T {dir}; ls -la {dir}; dmesg | tail").when("to see the mount, the owners and errors of the disk").unless("is_full");
     settings_invalid(error: Text, file: Word) in "disk" after 2:
-        "the agent of this host would not start again, because its settings are invalid: {error}",
+        "the agent of {me} would not start again, because its settings are invalid: {error}",
         tell("correct the file").run("networkdb config check --config {file}");
-    key_file_differs(reason: Text) in "disk" after 5:
+    key_file_differs(reason: Text) in "disk" after 5 explained by settings_invalid:
         "the next start of the agent would not load the gossip keys that it uses: {reason}",
         tell("restore the file, or copy it from another host"),
         tell("if you have changed the keys on purpose, send SIGHUP to the agent");
     address_file_missing(file: Word) in "disk" after 5:
-        "{file} was removed, so this host may select another address at its next start",
+        "{file} was removed, so {me} may select another address at its next start",
         tell("restore the file"),
         RESTART_AGENT.when("to select the address now");
     secret_in_settings(key: Word, file: Word) in "disk" after 2:
-        "the setting {key} contains a token or an invitation, which releases up to 0.1.4 have shown to every account of this host",
+        "the setting {key} contains a token or an invitation, which releases up to 0.1.4 have shown to every account of {me}",
         tell("remove it from {file}"),
         run("networkdb key rotate").when("to revoke all tokens and invitations").on(ANY);
     tables_lost(dir: Text) in "disk" after 5:
-        "this host has lost its stored networks, services and settings, because files in {dir} were missing or empty, and no other host has confirmed them",
+        "{me} has lost its stored networks, services and settings, because files in {dir} were missing or empty, and no other host has confirmed them",
         tell("start another host or restore a backup"),
         CHOOSE_ENCRYPTION;
     node_key_lost(file: Text) in "disk":
-        "{file} was missing, so this host has a new identity: it has kept the networks and services, but lost its own entries and the containers of run, attach and CNI",
+        "{file} was missing, so {me} has a new identity: it has kept the networks and services, but lost its own entries and the containers of run, attach and CNI",
         tell("connect those containers again"),
         RESTART_AGENT.when("to clear this finding");
     socket_missing(file: Word) in "disk" after 10:
@@ -294,7 +324,7 @@ libnetwork::codes! {
 
     // Definitions and addresses.
     entries_set_aside(names: Phrase) in "definition":
-        "this host has set aside what was removed or replaced on other hosts: {names}",
+        "{me} has set aside what was removed or replaced on other hosts: {names}",
         run("networkdb aside ls").when("to see all of it"),
         run("networkdb aside restore NAME").when("if it is still needed"),
         run("networkdb aside discard --all").when("if it is not");
@@ -309,9 +339,9 @@ libnetwork::codes! {
         tell("remove the route").when("if the hosts do not need to reach those addresses"),
         tell("remove the containers of the network").when("to give the network another subnet instead").on(ANY).run("networkdb export -o yaml >networks.yaml && networkdb network rm {target}"),
         tell("delete or change that subnet and its addresses in the file").when(THEN).on(ANY).run("networkdb apply networks.yaml");
-    service_without_network(service: Text, network: Text, request: Command) in "definition" after 5:
+    service_without_network(service: Service, network: Text, request: Command) in "definition" after 5:
         "service {service} is defined in network {network}, which was removed", DELETE;
-    service_names_equal(one: Text, other: Word, network: Word) in "definition" after 5:
+    service_names_equal(one: Service, other: Service, network: Word) in "definition" after 5:
         "the services {one} and {other} of network {network} have the same name in DNS, which ignores case",
         tell("move the containers of one to the other").on(ANY).run("networkdb service rm --network {network} {other}");
     hosts_outdated(hosts: Phrase) in "definition" after 5:
@@ -320,7 +350,7 @@ libnetwork::codes! {
     isolation_ignored(network: Word) in "definition" after 1:
         "network {network} is not isolated, because an older version has ignored that option",
         run("networkdb network update {network} --isolated=watch").when("to start isolating it").on(ANY);
-    service_in_several_projects(service: Text, network: Text, projects: Text) in "service" after 5:
+    service_in_several_projects(service: Service, network: Text, projects: Text) in "service" after 5:
         "service {service} of the isolated network {network} has containers of several projects: {projects}",
         tell("give each project its own value of the label networkdb.service");
     services_lost_with_host(network: Text, hosts: Phrase, services: Phrase) in "note":
@@ -355,62 +385,63 @@ libnetwork::codes! {
         DELETE.when("if a record has no container, to delete it");
 
     // The data path.
-    data_path_stopped() in "kernel": "the data path of this host has stopped", RESTART_AGENT;
+    data_path_stopped() in "kernel": "the data path of {me} has stopped", RESTART_AGENT;
     data_path_hangs(pid: Number) in "kernel" after 4:
-        "the data path of this host does not answer, so changes of containers and services are not applied",
+        "the data path of {me} does not answer, so changes of containers and services are not applied",
         tell("wait, because the agent kills a program that hangs"),
         run("ps -o pid,stat,wchan,args --ppid {pid}").when("to see which one it waits for");
     layout_refused(network: Id, reason: Phrase, pid: Number) in "layout":
-        "network {network}: its layout is refused on this host: {reason}", CORRECT_LAYOUT;
+        "network {network}: its layout is refused on {me}: {reason}", CORRECT_LAYOUT;
     layout_overridden(network: Id, pid: Number) in "layout":
-        "network {network}: the config file of this host has another layout than the cluster, whose layout takes precedence",
+        "network {network}: the config file of {me} has another layout than the cluster, whose layout takes precedence",
         tell("remove its layout from the config file").run("kill -HUP {pid}");
     change_refused(network: Id, error: Text) in "kernel" after 3: "network {network}: the kernel refuses a change: {error}",
         tell("remove the cause").run("networkdb datapath repair");
     changed_externally(network: Id) in "kernel": "network {network}: another program keeps changing the kernel state",
         tell("stop that program, or have it ignore networkdb's interfaces"),
         run("ps -ef | grep -e networkdb -e NetworkManager -e networkd").when("to find it");
-    not_repairable(network: Id, cause: Phrase, command: Command) in "kernel": "network {network}: {cause}", run("{command}");
+    not_repairable(network: Id, endpoint: Id, cause: Phrase, command: Command) in "kernel": "network {network}: {cause}", run("{command}");
     rows_differ(network: Id, count: Number, first: Phrase) in "kernel":
         "network {network}: the kernel's forwarding entries differ from the cluster's state, and need {count} changes: {first}", run("networkdb datapath repair");
     services_differ(network: Id, count: Number, first: Text) in "kernel":
         "network {network}: the kernel's load balancer differs from the cluster's state, and needs {count} changes: {first}", run("ssd --repair");
     namespace_left_over(network: Id, options: Command) in "leftover" after 10:
-        "network {network} has a namespace on this host and no data path", run("networkdb datapath cleanup {options}");
+        "network {network} has a namespace on {me} and no data path", run("networkdb datapath cleanup {options}");
     endpoint_rejected(network: Id, endpoint: Id, host: Id, reason: Phrase, request: Command) in "endpoint" after 5:
         "network {network}: endpoint {endpoint} of {host} is not reachable: {reason}", DELETE;
-    neighbours_unreadable(error: Phrase) in "kernel" after 5: "this host cannot {error}", RETRIED;
+    neighbours_unreadable(error: Phrase) in "kernel" after 5: "{me} cannot {error}", RETRIED;
     neighbours_full(version: Number, limit: Number, setting: Command) in "kernel":
         "the kernel's table of IPv{version} neighbours overflows at {limit} entries, so containers lose packets", RAISE;
-    connections_unreadable(error: Text) in "kernel" after 5: "this host cannot count its tracked connections: {error}", RETRIED;
+    connections_unreadable(error: Text) in "kernel" after 5: "{me} cannot count its tracked connections: {error}", RETRIED;
     connections_full(namespace: Phrase, limit: Number, setting: Command) in "kernel":
         "the kernel's table of tracked connections is full for {namespace}, at {limit} entries, so new connections time out", RAISE;
 
     // Tunnels.
-    tunnel_blocked(network: Id, host: Phrase, port: Number, action: Words, command: Command) in "tunnel" after 4 unless starved:
-        "network {network}: the containers of {host} cannot be reached: UDP port {port} is blocked between it and this host, or its probes are off",
-        GIVEN.only("command"),
+    tunnel_blocked(network: Id, host: Phrase, ports: Words, action: Words, command: Command) in "tunnel" after 4 unless starved:
+        "network {network}: the containers of {host} cannot be reached: no probe to {ports} is answered",
+        OPEN_OWN,
         OPEN,
         ASK_OTHER,
         SHOW_RULES;
-    tunnel_lossy(network: Id, host: Phrase, percent: Number) in "tunnel" after 4 unless starved:
+    tunnel_lossy(network: Id, host: Phrase, percent: Number) in "tunnel" after 4 unless starved
+        explained by member_key_outdated | member_key_changed:
         "network {network}: the tunnel to {host} loses many packets, {percent} % of the last probes, so services prefer other containers",
-        run("ip -s link; nstat -asz 'Udp*Errors'").when("to see the packets that this host drops"),
-        tell("check the same on the other host, and look for a faulty or overloaded link between the two");
+        run("ip -s link; nstat -asz 'Udp*Errors'").when("to see the packets that {me} drops"),
+        tell("look for a faulty or overloaded link between the two").when("if neither host drops them");
     tunnel_port_differs(host: Phrase, port: Number, usual: Number) in "tunnel":
         "host {host} has the VXLAN port {port} and the cluster {usual}, so their containers do not reach each other",
         run("networkdb up --data-path-port {usual}").on("that host");
     tunnel_source_unknown(host: Phrase, packets: Number, sources: Phrase, first: Ip) in "tunnel":
-        "the tunnel to {host} is broken, and this host has dropped {packets} VXLAN packets because no host of the cluster has their source: {sources}",
+        "the tunnel to {host} is broken, and {me} has dropped {packets} VXLAN packets because no host of the cluster has their source: {sources}",
         tell("exempt the packets of {host} from the NAT").when("if a NAT gives them that source"),
         run("networkdb up --advertise-addr {first}").when("to use that source instead").on("{host}");
     checksums_wrong(address: Ip) in "tunnel":
-        "this host keeps receiving UDP packets with wrong checksums; if ping between containers works and TCP does not, the network card of a sender breaks them",
+        "{me} keeps receiving UDP packets with wrong checksums; if ping between containers works and TCP does not, the network card of a sender breaks them",
         run("ethtool -K $(ip route get {address} | grep -oP 'dev \\K\\S+') tx off").when("now and at each boot").on("the other hosts");
     cannot_encrypt(error: Text, action: Words, command: Command, has_failed: Flag, lacks_tun: Flag) in "tunnel" after 2:
-        "this host cannot encrypt, so it refuses the containers of encrypted networks and sends none of their packets: {error}",
+        "{me} cannot encrypt, so it refuses the containers of encrypted networks and sends none of their packets: {error}",
         GIVEN.unless("has_failed"),
-        tell("give it that device instead").when("if this host is a container").only("lacks_tun"),
+        tell("give it that device instead").when("if {me} is a container").only("lacks_tun"),
         RETRIED.only("has_failed"),
         run("ls -l /dev/net/tun; journalctl -n 20 -u networkdb-wg").when("on a kernel without WireGuard, to see the cause").only("has_failed");
     containers_unreachable(network: Id, host: Phrase) in "tunnel" after 10 unless starved:
@@ -418,17 +449,19 @@ libnetwork::codes! {
         tell("fix the findings about the path to that host"),
         run("networkdb status").when("if there are none").on("{host}");
     wireguard_key_missing(network: Id, host: Phrase) in "tunnel" after 5:
-        "network {network}: the containers of {host} cannot be reached: this host has no valid WireGuard key for that host",
+        "network {network}: the containers of {host} cannot be reached: {me} has no valid WireGuard key for that host",
         run("networkdb status").on("{host}");
     wireguard_blocked(network: Id, host: Phrase, observed: Phrase, ports: Phrase, action: Words, command: Command) in "tunnel" after 5 unless starved:
-        "network {network}: the containers of {host} cannot be reached: {observed}: {ports}, or it cannot encrypt",
-        GIVEN.only("command"),
+        "network {network}: the containers of {host} cannot be reached: {observed}",
+        OPEN_OWN,
         OPEN,
         ASK_OTHER,
         SHOW_RULES;
-    mtu_differs(network: Id, mtu: Number, other: Number, host: Phrase, action: Words, command: Command) in "mtu" after 2:
-        "network {network}: the MTU is {mtu} on this host and {other} on {host}", GIVEN;
-    large_packets_lost(network: Id, mtu: Number, host: Phrase, passes: Number, action: Words, command: Command) in "mtu" after 2 unless starved:
+    mtu_differs(network: Id, mtu: Number, other: Number, host: Phrase, action: Words, command: Command) in "mtu" after 2
+        explained by drained_host_down:
+        "network {network}: the MTU is {mtu} on {me} and {other} on {host}", GIVEN;
+    large_packets_lost(network: Id, mtu: Number, host: Phrase, passes: Number, action: Words, command: Command) in "mtu" after 2 unless starved
+        explained by drained_host_down:
         "network {network}: packets of {mtu} bytes, its MTU, do not reach the containers of {host}; {passes} bytes do", GIVEN;
     mtu_too_large(network: Text, mtu: Number, host: Phrase, allowed: Number, action: Words, command: Command) in "mtu":
         "network {network} has the MTU {mtu}, but host {host} allows only {allowed}", GIVEN.on(ANY);
@@ -437,36 +470,36 @@ libnetwork::codes! {
 
     // The firewall.
     firewall_closes_port(firewall: Phrase, ports: Phrase, action: Words, command: Command) in "port":
-        "the firewall of this host ({firewall}) closes {ports}, which the hosts of the cluster need", GIVEN;
+        "the firewall of {me} ({firewall}) closes {ports}, which the hosts of the cluster need", GIVEN;
     firewall_does_not_forward(firewall: Phrase, links: Phrase, action: Words, command: Command) in "kernel":
-        "the firewall of this host ({firewall}) does not forward the packets of {links} between containers and the outside", GIVEN;
+        "the firewall of {me} ({firewall}) does not forward the packets of {links} between containers and the outside", GIVEN;
     firewall_closes_services(firewall: Phrase, clients: Phrase, range: Net, action: Words, command: Command) in "service":
-        "the firewall of this host ({firewall}) closes the ports of services to {clients}: it drops {range}, to which this host translates them",
+        "the firewall of {me} ({firewall}) closes the ports of services to {clients}: it drops {range}, to which {me} translates them",
         GIVEN;
     address_refuses(address: Ip, reason: Phrase) in "note":
-        "this host also looks for the others at {address}, where an agent refuses it: {reason}",
+        "{me} also looks for the others at {address}, where an agent refuses it: {reason}",
         tell("nothing is needed if that is an old address, because no host is missing"),
         INVITE.when("if that host should be in this cluster"),
         PASTE.on("that host");
-    host_drained(host: Id, id: Word) in "note":
+    host_drained(host: Id, name: Word) in "note":
         "{host} is drained, so its containers get no new connections of their services",
-        run("networkdb node resume {id}").when("after the maintenance");
-    drained_host_down(host: Id, id: Word) in "note":
+        run("networkdb node resume {name}").when("after the maintenance").on(ANY);
+    drained_host_down(host: Id, name: Word) in "note":
         "{host} is drained and down",
         tell("start it after the maintenance"),
-        run("networkdb node resume {id}").when(THEN);
+        run("networkdb node resume {name}").when(THEN).on(ANY);
     host_hidden() in "note":
-        "direct connections between this host and another one fail, so its gossip takes WireGuard as a detour. Unencrypted networks may not work here",
-        tell("nothing is needed for encrypted networks; the cause is a firewall or a VPN between the hosts");
+        "direct connections between {me} and another one fail, so its gossip takes WireGuard as a detour. Unencrypted networks may not work here",
+        tell("look for a firewall or a VPN between the hosts").when("if you need unencrypted networks");
     headers_not_rewritten() in "note":
-        "this host runs in a user namespace, where the kernel refuses rules that rewrite headers. Relays do not work here. Containers and ordinary users cannot send to the VXLAN port. Programs that set their own TTL cannot reach exposed networks",
+        "{me} runs in a user namespace, where the kernel refuses rules that rewrite headers. Relays do not work here. Containers and ordinary users cannot send to the VXLAN port. Programs that set their own TTL cannot reach exposed networks",
         tell("if you need one of these, use a privileged container or a virtual machine");
     docker_rules_missing() in "note":
-        "no rule of this host translates the addresses of Docker's containers, so they may not reach the outside",
+        "no rule of {me} translates the addresses of Docker's containers, so they may not reach the outside",
         run("systemctl restart docker").when("if the firewall was reloaded, and you can afford to stop the containers");
-    rules_not_written(error: Phrase) in "kernel" after 2: "this host cannot {error}", RETRIED;
+    rules_not_written(error: Phrase) in "kernel" after 2: "{me} cannot {error}", RETRIED;
     nft_missing(error: Phrase, installer: Word) in "kernel" after 2:
-        "this host cannot {error}", run("{installer} install -y nftables");
+        "{me} cannot {error}", run("{installer} install -y nftables");
 
     // The paths between containers and the outside. The argument `outcome` says what fails, and for which container.
     way_closed(outcome: Phrase, link: Word, engine: Word, container: Word) in "kernel" after 10:
@@ -475,7 +508,7 @@ libnetwork::codes! {
         run("sysctl -a 2>/dev/null | grep -F -e .all. -e .{link}.").when("to see its settings"),
         run("{engine} restart {container}").when("if the container has changed its addresses or its interface").only("engine");
     way_disconnected(outcome: Phrase, port: Word, engine: Word, container: Word) in "kernel" after 10:
-        "{outcome}: it has no default route through a bridge of this host",
+        "{outcome}: it has no default route through a bridge of {me}",
         run("{engine} restart {container}").only("engine"),
         tell("restart {engine} itself").when("if that fails because its bridge was removed").only("engine"),
         tell("connect the container again").unless("engine"),
@@ -489,10 +522,11 @@ libnetwork::codes! {
         run("sysctl -w {setting}=1"),
         run("grep -rs forward /etc/sysctl.conf /etc/sysctl.d /usr/lib/sysctl.d").when("to find the file that will turn it off again");
     way_without_route(outcome: Phrase, to: Ip, from: Ip, link: Word, reason: Phrase, version: Number) in "kernel" after 10:
-        "{outcome}: this host has no usable route for packets from {from} to {to} that arrive at {link}: {reason}",
+        "{outcome}: {me} has no usable route for packets from {from} to {to} that arrive at {link}: {reason}",
         run("ip -{version} rule; ip -{version} route show table all").when("to find the rule or the route that catches them"),
         run("sysctl -a 2>/dev/null | grep -F -e .all. -e .{link}.").when("if there is none, to see settings such as rp_filter");
-    way_filtered(outcome: Phrase, rule: Words, chain: Word, link: Word, listing: Command, is_of_docker: Flag) in "kernel" after 10:
+    way_filtered(outcome: Phrase, rule: Words, chain: Word, link: Word, listing: Command, is_of_docker: Flag) in "kernel" after 10
+        explained by firewall_does_not_forward | firewall_closes_services:
         "{outcome}: {rule} of the chain {chain} drops all such packets of {link}",
         run("{listing}").when("to see the chain"),
         RESTART_DOCKER.only("is_of_docker"),
@@ -500,10 +534,10 @@ libnetwork::codes! {
     way_not_translated(outcome: Phrase, what: Words) in "kernel" after 10:
         "{outcome}: Docker's rule that translates {what} is missing, or an outdated one precedes it", RESTART_DOCKER;
     ways_untested(error: Text) in "note":
-        "this host cannot test its containers' outside access and published ports: {error}", RETRIED;
+        "{me} cannot test its containers' outside access and published ports: {error}", RETRIED;
 
     // Load balancing.
-    balancer_unavailable(reason: Phrase, installer: Word) in "balancer": "services are not balanced on this host: {reason}",
+    balancer_unavailable(reason: Phrase, installer: Word) in "balancer": "services are not balanced on {me}: {reason}",
         run("{installer} install -y nftables && networkdb down && networkdb up");
     balancer_without_address(network: Id, reason: Phrase) in "balancer" after 5:
         "network {network}: services are not balanced: {reason}",
@@ -512,12 +546,12 @@ libnetwork::codes! {
         "network {network}: services are not balanced: {reason}", CORRECT_LAYOUT;
     service_refused(network: Id, error: Text) in "service" after 3:
         "network {network}: the kernel refuses a service: {error}", tell("remove the cause").run("ssd --repair");
-    service_incomplete(network: Id, service: Id, reason: Text, target: Word) in "service" after 5:
+    service_incomplete(network: Id, service: Service, reason: Text, target: Word) in "service" after 5:
         "network {network}: service {service} is not complete: {reason}",
         tell("correct or delete its records"),
         run("ssd {target}").when("to see them");
-    host_port_taken(service: Id, network: Word, reason: Phrase, port: Word, target: Word) in "service" after 1:
-        "service {service} of network {network} lacks a port on this host: {reason}",
+    host_port_taken(service: Service, network: Word, reason: Phrase, port: Word, target: Word) in "service" after 1:
+        "service {service} of network {network} lacks a port on {me}: {reason}",
         tell("free the port"),
         run("networkdb service update --network {network} --publish-rm {port} {target}").when("to close it on all hosts instead").on(ANY);
     service_record_rejected(network: Id, record: Id, host: Id, reason: Text, request: Command) in "endpoint" after 5:
@@ -546,16 +580,16 @@ libnetwork::codes! {
 
     // The shim.
     shim_absent(reason: Phrase, stuck: Phrase, log: Command, kill: Command) in "kernel":
-        "the shim does not run, so containers of this host resolve no names, and Docker cannot start any: {reason}",
+        "the shim does not run, so containers of {me} resolve no names, and Docker cannot start any: {reason}",
         AWAIT_SHIM,
         READ_SHIM_LOG,
         KILL_SHIM;
     shim_hangs(reason: Phrase, stuck: Phrase, log: Command, kill: Command) in "kernel":
-        "the shim does not answer, so containers of this host resolve no names, and Docker cannot start any: {reason}",
+        "the shim does not answer, so containers of {me} resolve no names, and Docker cannot start any: {reason}",
         AWAIT_SHIM,
         READ_SHIM_LOG,
         KILL_SHIM;
-    shim_slow(stuck: Phrase, log: Command, kill: Command) in "kernel": "the shim is slow, so containers of this host wait for names",
+    shim_slow(stuck: Phrase, log: Command, kill: Command) in "kernel": "the shim is slow, so containers of {me} wait for names",
         AWAIT_SHIM,
         READ_SHIM_LOG,
         KILL_SHIM;
@@ -566,5 +600,5 @@ libnetwork::codes! {
         run("networkdb down; networkdb up");
     shim_full(count: Number, key: Id, reason: Phrase) in "limit":
         "the shim refuses {count} entries, such as {key}, so some containers resolve no names: {reason}",
-        tell("run fewer containers on this host");
+        tell("run fewer containers on {me}");
 }

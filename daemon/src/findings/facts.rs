@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use libnetwork::fault::{Fault, shown};
 use libnetwork::hosts::list::is_up;
+use libnetwork::hosts::membership::Troubles;
 use libnetwork::hosts::membership::address::AddressState;
 use libnetwork::keys::rotation::Mismatch;
 use networkdb::internal::NodeTag;
@@ -46,8 +47,11 @@ pub struct Facts {
     pub(super) members: Vec<MemberStatus>,
     /// The Unix time from which each host has been down, if that is known.
     pub(super) down_since: BTreeMap<NodeId, u64>,
-    /// The hosts that are drained.
-    pub(super) drained: BTreeSet<NodeTag>,
+    /// The hosts that are drained, with their names.
+    pub(super) drained: BTreeMap<NodeTag, String>,
+    /// The address to which the packets for the containers of each other host go.
+    pub(super) tunnel_addresses: BTreeMap<NodeTag, IpAddr>,
+    pub(super) troubles: Troubles,
     /// Hosts of the cluster that have no gossip key in common with this one.
     pub(super) mismatches: BTreeMap<IpAddr, Mismatch>,
     /// Number of times that each node was declared down and came back within the last minutes.
@@ -289,6 +293,10 @@ impl Facts {
     pub(super) fn others(&self) -> impl Iterator<Item = &MemberStatus> {
         let others = self.members.iter().filter(|member| member.id != self.me);
         others.filter(|member| member.state != MemberState::Left)
+    }
+
+    pub(super) fn is_drained(&self, host: &MemberStatus) -> bool {
+        self.drained.contains_key(&host.id.tag())
     }
 
     /// Returns the name and the address of a host.

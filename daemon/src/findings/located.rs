@@ -1,14 +1,15 @@
-//! A finding as hosts exchange it: its sentences, with the facts that programs need.
+//! A finding as hosts exchange it: its code and arguments, with the sentences for hosts that do not know the code.
 
 use std::net::IpAddr;
 
 use clap::ValueEnum as _;
+use libnetwork::fault::remedy::HERE;
 use libnetwork::fault::{Code, Coded};
 use serde::{Deserialize, Serialize};
 
-use super::codes::{ALL, Name};
+use super::codes::Name;
 use crate::api::{Finding, Kind, Note, RemedyStep};
-use crate::process::sudo::command_with_sudo;
+use crate::text::message::{Message, Sentences};
 
 /// The host, the network and the ports that a finding is about. Findings of several hosts with the same place have a
 /// common cause.
@@ -34,9 +35,14 @@ pub struct Located {
     /// The steps of the remedy.
     pub(crate) steps: Vec<RemedyStep>,
     pub(crate) place: Place,
-    /// The code with its arguments. Only the findings of this host have it.
-    #[serde(skip)]
-    pub cause: Option<Coded>,
+    #[serde(default)]
+    pub(crate) message: Message,
+    /// The id of the node that the finding is about, if that is another host.
+    #[serde(default)]
+    pub node: Option<String>,
+    /// The ids of the networks whose tunnels to that host are broken, except the one in `place`.
+    #[serde(default)]
+    pub(crate) further_networks: Vec<String>,
     /// Distinguishes the findings of this host that have the same kind. It stays the same while a finding lasts.
     #[serde(skip)]
     pub(crate) subject: String,
@@ -47,50 +53,81 @@ pub(super) fn kind_of(code: &Code) -> Kind {
     Kind::from_str(code.kind, false).expect("a test checks the kind of each code")
 }
 
-/// Converts a cause that is not a fault into a note. `named` replaces the ids in the description by names.
-pub(super) fn named_note(cause: &Coded, named: &dyn Fn(&str) -> String) -> Note {
-    let summary = cause.write(cause.code.text, named);
-    Note {
-        code: cause.code.name(),
-        text: format!("{summary}; {}", cause.remedy()),
-        summary,
-        steps: steps(cause, &str::to_owned),
-        nodes: Vec::new(),
+/// A note with its code and arguments.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct CodedNote {
+    #[serde(flatten)]
+    pub(crate) note: Note,
+    #[serde(default)]
+    pub(crate) message: Message,
+}
+
+impl CodedNote {
+    /// Converts a cause that is not a fault. `name_of` returns the name of an endpoint.
+    pub(crate) fn new(cause: &Coded, name_of: &dyn Fn(&str) -> Option<String>) -> Self {
+        let mut new = Self {
+            note: Note::default(),
+            message: Message::from(cause).with_names(name_of),
+        };
+        new.note.code = cause.code.name();
+        new.write(HERE);
+        new
+    }
+
+    /// Writes the sentences, with the words `reporter` for the host that reports them.
+    pub(crate) fn write(&mut self, reporter: &str) {
+        if let Some(Sentences { text, steps }) = self.message.write(reporter) {
+            self.note.text = format!("{text}; {}", RemedyStep::in_one_line(&steps, false));
+            self.note.summary = text;
+            self.note.steps = steps;
+        }
     }
 }
 
-fn steps(cause: &Coded, named: &dyn Fn(&str) -> String) -> Vec<RemedyStep> {
-    let steps = cause.steps(named).into_iter().map(|step| RemedyStep {
-        sudo_command: command_with_sudo(&step.command),
-        situation: step.situation,
-        host: step.host,
-        action: step.action,
-        command: step.command,
-    });
-    steps.collect()
-}
-
 impl Located {
-    /// Writes the sentences for a cause. `named` replaces the ids in its arguments by names.
-    pub(crate) fn new(cause: &Coded, named: &dyn Fn(&str) -> String) -> Self {
-        let finding = Finding {
-            kind: kind_of(cause.code),
-            text: cause.write(cause.code.text, named),
-            value: None,
-            remedy: cause.remedy_with(named),
-        };
-        Self {
-            finding,
+    /// Converts a cause. `name_of` returns the name of an endpoint.
+    pub(crate) fn new(cause: &Coded, name_of: &dyn Fn(&str) -> Option<String>) -> Self {
+        let mut new = Self {
+            finding: Finding {
+                kind: kind_of(cause.code),
+                text: String::new(),
+                value: None,
+                remedy: String::new(),
+            },
             code: cause.code.name(),
-            steps: steps(cause, named),
+            steps: Vec::new(),
             place: Place::default(),
-            cause: Some(cause.clone()),
+            message: Message::from(cause).with_names(name_of),
+            node: None,
+            further_networks: Vec::new(),
             subject: String::new(),
+        };
+        new.write(HERE);
+        new
+    }
+
+    /// Writes the sentences, with the words `reporter` for the host that reports them.
+    pub(crate) fn write(&mut self, reporter: &str) {
+        if let Some(Sentences { text, steps }) = self.message.write(reporter) {
+            self.finding.text = text;
+            self.finding.remedy = RemedyStep::in_one_line(&steps, false);
+            self.steps = steps;
         }
+    }
+
+    /// Returns the code with its arguments, unless another release has sent other ones.
+    #[must_use]
+    pub fn cause(&self) -> Option<Coded> {
+        self.message.coded()
+    }
+
+    /// Returns the ids of the networks whose tunnels are broken.
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &String> {
+        self.place.network.iter().chain(&self.further_networks)
     }
 
     /// Returns true if the finding has the code `name`.
     pub(crate) fn is(&self, name: Name) -> bool {
-        self.code == ALL[name as usize].name()
+        self.code == name.code().name()
     }
 }

@@ -10,7 +10,7 @@
 //!    the firewall, the files and the registry of faults. `read/system.rs` is the real machine, and
 //!    `simulate-containers --only years` has its own.
 //! 3. `judge` returns causes and notes, and nothing changes its result.
-//! 4. `tracker` makes a cause a finding when it has lasted for the time of its code, and `located` writes the
+//! 4. `tracker` makes a cause a finding when it has lasted for the time of its code. `text/message.rs` writes the
 //!    sentences.
 //!
 //! For `status --all`, `rpc/survey/` asks each host for its findings, and adds one for each host that does not answer.
@@ -25,7 +25,7 @@ mod read;
 mod requests;
 pub(crate) mod tables;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod tracker;
 
 use std::collections::BTreeMap;
@@ -46,6 +46,7 @@ use tracing::{info, warn};
 use self::facts::is_silent;
 pub use self::facts::{DataPathFacts, Facts, MachineFacts};
 use self::judge::{Verdict, judge};
+pub(crate) use self::located::CodedNote;
 pub use self::located::Located;
 #[cfg(test)]
 pub(crate) use self::located::Place;
@@ -53,7 +54,7 @@ use self::read::Reader;
 pub(crate) use self::read::{ConfigFile, Losses, System};
 pub use self::read::{Machine, Sources};
 use self::tracker::{Change, Tracker};
-use crate::api::{CodedFinding, CodedStatus, Kind, Note};
+use crate::api::{CodedFinding, CodedStatus, Kind};
 
 /// Shortest interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -67,7 +68,7 @@ const REQUESTS_MAX: usize = 16;
 #[derive(Clone, Debug)]
 pub struct Monitor {
     requests: mpsc::Sender<Request>,
-    latest: watch::Receiver<(Vec<Located>, Vec<Note>)>,
+    latest: watch::Receiver<(Vec<Located>, Vec<CodedNote>)>,
     task: AbortHandle,
 }
 
@@ -82,6 +83,7 @@ struct Request {
 struct Watcher {
     reader: Reader,
     tracker: Tracker,
+    notes: Vec<CodedNote>,
     /// Time until the next reading.
     pause: Duration,
     /// True if the pause was lengthened because nothing is wrong.
@@ -93,6 +95,7 @@ impl Watcher {
         Self {
             reader: Reader::new(sources),
             tracker: Tracker::default(),
+            notes: Vec::new(),
             pause: PERIOD,
             is_calm: false,
         }
@@ -111,9 +114,9 @@ impl Watcher {
         self.is_calm = pause > PERIOD;
         self.pause = PAUSE_MAX.min(pause * self.reader.db.slowdown());
 
-        let named = |text: &str| self.reader.machine.named(text);
+        let name_of = |id: &str| self.reader.machine.endpoint_name(id);
         self.tracker
-            .update(causes, now(), &named)
+            .update(causes, now(), &name_of)
             .into_iter()
             .for_each(log);
         let up = facts.members.iter().filter(|member| !is_silent(member));
@@ -122,19 +125,19 @@ impl Watcher {
             code: it.code,
             steps: it.steps,
         });
-        let notes = notes.iter().map(|it| located::named_note(it, &named));
+        self.notes = Vec::from_iter(notes.iter().map(|it| CodedNote::new(it, &name_of)));
         Ok(CodedStatus {
             node: facts.me.name().clone(),
             members: up.count(),
             findings: findings.collect(),
-            notes: notes.collect(),
+            notes: self.notes.iter().map(|it| it.note.clone()).collect(),
         })
     }
 
     async fn run(
         mut self,
         mut requests: mpsc::Receiver<Request>,
-        latest: watch::Sender<(Vec<Located>, Vec<Note>)>,
+        latest: watch::Sender<(Vec<Located>, Vec<CodedNote>)>,
     ) {
         let mut tick = interval(PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -166,7 +169,7 @@ impl Watcher {
                     self.pause - PERIOD + until_beat(self.reader.db.unix_time(), PERIOD),
                 );
             }
-            latest.send_replace((self.tracker.findings(), status.notes.clone()));
+            latest.send_replace((self.tracker.findings(), self.notes.clone()));
             if let Some(request) = request {
                 // Ignore a failed send, because the client may have given up.
                 drop(request.to.send(status));
@@ -214,7 +217,7 @@ impl Monitor {
     }
 
     /// Returns the notes of the last reading.
-    pub(crate) fn notes(&self) -> Vec<Note> {
+    pub(crate) fn notes(&self) -> Vec<CodedNote> {
         self.latest.borrow().1.clone()
     }
 

@@ -1,6 +1,7 @@
 //! Findings from facts, and findings of clusters in memory.
 
 mod manual;
+pub(crate) mod templates;
 mod wording;
 
 use std::collections::BTreeMap;
@@ -71,6 +72,8 @@ pub(super) fn facts() -> Facts {
         members,
         down_since: BTreeMap::new(),
         drained: [].into(),
+        tunnel_addresses: [].into(),
+        troubles: [].into(),
         mismatches: BTreeMap::new(),
         returns: BTreeMap::new(),
         is_cut_off: false,
@@ -130,7 +133,7 @@ fn outage_of_a_drained_host_is_a_note_and_hides_no_other_host() {
         facts.members[2].state = MemberState::Down;
         facts.drained = drained
             .iter()
-            .map(|at| facts.members[*at].id.tag())
+            .map(|at| (facts.members[*at].id.tag(), String::new()))
             .collect();
         let verdict = judge(&facts);
         let notes = verdict.notes.iter().map(|it| it.code.function);
@@ -375,8 +378,8 @@ fn faults_of_the_data_path_are_found() {
     check(
         &found_in(json!({"tunnels": tunnels})),
         &[
+            r#"tunnel: network "ov": the containers of "n2" at 192.0.2.2 cannot be reached: no probe to UDP port 4789"#,
             down,
-            r#"tunnel: network "ov": the containers of "n2" at 192.0.2.2 cannot be reached: UDP port 4789"#,
             r#"mtu: network "ov": packets of 1450 bytes, its MTU, do not reach the containers of "n3""#,
         ],
     );
@@ -591,8 +594,8 @@ impl Machine for Bare {
 
     fn doubt(&self, _: IpAddr) {}
 
-    fn named(&self, text: &str) -> String {
-        text.to_owned()
+    fn endpoint_name(&self, _: &str) -> Option<String> {
+        None
     }
 
     fn has_threads(&self) -> bool {

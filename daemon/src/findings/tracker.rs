@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::fault::{Coded, Fault, Subject};
+use libnetwork::fault::{Coded, Fault, Role, Subject};
 use tokio::time::Instant;
 
 use super::located::{Located, Place, kind_of};
@@ -30,6 +30,9 @@ pub(super) struct Cause {
     /// The time of the reading that shows the cause, if the host has changed since then.
     read_at: Option<Instant>,
     pub(super) place: Place,
+    /// The id of the node that it is about, if that is another host.
+    pub(super) node: Option<String>,
+    further_networks: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -53,7 +56,10 @@ pub(super) struct Tracker(BTreeMap<(Kind, String), Tracked>);
 
 impl Cause {
     pub(super) fn new(subject: impl ToString, coded: Coded) -> Self {
+        let host = coded.argument("host").filter(|it| it.0 == Role::Id);
         Self {
+            node: host.map(|it| it.1.clone()),
+            further_networks: Vec::new(),
             subject: subject.to_string(),
             after: Duration::from_secs(coded.code.after),
             read_at: None,
@@ -78,9 +84,11 @@ impl Cause {
         })
     }
 
-    /// Returns the finding for this cause. `named` replaces ids by names.
-    pub(super) fn located(&self, named: &dyn Fn(&str) -> String) -> Located {
-        let mut located = Located::new(&self.coded, named);
+    /// Returns the finding for this cause. `name_of` returns the name of an endpoint.
+    pub(super) fn located(&self, name_of: &dyn Fn(&str) -> Option<String>) -> Located {
+        let mut located = Located::new(&self.coded, name_of);
+        located.node.clone_from(&self.node);
+        located.further_networks.clone_from(&self.further_networks);
         located.finding.value = self.value.clone();
         located.place = self.place.clone();
         located.subject = self.subject.clone();
@@ -112,9 +120,11 @@ impl Cause {
         self
     }
 
-    /// Sets the network whose tunnel is broken.
-    pub(super) fn in_network(mut self, id: &str) -> Self {
-        self.place.network = Some(id.to_owned());
+    /// Sets the networks whose tunnels are broken.
+    pub(super) fn in_networks(mut self, ids: &[&str]) -> Self {
+        let mut ids = ids.iter().map(ToString::to_string);
+        self.place.network = ids.next();
+        self.further_networks = ids.collect();
         self
     }
 
@@ -131,7 +141,7 @@ impl Tracker {
         &mut self,
         causes: Vec<Cause>,
         now: Instant,
-        named: &dyn Fn(&str) -> String,
+        name_of: &dyn Fn(&str) -> Option<String>,
     ) -> Vec<Change> {
         let mut changes = Vec::new();
         for cause in causes {
@@ -145,7 +155,7 @@ impl Tracker {
             if tracked.found.is_some()
                 || cause.read_at.unwrap_or(now) >= tracked.since + cause.after
             {
-                let located = cause.located(named);
+                let located = cause.located(name_of);
                 if tracked.found.replace(located.clone()).is_none() {
                     changes.push(Change::Found(located));
                 }
@@ -171,7 +181,7 @@ impl Tracker {
 #[cfg(test)]
 impl std::fmt::Display for Cause {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.located(&str::to_owned).finding.fmt(f)
+        self.located(&|_| None).finding.fmt(f)
     }
 }
 
@@ -195,7 +205,7 @@ mod tests {
             let changes = tracker.update(
                 causes.to_vec(),
                 start + Duration::from_secs(seconds),
-                &str::to_owned,
+                &|_| None,
             );
             (changes, tracker.findings().len())
         };
@@ -203,11 +213,11 @@ mod tests {
         assert_eq!(update(9, &[]), (vec![], 0), "too short");
         assert_eq!(update(10, &[cause("a")]), (vec![], 0), "it begins again");
         assert_eq!(update(19, &[cause("a")]), (vec![], 0));
-        let found = Change::Found(cause("b").located(&str::to_owned));
+        let found = Change::Found(cause("b").located(&|_| None));
         assert_eq!(update(20, &[cause("b")]), (vec![found], 1));
         assert_eq!(update(22, &[]), (vec![], 1), "a short gap");
         assert_eq!(update(24, &[cause("c")]), (vec![], 1));
-        let ended = Change::Ended(cause("c").located(&str::to_owned));
+        let ended = Change::Ended(cause("c").located(&|_| None));
         assert_eq!(update(27, &[]), (vec![ended], 0));
 
         let read_at = |seconds| [cause("d").read_at(Some(start + Duration::from_secs(seconds)))];

@@ -133,6 +133,9 @@ pub(crate) fn assign_problem(error: AssignError) -> Problem {
         | AssignError::Exhausted => Problem::address_taken(error),
         AssignError::Write(error) => error.into(),
         AssignError::Request(ConsentError::NotReady) => Problem::starting(error),
+        AssignError::Request(ConsentError::Timeout { .. }) => {
+            Problem::no_consent(error).with_retry()
+        }
         AssignError::Request(_) | _ => Problem::no_consent(error),
     }
 }

@@ -226,9 +226,7 @@ async fn create_on_host(
     let own = own.cloned().collect();
     let name = network.name.as_str();
     let hidden = hidden_routes((name, name), network.subnets, &own, true);
-    network
-        .warnings
-        .extend(hidden.map(|it| it.write(it.code.text, &named)));
+    network.warnings.extend(hidden.map(|it| named(&it.text())));
     Ok((status, Json(network)))
 }
 
@@ -242,12 +240,10 @@ pub(super) async fn with_warnings(
     let mut details = NetworkDetails::from(network.clone());
     if !network.labels.contains_key(HIDES_ROUTES) {
         let hidden = hidden_routes((name, name), network.subnets, &hosts, true);
-        details
-            .warnings
-            .extend(hidden.map(|it| it.write(it.code.text, &named)));
+        details.warnings.extend(hidden.map(|it| named(&it.text())));
     }
     let mtu = mtu_problem(network, &cluster.network_store.known(), &hosts);
-    let mtu = mtu.map(|it| format!("{}; {}", it.write(it.code.text, &named), it.remedy()));
+    let mtu = mtu.map(|it| format!("{}; {}", named(&it.text()), it.remedy()));
     details.warnings.extend(mtu);
     Ok(details)
 }
@@ -345,7 +341,7 @@ pub(super) fn create_problem(error: CreateError) -> Problem {
         | CreateError::Consent(ConsentError::Rejected { .. }) => Problem::defined(error),
         CreateError::Consent(ConsentError::NotReady) => Problem::starting(error),
         CreateError::Consent(ConsentError::Timeout { .. }) => {
-            Problem::no_consent(format!("{error}. To see why, run: networkdb status"))
+            Problem::no_consent(format!("{error}. To see why, run: networkdb status")).with_retry()
         }
         CreateError::Consent(_) | _ => Problem::no_consent(error),
     }

@@ -17,8 +17,8 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::api::cluster::{Cluster, ClusterContainer, ContainerService, Health, HostState};
-use crate::api::events::EventKind;
 use crate::api::hosts::Drain;
+use crate::events::codes;
 use crate::rpc::survey::{Depth, Survey};
 use crate::rpc::{Request, Rpc};
 use crate::text::directory;
@@ -92,8 +92,7 @@ async fn drain(
     let was_drained = rpc.parts.definitions.membership.is_drained(&host.id);
     let mut warnings = set(rpc, &hosts, &host, true).await?;
     if !was_drained {
-        let text = format!("drained {}", foreign(&name));
-        rpc.journal.record(EventKind::HostDrained, node, &text);
+        rpc.journal.record(node, &codes::drained(&name));
     }
     let lost = abridged(lost, NAMED_MAX);
     warnings.extend((!lost.is_empty()).then(|| format!("no ready container is left in {lost}")));
@@ -119,9 +118,7 @@ async fn resume(
     let mut warnings = Vec::new();
     if rpc.parts.definitions.membership.is_drained(&host.id) {
         warnings = set(&rpc, &hosts, &host, false).await?;
-        let text = format!("resumed {}", foreign(&name));
-        rpc.journal
-            .record(EventKind::HostResumed, host.id.as_str(), &text);
+        rpc.journal.record(host.id.as_str(), &codes::resumed(&name));
     }
     Ok(Json(Drain {
         host: name,

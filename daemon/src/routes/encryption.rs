@@ -56,8 +56,10 @@ async fn get_encryption(State(rpc): State<Rpc>) -> Result<Json<Encryption>, Prob
         .await?
         .iter()
         .any(|it| it.options.encrypted);
-    let mut state = Encryption::default();
-    state.new_networks = definitions.network_store.await_encryption_default().await?;
+    let mut state = Encryption {
+        new_networks: definitions.network_store.await_encryption_default().await?,
+        ..Encryption::default()
+    };
     if let Some(data_path) = &rpc.parts.data_path {
         state.port = Some(data_path.wireguard_port);
         let is_needed = definitions.membership.expects_encrypted_networks() || has_networks;

@@ -11,8 +11,8 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::encryption::DryRunQuery;
-use crate::api::events::EventKind;
 use crate::api::grants::{Grant, GrantChange, Grants};
+use crate::events::codes;
 use crate::parts::Parts;
 use crate::rpc::Rpc;
 
@@ -67,8 +67,10 @@ async fn grant(
             .grant(&of.user, &change.networks, query.dry_run)
             .await?;
         if !query.dry_run {
-            let text = format!("granted {} to user {}", listed(&change), of.user);
-            journal.record(EventKind::GrantGiven, of.user.as_str(), &text);
+            journal.record(
+                of.user.as_str(),
+                &codes::grant_given(listed(&change), &of.user),
+            );
         }
         Ok(grant)
     })
@@ -96,8 +98,10 @@ async fn revoke(
         let is_all = change.networks.is_empty();
         change.networks.retain(|it| !rest.not_granted.contains(it));
         if is_all || !change.networks.is_empty() {
-            let text = format!("revoked {} from user {}", listed(&change), of.user);
-            journal.record(EventKind::GrantEnded, of.user.as_str(), &text);
+            journal.record(
+                of.user.as_str(),
+                &codes::grant_ended(listed(&change), &of.user),
+            );
         }
         Ok(rest)
     })

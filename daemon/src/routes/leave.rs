@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use base::quote::abridged;
 use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
-use libnetwork::fault::{foreign, shown};
+use libnetwork::fault::shown;
 use libnetwork::hosts::membership::life::RemoveError;
 use networkdb::internal::Node;
 use networkdb::internal::node::Leaving;
@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
-use crate::api::events::EventKind;
+use crate::events::codes;
 use crate::parts::Parts;
 use crate::routes::last_copies;
 use crate::rpc::Rpc;
@@ -214,8 +214,10 @@ async fn remove(
     }
     // The request also succeeds for a host that was removed before.
     if is_down(&member.as_str()) {
-        let text = format!("removed {}", foreign(directory.host(member.as_str())));
-        journal.record(EventKind::HostRemoved, member.as_str(), &text);
+        journal.record(
+            member.as_str(),
+            &codes::removed(directory.host(member.as_str())),
+        );
     }
     Ok(StatusCode::NO_CONTENT)
 }

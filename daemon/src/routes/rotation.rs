@@ -2,12 +2,12 @@
 
 use async_trait::async_trait;
 use diagnostic::api::Problem;
-use libnetwork::fault::{foreign, shown};
+use libnetwork::fault::shown;
 use libnetwork::keys::rotation::{Caller, Members, Rank, Reasons, RotationError, Step};
 use networkdb::{GossipKey, NodeId, WriteError};
 
 use crate::api::encryption::{RotatedHost, Rotation, RotationRequest};
-use crate::api::events::EventKind;
+use crate::events::codes;
 use crate::parts::Parts;
 use crate::routes::last_copies::held_only_by;
 use crate::rpc::{Request, Rpc};
@@ -54,10 +54,9 @@ pub(crate) async fn rotate(rpc: &Rpc, request: RotationRequest) -> Result<Rotati
     let rotated = rotated.map_err(problem)?;
     let journal = &rpc.journal;
     for host in &described {
-        let text = format!("removed {} for good", foreign(&host.name));
-        journal.record(EventKind::HostRemoved, &host.node, &text);
+        journal.record(&host.node, &codes::revoked(&host.name));
     }
-    journal.record(EventKind::KeyRotated, "key", "rotated the gossip key");
+    journal.record("key", &codes::rotated_key());
     Ok(Rotation {
         removed: described,
         sole_networks,

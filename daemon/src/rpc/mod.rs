@@ -228,7 +228,7 @@ impl Rpc {
             let reserved = |it| podman::reserved_name(it).filter(|_| engine == "podman");
             let conflict = |it| copy_conflict(engine, others()?, it).or_else(|| reserved(it));
             for cause in wanted.iter().filter_map(conflict) {
-                let remedy = in_one_line(&cause.steps(&str::to_owned)[..1]);
+                let remedy = in_one_line(&cause.steps(libnetwork::fault::Names::OWN)[..1]);
                 warnings.push(format!("{}; {remedy}", cause.text()));
             }
         }

@@ -9,9 +9,8 @@ use overlay_sync::model::isolation::RefusedConnection;
 use serde::{Deserialize, Serialize};
 
 use super::{Rpc, containers, now};
-use crate::api::Note;
 use crate::api::cluster::{ClusterContainer, ClusterNetwork};
-use crate::findings::Located;
+use crate::findings::{CodedNote, Located};
 
 /// Largest number of findings in a report.
 const FINDINGS_MAX: usize = 1_000;
@@ -28,7 +27,7 @@ pub(crate) struct Report {
     /// Addresses that the host holds for balancers, stopped containers and other programs, by network.
     pub(crate) reserved: BTreeMap<String, Vec<IpAddr>>,
     pub(crate) findings: Vec<Located>,
-    pub(crate) notes: Vec<Note>,
+    pub(crate) notes: Vec<CodedNote>,
     /// The implementation of the host's WireGuard device.
     pub(crate) wireguard: Option<String>,
     /// Limits of the host's fast path; `None` if the fast path is off.

@@ -176,8 +176,7 @@ impl Directory {
             let word = piece.trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
             let before = &text[..done];
             done += piece.len();
-            let is_id = [NODE_DIGITS, OBJECT_DIGITS].contains(&word.len()) && is_hex(word);
-            let name = (is_id && !needs_id(before)).then(|| {
+            let name = (is_id(word) && !needs_id(before)).then(|| {
                 let known = self.hosts.get(word).or(self.networks.get(word));
                 known.cloned().or_else(|| other(word))
             });
@@ -192,6 +191,16 @@ impl Directory {
         }
         renamed
     }
+}
+
+/// Returns the words of a text that can be ids.
+pub(super) fn ids_in(text: &str) -> impl Iterator<Item = &str> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric());
+    words.filter(|it| is_id(it))
+}
+
+fn is_id(word: &str) -> bool {
+    [NODE_DIGITS, OBJECT_DIGITS].contains(&word.len()) && is_hex(word)
 }
 
 /// Returns true if an id that follows the text `before` must not be replaced by a name.
@@ -234,7 +243,7 @@ pub(crate) fn list_hosts(hosts: &[(&NodeId, String)]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use libnetwork::fault::{Role, codes};
+    use libnetwork::fault::{Names, Role, codes};
 
     use super::*;
 
@@ -296,7 +305,16 @@ mod tests {
             let mut cause = codes::network_not_removed("", "busy");
             cause.arguments[0] = (role, "eeeeeeeeeeee".to_owned());
             let name = format!("{{{}}}", cause.code.parameters[0]);
-            assert_eq!(cause.write(&name, &named), r#""x\"\u{a}""#);
+            assert_eq!(
+                cause.write(
+                    &name,
+                    Names {
+                        of_ids: &named,
+                        ..Names::OWN
+                    }
+                ),
+                r#""x\"\u{a}""#
+            );
         }
     }
 

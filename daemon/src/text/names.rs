@@ -22,13 +22,6 @@ pub fn down_for(seconds: Option<u64>) -> String {
     seconds.map_or(String::new(), |it| format!(" (down for {})", span(it)))
 }
 
-/// Removes the words of [`down_for`] from a sentence that is kept for later.
-pub(crate) fn without_down_for(text: &str) -> &str {
-    let parts = text.rsplit_once(" (down for ");
-    let parts = parts.filter(|_| text.ends_with(')'));
-    parts.map_or(text, |it| it.0)
-}
-
 /// Converts any name to a file name.
 pub fn file(name: &str) -> String {
     let escaped = encode(name);

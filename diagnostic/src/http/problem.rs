@@ -52,6 +52,10 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     made: Option<Box<Made>>,
+    /// True if the request has changed nothing, and can succeed if it is repeated at once.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    retry: bool,
 }
 
 /// A change that was made, although its request has failed.
@@ -97,6 +101,7 @@ macro_rules! kinds {
                 detail: shorten(&detail.to_string(), DETAIL_BYTES_MAX).into_owned(),
                 failures: Vec::new(),
                 made: None,
+ retry: false,
             }
         })*
     };
@@ -206,6 +211,7 @@ impl Problem {
             detail,
             failures: Vec::new(),
             made: None,
+            retry: false,
         }
     }
 
@@ -258,6 +264,21 @@ impl Problem {
             Self::bad_request(format!("status {status}: {}", text.trim()))
         });
         Self { status, ..parsed }
+    }
+
+    /// Marks a request that has changed nothing, and can succeed if it is repeated at once.
+    #[must_use]
+    pub fn with_retry(self) -> Self {
+        Self {
+            retry: true,
+            ..self
+        }
+    }
+
+    /// Returns true if the same request can succeed soon.
+    #[must_use]
+    pub fn is_passing(&self) -> bool {
+        self.retry || self.is_starting()
     }
 
     /// Returns true if the node has just started, so the same request will work soon.

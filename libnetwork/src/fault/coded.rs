@@ -7,7 +7,7 @@
 
 use base::quote::{one_line, shell_word};
 
-use super::remedy::{Advice, Step, in_one_line};
+use super::remedy::{Advice, HERE, Step, in_one_line};
 use super::{foreign, phrase, shown};
 
 /// A sort of fault. [`codes!`](crate::codes) defines them.
@@ -22,18 +22,20 @@ pub struct Code {
     /// True if the fault is inferred from a missing answer or record. A host that is short of CPU time may report such
     /// a fault wrongly.
     pub is_doubtful_if_starved: bool,
+    /// The codes that explain this one. A fault is not reported beside one of those, unless they are about different hosts.
+    pub explained_by: &'static [&'static str],
     /// Names of its arguments.
     pub parameters: &'static [&'static str],
     /// The type of each argument.
     pub roles: &'static [Role],
-    /// Description of the fault. `{parameter}` stands for an argument.
+    /// Description of the fault. `{parameter}` stands for an argument, and `{me}` for the host that reports it.
     pub text: &'static str,
     /// The steps that repair the fault.
     pub remedy: &'static [Advice],
 }
 
 /// The type of an argument, which decides how the argument is written. Inside a shell command, an argument of one of
-/// the first four types is quoted as one shell word, and the ids in it are not replaced by names.
+/// the first five types is quoted as one shell word, and the ids in it are not replaced by names.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Role {
     /// A name or an id. It is written in quotes, and an id is replaced by its name.
@@ -42,6 +44,8 @@ pub enum Role {
     Text,
     /// A text that is quoted like [`Role::Text`], but keeps its ids: a label, a path, or an argument of a command.
     Word,
+    /// The names of services, separated by `, `. `events --service` selects by them.
+    Service,
     /// Text written by the agent, in which any untrusted parts are already quoted. Ids in the text are replaced by
     /// names.
     Phrase,
@@ -68,6 +72,29 @@ pub struct Coded {
     pub arguments: Vec<(Role, String)>,
 }
 
+/// The names that a reader sees.
+#[derive(Clone, Copy)]
+pub struct Names<'a> {
+    /// The words for the host that reports the fault.
+    pub reporter: &'a str,
+    /// Replaces the ids in an argument by names, and quotes the names as needed.
+    pub of_ids: &'a dyn Fn(&str) -> String,
+}
+
+impl Names<'static> {
+    /// For a reader on the reporting host. Ids stay as they are.
+    pub const OWN: Self = Self {
+        reporter: HERE,
+        of_ids: &|text| text.to_owned(),
+    };
+}
+
+impl std::fmt::Debug for Names<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.reporter)
+    }
+}
+
 impl Code {
     /// Returns true for a note, which does not make the host's status bad.
     #[must_use]
@@ -86,22 +113,18 @@ impl Coded {
     /// Returns the description of the fault. Ids are not replaced by names.
     #[must_use]
     pub fn text(&self) -> String {
-        self.write(self.code.text, &str::to_owned)
+        self.write(self.code.text, Names::OWN)
     }
 
     /// Returns the steps that repair the fault, in one line. Ids are not replaced by names.
     #[must_use]
     pub fn remedy(&self) -> String {
-        self.remedy_with(&str::to_owned)
-    }
-
-    /// Returns the steps that repair the fault, in one line. `named` replaces the ids by names.
-    pub fn remedy_with(&self, named: &dyn Fn(&str) -> String) -> String {
-        in_one_line(&self.steps(named))
+        in_one_line(&self.steps(Names::OWN))
     }
 
     /// Returns the steps of the remedy whose conditions are met by the arguments.
-    pub fn steps(&self, named: &dyn Fn(&str) -> String) -> Vec<Step<String>> {
+    #[must_use]
+    pub fn steps(&self, names: Names<'_>) -> Vec<Step<String>> {
         let is_set = |parameter| {
             let argument = self.argument(parameter);
             argument
@@ -110,10 +133,10 @@ impl Coded {
         let all = self.code.remedy.iter();
         let suited = all.filter(|it| it.condition.is_none_or(|(name, set)| is_set(name) == set));
         let steps = suited.map(|it| Step {
-            situation: self.write(it.situation, named),
-            host: self.write(it.host, named),
-            action: self.write(it.action, named),
-            command: self.fill(it.command, true, named),
+            situation: self.write(it.situation, names),
+            host: self.write(it.host, names),
+            action: self.write(it.action, names),
+            command: self.fill(it.command, true, names),
             condition: None,
         });
         steps.collect()
@@ -127,13 +150,14 @@ impl Coded {
             .get(parameters.position(|it| *it == parameter)?)
     }
 
-    /// Fills the arguments into `sentence`, one of the code's texts. `named` replaces the ids in an argument by names,
-    /// and quotes the names as needed.
-    pub fn write(&self, sentence: &str, named: &dyn Fn(&str) -> String) -> String {
-        self.fill(sentence, false, named)
+    /// Fills the arguments into `sentence`, one of the code's texts.
+    #[must_use]
+    pub fn write(&self, sentence: &str, names: Names<'_>) -> String {
+        self.fill(sentence, false, names)
     }
 
-    fn fill(&self, sentence: &str, is_command: bool, named: &dyn Fn(&str) -> String) -> String {
+    fn fill(&self, sentence: &str, is_command: bool, names: Names<'_>) -> String {
+        let named = names.of_ids;
         let mut parts = sentence.split('{');
         let mut written = parts.next().unwrap_or_default().to_owned();
         for (parameter, rest) in parts.filter_map(|part| part.split_once('}')) {
@@ -147,6 +171,10 @@ impl Coded {
                 Some((Role::Text, text)) => named(&foreign(text)),
                 Some((Role::Word, word)) => foreign(word),
                 Some((Role::Phrase, words)) => phrase(&named(words)),
+                Some((Role::Service, all)) => {
+                    Vec::from_iter(all.split(", ").map(foreign)).join(", ")
+                }
+                None if parameter == "me" => names.reporter.to_owned(),
                 None => format!("{{{parameter}}}"),
             };
             written += rest;
@@ -158,7 +186,7 @@ impl Coded {
 /// Defines fault codes. For each code, the macro generates a function that has the code's name and returns a [`Coded`].
 /// It also generates the list `ALL` of all codes.
 ///
-/// An entry is `code(parameter: Role, ...) in "kind" after SECONDS unless starved: "text", STEP, ...;`. [`remedy`](super::remedy) builds the steps.
+/// An entry is `code(parameter: Role, ...) in "kind" after SECONDS unless starved explained by CODE | CODE: "text", STEP, ...;`. [`remedy`](super::remedy) builds the steps.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! codes {
@@ -168,17 +196,18 @@ macro_rules! codes {
     (@type Net) => { ipnet::IpNet };
     (@type Flag) => { bool };
     (@type $text:ident) => { impl ToString };
-    ($visibility:vis $($code:ident($($parameter:ident: $role:ident),*) in $kind:literal $(after $after:literal)? $(unless $unless:ident)?:
-        $text:literal, $($step:expr),+;)*) => {
+    ($visibility:vis $($code:ident($($parameter:ident: $role:ident),*) in $kind:literal $(after $after:literal)? $(unless $unless:ident)?
+        $(explained by $($by:ident)|+)?: $text:literal $(, $step:expr)*;)*) => {
         $visibility const ALL: &[$crate::fault::Code] = &[$($crate::fault::Code {
             function: stringify!($code),
             kind: $kind,
             after: 0 $(+ $after)?,
             is_doubtful_if_starved: false $(|| $crate::codes!(@unless $unless))?,
+            explained_by: &[$($(stringify!($by)),+)?],
             parameters: &[$(stringify!($parameter)),*],
             roles: &[$($crate::fault::Role::$role),*],
             text: $text,
-            remedy: &[$($step),+],
+            remedy: &[$($step),*],
         }),*];
 
         /// The codes, as positions in `ALL`.
@@ -186,11 +215,19 @@ macro_rules! codes {
         #[derive(Clone, Copy, Debug)]
         $visibility enum Name { $($code),* }
 
+        impl Name {
+            /// Returns the code.
+            #[must_use]
+            $visibility fn code(self) -> &'static $crate::fault::Code {
+                &ALL[self as usize]
+            }
+        }
+
         $(
             #[allow(clippy::needless_pass_by_value, clippy::too_many_arguments, reason = "they are the blanks of its sentences")]
             $visibility fn $code($($parameter: $crate::codes!(@type $role)),*) -> $crate::fault::Coded {
                 $crate::fault::Coded {
-                    code: &ALL[Name::$code as usize],
+                    code: Name::$code.code(),
                     arguments: vec![$(($crate::fault::Role::$role, $parameter.to_string())),*],
                 }
             }
@@ -200,11 +237,12 @@ macro_rules! codes {
 
 #[cfg(test)]
 mod tests {
-    use crate::fault::remedy::{THEN, run, tell};
+    use super::Names;
+    use crate::fault::remedy::{THEN, in_one_line, run, tell};
 
     crate::codes! {
         pub(super)
-        sample(host: Id, error: Text, network: Word, is_new: Flag) in "kernel": "{host} fails: {error}",
+        sample(host: Id, error: Text, network: Word, is_new: Flag) in "kernel": "{host} fails at {me}: {error}",
             run("start").on("{host}").when("if it is new").only("is_new"),
             tell("wait").when(THEN).only("is_new"),
             tell("stop {network}").run("rm {network}");
@@ -214,14 +252,18 @@ mod tests {
     fn arguments_stay_text_and_get_names_except_in_commands() {
         let cause = sample("a1", "a1 says {network}\n", "a1; reboot", false);
         let named = |text: &str| text.replace("a1", "web");
+        let names = Names {
+            reporter: "h",
+            of_ids: &named,
+        };
         let expected = [
-            r#""web" fails: "web says {network}\u{a}""#,
+            r#""web" fails at h: "web says {network}\u{a}""#,
             r#"stop "a1; reboot", then run: rm 'a1; reboot'"#,
         ];
         assert_eq!(
             [
-                cause.write(cause.code.text, &named),
-                cause.remedy_with(&named)
+                cause.write(cause.code.text, names),
+                in_one_line(&cause.steps(names))
             ],
             expected
         );

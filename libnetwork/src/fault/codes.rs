@@ -21,7 +21,7 @@ const RETRIED_OR_RESTART: Advice =
     tell("the agent tries again; if this lasts, restart the container");
 const EVERYWHERE: Advice =
     tell("remove its containers and the network on all hosts first").when("to change a network");
-const RECREATE: Advice = tell("remove its containers on this host, and create them again");
+const RECREATE: Advice = tell("remove its containers on {me}, and create them again");
 const RESTART: Advice = run("{engine} restart {target}");
 const REMOVE_OURS: Advice = run("networkdb network rm {ours}")
     .when("if no host needs the network")
@@ -33,10 +33,10 @@ const WITH_COMPOSE: Advice = run("docker compose up -d --force-recreate")
 crate::codes! {
     pub
     // The start of the controller and of engines.
-    controller_failed(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}",
+    controller_failed(error: Text) in "endpoint" after 1: "{me} cannot attach containers: {error}",
         tell("remove the cause").run("networkdb down && networkdb up");
-    addresses_unavailable(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}", RETRIED;
-    upkeep_failed(task: Phrase, error: Text) in "definition" after 30: "this host cannot {task}: {error}", RETRIED;
+    addresses_unavailable(error: Text) in "endpoint" after 1: "{me} cannot attach containers: {error}", RETRIED;
+    upkeep_failed(task: Phrase, error: Text) in "definition" after 30: "{me} cannot {task}: {error}", RETRIED;
     driver_missing(network: Text, error: Text) in "definition" after 1:
         "network {network} has no driver: {error}", tell("start its plugin");
     docker_socket_unavailable(socket: Text, error: Text) in "endpoint" after 1:
@@ -48,7 +48,7 @@ crate::codes! {
 
     // The Podman of a user. `Fault::of_user` recognizes these codes by the start of their names.
     user_podman(user: Word, text: Phrase, remedy: Command) in "note": "rootless Podman of user {user}: {text}", tell("{remedy}");
-    user_label_publishes(container: Text, label: Word, service: Word, network: Word, ports: Word) in "note":
+    user_label_publishes(container: Text, label: Word, service: Service, network: Word, ports: Word) in "note":
         "label {label} of the rootless container {container} has no effect, because only root opens ports",
         run("networkdb service update --network {network} {service} --publish-add {ports}").when("to open them"),
         tell("create the container again without that label").when(THEN);
@@ -61,11 +61,11 @@ crate::codes! {
 
     // The controller.
     controller_left() in "endpoint" after 1:
-        "this host cannot attach containers: it has left the cluster, or the agent's own network that held its state", RESTART_AGENT;
+        "{me} cannot attach containers: it has left the cluster, or the agent's own network that held its state", RESTART_AGENT;
     network_broken(network: Text, error: Text) in "definition" after 1:
-        "network {network} does not work on this host: {error}", RETRIED;
+        "network {network} does not work on {me}: {error}", RETRIED;
     bridge_hides_route(network: Word, subnet: Net, route: Net) in "definition" after 1:
-        "network {network} of this host has the subnet {subnet}, which overlaps the route to {route}",
+        "network {network} of {me} has the subnet {subnet}, which overlaps the route to {route}",
         tell("remove its containers").run("networkdb network rm {network}");
     attached_not_connected(container: Word, network: Word, error: Text) in "endpoint" after 1:
         "container {container} is not connected to network {network}: {error}",
@@ -85,47 +85,31 @@ crate::codes! {
         "network {network}: the name server does not get new names: {error}",
         tell("raise the limits of the agent on memory and open files, if it has reached one; the agent tries again");
     wireguard_claimed(claimant: Phrase, holder: Phrase, address: Ip) in "endpoint" after 10:
-        "host {claimant} claims the WireGuard address or key of {holder} at {address}, so this host exchanges no encrypted traffic with it",
+        "host {claimant} claims the WireGuard address or key of {holder} at {address}, so {me} exchanges no encrypted traffic with it",
         tell("give each host a tunnel address of its own"),
         run("networkdb key rotate --remove HOST").when("if one of them is not yours or no longer exists").on(ANY);
 
     // Hosts with inner addresses, and relays.
     inner_address_refused(hosts: Phrase, source: Ip) in "address" after 4:
-        "the others do not reach this host at its address, and those at {hosts} cannot reach it through WireGuard either",
+        "the others do not reach {me} at its address, and those at {hosts} cannot reach it through WireGuard either",
         tell("run networkdb with a data path and without --data-path-addr").on("those hosts"),
-        tell("let your router forward the ports of this host").when("otherwise").run("networkdb up --advertise-addr {source}");
+        tell("let your router forward the ports of {me}").when("otherwise").run("networkdb up --advertise-addr {source}");
     inner_address_needs_encryption(member: Ip, network: Word) in "address" after 1:
-        "the host at {member} can reach this host only through WireGuard, but this host uses the unencrypted network {network}",
+        "the host at {member} can reach {me} only through WireGuard, but {me} uses the unencrypted network {network}",
         run("networkdb network update {network} --encrypted").on(ANY);
     ip_version_differs(member: Ip, interface: Word) in "address" after 1:
-        "the host at {member} has another IP version, and this host cannot use an address inside WireGuard while its own address is fixed",
+        "the host at {member} has another IP version, and {me} cannot use an address inside WireGuard while its own address is fixed",
         tell("remove any --bind-addr").run("networkdb up --advertise-addr {interface}");
     inner_address_unreachable(hosts: Phrase) in "address" after 10:
         "the hosts at {hosts} cannot reach the hosts that are behind a NAT or have another IP version",
         tell("run networkdb with a data path and without --data-path-addr").on("those hosts");
     ipv6_port_unavailable(port: Number, error: Text) in "port" after 1:
         "hosts with only IPv6 cannot join through this one, because it cannot listen on TCP port {port} of IPv6: {error}", RETRIED;
-    udp_blocked(endpoints: Phrase) in "port" after 5 unless starved:
-        "another host answers this one over TCP, but WireGuard gets no answer from {endpoints}",
-        tell("open that UDP port on that host, and let the network of this host send UDP to it");
-    caller_without_tunnel(address: Ip, port: Number) in "port" after 0:
-        "a host at {address} reaches this one over TCP and wants to join, but WireGuard gets no answer from it",
-        tell("let it reach UDP port {port} of this host"),
-        run("networkdb status").when("for its own findings").on("the host at {address}");
     member_address_unreachable(answered: Ip, advertised: Ip) in "address" after 5:
         "another host answers this one at {answered}, but not at {advertised}, the address that it advertises",
         run("networkdb up --advertise-addr {answered}").when("if all hosts reach it at {answered}").on("that host");
-    path_needs_relay(address: Ip) in "tunnel" after 10:
-        "this host has no direct path to the one at {address}, and cannot use a relay: one of the two has --relay=false, or runs in a user namespace in which the kernel refuses the rules for relays",
-        tell("give it a direct path, or a privileged container").when("if one of them has the note about its user namespace"),
-        run("networkdb up --relay").when("otherwise").on("the one with --relay=false");
-    path_missing(address: Ip, port: Number) in "tunnel" after 10:
-        "this host has no path to the one at {address}, neither direct nor through a relay",
-        tell("let both reach UDP port {port} of one host"),
-        run("networkdb up --relay").when("if it has --relay=false").on("that host"),
-        run("networkdb node ls").when("to see the paths");
     relay_failed(error: Text) in "tunnel" after 3:
-        "this host cannot use relays, or reach hosts behind a NAT: {error}", RETRIED;
+        "{me} cannot use relays, or reach hosts behind a NAT: {error}", RETRIED;
 
     // Services.
     backend_not_announced(container: Text, error: Text) in "service" after 1:
@@ -154,24 +138,24 @@ crate::codes! {
         "the labels of container {container} have no effect, because those of its image {image} cannot be read: {error}",
         tell("create the container again from an image that exists"),
         WITH_COMPOSE;
-    labels_not_applied(service: Text, error: Text) in "service" after 1:
+    labels_not_applied(service: Service, error: Text) in "service" after 1:
         "service {service} does not follow the labels of its containers: {error}", RETRIED;
-    label_port_taken(service: Text, network: Text, container: Text, port: Text, owner: Text, owner_network: Text)
+    label_port_taken(service: Service, network: Text, container: Text, port: Text, owner: Service, owner_network: Text)
         in "service" after 1:
         "service {service} of network {network} lacks a port of container {container}: port {port} belongs to service {owner} of network {owner_network}",
         tell("correct its label networkdb.publish, or remove the other service with its containers, stopped ones included");
-    label_ports_differ(service: Word, network: Word, container: Text, ports: Word, others: Phrase) in "service" after 1:
+    label_ports_differ(service: Service, network: Word, container: Text, ports: Word, others: Phrase) in "service" after 1:
         "service {service} of network {network} lacks a port of container {container}: its label asks for {ports}, {others}",
         tell("correct the labels"),
         run("networkdb service update --network {network} --publish-add {ports} {service}").when("or, to override the labels from now on").on(ANY);
-    service_port_taken(service: Word, network: Word, port: Word, owner: Text, owner_network: Text) in "service" after 1:
+    service_port_taken(service: Service, network: Word, port: Word, owner: Service, owner_network: Text) in "service" after 1:
         "service {service} of network {network} lacks a port: port {port} belongs to service {owner} of network {owner_network}",
         run("networkdb service update --network {network} --publish-rm {port} {service}").on(ANY);
-    service_changes_conflict(service: Word, network: Word, setting: Phrase, kept: Phrase, lost: Phrase) in "service" after 5:
+    service_changes_conflict(service: Service, network: Word, setting: Phrase, kept: Phrase, lost: Phrase) in "service" after 5:
         "two commands have set the {setting} of service {service} of network {network} at the same time: {kept} is in effect, and {lost} was discarded",
         tell("if you want the discarded value, set it again"),
         run("networkdb service update --network {network} {service}").when("to accept the value in effect and end this report").on(ANY);
-    service_removed_and_changed(service: Word, network: Word, remover: Text, changer: Text) in "service" after 5:
+    service_removed_and_changed(service: Service, network: Word, remover: Text, changer: Text) in "service" after 5:
         "service {service} of network {network} was removed on host {remover} while host {changer} changed it",
         tell("create it again"),
         run("networkdb service rm --network {network} {service}").when("to confirm the removal instead").on(ANY);
@@ -187,29 +171,29 @@ crate::codes! {
         "network {network} was removed on host {remover} while host {changer} changed it, so it still exists",
         tell("remove it again"),
         run("networkdb network update {network}").when("to keep the network and end this report").on(ANY);
-    service_without_containers(service: Text, network: Text, ports: Phrase) in "note":
+    service_without_containers(service: Service, network: Text, ports: Phrase) in "note":
         "service {service} of network {network} has no running container, so its ports refuse connections: {ports}",
         tell("start its containers, or remove the service");
-    port_serves_nobody(port: Text, service: Text, network: Text, cause: Phrase, is_drained: Flag) in "service":
+    port_serves_nobody(port: Text, service: Service, network: Text, cause: Phrase, is_drained: Flag) in "service":
         "port {port} of service {service} in network {network} serves nobody: {cause}",
         tell("repair the container, or correct the target of the port or the check").unless("is_drained"),
         DRAINED;
-    replica_crashing(container: Text, services: Words, code: Word, engine: Word, target: Word) in "endpoint":
+    replica_crashing(container: Text, services: Service, code: Word, engine: Word, target: Word) in "endpoint":
         "container {container} of service {services} keeps crashing, with exit code {code}",
         tell("correct the cause and start the container again, or remove it").only("target"),
         run("{engine} logs --tail 20 {target}").when("to see why it exits").only("target"),
         REPLACED;
-    service_not_ready(service: Word, network: Word, cause: Phrase, is_drained: Flag) in "service":
+    service_not_ready(service: Service, network: Word, cause: Phrase, is_drained: Flag) in "service":
         "service {service} of network {network} has running containers, but none is ready: {cause}",
         tell("repair the container, or correct its check; if it is not a server, take it out of the service").unless("is_drained"),
         DRAINED,
         run("networkdb service inspect --network {network} {service}").when("to see all its containers");
-    port_shared(service: Text, port: Text, address: Ip) in "note":
-        "another program of this host has port {port} at {address}, so service {service} is not published there",
+    port_shared(service: Service, port: Text, address: Ip) in "note":
+        "another program of {me} has port {port} at {address}, so service {service} is not published there",
         tell("clients have to use another address");
     port_users_unknown(error: Text) in "service" after 5:
-        "this host cannot keep track of the programs that have published ports: {error}", RETRIED;
-    label_scheduler_differs(container: Text, scheduler: Word, service: Word, network: Word) in "service" after 3:
+        "{me} cannot keep track of the programs that have published ports: {error}", RETRIED;
+    label_scheduler_differs(container: Text, scheduler: Word, service: Service, network: Word) in "service" after 3:
         "container {container} asks for the scheduler {scheduler}, and service {service} of network {network} has another one",
         tell("correct the labels"),
         run("networkdb service update --network {network} --scheduler {scheduler} {service}").when("or, to override the labels from now on").on(ANY);
@@ -229,18 +213,18 @@ crate::codes! {
     container_not_listed(container: Text, error: Text) in "endpoint" after 1:
         "discovery does not list container {container} correctly: {error}", RETRIED;
     discovery_unavailable(network: Text, error: Text) in "definition" after 1:
-        "this host does not list the containers of network {network}: {error}", RETRIED;
+        "{me} does not list the containers of network {network}: {error}", RETRIED;
     discovery_directory_foreign(network: Text, directory: Word, user: Number) in "definition" after 1:
-        "this host does not list the containers of network {network}: {directory} belongs to another user than the agent",
+        "{me} does not list the containers of network {network}: {directory} belongs to another user than the agent",
         run("chown {user} {directory}");
     host_not_connected(network: Word, error: Text) in "endpoint" after 1:
-        "programs of this host do not reach network {network}: {error}",
+        "programs of {me} do not reach network {network}: {error}",
         RETRIED,
         run("networkdb unexpose {network}").when("to remove their access instead");
     host_without_names(network: Text, error: Text) in "endpoint" after 1:
-        "programs of this host do not find the names of network {network}: {error}", RETRIED;
+        "programs of {me} do not find the names of network {network}: {error}", RETRIED;
     ports_not_followed(network: Text, error: Text) in "service" after 1:
-        "this host cannot update the published ports of network {network}: {error}", RETRIED;
+        "{me} cannot update the published ports of network {network}: {error}", RETRIED;
 
     // The networks of an engine.
     engine_silent(engine: Word, error: Text) in "endpoint" after 1:
@@ -309,11 +293,11 @@ crate::codes! {
         "container {container} has no network: it shared the network of {owner}, which has restarted", RESTART;
     gateway_without_ipv6(network: Text, gateway: Word, engine: Word) in "note":
         "containers of {engine} in network {network} do not reach the outside over IPv6, because their gateway network {gateway} has only IPv4",
-        tell("first set the sysctl accept_ra of its interface to 2").when("if this host gets its IPv6 route from router advertisements"),
+        tell("first set the sysctl accept_ra of its interface to 2").when("if {me} gets its IPv6 route from router advertisements"),
         tell("first set the sysctl net.ipv6.conf.all.forwarding to 1").when("if Docker's firewall-backend is nftables"),
         tell("stop the containers in {gateway}").when("to have that network recreated with IPv6").run("{engine} network rm {gateway}");
     ports_need_userland_proxy(container: Text) in "note":
-        "Docker has userland-proxy off, so its containers in networks of the cluster do not reach each other's -p ports on this host, such as those of {container}",
+        "Docker has userland-proxy off, so its containers in networks of the cluster do not reach each other's -p ports on {me}, such as those of {container}",
         tell("connect by name, or turn that setting on and restart Docker and its containers");
     container_not_started(container: Text, error: Text, engine: Word, target: Word) in "endpoint" after 1:
         "container {container} has a restart policy, but does not start: {error}",
@@ -326,9 +310,9 @@ crate::codes! {
         run("{engine} logs --tail 20 {target}").when("to see why it exits").only("target"),
         REPLACED;
     container_left_stopped(container: Text, reason: Text, engine: Word, target: Word) in "note":
-        "container {container} has a restart policy, but stays stopped, because a user may have stopped it: {reason}",
+        "container {container} has a restart policy, but stays stopped: {reason}",
         run("{engine} start {target}").when("if it should run"),
-        run("{engine} update --restart no {target}").when("otherwise");
+        run("{engine} update --restart no {target}").when("if a user has stopped it");
     container_lost_network(container: Text, network: Text, error: Text) in "endpoint" after 1:
         "container {container} has lost network {network}: {error}",
         tell("create the container again"),
@@ -374,18 +358,18 @@ crate::codes! {
     swarm_network_missing(network: Text, error: Text) in "definition" after 1:
         "network {network} is missing in swarm: {error}", RETRIED;
     swarm_network_not_created(network: Text, error: Text) in "definition" after 1:
-        "network {network} for swarm is missing on this host: {error}", RETRIED;
+        "network {network} for swarm is missing on {me}: {error}", RETRIED;
     swarm_name_taken(network: Text, engine: Word, other: Word) in "definition" after 1:
-        "network {network} for swarm is missing on this host: {engine} has another network with that name", REMOVE_OTHER;
+        "network {network} for swarm is missing on {me}: {engine} has another network with that name", REMOVE_OTHER;
     swarm_name_in_use(network: Text, local: Text) in "definition" after 1:
-        "network {network} for swarm is missing on this host: containers use an earlier, local network with that name",
+        "network {network} for swarm is missing on {me}: containers use an earlier, local network with that name",
         tell("create these containers again, in network {local}, which replaces it for containers outside of swarm");
-    swarm_api_without_address(service: Text, label: Text, network: Word) in "note":
+    swarm_api_without_address(service: Service, label: Text, network: Word) in "note":
         "the swarm service {service} has the label {label}, but a program that reads swarm's API finds no address for it in network {network}",
         tell("move such labels to its containers").on(ANY).run("networkdb network update {network} --discovery"),
         tell("let that program read the containers at /run/networkdb/discovery/{network}/docker.sock; labels other than traefik.* and prometheus.* need --discovery-prefix");
     swarm_without_manager(network: Text) in "definition" after 1:
-        "network {network} for swarm is missing on this host: no manager has created it",
+        "network {network} for swarm is missing on {me}: no manager has created it",
         tell("add the managers to the cluster"),
         run("networkdb status").when("if they are members already").on("a manager");
 }

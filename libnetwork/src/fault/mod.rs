@@ -13,7 +13,7 @@ pub mod remedy;
 
 use base::quote::shell_word;
 
-pub use self::coded::{Code, Coded, Role};
+pub use self::coded::{Code, Coded, Names, Role};
 pub use self::quote::{foreign, mask_quoted, phrase, shown};
 pub(crate) use self::registry::report;
 pub use self::registry::{Registry, Reporting};
@@ -89,10 +89,14 @@ impl Coded {
         if let Some((_, engine)) = arguments.find(|(name, _)| **name == "engine") {
             *engine = (Role::Command, "podman".to_owned());
         }
-        let sudo = format!("sudo -iu {} podman ", shell_word(user));
-        let remedy = self.remedy().replace(": podman ", &format!(": {sudo}"));
-        let remedy = remedy.replace("`podman ", &format!("`{sudo}"));
-        codes::user_podman(user, self.text(), remedy)
+        let mut steps = self.steps(Names::OWN);
+        for step in steps
+            .iter_mut()
+            .filter(|it| it.command.starts_with("podman "))
+        {
+            step.command = format!("sudo -iu {} {}", shell_word(user), step.command);
+        }
+        codes::user_podman(user, self.text(), remedy::in_one_line(&steps))
     }
 
     /// Returns the fault of a subject that has this cause.

@@ -75,10 +75,10 @@ pub use self::{
     stranded::{Stranded, stranded_services},
 };
 use crate::fault::{Fault, Registry};
-use crate::hosts::list::Hosts;
-use crate::hosts::membership::Membership;
 #[doc(inline)]
 pub use crate::hosts::encryption_default::{encrypts_new_networks, is_plain_by_upgrade};
+use crate::hosts::list::Hosts;
+use crate::hosts::membership::Membership;
 #[doc(inline)]
 pub(crate) use crate::hosts::membership::records::hosts;
 pub use crate::model::addresses::defaults::RemovedNetwork;

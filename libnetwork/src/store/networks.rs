@@ -17,9 +17,9 @@ use super::changes::{ChangeLog, Held, Stored as _};
 use super::commands::{Checked, Proposal, Run};
 use super::leases::leases_in;
 use super::{ChangeError, CreateError, Created, Undefined, check_network};
+use crate::hosts::encryption_default::encrypts_new_networks;
 use crate::hosts::list::Hosts;
 use crate::hosts::membership::Membership;
-use crate::hosts::encryption_default::encrypts_new_networks;
 use crate::model::addresses::defaults::RemovedNetwork;
 use crate::model::changes::{Change, Mergeable as _};
 use crate::model::locks::Locks;
@@ -121,7 +121,7 @@ impl NetworkStore {
     ) -> Result<(), CreateError> {
         network.options.encrypted |= self.await_encryption_default().await?;
         let gains = check_network(None, &network, &Networks::default(), &Hosts::default())?;
-        Ok(self.log.require(gains).await?)
+        self.log.require(gains).await
     }
 
     /// Returns true if new networks are encrypted. A new host first waits up to 5 s for the tables of live hosts.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use libnetwork::NetworkDefinition;
 use libnetwork::model::networks::NetworkDraft;
-use libnetwork::store::{CLUSTER, CreateError, Definitions, EncryptionError, Run};
+use libnetwork::store::{CLUSTER, CreateError, Definitions, Run, is_plain_by_upgrade};
 use networkdb::internal::{Node, NodeConfig};
 use networkdb::test::Cluster;
 use networkdb::{Keyring, NodeName, Raw, Table, TableName, TableOptions};
@@ -29,11 +29,10 @@ struct World {
 enum Made {
     Plain,
     Encrypted,
-    Refused,
 }
 
 impl World {
-    /// Starts a cluster of two hosts. The others have addresses, but have never run an agent.
+    /// Starts a plain cluster of two hosts. The others have addresses, but have never run an agent.
     async fn new(seed: u64) -> Self {
         let (cluster, hosts) = (Cluster::new(seed), BTreeMap::new());
         let mut world = Self { cluster, hosts };
@@ -42,6 +41,7 @@ impl World {
             world.cluster.crash(name).await;
         }
         world.install(0, None).await;
+        world.set(0, false).await;
         world.install(1, Some(0)).await;
         sleep(SETTLED).await;
         world
@@ -111,7 +111,6 @@ impl World {
         {
             Ok(created) if created.definition.options.encrypted => Ok(Made::Encrypted),
             Ok(_) => Ok(Made::Plain),
-            Err(CreateError::Encryption(EncryptionError::Unknown)) => Ok(Made::Refused),
             Err(error) => Err(error),
         }
     }
@@ -138,15 +137,15 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_hosts_that_reach_only_each_other_create_nothing() {
+async fn new_hosts_that_reach_only_each_other_create_no_plain_network() {
     let mut world = World::new(1).await;
     world.separate(&[2, 3]);
     world.install(2, Some(0)).await;
-    assert_eq!(world.create(2, "alone").await, Made::Refused);
+    assert_eq!(world.create(2, "alone").await, Made::Encrypted);
     assert!(!world.hosts[&2].membership.has_cluster().await.unwrap());
     world.install(3, Some(2)).await;
     sleep(SETTLED).await;
-    assert_eq!(world.create(3, "pair").await, Made::Refused);
+    assert_eq!(world.create(3, "pair").await, Made::Encrypted);
     let reporting =
         |world: &World| [0, 1, 2, 3].map(|it| world.hosts[&it].membership.has_only_new_members());
     assert_eq!(reporting(&world), [false, false, true, true]);
@@ -161,39 +160,33 @@ async fn host_that_joins_only_a_host_without_a_record_creates_no_plain_network()
     world.found_without_record(2).await;
     world.install(3, Some(2)).await;
     sleep(SETTLED).await;
-    assert_eq!(world.create(3, "app").await, Made::Refused);
+    assert_eq!(world.create(3, "app").await, Made::Encrypted);
 }
 
 #[tokio::test(start_paused = true)]
-async fn record_that_overtakes_the_setting_allows_no_plain_network() {
-    let records = |node: &Node| -> Table<Raw> {
-        let name = TableName::with_options("hosts", TableOptions::default().stored());
-        node.typed_table(&CLUSTER.parse().unwrap(), &name.unwrap())
-    };
-    for (is_on, expected) in [(false, Made::Plain), (true, Made::Refused)] {
+async fn upgraded_host_keeps_its_cluster_plain_and_no_other_restart_does() {
+    for (member, expected) in [
+        ("encrypts_by_default", Made::Encrypted),
+        ("wants_encryption", Made::Encrypted),
+        ("none", Made::Plain),
+    ] {
         let mut world = World::new(1).await;
-        world.set(0, is_on).await;
-        let member = world.cluster.restart(NAMES[1]).await.into_node();
-        world.run(1, &member, false).await;
-        sleep(SETTLED).await;
-        // Of all tables of that member, the second cluster has only its record.
-        let record = records(&member)
-            .get(&member.id().tag().to_string())
-            .unwrap()
-            .unwrap();
-        let mut record: serde_json::Value = serde_json::from_slice(&record.value).unwrap();
-        let sender = world.found_without_record(2).await;
-        record["epoch"] = sender.status().await.unwrap().epoch.0.into();
-        records(&sender)
-            .put(
-                &sender.id().tag().to_string(),
-                &record.to_string().into_bytes(),
-            )
+        let node = world.found_without_record(2).await;
+        let name = TableName::with_options("hosts", TableOptions::default().stored());
+        let records: Table<Raw> = node.typed_table(&CLUSTER.parse().unwrap(), &name.unwrap());
+        let record = serde_json::json!({"name": "h2", "version": "1", "capabilities": [], "epoch": 1, "bootstrap": "done", member: true});
+        let key = node.id().tag().to_string();
+        records
+            .put(&key, &record.to_string().into_bytes())
             .await
             .unwrap();
-        world.install(3, Some(2)).await;
+        let node = world.cluster.restart(NAMES[2]).await.into_node();
+        world.run(2, &node, false).await;
         sleep(SETTLED).await;
-        assert_eq!(world.create(3, "app").await, expected);
+        assert_eq!(world.create(2, "app").await, expected);
+        assert_eq!(is_plain_by_upgrade(&node), expected == Made::Plain);
+        world.set(2, false).await;
+        assert!(!is_plain_by_upgrade(&node));
     }
 }
 
@@ -218,21 +211,17 @@ async fn request_of_a_host_that_has_not_joined_survives_a_restart_and_reaches_th
 }
 
 #[tokio::test(start_paused = true)]
-async fn host_that_starts_alone_refuses_until_its_operator_decides() {
-    for has_lost_state in [false, true] {
-        let mut world = World::new(3).await;
-        world.cluster.crash(NAMES[1]).await;
-        sleep(SETTLED).await;
-        assert_eq!(world.create(0, "survivor").await, Made::Plain);
-        match has_lost_state {
-            true => world.install(0, None).await,
-            false => world.restart(0).await,
-        }
-        sleep(SETTLED).await;
-        assert_eq!(world.create(0, "unknown").await, Made::Refused);
-        world.set(0, false).await;
-        assert_eq!(world.create(0, "decided").await, Made::Plain);
-    }
+async fn host_that_starts_alone_encrypts_unless_it_has_the_setting() {
+    let mut world = World::new(3).await;
+    world.cluster.crash(NAMES[1]).await;
+    world.restart(0).await;
+    sleep(SETTLED).await;
+    assert_eq!(world.create(0, "known").await, Made::Plain);
+    world.install(0, None).await;
+    sleep(SETTLED).await;
+    assert_eq!(world.create(0, "unknown").await, Made::Encrypted);
+    world.set(0, false).await;
+    assert_eq!(world.create(0, "decided").await, Made::Plain);
 }
 
 #[tokio::test(start_paused = true)]

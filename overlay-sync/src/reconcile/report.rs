@@ -128,6 +128,10 @@ pub struct RejectedReport {
 pub struct FaultReport {
     /// The kind of the fault.
     pub kind: FaultKind,
+    /// The id of the endpoint that has the fault, if one has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub endpoint: Option<String>,
     /// The cause of the fault.
     pub cause: String,
     /// A command that repairs the fault, or helps to find out more.

@@ -6,6 +6,7 @@
 
 mod inherited;
 
+use super::services::RefusedReport;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -54,7 +55,7 @@ pub(super) struct ServiceSync {
     /// Addresses of endpoints that have no record, and are known only from rows of an earlier run.
     pub(super) adopted: BTreeSet<IpAddr>,
     /// Frontends whose last operation has failed, with the reason.
-    pub(super) failed: BTreeMap<Frontend, String>,
+    pub(super) failed: BTreeMap<Frontend, RefusedReport>,
     /// The scopes of the published ports, as last passed to the balancer.
     pub(super) scopes: PortScopes,
     /// False if `scopes` may be out of date and must be passed to the balancer again.
@@ -461,7 +462,8 @@ impl ServiceSync {
         for (index, op) in ops.iter().enumerate() {
             if let Some(failure) = failed.next_if(|failure| failure.index == index) {
                 if let ServiceOp::Set(frontend, _) | ServiceOp::Remove(frontend) = op {
-                    self.failed.insert(*frontend, reason(&failure.error));
+                    self.failed
+                        .insert(*frontend, refusal(frontend, &failure.error));
                 }
                 while failed.next_if(|failure| failure.index == index).is_some() {}
                 continue;
@@ -519,6 +521,15 @@ fn reason(error: &KernelError) -> String {
         return reason.clone();
     }
     error.to_string()
+}
+
+fn refusal(frontend: &Frontend, error: &KernelError) -> RefusedReport {
+    let in_use = rustix::io::Errno::ADDRINUSE.raw_os_error();
+    RefusedReport {
+        frontend: frontend.to_string(),
+        reason: reason(error),
+        is_port_taken: matches!(error, KernelError::Refused { errno, .. } if *errno == in_use),
+    }
 }
 
 /// Lists the backends in the kernel that the desired state lacks.

@@ -118,6 +118,10 @@ pub struct RefusedReport {
     pub frontend: String,
     /// The reason why the service does not get the frontend.
     pub reason: String,
+    /// True if another program or network has the port on this host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_port_taken: bool,
 }
 
 /// Desired and actual services of a network.
@@ -212,7 +216,7 @@ fn service_report(service_sync: &ServiceSync, id: &str, view: &ServiceView) -> S
         .filter(|(frontend, _)| !taken.contains(frontend));
     let failed = frontends
         .clone()
-        .filter_map(|(frontend, _)| Some((*frontend, service_sync.failed.get(frontend)?.clone())));
+        .filter_map(|(frontend, _)| service_sync.failed.get(frontend).cloned());
     ServiceReport {
         id: id.to_owned(),
         name: view.name.clone(),
@@ -237,12 +241,12 @@ fn service_report(service_sync: &ServiceSync, id: &str, view: &ServiceView) -> S
             .collect(),
         refused: refused
             .into_iter()
-            .map(|(frontend, reason)| (frontend, reason.to_string()))
-            .chain(failed)
             .map(|(frontend, reason)| RefusedReport {
                 frontend: frontend.to_string(),
-                reason,
+                reason: reason.to_string(),
+                is_port_taken: false,
             })
+            .chain(failed)
             .collect(),
     }
 }

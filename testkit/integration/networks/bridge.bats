@@ -82,7 +82,7 @@ teardown() {
     run ! container 1 web second --publish 8080:80
     [[ $output == *"endpoint web has the published port 8080:80/tcp"* ]]
     run ! container 1 web second --publish 7947:80
-    [[ $output == *"port 7947/tcp of this host is in use by another program"* ]]
+    [[ $output == *"port 7947/tcp is in use by another program"* ]]
 }
 
 # bats test_tags=push

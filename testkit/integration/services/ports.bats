@@ -163,12 +163,12 @@ stop_server() {
     for protocol in tcp udp; do eventually gives "a $FAR" far ask $protocol "$FAR" "${ADDRESS[2]}" 53; done
     served_by stub 127.0.0.53 53 on 2
     eventually on 2 networkdb status
-    eventually read_finding 'port 8090/tcp of this host is in use' on 3
+    eventually read_finding 'port 8090/tcp is in use' on 3
 
     on 3 networkdb down
     pkill -P $own
     on 3 networkdb up 3>&-
-    eventually read_finding 'port 8090/tcp of this host is in use' on 3
+    eventually read_finding 'port 8090/tcp is in use' on 3
     in_network 3 "exec python3 $CLIENTS serve own 0.0.0.0 8090" >/dev/null 2>&1 3>&- &
     own=$!
     eventually served_by own 127.0.0.1 8090 on 3

@@ -343,9 +343,9 @@ impl<'a> Observed<'a> {
         } else {
             format!("on the way to {to}")
         };
-        let text = format!("{observed}: UDP port {port} is blocked {place}");
+        let text = format!("{observed}: no probe of the hosts passes UDP port {port} {place}");
         let remedy = format!(
-            "allow {port}/udp from {} to {}{} in the firewalls of both hosts and between them, such as a security group",
+            "if a firewall on or between the hosts closes it, such as a security group, allow {port}/udp from {} to {}{}",
             shown(from),
             shown(to),
             if is_both { " and back" } else { "" }

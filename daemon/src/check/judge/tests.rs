@@ -155,7 +155,7 @@ fn broken_tunnel(observed: &mut Observed<'_>, cause: &Coded) {
         received(observed, at).loses_probes = true;
         side(observed, at).wireguard_port = Some(4_788);
     }
-    let mut found = Located::new(cause, &str::to_owned);
+    let mut found = Located::new(cause, &|_| None);
     found.place.usual_port = cause.argument("usual").map(|it| it.1.parse().unwrap());
     found.finding.text = "reworded".into();
     found.finding.remedy = "reworded".into();
@@ -163,9 +163,9 @@ fn broken_tunnel(observed: &mut Observed<'_>, cause: &Coded) {
 }
 
 #[test]
-fn port_is_called_blocked_only_if_a_host_has_lost_probes_too() {
+fn port_is_named_only_if_a_host_has_lost_probes_too() {
     for (loses_probes, expected) in [
-        (true, "UDP port 4789 is blocked"),
+        (true, "no probe of the hosts passes UDP port 4789"),
         (false, "the cause is unknown"),
     ] {
         let step = last_step(|observed| {

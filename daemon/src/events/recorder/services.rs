@@ -7,11 +7,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::quote::abridged;
-use libnetwork::fault::foreign;
+use libnetwork::fault::{Coded, foreign};
 
 use super::{DOWN_HOLD, Known, NAMED_MAX, Recorder, STARTUP, open};
-use crate::api::events::EventKind as Kind;
-use crate::events::view::{Container, Definition, Host, Readiness, View};
+use crate::api::events::Event;
+use crate::events::codes;
+use crate::events::view::{Container, Host, Readiness, View};
+use crate::text::message::Message;
 
 /// Time for which a service must lack a ready container. A handover between two containers takes less.
 const UNREADY_HOLD: Duration = Duration::from_secs(2);
@@ -20,7 +22,7 @@ const UNREADY_HOLD: Duration = Duration::from_secs(2);
 const CONTAINERS: &str = "containers";
 
 /// Prefix of the key of a ready container. The key of its service and its name follow, with a space between them.
-const CONTAINER: &str = "container/";
+pub(in crate::events) const CONTAINER: &str = "container/";
 
 impl Recorder {
     pub(super) fn observe_services(&mut self, view: &View, me: &Host) {
@@ -38,38 +40,42 @@ impl Recorder {
 
     fn observe_service(&mut self, view: &View, key: &str, readiness: Readiness) {
         let service = &view.definitions[key];
-        let state = match readiness {
-            Readiness::Ready => "has a ready container again",
-            Readiness::Running => "has a running container again",
+        let (name, network) = (
+            &service.name,
+            service.network.as_deref().unwrap_or_default(),
+        );
+        let containers = view
+            .ready
+            .get(key)
+            .filter(|_| self.known.contains_key(&open(key)));
+        let names = containers.map(|it| format!(": {}", self.names(view, it)));
+        let cause = match readiness {
+            Readiness::Ready => codes::service_ready(name, network, "", names.unwrap_or_default()),
+            Readiness::Listed => codes::service_listed(name, network, ""),
             Readiness::Unwatched => return self.forget_readiness(key),
             Readiness::Unready => {
-                return self.lose_service(key, service, "has no ready container", UNREADY_HOLD);
+                return self.lose_service(
+                    key,
+                    &codes::service_unready(name, network),
+                    UNREADY_HOLD,
+                );
             }
             Readiness::Abandoned => {
-                let state = "has no container on a host that is up";
-                return self.lose_service(key, service, state, DOWN_HOLD);
+                return self.lose_service(key, &codes::service_abandoned(name, network), DOWN_HOLD);
             }
         };
         if self.known.contains_key(key) {
-            let containers = view
-                .ready
-                .get(key)
-                .filter(|_| self.known.contains_key(&open(key)));
-            let names = containers.map(|it| format!(": {}", self.names(view, it)));
-            let text = format!("{} {state}", service.title());
-            let event = self.event(Kind::ServiceReady, key, &text);
-            self.end_outage(key, event, &names.unwrap_or_default());
+            self.end_outage(key, self.event(key, &cause));
             self.set(&ready(key), Some(Known::Ready));
         }
     }
 
-    fn lose_service(&mut self, key: &str, service: &Definition, state: &str, hold: Duration) {
+    fn lose_service(&mut self, key: &str, cause: &Coded, hold: Duration) {
         // A service that never had a ready container has lost none.
-        if self.known.contains_key(&ready(key)) {
-            let text = format!("{} {state}", service.title());
-            if self.begin_outage(key, self.event(Kind::ServiceUnready, key, &text), hold) {
-                self.set(&ready(key), None);
-            }
+        if self.known.contains_key(&ready(key))
+            && self.begin_outage(key, self.event(key, cause), hold)
+        {
+            self.set(&ready(key), None);
         }
     }
 
@@ -94,9 +100,12 @@ impl Recorder {
         let mut own = BTreeMap::new();
         for (service, containers) in &view.ready {
             for it in containers.iter().filter(|it| it.host == view.me) {
-                let title = view.definitions[service].title();
-                let words = format!("container {} in {title}", foreign(&it.name));
-                own.insert(format!("{CONTAINER}{service} {}", it.name), words);
+                let defined = &view.definitions[service];
+                let network = defined.network.as_deref().unwrap_or_default();
+                own.insert(
+                    format!("{CONTAINER}{service} {}", it.name),
+                    [&it.name, &defined.name, network],
+                );
             }
         }
         let known = self
@@ -109,16 +118,13 @@ impl Recorder {
                 Some((!is_syncing && !own.contains_key(key)).then(|| (key.clone(), it.clone())))
             });
         for (key, known) in Vec::from_iter(known.flatten()) {
-            let Known::Value(words) = known else {
+            let Known::Container(message) = known else {
                 continue;
             };
             // After a start, the containers are missing until their engine has answered.
             let stopped_ms = self.stopped_ms.filter(|_| !self.confirmed.contains(&key));
-            let event = self.event(
-                Kind::ContainerUnready,
-                &subject(me, &key),
-                &format!("{words} is no longer ready"),
-            );
+            let event = self.event(&subject(me, &key), &codes::container_unready("", "", ""));
+            let event = Event { message, ..event };
             let event = event.on(&me.node, &me.name).not_before(stopped_ms);
             if let Some(event) = self.hold(&key, event, STARTUP * u32::from(stopped_ms.is_some())) {
                 // During the startup, the mark shows that this run has seen the container go.
@@ -129,17 +135,19 @@ impl Recorder {
                 self.emit(event);
             }
         }
-        for (key, words) in own {
+        for (key, [name, service, network]) in own {
             if !self.known.contains_key(&key) && !is_baseline {
                 let event = self.event(
-                    Kind::ContainerReady,
                     &subject(me, &key),
-                    &format!("{words} became ready"),
+                    &codes::container_ready(name, service, network),
                 );
                 let stopped_ms = stopped_ms.filter(|_| !self.confirmed.contains(&key));
                 self.emit(event.on(&me.node, &me.name).not_before(stopped_ms));
             }
-            self.set(&key, Some(Known::Value(words)));
+            let end: Message = self
+                .event(&key, &codes::container_unready(name, service, network))
+                .message;
+            self.set(&key, Some(Known::Container(end)));
             self.confirmed.insert(key);
         }
     }

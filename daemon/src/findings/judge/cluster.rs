@@ -3,21 +3,17 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use libnetwork::fault::{Coded, foreign, shown};
+use libnetwork::fault::{Coded, shown};
 use libnetwork::hosts::membership::address::Trouble;
 use libnetwork::keys::rotation::Mismatch;
 use libnetwork::store::CLUSTER;
 use networkdb::internal::engine::{MemberState, MemberStatus};
-use overlay_sync::model::record::Protocol;
 use overlay_sync::relay::is_inner;
 
-use super::drain::is_drained;
-use super::firewall;
 use crate::findings::codes;
-use crate::findings::facts::{AddressFacts, Facts, TcpAnswer, is_silent};
+use crate::findings::facts::{Facts, TcpAnswer, is_silent};
 use crate::findings::requests::{get, request};
 use crate::findings::tracker::Cause;
-use crate::text::names::down_for;
 
 /// Difference between two clocks that causes a finding. The gossip protocol itself tolerates a minute.
 const CLOCK_MILLIS: i64 = 30_000;
@@ -37,9 +33,6 @@ const SYNC_TIME: Duration = Duration::from_secs(10);
 /// Number of times within five minutes that a member must be declared down and come back to count as flapping.
 const RETURNS: usize = 3;
 
-/// Largest number of down hosts that get a finding each. More hosts share one finding.
-const DOWN_MAX: usize = 5;
-
 /// Returns the finding of a host whose gossip key is outdated. A host that still reaches most others is not cut off, and
 /// a damaged key file of the other host is the more likely cause.
 pub(super) fn own_key(facts: &Facts) -> Option<Cause> {
@@ -54,19 +47,11 @@ pub(super) fn own_key(facts: &Facts) -> Option<Cause> {
 pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     if facts.node.has_left {
         let request = join_request(facts.last_member.or(facts.seeds.first().copied()));
-        causes.push(Cause::new("", codes::node_left(facts.me.as_str(), request)));
+        causes.push(Cause::new("", codes::node_left(request)));
         return;
     }
     let refused = refused(facts, causes);
     let others: Vec<&MemberStatus> = facts.others().filter(|it| !is_refused(it, facts)).collect();
-    let is_gone = |member: &&MemberStatus| {
-        let answer = member.addr.and_then(|addr| facts.tcp.get(&addr));
-        is_silent(member)
-            && !matches!(
-                answer,
-                Some(TcpAnswer::Answers | TcpAnswer::AnswersOutside | TcpAnswer::Displaced)
-            )
-    };
     let seeds = facts.seeds.iter().map(ToString::to_string);
     let unresolved = facts.unresolved.iter();
     let unresolved = unresolved.map(|name| format!("{} (a name without an address)", shown(name)));
@@ -85,53 +70,16 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     } else if others.is_empty() && !seeds.is_empty() && refused == 0 {
         let request = join_request(facts.seeds.first().copied());
         causes.push(Cause::new("", codes::not_joined(seeds.join(", "), request)));
-    } else if others.len() > 1
-        && others.iter().all(is_gone)
-        && !others.iter().all(|it| is_drained(it, facts))
-    {
-        causes.push(no_member_reached(&others, facts));
-    } else {
-        let causes_of = others
-            .iter()
-            .filter(|it| !(is_silent(it) && is_drained(it, facts)))
-            .filter_map(|member| Some((*member, member_cause(member, facts)?)));
-        let is_dead =
-            |(_, it): &(_, Cause)| *it.coded.code == codes::ALL[codes::Name::host_down as usize];
-        let (dead, rest): (Vec<_>, Vec<_>) = causes_of.partition(is_dead);
-        causes.extend(rest.into_iter().map(|(_, cause)| cause));
-        if dead.len() > DOWN_MAX {
-            let named: Vec<String> = dead[..DOWN_MAX]
-                .iter()
-                .map(|(it, _)| foreign(it.id.as_str()))
-                .collect();
-            let named = format!("{} and {} more", named.join(", "), dead.len() - DOWN_MAX);
-            let since = since(&Vec::from_iter(dead.iter().map(|it| it.0)), facts);
-            let (own, is_translated) = way_here(facts);
-            causes.push(Cause::new(
-                "hosts",
-                codes::hosts_down(dead.len(), named, since, own, is_translated),
-            ));
-        } else {
-            causes.extend(dead.into_iter().map(|(_, cause)| cause));
-        }
     }
+    super::peers::causes(facts, causes);
     flapping(facts, causes);
-    silent(facts, causes);
     shared_ids(&others, facts, causes);
     clocks(&others, facts.address.advertised.ip(), causes);
 }
 
-pub(super) fn no_member_reached(others: &[&MemberStatus], facts: &Facts) -> Cause {
-    let (own, is_translated) = way_here(facts);
-    Cause::new(
-        "",
-        codes::no_member_reached(others.len(), since(others, facts), own, is_translated),
-    )
-}
-
 /// Returns true if a member is missing because the member and this host refuse each other's messages. In that case, the
 /// member's ports are open.
-fn is_refused(member: &MemberStatus, facts: &Facts) -> bool {
+pub(super) fn is_refused(member: &MemberStatus, facts: &Facts) -> bool {
     let refuses = |addr: SocketAddr| {
         let mut recent = facts
             .node
@@ -147,30 +95,6 @@ fn is_refused(member: &MemberStatus, facts: &Facts) -> bool {
     member.addr.is_some_and(|it| {
         facts.mismatches.contains_key(&it.ip()) || is_silent(member) && refuses(it)
     })
-}
-
-/// Returns two values: the address at which missing hosts can reach this host, and true if a NAT translates that
-/// address. The address is empty if this host is reachable only through WireGuard.
-fn way_here(facts: &Facts) -> (String, bool) {
-    let AddressFacts {
-        advertised, state, ..
-    } = &facts.address;
-    match state.is_inner {
-        true => (String::new(), false),
-        false => (
-            advertised.to_string(),
-            state.host.find(advertised.ip()).is_none(),
-        ),
-    }
-}
-
-/// Returns a sentence ending that says for how long all `missing` hosts have been down. It is empty if that is unknown.
-fn since(missing: &[&MemberStatus], facts: &Facts) -> String {
-    let times = missing.iter().map(|it| facts.down_since.get(&it.id));
-    let latest = times
-        .collect::<Option<Vec<_>>>()
-        .and_then(|it| it.into_iter().max());
-    down_for(latest.map(|it| facts.unix_time.as_secs().saturating_sub(*it)))
 }
 
 /// Returns the command that joins the cluster of a member.
@@ -236,65 +160,6 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
     count
 }
 
-/// Returns the reason why a member does not answer, or `None` if it answers.
-fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
-    let id = member.id.as_str();
-    let since = since(&[member], facts);
-    let Some(addr) = member.addr else {
-        return Some(Cause::new(
-            format!("{:?}", member.id),
-            codes::host_missing(id, id, since),
-        ));
-    };
-    let ip = addr.ip();
-    let port = addr.port();
-    let blocked = |closed: Protocol, open: Protocol| {
-        let (action, command) = firewall::open_port(facts, closed, port);
-        let [closed, open] = [closed, open].map(|it| it.name().to_uppercase());
-        let cause = codes::gossip_port_blocked(id, ip, open, closed, port, action, command);
-        (cause, vec![port])
-    };
-    // No firewall can block a port inside the tunnels, and the tunnels have their own findings.
-    let is_tunnelled = facts.tunnelled.contains(&member.id);
-    let (own, is_translated) = way_here(facts);
-    let (cause, ports) = match (facts.tcp.get(&addr), is_silent(member)) {
-        (Some(TcpAnswer::Displaced), true) => (
-            codes::host_displaced(id, ip, since, own, is_translated),
-            Vec::new(),
-        ),
-        (Some(TcpAnswer::AnswersOutside), true) => (codes::host_outside_tunnel(id, ip), Vec::new()),
-        (Some(TcpAnswer::Answers), true)
-            if is_tunnelled || facts.outsiders.contains(&member.id) =>
-        {
-            (codes::host_returning(id, ip), Vec::new())
-        }
-        (_, false) if is_tunnelled => return None,
-        (Some(TcpAnswer::Answers), true) => match super::address::translated_anew(facts) {
-            Some(cause) => return Some(cause),
-            None => blocked(Protocol::Udp, Protocol::Tcp),
-        },
-        _ if is_unreachable(member, facts) => (codes::member_unreachable(id, ip, port), vec![port]),
-        (Some(TcpAnswer::Refuses | TcpAnswer::Silent), false) => {
-            blocked(Protocol::Tcp, Protocol::Udp)
-        }
-        (_, false) => return None,
-        (Some(TcpAnswer::Refuses), true) => (codes::agent_stopped(id, ip, since), Vec::new()),
-        (Some(TcpAnswer::Hangs), true) => (codes::agent_hangs(id, ip, since), Vec::new()),
-        (Some(TcpAnswer::Silent) | None, true) => (
-            codes::host_down(id, ip, since, own, is_translated),
-            Vec::new(),
-        ),
-    };
-    Some(Cause::new(format!("{:?}", member.id), cause).about(Some(ip), &ports))
-}
-
-/// Returns true if a member is up only because other members reach it.
-fn is_unreachable(member: &MemberStatus, facts: &Facts) -> bool {
-    let answer = member.addr.and_then(|addr| facts.tcp.get(&addr));
-    let is_closed = matches!(answer, Some(TcpAnswer::Refuses | TcpAnswer::Silent));
-    is_closed && !is_silent(member) && member.round_trip.is_none()
-}
-
 /// Finds the members that are declared down again and again.
 fn flapping(facts: &Facts, causes: &mut Vec<Cause>) {
     let members = facts.members.iter();
@@ -304,7 +169,7 @@ fn flapping(facts: &Facts, causes: &mut Vec<Cause>) {
             continue;
         }
         let cause = match member.id == facts.me {
-            true => codes::own_flapping(member.id.as_str(), count),
+            true => codes::own_flapping(count),
             false => codes::member_flapping(member.id.as_str(), count),
         };
         let cause = Cause::new(format!("{:?}", member.id), cause);
@@ -312,20 +177,20 @@ fn flapping(facts: &Facts, causes: &mut Vec<Cause>) {
     }
 }
 
-/// Finds members that do not answer requests, and so block the creation of networks, services and addresses.
-fn silent(facts: &Facts, causes: &mut Vec<Cause>) {
-    for node in &facts.node.silent {
-        // Skip unreachable members. They receive no requests, so the advice to restart them would not help.
-        if facts
-            .others()
-            .any(|it| it.id == *node && is_unreachable(it, facts))
-        {
-            continue;
+/// Adds a note for each drained host. An operator works on such a host, so its outages are no faults.
+pub(super) fn drained(facts: &Facts, causes: &mut Vec<Cause>) {
+    for host in facts
+        .members
+        .iter()
+        .filter(|it| it.state != MemberState::Left)
+    {
+        if let Some(name) = facts.drained.get(&host.id.tag()) {
+            let note = match is_silent(host) {
+                true => codes::drained_host_down(host.id.as_str(), name),
+                false => codes::host_drained(host.id.as_str(), name),
+            };
+            causes.push(Cause::new(&host.id, note).about(host.addr.map(|it| it.ip()), &[]));
         }
-        causes.push(Cause::new(
-            format!("{node:?}"),
-            codes::member_silent(node.as_str()),
-        ));
     }
 }
 

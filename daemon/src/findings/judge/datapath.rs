@@ -6,7 +6,7 @@ use std::path::Path;
 use base::quote::shell_word;
 use libnetwork::fault::{Coded, shown};
 use overlay_sync::kernel::netns;
-use overlay_sync::model::record::{PEER_TABLE, Protocol};
+use overlay_sync::model::record::PEER_TABLE;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::{ConflictReport, FaultKind, NetworkReport};
 
@@ -163,7 +163,8 @@ fn network(report: &NetworkReport, path: &DataPathFacts, is_full: bool, causes: 
         add("drift", codes::changed_externally(id));
     }
     for fault in &report.faults {
-        let cause = codes::not_repairable(id, &fault.cause, &fault.command);
+        let endpoint = fault.endpoint.as_deref().unwrap_or_default();
+        let cause = codes::not_repairable(id, endpoint, &fault.cause, &fault.command);
         // After a boot, the records of containers remain until their engine has answered, so this fault may clear by
         // itself.
         let may_end = fault.kind == FaultKind::NoInterface && !is_full;
@@ -172,50 +173,35 @@ fn network(report: &NetworkReport, path: &DataPathFacts, is_full: bool, causes: 
     }
 }
 
-/// Finds broken tunnels to live hosts. A host that is down has its own finding.
+/// Finds the tunnels that lose some packets, or large ones. `peers` judges those that lose all.
 fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: &mut Vec<Cause>) {
     let id = &report.network;
-    let tunnels = report.tunnels.iter().flatten();
-    for tunnel in tunnels.filter(|tunnel| tunnel.state != TunnelState::Passing) {
+    let underlay = &facts.tables.underlay;
+    for tunnel in report.tunnels.iter().flatten() {
         let Ok(ip) = tunnel.host.parse::<IpAddr>() else {
             continue;
         };
-        let is_down = facts.others_at(ip).any(is_silent);
-        let host = facts.host(ip);
-        let subject = format!("{}/{ip}", report.network);
-        let underlay = &facts.tables.underlay;
-        // Skip a tunnel that fails because of a different VXLAN port or a small host MTU. These causes have their own
-        // findings.
-        let has_other_port = underlay.ports.get(&ip).is_some_and(|it| *it != path.port);
-        if has_other_port
-            || tunnel.state == TunnelState::MtuMismatch
-                && underlay.too_large.contains(&report.network)
-        {
-            continue;
-        }
-        let is_broken = tunnel.state == TunnelState::Unreachable && !is_down;
-        if is_broken && path.encrypted.contains(&report.network) {
-            causes.extend(encryption::tunnel(&report.network, ip, path, facts));
-        } else if is_broken {
-            let port = path.port;
-            let (action, command) = firewall::open_port(facts, Protocol::Udp, port);
-            let cause = Cause::new(
-                subject,
-                codes::tunnel_blocked(id, host, port, action, command),
-            );
-            causes.push(cause.about(Some(ip), &[port]).in_network(id));
-        } else if tunnel.state == TunnelState::Lossy && !is_down {
-            let cause = codes::tunnel_lossy(id, host, tunnel.loss_percent.unwrap_or_default());
-            let cause = Cause::new(subject, cause);
-            causes.push(cause.about(Some(ip), &[]).in_network(id));
-        } else if tunnel.state == TunnelState::MtuMismatch {
-            let cause = mtu_mismatch(id, tunnel, &host, underlay.networks.get(id), path.pid);
-            causes.push(
-                Cause::new(subject, cause)
-                    .about(Some(ip), &[])
-                    .in_network(id),
-            );
-        }
+        let cause = match tunnel.state {
+            TunnelState::Lossy if !facts.others_at(ip).any(is_silent) => {
+                codes::tunnel_lossy(id, facts.host(ip), tunnel.loss_percent.unwrap_or_default())
+            }
+            // A host with a small MTU has a finding of its own.
+            TunnelState::MtuMismatch if !underlay.too_large.contains(id) => mtu_mismatch(
+                id,
+                tunnel,
+                &facts.host(ip),
+                underlay.networks.get(id),
+                path.pid,
+            ),
+            TunnelState::Unknown
+            | TunnelState::Silent
+            | TunnelState::Passing
+            | TunnelState::Unreachable
+            | TunnelState::Lossy
+            | TunnelState::MtuMismatch => continue,
+        };
+        let cause = Cause::new(format!("{id}/{ip}"), cause);
+        causes.push(cause.about(Some(ip), &[]).in_networks(&[id]));
     }
 }
 

@@ -104,7 +104,7 @@ pub(super) fn notes(facts: &Facts) -> impl Iterator<Item = Coded> {
 fn closed_range(range: IpNet, obstacle: &Obstacle, files: &Files) -> Cause {
     let clients = match obstacle.hook {
         Hook::Forward => "clients on other machines",
-        Hook::Input | Hook::Output | _ => "programs of this host",
+        Hook::Input | Hook::Output | _ => "local programs",
     };
     let name = describe(&[obstacle]);
     let rule = obstacle

@@ -31,9 +31,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     if machine.losses.has_lost_key {
         add(codes::node_key_lost(dir.join("key").display()));
     }
-    // A key file that cannot be read also makes the settings invalid.
-    let is_invalid = matches!(machine.settings, Some((_, SettingsFault::Invalid(_))));
-    if let Some(reason) = machine.key_file.as_ref().filter(|_| !is_invalid) {
+    if let Some(reason) = &machine.key_file {
         add(codes::key_file_differs(reason));
     }
     if let Some(path) = &machine.lost_address {

@@ -1,18 +1,19 @@
 //! Turns facts into causes and notes. Does no I/O, and keeps no state.
 //!
-//! A cause that explains others hides them. For example, a host that gets too little CPU time reports that in place of
-//! each code with `unless starved`. An unmet outcome ("Meaning of good" in `docs/troubleshooting.md`) is a cause by
+//! Each code declares the codes that explain it, and [`explain`] hides it beside those. A host that gets too little CPU time
+//! reports that in place of each code with `unless starved`. An unmet outcome ("Meaning of good" in `docs/troubleshooting.md`) is a cause by
 //! itself, so a fault without a code of its own is still a finding.
 
 mod address;
 mod cluster;
 mod datapath;
-mod drain;
 mod encryption;
 mod firewall;
 mod machine;
+mod peers;
 mod remedy;
 mod services;
+mod verdict;
 mod ways;
 
 use libnetwork::fault::Coded;
@@ -38,7 +39,8 @@ pub(super) fn judge(facts: &Facts) -> Verdict {
     ways::causes(facts, &mut causes);
     let new = || Cause::new("new", codes::only_new_members());
     causes.extend(facts.has_only_new_members.then(new));
-    drain::explain(facts, &mut causes);
+    cluster::drained(facts, &mut causes);
+    explain(&mut causes);
     explain_by_starvation(facts, &mut causes);
     explain_by_users(facts, &mut causes);
 
@@ -59,7 +61,7 @@ pub(super) fn judge(facts: &Facts) -> Verdict {
     Verdict { causes, notes }
 }
 
-/// Returns the causes in the cluster, the node and the data path. A cause that explains the others hides them.
+/// Returns the causes in the cluster, the node and the data path. A host that is cut off judges no other host.
 fn of_cluster(facts: &Facts) -> Vec<Cause> {
     if facts.tables.revoked.is_final(facts.me.tag()) {
         return vec![Cause::new("revoked", codes::host_removed())];
@@ -80,8 +82,8 @@ fn of_cluster(facts: &Facts) -> Vec<Cause> {
         return causes;
     }
     firewall::causes(facts, &mut causes);
-    if facts.is_cut_off && !facts.others().all(|it| drain::is_drained(it, facts)) {
-        causes.push(cluster::no_member_reached(&Vec::from_iter(facts.others()), facts).after(3));
+    if facts.is_cut_off && !facts.others().all(|it| facts.is_drained(it)) {
+        causes.push(peers::no_member_reached(&Vec::from_iter(facts.others()), facts).after(3));
         cluster::database(facts, &mut causes);
         return causes;
     }
@@ -89,17 +91,23 @@ fn of_cluster(facts: &Facts) -> Vec<Cause> {
     services::stranded(facts, &mut causes);
     cluster::database(facts, &mut causes);
     datapath::causes(facts, &mut causes);
-    // If a member has an outdated key, drop the other causes about that member, because they follow from the key.
-    let of_key = [
-        codes::Name::member_key_outdated,
-        codes::Name::member_key_changed,
-    ];
-    let of_key = of_key.map(|it| &codes::ALL[it as usize]);
-    causes.retain(|it| {
-        let has_other_key = |ip| facts.mismatches.contains_key(&ip);
-        of_key.contains(&it.coded.code) || !it.place.host.is_some_and(has_other_key)
-    });
     causes
+}
+
+/// Removes each cause that another one explains. A cause about one host explains only causes about that host.
+fn explain(causes: &mut Vec<Cause>) {
+    let explains = |one: &Cause, other: &Cause| {
+        let is_same_node = one.node.is_some() && one.node == other.node;
+        (other.coded.code.explained_by).contains(&one.coded.code.function)
+            && (one.place.host.is_none() && one.node.is_none()
+                || one.place.host == other.place.host
+                || is_same_node)
+    };
+    let is_explained = |it: &Cause| {
+        !it.coded.code.explained_by.is_empty() && causes.iter().any(|one| explains(one, it))
+    };
+    let mut explained = Vec::from_iter(causes.iter().map(is_explained)).into_iter();
+    causes.retain(|_| explained.next() == Some(false));
 }
 
 /// Keeps this host from blaming other hosts while it gets too little CPU time. Removes the causes that a lack of CPU
@@ -121,21 +129,14 @@ fn explain_by_starvation(facts: &Facts, causes: &mut Vec<Cause>) {
 /// its MAC address.
 fn explain_by_users(facts: &Facts, causes: &mut [Cause]) {
     let of_endpoint = [codes::Name::not_repairable, codes::Name::address_taken_over];
-    let of_endpoint = of_endpoint.map(|it| &codes::ALL[it as usize]);
+    let of_endpoint = of_endpoint.map(codes::Name::code);
     for cause in causes
         .iter_mut()
         .filter(|it| of_endpoint.contains(&it.coded.code))
     {
-        let text = cause.coded.text();
-        let user = facts
-            .machine
-            .users
-            .iter()
-            .find(|(id, _)| text.contains(*id));
-        cause.coded = cause
-            .coded
-            .clone()
-            .caused_by(user.map(|(_, it)| it.as_str()));
+        let endpoint = cause.coded.argument("endpoint");
+        let user = endpoint.and_then(|it| facts.machine.users.get(&it.1));
+        cause.coded = cause.coded.clone().caused_by(user.map(String::as_str));
     }
 }
 

@@ -95,7 +95,7 @@ fn taken_ports(report: &ServicesReport, network: &str) -> Vec<Cause> {
         for refused in &service.refused {
             // Key by port, so that both IP versions share one finding.
             let port = refused.frontend.rsplit(':').next().unwrap_or_default();
-            if refused.reason.starts_with(&format!("port {port} ")) {
+            if refused.is_port_taken {
                 taken.insert(port, (&service.name, &refused.reason));
             }
         }

@@ -11,30 +11,18 @@ use libnetwork::fault::{Coded, Subject, foreign};
 use overlay_sync::kernel::firewall::Owner;
 use overlay_sync::kernel::firewall::ways::{Block, Dropping};
 
-use crate::findings::codes::{self, ALL, Name};
+use crate::findings::codes;
 use crate::findings::facts::{ClosedWay, Facts};
 use crate::findings::tracker::Cause;
 
-/// The firewall findings that already explain a rule which drops packets on the agent's own links.
-const OF_FIREWALL: [Name; 2] = [
-    Name::firewall_does_not_forward,
-    Name::firewall_closes_services,
-];
-
-/// Adds the causes for the ways that none of the other `causes` explains.
+/// Adds the causes for the ways whose containers have no fault of their own.
 pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     let ways = &facts.machine.ways;
-    let is_of_firewall = |it: &Cause| {
-        OF_FIREWALL
-            .iter()
-            .any(|name| *it.coded.code == ALL[*name as usize])
-    };
-    let has_firewall = causes.iter().any(is_of_firewall);
     for way in ways.closed.iter().filter(|it| !ways.is_deliberate(it)) {
         let subject = Subject::Container(way.name.clone());
         let mut faults = facts.machine.faults.iter();
         let has_own = faults.any(|it| it.subject == subject && it.cause().code.kind == "endpoint");
-        if !(has_own || has_firewall && matches!(way.closed.block, Block::Rule(_))) {
+        if !has_own {
             // The rules also decide whether the test packet is sent.
             let is_of_rules = matches!(
                 way.closed.block,

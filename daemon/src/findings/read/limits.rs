@@ -109,7 +109,10 @@ fn find_full(
             users.get(&it.namespace).copied(),
         )
     });
-    let host = [(("this host".to_owned(), None), Connections::of_host())];
+    let host = [(
+        ("the host's own namespace".to_owned(), None),
+        Connections::of_host(),
+    )];
     let all = host.into_iter().chain(networks.chain(containers).zip(read));
     // Skip errors: a namespace may be gone, and a kernel may not track connections.
     let full = all.filter_map(|((namespace, user), read)| {

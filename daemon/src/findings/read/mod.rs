@@ -32,7 +32,7 @@ use libnetwork::hosts::membership::{HostMap, HostWatch, Membership};
 use libnetwork::keys::rotation::Keys;
 use networkdb::internal::engine::{Digest, JoinProgress, MemberState, MemberStatus};
 use networkdb::internal::node::NodeStatus;
-use networkdb::internal::{Epoch, Node};
+use networkdb::internal::{Epoch, Node, NodeTag};
 use networkdb::{Closed, NetworkId, NodeId};
 use overlay_sync::pace::{Pace, Stopwatch, Turn};
 use tokio::sync::watch;
@@ -49,6 +49,7 @@ pub(crate) use self::system::System;
 use self::tcp::TcpProbes;
 use super::facts::{AddressFacts, DataPathFacts, Facts, MachineFacts, TcpAnswer, is_silent};
 use super::tables::{self, TableFacts};
+use crate::text::directory;
 
 /// Longest pause between two runs of a slow check.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -74,8 +75,8 @@ pub trait Machine: fmt::Debug + Send + Sync {
     /// Makes the tunnels look for another path to a host that does not answer.
     fn doubt(&self, host: IpAddr);
 
-    /// Replaces the ids in a text by names.
-    fn named(&self, text: &str) -> String;
+    /// Returns the name of the endpoint with an id.
+    fn endpoint_name(&self, id: &str) -> Option<String>;
 
     /// Returns true if work may run on other threads. False in a simulation, which threads would make nondeterministic.
     fn has_threads(&self) -> bool;
@@ -189,7 +190,12 @@ impl Reader {
             is_rotation_unfinished: self.keys.is_unfinished(),
             returns: self.returns.update(&me, &members, now()),
             down_since: map.lives().outages().collect(),
-            drained: self.membership.drained(),
+            drained: self.read_drained(&members),
+            tunnel_addresses: (map
+                .others()
+                .filter_map(|it| Some((it.id()?.tag(), it.tunnel?))))
+            .collect(),
+            troubles: map.troubles().clone(),
             last_member: self.last_member,
             address: self.read_address(&map),
             tunnelled: map.tunnelled().cloned().collect(),
@@ -216,6 +222,13 @@ impl Reader {
         };
         facts.machine = self.machine.read(&facts).await;
         Ok(facts)
+    }
+
+    fn read_drained(&self, members: &[MemberStatus]) -> BTreeMap<NodeTag, String> {
+        let tags = self.membership.drained();
+        let drained = members.iter().filter(|it| tags.contains(&it.id.tag()));
+        let name = |id: &NodeId| directory::current().host(id.as_str()).to_owned();
+        drained.map(|it| (it.id.tag(), name(&it.id))).collect()
     }
 
     fn read_address(&mut self, map: &HostMap) -> AddressFacts {
@@ -380,12 +393,7 @@ impl Reader {
         let reports = path.iter().flat_map(|it| &it.networks);
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
-        let walk = move || {
-            (
-                tables::walk(&db, (&members, &hosts), &running),
-                hosts,
-            )
-        };
+        let walk = move || (tables::walk(&db, (&members, &hosts), &running), hosts);
         (self.tables, self.walked_hosts) = match self.machine.has_threads() {
             true => tasks::blocking(walk).await,
             false => walk(),

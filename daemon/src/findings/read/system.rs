@@ -11,7 +11,6 @@ use crate::findings::facts::{DataPathFacts, Facts, KernelFacts, MachineFacts, Wa
 use crate::parts::Parts;
 use crate::process::heap::Heap;
 use crate::settings::address::stored_path;
-use crate::text::directory;
 
 /// The kernel, the files and the parts of this agent.
 #[derive(Debug)]
@@ -112,8 +111,8 @@ impl Machine for System {
         }
     }
 
-    fn named(&self, text: &str) -> String {
-        directory::current().rename(text, |key| self.parts.endpoint_name(key))
+    fn endpoint_name(&self, id: &str) -> Option<String> {
+        self.parts.endpoint_name(id)
     }
 
     fn has_threads(&self) -> bool {

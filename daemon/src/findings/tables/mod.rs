@@ -89,7 +89,8 @@ pub(in crate::findings) fn walk(
     facts.has_services |= services.iter().any(|it| !it.ports.is_empty());
     facts.stranded = store::stranded_services(db, hosts, &services);
     outdated_hosts(hosts, &mut facts.causes);
-    let is_used = networks.iter().any(|it| it.options.encrypted) || store::encrypts_new_networks(db);
+    let is_used =
+        networks.iter().any(|it| it.options.encrypted) || store::encrypts_new_networks(db);
     facts.is_all_encrypted = is_used && networks.iter().all(|it| it.options.encrypted);
     if store::is_plain_by_upgrade(db) {
         let note = codes::new_networks_plain();

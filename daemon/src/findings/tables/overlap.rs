@@ -153,7 +153,7 @@ mod tests {
         let mut found = Vec::new();
         find("n", records, false, &mut found);
         let text = |cause: Cause| {
-            let finding = cause.located(&str::to_owned).finding;
+            let finding = cause.located(&|_| None).finding;
             format!("{} {}", finding.text, finding.value.unwrap_or_default())
         };
         found.into_iter().map(text).collect()

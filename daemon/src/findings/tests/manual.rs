@@ -57,8 +57,9 @@ const EXAMPLES: &[Entry] = &[
     ("engine_network_taken", "reason", "ENGINE has another network with that name"),
     ("first_sync_slow", "records", "COUNT"),
     ("first_sync_slow", "seconds", "60"),
-    ("gossip_port_blocked", "closed", "UDP"),
     ("gossip_port_blocked", "open", "TCP"),
+    ("gossip_port_blocked", "ports", "UDP port PORT"),
+    ("host_outside_tunnel", "endpoint", "ADDRESS:PORT"),
     ("host_port_taken", "target", "SERVICE"),
     ("inner_address_needs_encryption", "member", "ADDRESS"),
     ("ip_version_differs", "member", "ADDRESS"),
@@ -101,7 +102,7 @@ const EXAMPLES: &[Entry] = &[
     ("tunnel_lossy", "percent", "40"),
     ("tunnel_source_unknown", "first", "SOURCE"),
     ("tunnel_source_unknown", "packets", "COUNT"),
-    ("udp_blocked", "endpoints", "ADDRESS:PORT"),
+    ("tunnel_blocked", "ports", "UDP port 4789"),
     ("upkeep_failed", "task", "publish the list of its containers"),
     ("way_disconnected", "port", "LINK"),
     ("way_filtered", "rule", "rule NUMBER"),
@@ -109,7 +110,7 @@ const EXAMPLES: &[Entry] = &[
     ("way_without_route", "from", "SOURCE"),
     ("way_without_route", "to", "DESTINATION"),
     ("wireguard_blocked", "observed", "no WireGuard handshake has succeeded"),
-    ("wireguard_blocked", "ports", "UDP port PORT is blocked between it and this host"),
+    ("wireguard_blocked", "ports", "UDP port 4788"),
     ("wireguard_claimed", "claimant", "HOST1"),
     ("wireguard_claimed", "holder", "HOST2"),
 ];
@@ -140,7 +141,6 @@ const EFFECTS: &[Entry] = &[
 /// The case in which the agent prints a conditional step. A key with `!` is for the steps that need the parameter unset.
 #[rustfmt::skip]
 const CONDITIONS: &[Entry] = &[
-    ("", "command", "if a rule of this host may close the port"),
     ("", "is_full", "if the disk is full"),
     ("", "!is_full", "if it is not"),
     ("way_filtered", "is_of_docker", "if the chain is Docker's"),
@@ -155,6 +155,7 @@ fn find(table: &[Entry], code: &Code, key: &str) -> Option<&'static str> {
 
 /// Replaces each parameter by its example, or by its name in capitals.
 fn fill(code: &Code, sentence: &str) -> String {
+    let sentence = &sentence.replace("{me}", "this host");
     placeholders(sentence).fold(sentence.to_owned(), |text, name| {
         let example = find(EXAMPLES, code, name).map_or(name.to_uppercase(), str::to_owned);
         text.replace(&format!("{{{name}}}"), &example)

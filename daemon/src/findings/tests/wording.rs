@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use libnetwork::fault::remedy::{Advice, run};
-use libnetwork::fault::{Code, Coded, Role, mask_quoted};
+use libnetwork::fault::remedy::{Advice, HERE, run};
+use libnetwork::fault::{Code, Coded, Names, Role, mask_quoted};
 
 use crate::findings::located::kind_of;
 use crate::process::sudo::with_sudo;
@@ -26,7 +26,7 @@ fn parts(step: &Advice) -> [&'static str; 4] {
 
 #[test]
 fn codes_are_unique_and_use_exactly_their_parameters() {
-    let mut names = BTreeSet::new();
+    let mut names = BTreeSet::from_iter(crate::events::codes::ALL.iter().map(|it| it.function));
     for code in all() {
         assert!(
             names.insert(code.function),
@@ -36,9 +36,21 @@ fn codes_are_unique_and_use_exactly_their_parameters() {
         let used: BTreeSet<_> = placeholders(code.text)
             .chain(code.remedy.iter().flat_map(parts).flat_map(placeholders))
             .chain(code.remedy.iter().filter_map(|it| Some(it.condition?.0)))
+            .filter(|it| *it != "me")
             .collect();
-        let declared: BTreeSet<_> = code.parameters.iter().copied().collect();
-        assert_eq!(used, declared, "{}", code.function);
+        // An endpoint can be only the subject.
+        let declared = code
+            .parameters
+            .iter()
+            .filter(|it| **it != "endpoint" || used.contains(*it));
+        assert_eq!(used, declared.copied().collect(), "{}", code.function);
+        assert!(
+            code.explained_by
+                .iter()
+                .all(|by| all().any(|it| it.function == *by)),
+            "{}",
+            code.function
+        );
         assert!(code.is_note() || kind_of(code).to_string() == code.kind);
     }
 }
@@ -46,7 +58,9 @@ fn codes_are_unique_and_use_exactly_their_parameters() {
 /// Returns a cause with `text` in each argument that can hold untrusted input.
 fn filled(code: &'static Code, text: &str) -> Coded {
     let argument = |role: &Role| match role {
-        Role::Id | Role::Text | Role::Word | Role::Phrase => (*role, text.to_owned()),
+        Role::Id | Role::Text | Role::Word | Role::Service | Role::Phrase => {
+            (*role, text.to_owned())
+        }
         Role::Words | Role::Command | Role::Number | Role::Ip | Role::Net | Role::Flag => {
             (*role, "1".to_owned())
         }
@@ -71,6 +85,7 @@ fn only_commands_have_commands() {
             .flat_map(|it| [it.situation, it.host, it.action]);
         for words in steps.chain([code.text]) {
             assert!(!words.contains("run: ") && !words.contains('`'), "{words}");
+            assert!(!words.contains("this host") || words == HERE, "{words}");
         }
     }
 }
@@ -100,7 +115,7 @@ fn argument_in_a_command_is_one_word_of_the_shell() {
         for name in code.remedy.iter().flat_map(|it| placeholders(it.command)) {
             let remedy = Box::leak(Box::new([run(format!("{{{name}}}").leak())]));
             let cause = filled(Box::leak(Box::new(Code { remedy, ..*code })), text);
-            script += &format!("printf '%s|' {}\n", cause.steps(&str::to_owned)[0].command);
+            script += &format!("printf '%s|' {}\n", cause.steps(Names::OWN)[0].command);
             expected += &format!("{}|", cause.argument(name).unwrap().1);
         }
     }

@@ -12,6 +12,7 @@ use libnetwork::fault::shown;
 use crate::api::cluster::{Cluster, ClusterFinding};
 use crate::api::{Finding, Kind, RemedyStep};
 use crate::findings::Located;
+use crate::text::message::Message;
 
 /// Largest number of hosts that a step names.
 const NAMED_MAX: usize = 5;
@@ -39,9 +40,10 @@ impl Reported<'_> {
 /// The key by which findings are grouped. Findings with the same cause have the same key.
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Key<'a> {
-    /// Findings about one host: the kind, the host's index, the closed ports, and the remedy if that must match too.
-    Host(Kind, usize, &'a [u16], &'a str),
-    Text(Kind, &'a str, Option<&'a str>, &'a str),
+    /// Findings about one host: the kind, the host's index, the closed ports, and the commands if those must match too.
+    Host(Kind, usize, &'a [u16], Vec<&'a str>),
+    /// Other findings: the kind, the code with its arguments, and the value. One of release 0.1.7 has only its text.
+    Same(Kind, &'a Message, Option<&'a str>, Option<&'a str>),
 }
 
 /// Returns one finding for each cause, the most important first.
@@ -63,15 +65,21 @@ pub(super) fn causes(all: Vec<Reported<'_>>, cluster: &Cluster) -> Vec<ClusterFi
     let suspects = BTreeSet::from_iter(suspects.map(|it| (it.found.finding.kind, it.by)));
     let mut groups: BTreeMap<Key<'_>, Vec<Reported<'_>>> = BTreeMap::new();
     for reported in all {
-        let Located { finding, place, .. } = reported.found;
+        let Located {
+            finding,
+            place,
+            message,
+            steps,
+            ..
+        } = reported.found;
         let by = reported.by;
         let kind = finding.kind;
         let key = match reported.about {
-            None => Key::Text(
+            None => Key::Same(
                 kind,
-                &finding.text,
+                message,
                 finding.value.as_deref(),
-                &finding.remedy,
+                message.is_missing().then_some(&finding.text),
             ),
             Some(about) => {
                 // Skip the finding if either host reports that its own firewall closes the port.
@@ -101,12 +109,13 @@ pub(super) fn causes(all: Vec<Reported<'_>>, cluster: &Cluster) -> Vec<ClusterFi
                 }
                 let host = if is_suspect { by } else { about };
                 let is_own_rule = host == by && !place.ports.is_empty();
-                let remedy = if kind == Kind::Mtu || is_own_rule {
-                    finding.remedy.as_str()
-                } else {
-                    ""
-                };
-                Key::Host(kind, host, &place.ports, remedy)
+                let steps = steps.iter().filter(|_| kind == Kind::Mtu || is_own_rule);
+                Key::Host(
+                    kind,
+                    host,
+                    &place.ports,
+                    steps.map(|it| &*it.command).collect(),
+                )
             }
         };
         groups.entry(key).or_default().push(reported);
@@ -120,46 +129,43 @@ pub(super) fn causes(all: Vec<Reported<'_>>, cluster: &Cluster) -> Vec<ClusterFi
 fn merged(mut group: Vec<Reported<'_>>, cluster: &Cluster) -> ClusterFinding {
     // Prefer a host's finding about itself, because it knows more than the others do.
     group.sort_by_key(|it| (it.about != Some(it.by), it.by));
-    let Finding {
-        kind,
-        text,
-        value,
-        remedy,
-    } = &group[0].found.finding;
-    let networks: BTreeSet<_> = group.iter().map(|it| &it.found.place.network).collect();
-    let text = match networks.len() - 1 {
-        0 => one_line(text),
-        1 => format!("{} (also in 1 other network)", one_line(text)),
-        more => format!("{} (also in {more} other networks)", one_line(text)),
-    };
     let is_own = |it: &Reported<'_>| it.about == Some(it.by);
     let reporters = group.iter().filter(|it| is_own(it) == is_own(&group[0]));
-    let mut nodes: Vec<String> = reporters
-        .map(|it| cluster.hosts[it.by].node.clone())
-        .collect();
+    let mut nodes = Vec::from_iter(reporters.map(|it| cluster.hosts[it.by].node.clone()));
     nodes.dedup();
-    let finding = Finding {
-        kind: *kind,
-        text,
-        value: value.as_deref().map(one_line),
-        remedy: one_line(remedy),
+    // A finding about one host describes a single fault, so one reporting host suffices. Any other one describes a fault on
+    // each host that reports it.
+    let named = &nodes[..group[0].about.map_or(nodes.len(), |_| 1)];
+    let mut found = group[0].found.clone();
+    found.write(&reporter(named, cluster));
+    locate_steps(&mut found.steps, named, cluster);
+    let networks = BTreeSet::from_iter(group.iter().flat_map(|it| it.found.networks()));
+    let more = match networks.len() {
+        0 | 1 => String::new(),
+        2 => " (also in 1 other network)".to_owned(),
+        count => format!(" (also in {} other networks)", count - 1),
     };
-    let mut merged = ClusterFinding {
-        finding,
-        code: group[0].found.code.clone(),
-        steps: group[0].found.steps.clone(),
+    ClusterFinding {
+        finding: Finding {
+            kind: found.finding.kind,
+            text: one_line(&found.finding.text) + &more,
+            value: found.finding.value.as_deref().map(one_line),
+            remedy: one_line(&found.finding.remedy),
+        },
+        code: found.code,
+        steps: found.steps,
+        about: group[0].about.map(|it| cluster.hosts[it].node.clone()),
         nodes,
-    };
-    // Decide which reporting hosts the steps name. A finding that is about no particular host describes a fault on each
-    // host that reports it, so name them all. A finding about one particular host describes a single fault, so one
-    // reporting host suffices.
-    let count = if group[0].about.is_some() {
-        1
-    } else {
-        merged.nodes.len()
-    };
-    locate_steps(&mut merged.steps, &merged.nodes[..count], cluster);
-    merged
+    }
+}
+
+/// Returns the words for the nodes that report a finding or a note, for a reader on the host that has asked.
+pub(super) fn reporter(nodes: &[String], cluster: &Cluster) -> String {
+    match nodes {
+        [only] if *only == cluster.node => HERE.to_owned(),
+        [only] => shown(cluster.host_name(only)),
+        _ => "each reporting host".to_owned(),
+    }
 }
 
 /// Fills in the host on which each step must run, because the reader may be on another host. `nodes` are the nodes that
@@ -217,7 +223,9 @@ pub(super) mod tests {
             place,
             code: String::new(),
             steps: Vec::from_iter((network == "ruled").then_some(step)),
-            cause: None,
+            message: Message::default(),
+            node: None,
+            further_networks: Vec::new(),
             subject: String::new(),
         }
     }

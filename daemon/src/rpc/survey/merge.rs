@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::quote::one_line;
-use libnetwork::fault::shown;
 use libnetwork::hosts::inventory::Inventory;
 use libnetwork::hosts::list::Host;
 use libnetwork::model::networks::Networks;
@@ -120,34 +119,35 @@ pub(super) fn cluster(
     cluster.services = services.iter().map(service).collect();
     cluster.services.sort_by_cached_key(|it| natural(&it.name));
     cluster.networks = all_networks(&cluster, &answers, networks, (directory, held));
-    // Agents on one machine share an address. Then the name in the text shows which one a finding means.
-    let about = |found: &Located| {
+    // Agents on one machine share an address, so the node and the reporting host come first.
+    let about = |by: usize, found: &Located| {
         let ip = found.place.host?;
-        let is_named = |at: &usize| {
-            let name = || shown(&cluster.hosts[*at].name);
-            answers[*at].host.addresses.contains(&Some(ip)) && found.finding.text.contains(&name())
-        };
-        let named = (0..answers.len()).find(is_named);
-        named.or(located.get(&ip).copied())
+        let is_named = |it: &Answer| found.node.as_ref() == Some(&it.host.node);
+        let own = answers[by].host.addresses.contains(&Some(ip)).then_some(by);
+        (answers.iter().position(is_named).or(own)).or(located.get(&ip).copied())
     };
     let unanswered = unanswered(&cluster, &answers, about);
     let asker = answers
         .iter()
         .position(|it| it.host.node == me)
         .unwrap_or_default();
-    let of_hosts = answers.iter().enumerate().flat_map(|(by, answer)| {
-        let findings = answer.report.iter().flat_map(|it| &it.findings);
-        findings.map(move |found| (by, found))
-    });
-    let all = of_hosts.chain(unanswered.iter().map(|found| (asker, found)));
+    let all = reported(&answers).chain(unanswered.iter().map(|found| (asker, found)));
     let all = all.map(|(by, found)| Reported {
-        about: about(found),
+        about: about(by, found),
         found,
         by,
     });
     cluster.findings = common::causes(all.collect(), &cluster);
     cluster.notes = super::notes::all(&answers, &cluster);
     cluster
+}
+
+/// Returns the findings of all hosts, each with the index of the host that reports it.
+fn reported(answers: &[Answer]) -> impl Iterator<Item = (usize, &Located)> {
+    answers.iter().enumerate().flat_map(|(by, answer)| {
+        let findings = answer.report.iter().flat_map(|it| &it.findings);
+        findings.map(move |found| (by, found))
+    })
 }
 
 fn host(
@@ -190,23 +190,21 @@ fn host(
             host.uptime_seconds = report.uptime;
             host.fast_path = Some(report.fast_path.is_some());
             host.fast_path_problems = report.fast_path.clone().unwrap_or_default();
-            let broken =
-                report
-                    .findings
-                    .iter()
-                    .filter_map(|found @ Located { finding, place, .. }| {
-                        let state = match finding.kind == Kind::Mtu {
-                            true => "mtu-mismatch",
-                            false if found.is(codes::Name::tunnel_lossy) => "lossy",
-                            false => "unreachable",
-                        };
-                        Some(BrokenTunnel {
-                            to: node_at(place.host?)?,
-                            network: place.network.clone()?,
-                            state: state.to_owned(),
-                        })
-                    });
-            host.broken_tunnels = broken.collect();
+            for found in &report.findings {
+                let state = match found.finding.kind == Kind::Mtu {
+                    true => "mtu-mismatch",
+                    false if found.is(codes::Name::tunnel_lossy) => "lossy",
+                    false => "unreachable",
+                };
+                let tunnels = found.networks().filter_map(|network| {
+                    Some(BrokenTunnel {
+                        to: node_at(found.place.host?)?,
+                        network: network.clone(),
+                        state: state.to_owned(),
+                    })
+                });
+                host.broken_tunnels.extend(tunnels);
+            }
         }
         Err(reason) => {
             host.state = asked.state;
@@ -320,16 +318,15 @@ fn all_networks(
 fn unanswered(
     cluster: &Cluster,
     answers: &[Answer],
-    about: impl Fn(&Located) -> Option<usize>,
+    about: impl Fn(usize, &Located) -> Option<usize>,
 ) -> Vec<Located> {
-    let reports = answers.iter().flat_map(|it| &it.report);
-    let explaining = reports.flat_map(|it| &it.findings).filter(|it| {
+    let explaining = reported(answers).filter(|(_, it)| {
         matches!(
             it.finding.kind,
             Kind::Down | Kind::Port | Kind::Refused | Kind::Silent
         )
     });
-    let explained: BTreeSet<usize> = explaining.filter_map(about).collect();
+    let explained: BTreeSet<usize> = explaining.filter_map(|(by, it)| about(by, it)).collect();
     let hosts =
         cluster.hosts.iter().enumerate().filter(|(at, it)| {
             !(explained.contains(at) || it.drained && it.state == HostState::Down)
@@ -343,7 +340,7 @@ fn unanswered(
             }
             HostState::Up | HostState::Silent => codes::report_unanswered(name, reason),
         };
-        Some(Located::new(&cause, &str::to_owned))
+        Some(Located::new(&cause, &|_| None))
     });
     findings.collect()
 }
@@ -382,6 +379,89 @@ mod tests {
             is_forwarding: false,
             report,
         }
+    }
+
+    /// Returns the cluster of three hosts that report every code twice, about themselves or about host3.
+    fn troubled() -> Cluster {
+        let answers = (1..=3).map(|number| {
+            let mut report = Report::default();
+            for (at, code) in codes::ALL
+                .iter()
+                .chain(libnetwork::fault::codes::ALL)
+                .enumerate()
+            {
+                for value in [1, number] {
+                    let arguments = code
+                        .roles
+                        .iter()
+                        .map(|it| (*it, value.to_string()))
+                        .collect();
+                    let cause = libnetwork::fault::Coded { code, arguments };
+                    if code.is_note() {
+                        report
+                            .notes
+                            .push(crate::findings::CodedNote::new(&cause, &|_| None));
+                        continue;
+                    }
+                    let mut found = Located::new(&cause, &|_| None);
+                    found.place.host =
+                        [None, Some(number), Some(3)][at % 3].map(|it| [192, 0, 2, it].into());
+                    found.place.ports =
+                        Vec::from_iter((at % 2 == 0).then(|| u16::try_from(at).unwrap()));
+                    report.findings.push(found);
+                }
+            }
+            let sent = serde_json::to_string(&report).unwrap();
+            answer(number, HostState::Silent, serde_json::from_str(&sent).ok())
+        });
+        cluster(
+            "host1",
+            answers.collect(),
+            (&Networks::default(), &[]),
+            (&Directory::default(), &|_| BTreeSet::new()),
+        )
+    }
+
+    #[test]
+    fn groups_and_commands_do_not_depend_on_the_templates() {
+        let rows = crate::findings::tests::templates::with_both(|| {
+            let Cluster {
+                findings, notes, ..
+            } = troubled();
+            let findings = findings
+                .into_iter()
+                .map(|it| (it.code, it.about, it.nodes, it.steps));
+            let all = findings.chain(
+                notes
+                    .into_iter()
+                    .map(|it| (it.code, None, it.nodes, it.steps)),
+            );
+            Vec::from_iter(all.map(|(code, about, nodes, steps)| {
+                (
+                    code,
+                    about,
+                    nodes,
+                    Vec::from_iter(steps.into_iter().map(|it| it.sudo_command)),
+                )
+            }))
+        });
+        assert!(rows.len() > 300 && rows.iter().any(|it| it.2.len() == 3));
+    }
+
+    #[test]
+    fn this_host_is_only_the_one_that_asks() {
+        let findings = troubled().findings;
+        let others = Vec::from_iter(findings.iter().filter(|it| it.nodes[0] != "host1"));
+        assert!(
+            others
+                .iter()
+                .all(|it| !it.finding.text.contains("this host"))
+        );
+        assert!(
+            others
+                .iter()
+                .any(|it| it.finding.text.starts_with(r#""host2" cannot"#))
+        );
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::tasks::now;
-use networkdb::internal::Node;
 use networkdb::Closed;
+use networkdb::internal::Node;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};

@@ -35,6 +35,23 @@ pub struct HostMap {
     pub(super) keys: Option<Arc<Peers>>,
     /// The site of this host. `None` if this host cannot reach hosts with inner addresses.
     pub(super) own_site: Option<OwnSite>,
+    pub(super) troubles: Arc<Troubles>,
+}
+
+/// The tunnels that do not work, by the tunnel address of the other host. That host need not be a member.
+pub type Troubles = BTreeMap<IpAddr, TunnelTrouble>;
+
+/// What this host has seen of a tunnel that does not work.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum TunnelTrouble {
+    /// No direct or relayed path leads to this WireGuard port of the host.
+    NoPath(u16),
+    /// No direct path works, and one of the two hosts refuses relays.
+    NeedsRelay,
+    /// The host answers join requests, and has its WireGuard device at this endpoint.
+    AnswersAt(SocketAddr),
+    /// The host keeps sending join requests from this address.
+    CallsFrom(IpAddr),
 }
 
 /// The peers of this host's WireGuard device.
@@ -219,6 +236,11 @@ impl HostMap {
     #[must_use]
     pub fn lives(&self) -> &Lives {
         &self.lives
+    }
+
+    #[must_use]
+    pub fn troubles(&self) -> &Troubles {
+        &self.troubles
     }
 
     /// Returns the nodes, sorted by id.

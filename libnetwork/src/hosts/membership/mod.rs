@@ -97,7 +97,7 @@ use self::introductions::Introductions;
 pub use self::join::{JoinRequest, Request};
 pub use self::keys::Revocations;
 use self::life::LifeWriter;
-pub use self::map::{Change, HostEntry, HostMap, HostWatch};
+pub use self::map::{Change, HostEntry, HostMap, HostWatch, Troubles, TunnelTrouble};
 pub use self::names::Resolver;
 use self::owner::{Owner, Precision};
 use self::removal::Reception;
@@ -190,6 +190,7 @@ impl Membership {
             )),
             keys: None,
             own_site: None,
+            troubles: Arc::default(),
         };
         let map = watch::Sender::new(Arc::new(empty));
         let wake = Arc::default();

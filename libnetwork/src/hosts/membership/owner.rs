@@ -13,7 +13,7 @@ use networkdb::{Closed, Keyring, NodeId};
 
 use super::keys::{Attestations, KEYS, Revocations};
 use super::life::{self, ENDS, OUTAGES, PROFILES};
-use super::map::{HostEntry, HostMap, Peers};
+use super::map::{HostEntry, HostMap, Peers, Troubles};
 use super::{Membership, PERIOD, records};
 use crate::hosts::life::{Life, Lives};
 use crate::hosts::peers::{self, Candidate, Selection};
@@ -119,6 +119,7 @@ impl Membership {
             lives,
             keys,
             own_site,
+            troubles: Arc::clone(&before.troubles),
         };
         if map.is_same(&before) {
             return Ok(before);
@@ -126,6 +127,17 @@ impl Membership {
         let map = Arc::new(map);
         self.0.map.send_replace(Arc::clone(&map));
         Ok(map)
+    }
+
+    /// Publishes the tunnels that do not work.
+    pub(super) async fn set_troubles(&self, troubles: Troubles) {
+        let _owner = self.0.owner.lock().await;
+        if *self.map().troubles != troubles {
+            let troubles = Arc::new(troubles);
+            self.0
+                .map
+                .send_modify(|it| Arc::make_mut(it).troubles = troubles);
+        }
     }
 }
 

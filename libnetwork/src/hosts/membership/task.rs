@@ -27,7 +27,7 @@ use super::life::{ENDS, OUTAGES, PROFILES};
 use super::map::HostMap;
 use super::owner::Precision;
 use super::plan::{
-    DeviceFacts, Facts, Joining, KeyState, Outcome, Plan, Planner, Standing, Step, caller_faults,
+    DeviceFacts, Facts, Joining, KeyState, Outcome, Plan, Planner, Standing, Step, add_callers,
     gossip_mtu, nat, plan_device,
 };
 use super::{Membership, PERIOD, records};
@@ -270,7 +270,7 @@ impl Task {
         let is_encrypted = || self.networks.iter().any(|it| it.options.encrypted);
         let encrypts = membership.device().is_some()
             && (is_encrypted() || membership.expects_encrypted_networks());
-        let plan = self.plan(&map, &status, has_site, encrypts);
+        let mut plan = self.plan(&map, &status, has_site, encrypts);
         membership.0.settings.lock().is_choosing_address =
             self.planner.joining.is_choosing_address();
         if plan.is_hidden.is_some()
@@ -285,21 +285,15 @@ impl Task {
         self.configure_device(&map, encrypts);
         self.report_faults(plan.faults);
         if let Some(tunnels) = membership.0.tunnels.get() {
-            let callers = caller_faults(
-                &map,
-                &membership.0.introductions.callers(
-                    &map,
-                    status.uptime,
-                    membership.awaits_invitation(),
-                ),
-                tunnels.endpoint.port(),
-            );
-            self.report("callers", "WireGuard", callers);
+            let is_removed = membership.awaits_invitation();
+            let callers = (membership.0.introductions).callers(&map, status.uptime, is_removed);
+            add_callers(&map, &callers, &mut plan.troubles);
             let mtu = gossip_mtu(&map, &self.networks, tunnels.endpoint.is_ipv6());
             if self.mtu.replace(mtu) != Some(mtu) {
                 db.fit_path(mtu).await?;
             }
         }
+        membership.set_troubles(plan.troubles).await;
         let beat = match self.is_calm(&map, status.uptime) {
             true => PERIOD * CALM_BEATS,
             false => PERIOD.max(merge_time(map.entries.len())),

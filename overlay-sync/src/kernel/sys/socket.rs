@@ -125,6 +125,14 @@ impl RequestError {
         }
     }
 
+    /// Creates the error for a port that another program or network has.
+    pub(crate) fn port_taken(text: &str) -> Self {
+        Self {
+            errno: Errno::ADDRINUSE.raw_os_error(),
+            ..Self::custom(text)
+        }
+    }
+
     /// Returns true if the kernel reported this error number.
     pub(crate) fn is(&self, errno: Errno) -> bool {
         self.errno == errno.raw_os_error()
@@ -151,7 +159,7 @@ impl From<Errno> for RequestError {
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.text, self.errno) {
-            (Some(text), 0) => f.write_str(text),
+            (Some(text), _) if self.errno == 0 || self.is(Errno::ADDRINUSE) => f.write_str(text),
             (Some(text), errno) => write!(f, "{text} ({})", io::Error::from_raw_os_error(errno)),
             (None, errno) => write!(f, "{}", io::Error::from_raw_os_error(errno)),
         }

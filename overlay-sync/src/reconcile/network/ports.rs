@@ -228,6 +228,7 @@ impl Ports {
                 let name = setting_name(key);
                 faults.push(FaultReport {
                     kind: FaultKind::LockedSetting,
+                    endpoint: None,
                     cause: format!(
                         "{name} is 0, so services do not work, and the agent cannot change it: /proc/sys is read-only"
                     ),
@@ -283,6 +284,7 @@ impl Ports {
         let fault = |kind, cause, command| {
             Some(FaultReport {
                 kind,
+                endpoint: Some(key.to_string()),
                 cause,
                 command,
             })

@@ -232,7 +232,7 @@ impl World {
             return Ok(());
         }
         let is_port = |it: &Coded| match it.code.function {
-            "udp_blocked" | "caller_without_tunnel" => true,
+            "caller_without_tunnel" => true,
             "gossip_port_blocked" => !is_recent(self.rerouted),
             _ => false,
         };

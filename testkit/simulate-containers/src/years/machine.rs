@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use super::net::{WIREGUARD_PORT, WireGuard};
 use super::probes::Probes;
-use super::truth::address_in;
+use super::truth::{address_in, argument};
 
 /// Time down after which an ephemeral host is removed. Agents have ten minutes.
 pub(super) const EPHEMERAL: Duration = Duration::from_secs(20);
@@ -229,19 +229,27 @@ impl Agent {
 
     /// Returns the causes of its present findings.
     pub(super) fn findings(&self) -> Vec<Coded> {
-        self.monitor
-            .latest()
-            .into_iter()
-            .filter_map(|it| it.cause)
-            .collect()
+        self.accusations().into_iter().map(|it| it.0).collect()
     }
 
-    /// Returns true if a finding names the missing path to another agent.
+    /// Returns those causes, each with the name of the node that it is about.
+    pub(super) fn accusations(&self) -> Vec<(Coded, Option<String>)> {
+        let all = self.monitor.latest().into_iter();
+        all.filter_map(|it| Some((it.cause()?, it.node))).collect()
+    }
+
+    /// Returns true if a finding or its remedy names the missing path to another agent.
     pub(super) fn lacks_path_to(&self, other: &Self) -> bool {
-        let is_named = |it: &Coded| address_in(it) == Some(other.db.advertised_addr().ip());
-        self.findings()
-            .iter()
-            .any(|it| it.code.function.starts_with("path_") && is_named(it))
+        let address = other.db.advertised_addr().ip();
+        self.accusations().iter().any(|(it, node)| {
+            let is_named =
+                address_in(it) == Some(address) || node.as_deref() == Some(other.db.id().as_str());
+            match it.code.function {
+                "path_missing" | "path_needs_relay" => address_in(it) == Some(address),
+                "caller_without_tunnel" => is_named,
+                _ => argument(it, "lacks_relay") == Some("true") && (is_named || node.is_none()),
+            }
+        })
     }
 
     async fn join_and_serve(self) {

@@ -15,8 +15,8 @@
 //! | Y8 | A host without a copy never changes its identity. |
 //! | Y9 | A host reports a missing path to another one exactly if their tunnel does not work. |
 //! | Y10 | No host ever reports a blocked port that no firewall blocks. |
-//! | Y11 | After a quiet period, a host is `good` only if all works that it can know of. |
-//! | Y12 | Then each finding names a cause that the simulation has made. So a host is `good` if all works. |
+//! | Y11 | After a quiet period, a host is `good` only if all works that it can know of, and has a finding about each host that it does not work with. |
+//! | Y12 | Then each finding names a cause that the simulation has made. One about a pair of hosts exists only if that pair does not work. |
 //! | Y13 | A node that has left stays out until its operator has it join. |
 
 mod boot;

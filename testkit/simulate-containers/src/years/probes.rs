@@ -107,8 +107,8 @@ impl findings::Machine for Probes {
         self.device.doubt(host);
     }
 
-    fn named(&self, text: &str) -> String {
-        text.to_owned()
+    fn endpoint_name(&self, _: &str) -> Option<String> {
+        None
     }
 
     fn has_threads(&self) -> bool {

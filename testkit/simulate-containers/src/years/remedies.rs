@@ -47,6 +47,11 @@ impl Remedy {
     pub(super) fn of(agent: &Agent, cause: &Coded) -> Vec<Self> {
         let map = agent.definitions.membership.map();
         let down = map.lives().down().map(|(id, _)| id.clone());
+        let missing = map.lives().down().filter_map(|it| Some(it.1?.ip()));
+        let relayed = missing.filter(|it| {
+            argument(cause, "lacks_relay") == Some("true") && map.troubles().contains_key(it)
+        });
+        let relays = Vec::from_iter(relayed.map(Self::Relay));
         match (cause.code.function, address_in(cause)) {
             ("own_key_outdated" | "member_key_changed", Some(other)) => {
                 vec![Self::TakeToken(other)]
@@ -63,10 +68,10 @@ impl Remedy {
             }
             ("host_down" | "host_missing" | "host_displaced", _) => {
                 let named = down.filter(|it| Some(it.as_str()) == argument(cause, "host"));
-                named.map(Self::Remove).collect()
+                named.map(Self::Remove).chain(relays).collect()
             }
             ("hosts_down" | "no_member_reached" | "addresses_held", _) => {
-                down.map(Self::Remove).collect()
+                down.map(Self::Remove).chain(relays).collect()
             }
             ("address_replaced", Some(new)) => vec![Self::Advertise(new)],
             ("rotation_unfinished", _) => vec![Self::Rotate],

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use libnetwork::fault::Coded;
 use libnetwork::store::encrypts_new_networks;
+use networkdb::NodeId;
 use overlay_sync::relay::is_inner;
 
 use super::World;
@@ -14,6 +15,20 @@ use crate::agent::now;
 
 /// Time for which a host reports that another one has flapped, and in which that can follow from a disturbance.
 const FLAPPING_TIME: Duration = Duration::from_secs(300 + 60);
+
+/// The codes that only say that a pair of hosts does not work. Those of hosts that are down must also have the right cause.
+const OF_PAIRS: [&str; 10] = [
+    "caller_without_tunnel",
+    "containers_unreachable",
+    "gossip_port_blocked",
+    "host_outside_tunnel",
+    "member_silent",
+    "member_unreachable",
+    "path_missing",
+    "path_needs_relay",
+    "wireguard_blocked",
+    "wireguard_key_missing",
+];
 
 /// Returns an argument of a cause.
 pub(super) fn argument<'a>(cause: &'a Coded, parameter: &str) -> Option<&'a str> {
@@ -35,38 +50,77 @@ impl World {
     /// Checks Y11 and Y12.
     pub(super) fn check_findings(&self) -> Result<(), String> {
         for (place, agent) in self.running() {
-            let findings = agent.findings();
-            if let Some(cause) = findings.iter().find(|it| !self.has_made(place, it)) {
+            let findings = agent.accusations();
+            let is_true = |(cause, node): &&(Coded, Option<String>)| match OF_PAIRS
+                .contains(&cause.code.function)
+            {
+                true => self.fails(place, node.as_deref()),
+                false => self.has_made(place, cause),
+            };
+            if let Some((cause, _)) = findings.iter().find(|it| !is_true(it)) {
                 let (code, text) = (cause.code.name(), cause.text());
                 return Err(format!(
                     "Y12: {place} reports {code}, which nothing has caused: {text}"
                 ));
             }
-            if findings.iter().all(is_memory)
+            let faults = Vec::from_iter(findings.iter().filter(|it| !is_memory(&it.0)));
+            if faults.is_empty()
                 && let Some(fault) = self.fault_of(place)
             {
                 return Err(format!("Y11: {place} is good, although {fault}"));
+            }
+            let is_reported = |id: &NodeId| {
+                let is_about_many = |it: &Coded| {
+                    ["alone", "left", "refused"].contains(&it.code.kind)
+                        || it.code.function == "hosts_down"
+                };
+                faults
+                    .iter()
+                    .any(|(it, node)| node.as_deref() == Some(id.as_str()) || is_about_many(it))
+            };
+            if let Some(id) = self.unreached(place).iter().find(|it| !is_reported(it)) {
+                return Err(format!(
+                    "Y11: {place} does not reach {id}, and has no finding about it"
+                ));
             }
         }
         Ok(())
     }
 
-    /// Returns something that does not work for a host. It cannot know of a machine that it has never met, or has removed.
-    fn fault_of(&self, place: &str) -> Option<String> {
-        let machine = &self.machines[place];
-        let (db, map) = (
-            &machine.agent.db,
-            machine.agent.definitions.membership.map(),
-        );
+    /// Returns true if a host does not work with the node of a name. Without a name, that is any machine which is no member yet.
+    fn fails(&self, place: &str, node: Option<&str>) -> bool {
+        match node {
+            Some(name) => self.unreached(place).iter().any(|it| it.as_str() == name),
+            None => self
+                .machines
+                .keys()
+                .any(|it| it != place && !self.works(place, it)),
+        }
+    }
+
+    /// Returns the hosts that a host lists, and does not work with.
+    fn unreached(&self, place: &str) -> Vec<NodeId> {
+        let agent = &self.machines[place].agent;
+        let map = agent.definitions.membership.map();
         let listed = map
             .lives()
             .iter()
-            .filter(|it| !it.1.has_ended() && it.0 != db.id());
-        for (id, _) in listed {
-            let mut runs = self.running().filter(|(_, it)| it.db.id() == id);
-            if !runs.any(|(other, _)| self.works(place, other)) {
-                return Some(format!("it does not reach {id}"));
-            }
+            .filter(|it| !it.1.has_ended() && it.0 != agent.db.id());
+        let works = |id: &NodeId| {
+            self.running()
+                .any(|(other, it)| it.db.id() == id && self.works(place, other))
+        };
+        listed
+            .filter(|it| !works(it.0))
+            .map(|it| it.0.clone())
+            .collect()
+    }
+
+    /// Returns something that does not work for a host. It cannot know of a machine that it has never met, or has removed.
+    fn fault_of(&self, place: &str) -> Option<String> {
+        let machine = &self.machines[place];
+        if let Some(id) = self.unreached(place).first() {
+            return Some(format!("it does not reach {id}"));
         }
         let is_given = |(other, _): (&String, _)| other != place && self.was_given(place, other);
         if !self.has_members(place) && self.running().any(is_given) {
@@ -124,8 +178,6 @@ impl World {
             || others().filter(|(_, it)| Some(it.db.id().as_str()) == argument(cause, "host"));
         let answers_there =
             |other: &str| address.is_some() && self.net.way(own, self.host(other)) == address;
-        let mut there = others().filter(|(_, it)| Some(it.db.advertised_addr().ip()) == address);
-        let lacks_tunnel = |other: &str| !self.net.has_tunnel(own, self.host(other));
         let misleads = || !self.net.misleading_routers().is_empty();
         let has_other_key = || {
             let mut strangers = others().filter(|(other, _)| !self.share_a_key(place, other));
@@ -169,20 +221,7 @@ impl World {
                 let wanted = argument(cause, "wanted").and_then(|it| it.parse().ok());
                 wanted.is_some_and(|it: IpAddr| it != self.net.outer_address(own))
             }
-            "path_missing"
-            | "path_needs_relay"
-            | "containers_unreachable"
-            | "wireguard_key_missing" => there.all(|(other, _)| lacks_tunnel(other)),
-            "member_unreachable" | "wireguard_blocked" => {
-                misleads() || there.any(|(it, _)| !self.is_direct(place, it) && lacks_tunnel(it))
-            }
-            "host_outside_tunnel" => {
-                misleads()
-                    || there.any(|(other, _)| {
-                        self.net.is_broken(own, self.host(other)) && lacks_tunnel(other)
-                    })
-            }
-            "udp_blocked" | "caller_without_tunnel" | "member_silent" => misleads(),
+            "caller_without_tunnel" => misleads(),
             "gossip_port_blocked" => misleads() || !named().any(|(other, _)| answers_there(other)),
             _ => self.has_made_without_paths(place, cause),
         }

@@ -145,7 +145,7 @@ impl Joining {
             .iter()
             .for_each(|(at, pace)| plan.add(Step::Join(*at, *pace)));
         self.search.call_hosts(own, facts, plan);
-        let blocked = self.search.report_blocked(facts.map, plan);
+        plan.troubles = self.search.without_tunnels(facts.map);
         let broken = facts
             .map
             .iter()
@@ -155,10 +155,10 @@ impl Joining {
         let broken: BTreeSet<IpAddr> = broken
             .filter(|it| it.member.is_some() || !facts.has_tables)
             .filter_map(|it| it.tunnel)
-            .filter(|it| !blocked.contains(it))
+            .filter(|it| !plan.troubles.contains_key(it))
             .collect();
         if !broken.is_empty() {
-            plan.faults
+            plan.troubles
                 .extend(nat::missing_paths(own, facts.map.neighbours(), |it| {
                     broken.contains(&it)
                 }));

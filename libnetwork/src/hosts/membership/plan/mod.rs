@@ -6,7 +6,7 @@
 //! | `search` | the addresses at which this host looks for members |
 //! | `reach` | what this host does if members cannot connect to it |
 //! | `joining` | the join requests for `search` and `reach`, and the check whether this host is a clone |
-//! | `nat` | the site of this host, and which missing paths are reported as faults |
+//! | `nat` | the site of this host, and which paths are missing |
 //! | `wireguard` | the configuration of the device |
 
 mod joining;
@@ -24,7 +24,7 @@ use networkdb::internal::Epoch;
 use networkdb::internal::node::NodeStatus;
 
 pub(super) use self::joining::{Joining, Standing};
-pub(super) use self::wireguard::{DeviceFacts, caller_faults, gossip_mtu, plan_device};
+pub(super) use self::wireguard::{DeviceFacts, add_callers, gossip_mtu, plan_device};
 use super::PERIOD;
 use super::address::Move;
 use super::join::Answer;
@@ -32,6 +32,7 @@ use super::map::HostMap;
 use super::names::{Names, addresses_in};
 use crate::fault::Coded;
 use crate::hosts::life;
+use crate::hosts::membership::map::Troubles;
 use crate::schedule::{self, Pace};
 
 /// Time for which a host's record must be stale before it is deleted. The host usually replaces the record within this
@@ -124,11 +125,12 @@ pub(super) enum Outcome {
     NotRestarted,
 }
 
-/// The steps by their keys, and the faults of the paths.
+/// The steps by their keys, and what does not work.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) steps: BTreeMap<String, Step>,
     pub(super) faults: Vec<Coded>,
+    pub(super) troubles: Troubles,
     /// Whether this host's site must be hidden, that is, reached only through the tunnels. `None` if that is not known.
     pub(super) is_hidden: Option<bool>,
 }

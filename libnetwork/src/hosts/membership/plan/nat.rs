@@ -1,12 +1,12 @@
-//! Decides the *site* of a host (the addresses at which others can reach it), and reports missing paths. Does no I/O.
+//! Decides the *site* of a host (the addresses at which others can reach it), and finds missing paths. Does no I/O.
 
 use std::net::{IpAddr, SocketAddr};
 
 use networkdb::internal::NodeTag;
 use overlay_sync::relay;
 
-use crate::fault::{Coded, codes};
 use crate::hosts::membership::address::{AddressHandle, HostView};
+use crate::hosts::membership::map::{Troubles, TunnelTrouble};
 use crate::hosts::sites::{ADDRESSES_MAX, Neighbour, Site, free_number, is_public};
 
 /// Returns the site of a host that gossips at `own`. The site's number is only a proposal, unless the host has an inner
@@ -71,13 +71,13 @@ fn addresses(host: &HostView, reachable: Option<IpAddr>, listens_on_all: bool) -
     [own].into_iter().chain(others.first().copied()).collect()
 }
 
-/// Returns the faults for the peers that this host has no working path to. `is_broken` takes the tunnel address of a
+/// Returns the peers that this host has no working path to. `is_broken` takes the tunnel address of a
 /// peer, and returns true if the tunnel to that peer does not work.
 pub(super) fn missing_paths(
     own: &Site,
     peers: &[Neighbour],
     is_broken: impl Fn(IpAddr) -> bool,
-) -> Vec<Coded> {
+) -> Troubles {
     let sites = peers
         .iter()
         .filter_map(|it| Some((it, it.site.as_deref()?)));
@@ -99,11 +99,11 @@ pub(super) fn missing_paths(
     let lost = sites.clone().filter(|(peer, site)| {
         may_run(peer, site) && (own.is_inner || site.is_inner) && is_broken(peer.tunnel.ip())
     });
-    let fault = |(peer, site): (&Neighbour, &Site)| match refuses_relays(site) {
-        true => codes::path_needs_relay(peer.tunnel.ip()),
-        false => codes::path_missing(peer.tunnel.ip(), peer.tunnel.port()),
+    let trouble = |(peer, site): (&Neighbour, &Site)| match refuses_relays(site) {
+        true => (peer.tunnel.ip(), TunnelTrouble::NeedsRelay),
+        false => (peer.tunnel.ip(), TunnelTrouble::NoPath(peer.tunnel.port())),
     };
-    lost.map(fault).collect()
+    lost.map(trouble).collect()
 }
 
 #[cfg(test)]
@@ -151,30 +151,30 @@ mod tests {
                 "10.0.0.4",
                 true,
                 true,
-                Some("path_needs_relay"),
+                Some(TunnelTrouble::NeedsRelay),
             ),
             (
                 Some(false),
                 "10.0.0.4",
                 true,
                 false,
-                Some("path_needs_relay"),
+                Some(TunnelTrouble::NeedsRelay),
             ),
             (
                 Some(false),
                 "2001:db8::4",
                 false,
                 false,
-                Some("path_needs_relay"),
+                Some(TunnelTrouble::NeedsRelay),
             ),
             (Some(false), "203.0.113.4", false, false, None),
-            (None, "10.0.0.4", true, true, Some("path_missing")),
+            (None, "10.0.0.4", true, true, Some(TunnelTrouble::NoPath(2))),
             (None, "10.0.0.4", true, false, None),
         ] {
             site.relay = relay;
             let found = missing_paths(&site, &[host(address, is_inner, is_up)], |_| true);
             assert_eq!(
-                found.first().map(|it| it.code.function),
+                found.into_values().next(),
                 expected,
                 "{relay:?} {address} {is_up}"
             );

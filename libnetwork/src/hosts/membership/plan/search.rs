@@ -14,9 +14,8 @@ use networkdb::internal::NodeTag;
 use overlay_sync::{pace, relay};
 
 use super::{Facts, Plan, Step};
-use crate::fault::codes;
 use crate::hosts::membership::join::Answer;
-use crate::hosts::membership::map::{HostEntry, HostMap};
+use crate::hosts::membership::map::{HostEntry, HostMap, Troubles, TunnelTrouble};
 use crate::hosts::membership::names::is_name;
 use crate::hosts::sites::{Neighbour, Site};
 use crate::schedule::Pace;
@@ -205,11 +204,9 @@ impl Search {
         }
     }
 
-    /// Reports the members that answer over TCP, but not through WireGuard. Returns their tunnel addresses.
-    pub(super) fn report_blocked(&mut self, map: &HostMap, plan: &mut Plan) -> BTreeSet<IpAddr> {
-        const NAMED_MAX: usize = 4;
-        let mut hosts = BTreeSet::new();
-        let mut endpoints = Vec::new();
+    /// Returns the members that answer over TCP, but not through WireGuard.
+    pub(super) fn without_tunnels(&mut self, map: &HostMap) -> Troubles {
+        let mut hosts = Troubles::new();
         self.was_member |= map.lives().has_stored_others();
         let time = if self.was_member {
             BLOCKED_TIME
@@ -226,13 +223,12 @@ impl Search {
                 .is_some_and(|(first, last)| last >= first + time)
                 && let Some(peer) = map.neighbours().iter().find(|it| it.tunnel.ip() == ip)
             {
-                hosts.insert(ip);
-                endpoints.push(SocketAddr::new(at.ip(), peer.tunnel.port()).to_string());
+                let endpoint = SocketAddr::new(at.ip(), peer.tunnel.port());
+                hosts
+                    .entry(ip)
+                    .or_insert(TunnelTrouble::AnswersAt(endpoint));
             }
         }
-        endpoints.truncate(NAMED_MAX);
-        plan.faults
-            .extend((!hosts.is_empty()).then(|| codes::udp_blocked(endpoints.join(" or "))));
         hosts
     }
 }

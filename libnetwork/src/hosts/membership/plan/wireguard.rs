@@ -10,7 +10,7 @@ use overlay_sync::model::network::overlay_mtu;
 use overlay_sync::relay::Topology;
 
 use crate::fault::{Coded, codes, foreign};
-use crate::hosts::membership::map::{HostEntry, HostMap};
+use crate::hosts::membership::map::{HostEntry, HostMap, Troubles, TunnelTrouble};
 use crate::hosts::peers::Conflict;
 use crate::hosts::sites;
 use crate::model::networks::Networks;
@@ -99,20 +99,21 @@ pub(in crate::hosts::membership) fn gossip_mtu(
         .fold(LARGEST, u32::min)
 }
 
-/// Returns a fault for each host that tries to join through this host, but has no working tunnel to this host.
-pub(in crate::hosts::membership) fn caller_faults(
+/// Adds the hosts that try to join through this host, but have no working tunnel to it.
+pub(in crate::hosts::membership) fn add_callers(
     map: &HostMap,
     callers: &[(NodeTag, IpAddr)],
-    port: u16,
-) -> Vec<Coded> {
-    let is_stuck =
-        |it: &HostEntry| !it.is_up() && it.path.is_some_and(|it| it.works == Some(false));
-    let stuck = callers
-        .iter()
-        .filter(|(tag, _)| map.entries.get(tag).is_some_and(|it| is_stuck(it)));
-    stuck
-        .map(|(_, source)| codes::caller_without_tunnel(*source, port))
-        .collect()
+    troubles: &mut Troubles,
+) {
+    for (tag, source) in callers {
+        if let Some(host) = map.entries.get(tag).filter(|it| !it.is_up())
+            && host.path.is_some_and(|it| it.works == Some(false))
+            && let Some(ip) = host.tunnel
+            && !matches!(troubles.get(&ip), Some(TunnelTrouble::AnswersAt(_)))
+        {
+            troubles.insert(ip, TunnelTrouble::CallsFrom(*source));
+        }
+    }
 }
 
 fn conflict_fault(conflict: &Conflict, map: &HostMap) -> Coded {

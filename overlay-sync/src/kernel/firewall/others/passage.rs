@@ -365,6 +365,31 @@ mod tests {
     }
 
     #[test]
+    fn chain_that_may_accept_replies_by_their_status_is_not_blamed() {
+        let rule = |left, right| json!({"rule": {"family": "ip", "table": "t", "chain": "c", "expr": [{"match": {"op": "in", "left": left, "right": right}}, {"accept": null}]}});
+        for (status, is_closed) in [
+            ("confirmed", false),
+            ("seen-reply", false),
+            ("assured", false),
+            ("dnat", true),
+        ] {
+            let objects = [
+                json!({"table": {"family": "ip", "name": "t"}}),
+                json!({"chain": {"family": "ip", "table": "t", "name": "c", "type": "filter", "hook": "forward", "policy": "drop"}}),
+                rule(json!({"meta": {"key": "iifname"}}), "gw"),
+                rule(json!({"ct": {"key": "status"}}), status),
+            ];
+            let mut rules = OtherRules::default();
+            rules.add_tables(nftables::parse(&objects));
+            assert_eq!(
+                rules.closing_way_out(&way()).is_some(),
+                is_closed,
+                "{status}"
+            );
+        }
+    }
+
+    #[test]
     fn translation_is_missing_only_if_no_rule_can_make_it() {
         let source = |net: &str| json!({"match": {"op": "==", "left": {"payload": {"protocol": "ip", "field": "saddr"}}, "right": net}});
         for (statements, is_missing) in [

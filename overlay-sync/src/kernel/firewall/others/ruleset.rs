@@ -16,6 +16,17 @@ use crate::kernel::nft::sets::Set;
 /// Limit on nested jumps, as in the kernel (`NFT_JUMP_STACK_SIZE`), with room for `goto`.
 const DEPTH_MAX: usize = 32;
 
+/// The states of a connection that are known for the sample packets. Others, such as `confirmed`, may or may not apply.
+const STATES: [&str; 7] = [
+    "new",
+    "established",
+    "related",
+    "invalid",
+    "untracked",
+    "snat",
+    "dnat",
+];
+
 /// Place at which the kernel filters packets.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 #[non_exhaustive]
@@ -276,6 +287,7 @@ impl Packet {
             (Field::In, Hook::Output) | (Field::Out, Hook::Input | Hook::Prerouting) => Some(false),
             (Field::In, _) => is_link(&self.from_link),
             (Field::Out, _) => is_link(&self.to_link),
+            (Field::State, _) if !STATES.iter().any(|it| is_word(it) == Some(true)) => None,
             (Field::State, _) => {
                 let mut words = self.state.iter();
                 words.try_fold(false, |has, word| Some(has || is_word(word)?))

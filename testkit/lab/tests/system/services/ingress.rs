@@ -132,7 +132,7 @@ fn published_port_in_use_is_reported_and_bound_later() -> Result<()> {
         Ok(report(&bed, host)?.syncs.last_error.unwrap_or_default())
     };
     until("the port to be reported", SOON, || {
-        Ok(error(2)?.contains("port 8080/tcp of this host is in use by another program"))
+        Ok(error(2)?.contains("port 8080/tcp is in use by another program"))
     })?;
     ensure!(error(1)?.is_empty(), "{}", error(1)?);
     // The other program keeps the port. The UDP port and the VIP of the service still work.
