@@ -31,15 +31,10 @@ is_encrypted() {
     cut_off 3
     on 1 networkdb up --encrypted
     run -1 join_with_token 3
-    [[ $output == *'does not know whether the cluster encrypts'* ]]
-    fails_with 'does not know whether its cluster encrypts' on 3 networkdb network create early
-    on 3 networkdb up --encrypted
     on 3 networkdb network create early
     is_encrypted early 3
     # This host cannot notice that the setting has changed.
     eventually on 2 networkdb network create unaware
-    restart 2
-    fails_with 'does not know whether its cluster encrypts' on 2 networkdb network create restarted
     reconnect 2
     reconnect 3
     for host in 1 2 3; do
@@ -52,7 +47,8 @@ is_encrypted() {
     cut_off 1
     on 1 sh -c 'cd /var/lib/networkdb; rm key node.json state.redb'
     on 1 networkdb up 3>&-
-    fails_with 'does not know whether its cluster encrypts' on 1 networkdb network create forgotten
+    eventually on 1 networkdb network create forgotten
+    is_encrypted forgotten 1
 }
 
 @test "a container without its route sends nothing in the clear through a bridge that leads to other hosts" {

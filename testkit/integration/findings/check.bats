@@ -170,7 +170,7 @@ listening() {
     blames tunnel 1 'packets from host2 do not reach host1' clear-client clear-web:80
     on 1 networkdb detach --network clear spare
     block ''
-    blames tunnel '' 'no packet passes between host1 and host2: UDP port 4789 is blocked' clear-client clear-server
+    blames tunnel '' 'no packet passes between host1 and host2: no probe of the hosts passes UDP port 4789' clear-client clear-server
     on 3 networkdb check clear-client clear-near
 }
 

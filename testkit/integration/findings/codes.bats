@@ -9,7 +9,7 @@ load ../lib/cluster
 # Succeeds if the findings of a host have exactly some codes: has_codes HOST [CODE...]
 has_codes() {
     local found
-    found=$(on "$1" curl -s --unix-socket "$AGENT_SOCKET" localhost/v1/status | grep -oP '"code": *"\K[^"]+' | sort -u | xargs)
+    found=$(codes_in all on "$1" | sort -u | xargs)
     echo "codes: $found"
     [ "$found" = "${*:2}" ]
 }

@@ -59,7 +59,7 @@ crash() {
     # The other hosts get the list of its containers after 2 s.
     sleep 4
     crash 2
-    eventually --within 60 tells 3 'host2 went down; it ran db, wiki-web-1' '- service wiki in app has no ready container'
+    eventually --within 60 tells 3 'host2 went down; it last listed db, wiki-web-1' '- service wiki in app has no ready container'
     run -0 --separate-stderr on 3 networkdb events
     # shellcheck disable=SC2154 # `run` sets it.
     [[ $stderr == 'networkdb: warning: host "host2" is down, so events that only it has seen are missing'* ]]
@@ -74,13 +74,13 @@ crash() {
     named_restart 3
     for host in 1 2 3; do
         eventually tells $host 'host1 created the cluster' 'host3 joined' 'host3 created network app' 'host1 created service wiki in app' \
-            'host2 went down; it ran db, wiki-web-1' 'host1 removed host2' 'host1 admitted host3 from (10.77.0.4|fd77::4) with an invitation'
+            'host2 went down; it last listed db, wiki-web-1' 'host1 removed host2' 'host1 admitted host3 from (10.77.0.4|fd77::4) with an invitation'
         [ "$(story $host | grep -c '^host2 joined$')" = 2 ]
         prints_no 'was removed|left' story $host
     done
     # The command would also read the named namespaces of all other tests.
     on 3 unshare --mount sh -c "mount -t tmpfs tmpfs /run/netns && networkdb support --output '$BATS_TEST_TMPDIR/support.tar.gz'" || [ $? = 1 ]
-    tar -xzOf "$BATS_TEST_TMPDIR/support.tar.gz" --wildcards '*/agent/events.json' | grep 'it ran db, wiki-web-1'
+    tar -xzOf "$BATS_TEST_TMPDIR/support.tar.gz" --wildcards '*/agent/events.json' | grep 'it last listed db, wiki-web-1'
 }
 
 @test "containers of a stopped agent answer until their host fails, and a service names its ready container" {
@@ -94,7 +94,7 @@ crash() {
     # The other hosts get the list of its containers after 2 s.
     sleep 4
     on 2 networkdb down
-    eventually --within 60 tells 1 'host2 went down, but its containers still answer; it ran old'
+    eventually --within 60 tells 1 'host2 went down, but its containers still answer; it last listed old'
     on_switch 'ip link set p2 down'
     eventually --within 90 tells 1 'host2 is still down, and its containers no longer answer' '- service wiki in app has no ready container'
     container 1 app new --service wiki

@@ -56,6 +56,14 @@ released() {
     PATH=${RELEASED:?}:$PATH "$@"
 }
 
+# Prints the codes in a part of `status`, one in each line. The command is a runner with its host: codes_in findings|notes|all COMMAND...
+# With ALL, it reads `status --all`.
+codes_in() {
+    local printed
+    printed=$("${@:2}" networkdb status ${ALL:+--all} -o json) || (($? == 1)) || return
+    jq -r --arg part "$1" '(if $part == "all" then .findings, .notes else .[$part] end) // [] | .[].code' <<<"$printed"
+}
+
 # Joins a host with an invitation of host 1: join HOST [FLAG...]
 join() {
     local command

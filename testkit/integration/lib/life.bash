@@ -28,7 +28,7 @@ node_id() {
 
 # Prints the codes of a host's findings: codes HOST
 codes() {
-    on "$1" networkdb status -o json | sed -n 's/.*"code": "\(.*\)".*/\1/p'
+    codes_in all on "$1"
 }
 
 # Succeeds if a host has a finding: has_code CODE HOST

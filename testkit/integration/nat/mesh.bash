@@ -44,7 +44,7 @@ add_container() {
 
 # Succeeds if a host gossips in the tunnels, although it has kept its address: is_hidden HOST
 is_hidden() {
-    on "$1" networkdb status -o json | grep host-hidden
+    codes_in notes on "$1" | grep -x host-hidden
 }
 
 # Succeeds if the commands work that need a connection to each member: commands_work HOST

@@ -106,7 +106,7 @@ load mesh
     on 2 sh -c 'networkdb up 3>&-' || true
     eventually reports 'are refused' on 2
     for _ in {1..12}; do
-        prints_no 'is blocked' on 2 sh -c '! networkdb status'
+        prints_no blocked codes_in findings on 2
         sleep 1
     done
 }

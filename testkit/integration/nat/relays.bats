@@ -75,7 +75,7 @@ works_without() {
         works 1 2 3
     done
     # WireGuard has stored the lost address as the source of its datagrams.
-    prints_no udp-blocked on 2 cat /var/lib/networkdb/agent.log
+    prints_no host-outside-tunnel on 2 cat /var/lib/networkdb/agent.log
     on_router 2 'ip link set wan down'
     transfers 2 3
 }

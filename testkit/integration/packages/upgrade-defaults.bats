@@ -1,4 +1,4 @@
-# Hosts with the state of a release before 0.1.7 get today's defaults. Today's program creates that state.
+# Hosts with the state of a release before 0.1.7 get today's defaults. RELEASED names the directory with the last release.
 
 # bats file_tags=nightly
 
@@ -6,6 +6,7 @@ load ../lib/helpers
 load ../lib/profiles
 load ../lib/engine
 load ../lib/encryption
+load ../lib/remedies
 
 DIR=/var/lib/networkdb
 
@@ -62,15 +63,15 @@ undecided_cluster() {
     local host
     KEY=$BATS_TEST_TMPDIR/key
     (umask 077; networkdb keygen >"$KEY")
-    for host in 1 2; do run_agent $host --insecure-gossip; done
-    eventually at 1 networkdb network create app
+    for host in 1 2; do released run_agent $host --insecure-gossip; done
+    eventually released at 1 networkdb network create app
     eventually prints ' app ' at 2 networkdb network ls
     for host in 1 2; do end_agent $host; done
 }
 
-# Succeeds if a host says that new networks are encrypted, or that they are not: encrypts true|false HOST
-encrypts() {
-    ask_agent "$2" -sf localhost/v1/encryption | grep "\"new_networks\": *$1"
+# Prints the number of hosts that report a code: count_of CODE COMMAND...
+count_of() {
+    "${@:2}" networkdb status --all -o json | jq --arg code "$1" '[.findings[] | select(.code == $code) | .nodes[]] | unique | length'
 }
 
 close_tunnels() {
@@ -120,56 +121,44 @@ new_network_is() {
     eventually on 3 curl -sf 10.77.0.3:8099
 }
 
-@test "a cluster that has not chosen encrypts new networks once its hosts are up and its tunnels work" {
+@test "a cluster whose tunnels have not passed their trial stays plain, and its status names the command that encrypts" {
     undecided_cluster
     close_tunnels
-    for host in 1 2; do run_agent $host --key-file "$KEY"; done
-    for host in 1 2; do eventually --within 60 fails_with 'UDP port 4788 is closed' at $host networkdb status; done
-    new_network_is no 2
-    end_agent 2
-    eventually --within 60 prints 'not encrypted yet, because these hosts are down' at 1 sh -c 'networkdb status || true'
-    at 2 nft delete table inet closed
-    run_agent 2 --key-file "$KEY"
+    for host in 1 2; do released run_agent $host --key-file "$KEY"; done
+    eventually --within 60 prints encryption-awaits-tunnels codes_in findings at 1
     for host in 1 2; do
-        eventually --within 60 encrypts true $host
-        new_network_is yes $host
+        end_agent $host
+        run_agent $host --key-file "$KEY"
+        for other in 1 2; do eventually new_network_is no $other; done
     done
+    at 2 nft delete table inet closed
     eventually at 1 networkdb status --all
+    await_remedy 'new-networks-plain --encrypted=false' at 2
+    await_remedy 'new-networks-plain --encrypted' at 2
+    end_agent 2
+    run_agent 2 --key-file "$KEY" --encrypted
+    for host in 1 2; do eventually new_network_is yes $host; done
+    prints_no plain codes_in notes at 1
     at 1 networkdb network ls | grep ' app .* no$'
 }
 
-@test "a cluster that init has made without encryption keeps that choice" {
-    undecided_cluster
-    run_agent 1 --key-file "$KEY" --print-token=false
-    run_agent 2 --key-file "$KEY"
-    eventually at 1 networkdb status --all
-    throughout 15 encrypts false 2
+@test "the choice of the last release lasts, also for a host that joins later" {
+    released at 1 networkdb init --encrypted=false 3>&-
+    at 1 networkdb down
+    at 1 networkdb up 3>&-
+    new_network_is no 1
+    join 2
+    eventually new_network_is no 2
+    prints_no plain codes_in notes at 2
+    prints_no wireguard ask_agent 2 -sf localhost/v1/encryption
 }
 
-@test "the choice against encryption ends the wait for the tunnels" {
-    undecided_cluster
-    close_tunnels
-    for host in 1 2; do run_agent $host --key-file "$KEY"; done
-    eventually --within 60 fails_with 'UDP port 4788 is closed' at 2 networkdb status
-    end_agent 1
-    run_agent 1 --key-file "$KEY" --encrypted=false
-    eventually --within 60 prints_no 'not encrypted yet' at 2 sh -c 'networkdb status || true'
-    at 2 nft delete table inet closed
-    throughout 15 encrypts false 2
-    eventually at 1 networkdb status --all
-}
-
-@test "the choice against encryption ends the wait for the hosts" {
-    undecided_cluster
-    close_tunnels
-    for host in 1 2; do run_agent $host --key-file "$KEY"; done
-    eventually --within 60 fails_with 'UDP port 4788 is closed' at 1 networkdb status
-    end_agent 2
-    eventually --within 60 prints 'not encrypted yet, because these hosts are down' at 1 sh -c 'networkdb status || true'
-    end_agent 1
-    at 2 nft delete table inet closed
-    run_agent 1 --key-file "$KEY" --encrypted=false
-    run_agent 2 --key-file "$KEY"
-    eventually at 1 networkdb status --all
-    throughout 15 encrypts false 2
+@test "hosts of the last release and upgraded ones show each other's findings" {
+    released at 1 networkdb init 3>&-
+    command=$(released at 1 networkdb invite)
+    at 2 sh -c "$command" 3>&-
+    for host in 1 2; do at $host sh -c "echo '{' >$DIR/agent.json"; done
+    eventually prints '^2$' count_of settings-invalid at 2
+    eventually prints '^2$' count_of settings-invalid released at 1
+    fails_with 'config check --config' at 2 networkdb status --all
 }

@@ -72,7 +72,7 @@ shows() {
 
 # Succeeds if a host has a finding, and not only a note, with a code: has_finding CODE RUNNER...
 has_finding() {
-    "${@:2}" networkdb status -o json | python3 -c 'import json, sys; sys.exit(sys.argv[1] not in [it["code"] for it in json.load(sys.stdin)["findings"]])' "$1"
+    codes_in findings "${@:2}" | grep -x "$1"
 }
 
 # Requests an interface for a new namespace of a user, and prints the reply: forge USER NETWORK [COUNT]

@@ -246,7 +246,7 @@ move_both() {
     on 1 cat $S/gossip.key >"$key"
     chmod 600 "$key"
     on 1 networkdb down
-    # With `--key-file`, the two would take themselves for founders, and encrypt.
+    # With `--key-file`, the two would take themselves for founders.
     for host in 2 3; do
         on $host install -D -m 600 "$key" $S/gossip.key
         on 1 cat $S/agent.json | jq '.join = ["10.77.0.2:7947", "10.77.0.3:7947", "10.77.0.4:7947"]' | on $host tee $S/agent.json

@@ -136,7 +136,7 @@ in_app() {
     on 1 sh -ec 'iptables -N InstanceServices; iptables -A OUTPUT -d 169.254.0.0/16 -j InstanceServices
         iptables -A InstanceServices -d 169.254.0.0/16 -p tcp -j REJECT --reject-with tcp-reset'
     fails_with refused on 1 bash -c ': </dev/tcp/127.0.0.1/8080'
-    follow 'firewall-closes-services' on 1 '(iptables, chain InstanceServices, rule 1) closes the ports of services to programs of this host'
+    follow 'firewall-closes-services' on 1 '(iptables, chain InstanceServices, rule 1) closes the ports of services to local programs'
     receives web 127.0.0.1/8080 on 1
 
     on 1 nft 'add table inet own; add chain inet own guard { type filter hook forward priority filter; }

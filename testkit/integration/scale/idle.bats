@@ -80,7 +80,7 @@ has_members() {
 }
 
 has_note() {
-    on "$1" networkdb status | grep '^note: .* tunnels without traffic take turns'
+    codes_in notes on "$1" | grep -x tunnels-take-turns
 }
 
 @test "three reachable hosts send no more than those of the release" {

@@ -32,7 +32,7 @@ const FAULTS: &[Fault] = &[
     Fault {
         name: "UDP port of VXLAN blocked",
         make: |lab| lab.bed.hosts.add_faults("block=udp:4789 hosts=2"),
-        expected: &[(ALL, Kind::Tunnel, "UDP port 4789 is blocked")],
+        expected: &[(ALL, Kind::Tunnel, "no probe to UDP port 4789")],
         mend: clear,
     },
     Fault {
