@@ -9,6 +9,14 @@ pub fn is_plain(c: char) -> bool {
     !c.is_control() && !turns
 }
 
+/// Returns true if all characters of a text are [plain](is_plain).
+#[must_use]
+pub fn is_plain_text(text: &str) -> bool {
+    // Without an early exit, the compiler checks many bytes at once.
+    let is_ascii = (text.bytes()).fold(true, |all, it| all & (b' '..=b'~').contains(&it));
+    is_ascii || text.chars().all(is_plain)
+}
+
 /// Returns a text on one line; control characters are escaped.
 #[must_use]
 pub fn one_line(text: &str) -> String {

@@ -184,7 +184,9 @@ libnetwork::codes! {
         CALL_SERVER,
         run("networkdb node rm {address}").when("only if it will not return").on(ANY),
         run("ip -br address; ping -c 3 {address}").when("to check the network");
-    host_displaced(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag) in "down" after 10: "{host} is down: another host answers at its address, {address}{since}",
+    host_displaced(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag, lacks_relay: Flag) in "down" after 10:
+        "{host} is down: another host answers at its address, {address}{since}",
+        USE_RELAYS,
         LEAVE_OWN.on("{host}"),
         INVITE.when("after that, or if NetworkDB was reinstalled there"),
         PASTE,

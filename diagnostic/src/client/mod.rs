@@ -8,7 +8,6 @@
 mod events;
 mod page;
 
-use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -74,6 +73,8 @@ pub enum ServerAddr {
     Unix(PathBuf),
 }
 
+type Parser<T> = fn(&[u8]) -> serde_json::Result<T>;
+
 /// A request to `/v1/`, and the type of its response.
 #[derive(Clone, Debug)]
 pub struct Call<T> {
@@ -81,7 +82,8 @@ pub struct Call<T> {
     target: String,
     headers: HeaderMap,
     body: Bytes,
-    response: PhantomData<fn() -> T>,
+    /// The parser for a large response. It is compiled in this crate, for speed.
+    parser: Option<Parser<T>>,
 }
 
 /// Response of a server.
@@ -195,7 +197,7 @@ impl<T> Call<T> {
             target,
             headers: HeaderMap::new(),
             body: Bytes::new(),
-            response: PhantomData,
+            parser: None,
         }
     }
 
@@ -255,6 +257,11 @@ impl<T> Call<T> {
 }
 
 impl<T: DeserializeOwned> Call<T> {
+    pub(crate) fn with_parser(mut self, parser: Parser<T>) -> Self {
+        self.parser = Some(parser);
+        self
+    }
+
     /// Parses a response, given by status and body.
     pub fn parse(&self, status: u16, body: &[u8]) -> Result<T, ClientError> {
         if !(200..300).contains(&status) {
@@ -263,7 +270,8 @@ impl<T: DeserializeOwned> Call<T> {
         }
         // Parse an empty body as `null`, which deserializes to the type `()`.
         let body = if body.is_empty() { &b"null"[..] } else { body };
-        serde_json::from_slice(body).map_err(|reason| ClientError::Unexpected {
+        let parse = self.parser.unwrap_or(|it| serde_json::from_slice(it));
+        parse(body).map_err(|reason| ClientError::Unexpected {
             target: self.target.clone(),
             reason: match body.starts_with(b"not implemented\n") {
                 true => serde::de::Error::custom(

@@ -66,7 +66,9 @@ impl Page {
     /// Requests the first page of a table, of at most 1,000 entries. Add `cursor` to the query for the next one.
     #[must_use]
     pub fn get(network: &str, table: &str, limit: u16) -> Call<Self> {
-        Call::get(&["networks", network, "tables", table, "entries"]).with_query("limit", limit)
+        Call::get(&["networks", network, "tables", table, "entries"])
+            .with_query("limit", limit)
+            .with_parser(|it| serde_json::from_slice(it))
     }
 }
 

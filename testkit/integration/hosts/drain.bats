@@ -118,6 +118,8 @@ metrics() {
 @test "a drained host that is down is a note, until it is resumed or removed" {
     start
     on 1 networkdb node drain host3
+    # A host publishes the list of its containers some seconds late.
+    eventually on 1 sh -c 'networkdb table ls _cluster containers -o json | grep -q w3'
     on 3 networkdb down
     await_remedy 'drained-host-down' on 1
     throughout 20 on 1 networkdb status --all

@@ -142,7 +142,7 @@ crash() {
     on 1 networkdb network create second
     eventually tells 1 'host1 created network first' 'host1 created network second'
     on 1 networkdb down
-    on 1 sed -i 's/created network first.*/\x00\xff/' $EVENTS
+    on 1 sed -i 's/created_network.*first.*/\x00\xff/' $EVENTS
     as_named 1 networkdb up
     [ "$(changes 1 | grep -v invitation)" = $'host1 created the cluster\nhost1 created network second' ]
     on 1 networkdb events 2>&1 | grep 'may be missing: it has dropped 1 damaged lines'
@@ -158,7 +158,7 @@ crash() {
     done
     eventually sh -c "testkit hosts exec $HOSTS 1 -- networkdb events 2>&1 | grep 'keeps new events only in memory: .*No space left'"
     mounted 2 rm "$STATE_DIR/filler"
-    eventually mounted 2 grep 'created service web20' $EVENTS
+    eventually mounted 2 grep 'created_service.*web20' $EVENTS
     eventually prints_no 'in memory' sh -c "testkit hosts exec $HOSTS 1 -- networkdb events 2>&1 >/dev/null"
     eventually --within 60 on 1 networkdb status --all
 }

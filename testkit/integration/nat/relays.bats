@@ -194,7 +194,8 @@ works_without() {
         if ((host == 1)); then
             await_remedy 'path-missing --relay' on 3
         else
-            await_remedy 'path-needs-relay' on 3
+            # After its restart, host 3 may not have heard of host 2.
+            OR_CODE=host-down await_remedy 'path-needs-relay --relay' on 3
         fi
         eventually reaches c3 10.50.0.11
         prints_no . in_tunnel $host 'nft list ruleset'

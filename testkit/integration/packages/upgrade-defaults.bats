@@ -147,7 +147,7 @@ new_network_is() {
     at 1 networkdb down
     at 1 networkdb up 3>&-
     new_network_is no 1
-    join 2
+    at 2 sh -c "$(at 1 networkdb invite)" 3>&-
     eventually new_network_is no 2
     prints_no plain codes_in notes at 2
     prints_no wireguard ask_agent 2 -sf localhost/v1/encryption

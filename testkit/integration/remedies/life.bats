@@ -48,7 +48,7 @@ cable() {
     on 3 networkdb detach --network alone db
     sleep 4
     cable 3
-    ALL=1 await_remedy 'host-down ping' on 1 'a firewall blocks NetworkDB (down for '
+    ALL=1 await_remedy 'host-down ping' on 1 'does not answer (down for '
     since=$(on 1 networkdb node ls -o json | grep down_since)
     for host in 1 2; do restart "$host"; done
     [ "$(on 2 networkdb node ls -o json | grep down_since)" = "$since" ]

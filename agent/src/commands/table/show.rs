@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::io::{self, BufWriter, Write};
 
-use base::quote::is_plain;
+use base::quote::{is_plain, is_plain_text};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_sync::model::record::{
@@ -89,7 +89,7 @@ pub(super) fn write_json(mut out: impl Write, value: &impl Serialize) -> io::Res
 pub(super) fn text(bytes: impl AsRef<[u8]>) -> String {
     let bytes = bytes.as_ref();
     match str::from_utf8(bytes) {
-        Ok(text) if !text.is_empty() && text.chars().all(is_plain) => text.to_owned(),
+        Ok(text) if !text.is_empty() && is_plain_text(text) => text.to_owned(),
         Ok(_) | Err(_) => quoted(bytes),
     }
 }

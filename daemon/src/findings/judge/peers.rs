@@ -242,6 +242,7 @@ impl<'a> Peer<'a> {
         let (ip, port) = gossip.map_or((UNKNOWN, 0), |it| (it.ip(), it.port()));
         let since = since(self.member.as_slice(), facts);
         let here = WayHere::of(facts);
+        let lacks_relay = lacks_relay(self.member.as_slice(), facts);
         let silent_port = |open: &str, closed: Protocol| {
             let (action, command) = open_port(facts, closed, port);
             let ports = format!("{} port {port}", closed.name().to_uppercase());
@@ -250,12 +251,11 @@ impl<'a> Peer<'a> {
         let coded = match verdict {
             Verdict::Missing => codes::host_missing(id, id, since),
             Verdict::Displaced => {
-                codes::host_displaced(id, ip, since, here.address, here.is_translated)
+                codes::host_displaced(id, ip, since, here.address, here.is_translated, lacks_relay)
             }
             Verdict::Stopped => codes::agent_stopped(id, ip, since),
             Verdict::Hangs => codes::agent_hangs(id, ip, since),
             Verdict::Down => {
-                let lacks_relay = lacks_relay(self.member.as_slice(), facts);
                 codes::host_down(id, ip, since, here.address, here.is_translated, lacks_relay)
             }
             Verdict::Returning => codes::host_returning(id, ip),
