@@ -124,9 +124,9 @@ impl NetworkStore {
         self.log.require(gains).await
     }
 
-    /// Returns true if new networks are encrypted. A new host first waits up to 5 s for the tables of live hosts.
+    /// Returns true if new networks are encrypted. A host that joins first waits up to 5 s for the tables of live hosts.
     pub async fn await_encryption_default(&self) -> Result<bool, Closed> {
-        if self.membership.first_sync().is_new() {
+        if encrypts_new_networks(&self.node) && !self.membership.expects_encrypted_networks() {
             self.membership.await_tables().await?;
         }
         Ok(encrypts_new_networks(&self.node))

@@ -241,13 +241,18 @@ impl Agent {
     /// Returns true if a finding or its remedy names the missing path to another agent.
     pub(super) fn lacks_path_to(&self, other: &Self) -> bool {
         let address = other.db.advertised_addr().ip();
+        let map = self.definitions.membership.map();
+        let is_down = map.lives().down().any(|it| it.0 == other.db.id());
         self.accusations().iter().any(|(it, node)| {
             let is_named =
                 address_in(it) == Some(address) || node.as_deref() == Some(other.db.id().as_str());
             match it.code.function {
                 "path_missing" | "path_needs_relay" => address_in(it) == Some(address),
                 "caller_without_tunnel" => is_named,
-                _ => argument(it, "lacks_relay") == Some("true") && (is_named || node.is_none()),
+                _ => {
+                    argument(it, "lacks_relay") == Some("true")
+                        && (is_named || node.is_none() && is_down)
+                }
             }
         })
     }
