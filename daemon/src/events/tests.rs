@@ -693,7 +693,8 @@ impl Agent {
                 uptime: Duration::ZERO,
             },
         };
-        assert_eq!(agent.run(100), ["0 host1 joined"]);
+        agent.run(100);
+        assert!(matches!(&agent.events[..], [it] if it.kind == Kind::HostJoined));
         agent
     }
 

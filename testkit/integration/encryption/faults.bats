@@ -31,8 +31,8 @@ setup() {
     containers 1 2 3
     talk 1 2 3
     capture
-    inside c1 ping -c 1 -W 5 -M 'do' -s 1322 10.50.0.12
-    fails_with 'too long' inside c1 ping -c 1 -M 'do' -s 1323 10.50.0.12
+    inside c1 ping -c 1 -W 5 -M 'do' -s 1310 10.50.0.12
+    fails_with 'too long' inside c1 ping -c 1 -M 'do' -s 1311 10.50.0.12
     inside c1 ping -i 0.005 10.50.0.12 >"$BATS_TEST_TMPDIR/pings" 3>&- &
     grows "$BATS_TEST_TMPDIR/pings" 400
     no_ping_is_lost "$BATS_TEST_TMPDIR/pings"
