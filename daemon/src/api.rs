@@ -17,6 +17,8 @@ pub mod exposed;
 pub mod grants;
 pub mod hosts;
 pub mod invitations;
+#[doc(hidden)]
+pub mod message;
 pub mod networks;
 #[doc(hidden)]
 pub mod plugins;

@@ -32,6 +32,7 @@ pub mod engines;
 pub mod events;
 #[doc(hidden)]
 pub mod findings;
+
 mod parts;
 #[doc(hidden)]
 pub mod process;

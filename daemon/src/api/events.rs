@@ -4,7 +4,7 @@ use diagnostic::Call;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::text::message::Message;
+use super::message::Message;
 
 /// The events of the whole cluster. All times are Unix times in milliseconds, by the clock of the node that has asked.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]

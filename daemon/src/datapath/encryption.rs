@@ -67,7 +67,7 @@ impl EncryptionChoice {
         }
     }
 
-    /// Tells the membership whether this host may be among the founders.
+    /// Notifies the membership if this host may be among the founders.
     pub(crate) fn announce(&self, definitions: &Definitions) {
         if self.is_prepared {
             definitions.membership.first_sync().note_prepared();

@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::clock::Correction;
 use crate::api::events::{Event, EventKind};
-use crate::text::message::Message;
+use crate::text::messages::Message;
 use crate::text::names::span;
 
 /// Largest number of characters of a text. It suffices for the names of about 100 containers.

@@ -12,7 +12,7 @@ use super::merge::{SPREAD_MS, merge};
 use super::recorder::Recorder;
 use super::summary::summarize;
 use crate::api::events::{Event, EventKind as Kind, Selection};
-use crate::text::message::Message;
+use crate::text::messages::Message;
 
 /// Smallest difference between the times of two hosts that is converted. A smaller one can be the delay of the request.
 const DELAY_MAX_MS: u64 = 4_000;

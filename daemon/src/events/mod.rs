@@ -24,7 +24,6 @@
 //! Tests: `hosts/events.bats`, `everything/run`.
 
 mod clock;
-pub(crate) mod codes;
 mod event;
 mod file;
 mod history;
@@ -66,6 +65,7 @@ use crate::findings::{Losses, Monitor};
 use crate::parts::Parts;
 use crate::state::private_file::{remove_file, write_private};
 use crate::text::directory;
+pub(crate) use crate::text::messages::events as codes;
 use crate::text::names::span;
 
 /// Name of the file with the events, in the state directory.

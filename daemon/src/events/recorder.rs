@@ -20,7 +20,7 @@ use super::codes::{self, Name};
 use super::event::after;
 use super::view::{Definition, End, FindingView, Host, HostView, Outage, View, differences};
 use crate::api::events::{Event, EventKind as Kind};
-use crate::text::message::Message;
+use crate::text::messages::Message;
 
 /// Time for which a host must be down. A restart of its agent takes less.
 const DOWN_HOLD: Duration = Duration::from_secs(5);

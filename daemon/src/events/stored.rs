@@ -4,7 +4,7 @@ use libnetwork::fault::mask_quoted;
 
 use super::codes;
 use crate::api::events::{Event, EventKind as Kind};
-use crate::text::message::Message;
+use crate::text::messages::Message;
 
 /// Gives an event a message, unless it has one whose code this release knows.
 pub(super) fn with_message(mut event: Event) -> Event {

@@ -20,8 +20,8 @@ use super::view::{
 use super::{Excerpt, list};
 use crate::api::events::{Event, EventKind as Kind, Repeats, Selection};
 use crate::findings::codes as findings;
-use crate::findings::tests::templates::with_both;
-use crate::text::message::Message;
+use crate::text::messages::Message;
+use crate::text::messages::templates::with_both;
 
 const START_MS: u64 = 1_799_020_800_000;
 const HOUR_MS: u64 = 3_600_000;

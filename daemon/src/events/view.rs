@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use libnetwork::fault::foreign;
 use serde::{Deserialize, Serialize};
 
-use crate::text::message::Message;
+use crate::text::messages::Message;
 
 /// The state of the cluster, as this host sees it. The keys of all maps differ from each other.
 #[derive(Clone, Debug, Default)]

@@ -10,14 +10,13 @@
 //!    the firewall, the files and the registry of faults. `read/system.rs` is the real machine, and
 //!    `simulate-containers --only years` has its own.
 //! 3. `judge` returns causes and notes, and nothing changes its result.
-//! 4. `tracker` makes a cause a finding when it has lasted for the time of its code. `text/message.rs` writes the
+//! 4. `tracker` makes a cause a finding when it has lasted for the time of its code. `text/messages` writes the
 //!    sentences.
 //!
 //! For `status --all`, `rpc/survey/` asks each host for its findings, and adds one for each host that does not answer.
 //!
 //! Tests: `simulate-containers --only years`, `system findings`, `findings/codes.bats`.
 
-pub mod codes;
 mod facts;
 mod judge;
 mod located;
@@ -25,7 +24,7 @@ mod read;
 mod requests;
 pub(crate) mod tables;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod tracker;
 
 use std::collections::BTreeMap;
@@ -55,6 +54,7 @@ pub(crate) use self::read::{ConfigFile, Losses, System};
 pub use self::read::{Machine, Sources};
 use self::tracker::{Change, Tracker};
 use crate::api::{CodedFinding, CodedStatus, Kind};
+pub use crate::text::messages::findings as codes;
 
 /// Shortest interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -1,7 +1,6 @@
 //! Findings from facts, and findings of clusters in memory.
 
 mod manual;
-pub(crate) mod templates;
 mod wording;
 
 use std::collections::BTreeMap;

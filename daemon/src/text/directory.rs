@@ -194,7 +194,7 @@ impl Directory {
 }
 
 /// Returns the words of a text that can be ids.
-pub(super) fn ids_in(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn ids_in(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric());
     words.filter(|it| is_id(it))
 }

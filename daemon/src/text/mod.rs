@@ -6,5 +6,5 @@
 #[doc(hidden)]
 pub mod directory;
 #[doc(hidden)]
-pub mod message;
+pub mod messages;
 pub mod names;

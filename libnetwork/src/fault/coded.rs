@@ -22,7 +22,7 @@ pub struct Code {
     /// True if the fault is inferred from a missing answer or record. A host that is short of CPU time may report such
     /// a fault wrongly.
     pub is_doubtful_if_starved: bool,
-    /// The codes that explain this one. A fault is not reported beside one of those, unless they are about different hosts.
+    /// The codes that explain this one. A fault is not reported in addition to one of those, unless they are about different hosts.
     pub explained_by: &'static [&'static str],
     /// Names of its arguments.
     pub parameters: &'static [&'static str],

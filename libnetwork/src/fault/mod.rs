@@ -1,7 +1,7 @@
 //! Faults: what does not work on this host, for the operator.
 //!
 //! A fault is a code with typed arguments (`coded`). The codes and their sentences are in `codes` and in
-//! `daemon/src/findings/codes.rs`, from which `docs/reference/findings.md` is generated. The parts of a host put their
+//! `daemon/src/text/messages/findings.rs`, from which `docs/reference/findings.md` is generated. The parts of a host put their
 //! faults into one `registry`, and the agent writes a sentence only when a fault becomes a finding.
 
 mod coded;

@@ -1,4 +1,4 @@
-//! Whether new networks are encrypted, and which plain networks should not exist.
+//! Decides whether new networks are encrypted, and which plain networks should not exist.
 //!
 //! With a gossip key, a new network is plain only if the host sees the entry [`PLAIN`], and not the entry [`ENCRYPTED`].
 //! So a host that lacks entries encrypts.

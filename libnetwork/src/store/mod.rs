@@ -302,7 +302,7 @@ impl Definitions {
 
     /// Selects whether every new network of the cluster is encrypted. Existing ones stay as they are.
     ///
-    /// A host that lacks the tables of its cluster then goes on without them.
+    /// A host that lacks the tables of its cluster then continues without them.
     pub async fn encrypt_new_networks(&self, is_on: bool) -> Result<(), EncryptionError> {
         self.network_store.set_encryption_default(is_on).await
     }

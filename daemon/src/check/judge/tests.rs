@@ -208,7 +208,7 @@ fn verdicts_do_not_depend_on_the_wording_of_findings() {
         (
             codes::checksums_wrong(ip),
             4_789,
-            "tunnel failed host2: no packet passes between host1 and host2: UDP",
+            "tunnel failed host2: no packet passes between host1 and host2: no probe",
         ),
     ] {
         let step = last_step(|observed| {

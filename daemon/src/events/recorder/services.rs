@@ -13,7 +13,7 @@ use super::{DOWN_HOLD, Known, NAMED_MAX, Recorder, STARTUP, open};
 use crate::api::events::Event;
 use crate::events::codes;
 use crate::events::view::{Container, Host, Readiness, View};
-use crate::text::message::Message;
+use crate::text::messages::Message;
 
 /// Time for which a service must lack a ready container. A handover between two containers takes less.
 const UNREADY_HOLD: Duration = Duration::from_secs(2);

@@ -1,6 +1,6 @@
 //! Turns facts into causes and notes. Does no I/O, and keeps no state.
 //!
-//! Each code declares the codes that explain it, and [`explain`] hides it beside those. A host that gets too little CPU time
+//! Each code declares the codes that explain it, and [`explain`] hides it if one of those exists. A host that gets too little CPU time
 //! reports that in place of each code with `unless starved`. An unmet outcome ("Meaning of good" in `docs/troubleshooting.md`) is a cause by
 //! itself, so a fault without a code of its own is still a finding.
 

@@ -51,7 +51,7 @@ pub(super) enum Probes {
     LackKey,
 }
 
-/// What does not work. `peers` has the finding for each.
+/// A fault of the way to a host. `peers` has the finding for each.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Verdict {
     Missing,

@@ -8,16 +8,12 @@ use libnetwork::fault::{Code, Coded, Names, Role, mask_quoted};
 
 use crate::findings::located::kind_of;
 use crate::process::sudo::with_sudo;
+pub(super) use crate::text::messages::templates::placeholders;
 
 pub(super) fn all() -> impl Iterator<Item = &'static Code> {
     crate::findings::codes::ALL
         .iter()
         .chain(libnetwork::fault::codes::ALL)
-}
-
-pub(super) fn placeholders(sentence: &str) -> impl Iterator<Item = &str> {
-    let parts = sentence.split('{').skip(1);
-    parts.map(|part| part.split_once('}').unwrap().0)
 }
 
 fn parts(step: &Advice) -> [&'static str; 4] {

@@ -12,7 +12,7 @@ use libnetwork::fault::shown;
 use crate::api::cluster::{Cluster, ClusterFinding};
 use crate::api::{Finding, Kind, RemedyStep};
 use crate::findings::Located;
-use crate::text::message::Message;
+use crate::text::messages::Message;
 
 /// Largest number of hosts that a step names.
 const NAMED_MAX: usize = 5;

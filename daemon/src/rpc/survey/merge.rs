@@ -424,7 +424,7 @@ mod tests {
 
     #[test]
     fn groups_and_commands_do_not_depend_on_the_templates() {
-        let rows = crate::findings::tests::templates::with_both(|| {
+        let rows = crate::text::messages::templates::with_both(|| {
             let Cluster {
                 findings, notes, ..
             } = troubled();

@@ -112,7 +112,7 @@ impl FirstSync {
         self.known.lock().is_prepared = true;
     }
 
-    /// Returns true if encryption was turned on. That is how an operator goes on without the tables.
+    /// Returns true if encryption was turned on. That is how an operator continues without the tables.
     fn is_chosen(&self) -> bool {
         entry(self.node.store(), ENCRYPTED).is_some()
     }

@@ -41,7 +41,7 @@ pub struct HostMap {
 /// The tunnels that do not work, by the tunnel address of the other host. That host need not be a member.
 pub type Troubles = BTreeMap<IpAddr, TunnelTrouble>;
 
-/// What this host has seen of a tunnel that does not work.
+/// The evidence about a tunnel that does not work.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum TunnelTrouble {
     /// No direct or relayed path leads to this WireGuard port of the host.

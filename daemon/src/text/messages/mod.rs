@@ -1,39 +1,29 @@
-//! A finding, a note or an event as data, and the one place that turns it into sentences.
+//! The one place that turns a finding, a note or an event into sentences.
 //!
 //! Hosts exchange and store a [`Message`]. Code that groups, filters or merges reads its code and its arguments.
 //!
-//! Tests: `daemon/src/findings/tests/templates.rs`.
+//! Tests: `daemon/src/text/messages/templates.rs`.
 
-use std::collections::BTreeMap;
+pub(crate) mod events;
+pub mod findings;
+mod steps;
+#[cfg(test)]
+pub(crate) mod templates;
+
 use std::sync::LazyLock;
 
+use libnetwork::fault::remedy::Step;
 use libnetwork::fault::{Code, Coded, Names, Role};
 use regex_lite::Regex;
-use serde::{Deserialize, Serialize};
 
 use super::directory;
-use crate::api::RemedyStep;
-use crate::process::sudo::command_with_sudo;
-
-/// A code with its arguments.
-#[derive(Clone, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-#[serde(default)]
-pub struct Message {
-    /// The function of the code. It is empty in what release 0.1.7 has sent or stored.
-    code: String,
-    /// The arguments that are not empty, by their parameters.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    arguments: BTreeMap<String, String>,
-    /// The names for the ids in the arguments that only the reporting host knows, such as those of endpoints.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    names: BTreeMap<String, String>,
-}
+pub(crate) use crate::api::message::Message;
 
 /// The sentences for a [`Message`].
 #[derive(Debug)]
 pub(crate) struct Sentences {
     pub(crate) text: String,
-    pub(crate) steps: Vec<RemedyStep>,
+    pub(crate) steps: Vec<Step<String>>,
 }
 
 impl From<&Coded> for Message {
@@ -56,10 +46,6 @@ impl Message {
         let names = ids.filter_map(|id| Some((id.to_owned(), name_of(id)?)));
         self.names = names.collect();
         self
-    }
-
-    pub(crate) fn is_missing(&self) -> bool {
-        self.code.is_empty()
     }
 
     pub(crate) fn is(&self, code: &Code) -> bool {
@@ -123,16 +109,9 @@ impl Message {
             reporter,
             of_ids: &|text| directory.rename(text, |id| self.names.get(id).cloned()),
         };
-        let steps = cause.steps(names).into_iter().map(|step| RemedyStep {
-            sudo_command: command_with_sudo(&step.command),
-            situation: step.situation,
-            host: step.host,
-            action: step.action,
-            command: step.command,
-        });
         Some(Sentences {
             text: without_error_numbers(&cause.write(cause.code.text, names)),
-            steps: steps.collect(),
+            steps: cause.steps(names),
         })
     }
 }
@@ -145,13 +124,9 @@ fn without_error_numbers(text: &str) -> String {
 }
 
 /// Returns the codes of findings, notes and events.
-pub(crate) fn all_codes() -> impl Iterator<Item = &'static Code> {
-    let lists = [
-        crate::events::codes::ALL,
-        crate::findings::codes::ALL,
-        libnetwork::fault::codes::ALL,
-    ];
+fn all_codes() -> impl Iterator<Item = &'static Code> {
+    let lists = [events::ALL, findings::ALL, libnetwork::fault::codes::ALL];
     #[cfg(test)]
-    let lists = crate::findings::tests::templates::replaced(lists);
+    let lists = templates::replaced(lists);
     lists.into_iter().flatten()
 }

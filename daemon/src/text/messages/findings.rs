@@ -3,77 +3,13 @@
 //! `docs/reference/findings.md` is generated from both lists.
 
 use libnetwork::fault::codes::{RESTART_AGENT, RETRIED};
-use libnetwork::fault::remedy::{ANY, Advice, HERE, THEN, run, tell};
+use libnetwork::fault::remedy::{ANY, HERE, THEN, run, tell};
 
-/// A remedy step whose action and command the judge passes as arguments.
-const GIVEN: Advice = tell("{action}").run("{command}");
-
-/// The step that starts a stopped agent. `config check` runs first, because `up` alone would create a second cluster on
-/// a rebuilt host.
-const START: Advice = run("networkdb config check && networkdb up").on("{host}");
-const INVITE: Advice =
-    run("networkdb invite").when("if NetworkDB was reinstalled there, or its state was erased");
-const PASTE: Advice = tell("paste the printed command").when(THEN).on("{host}");
-const LEAVE_OWN: Advice =
-    run("networkdb leave").when("if it has created a cluster of its own by mistake");
-
-/// The next three steps reconnect hosts that run at addresses which the other members do not know. The argument `own`
-/// is the address of this host, and is empty behind a NAT.
-const ADVERTISE: Advice = run("networkdb up --advertise-addr NEW")
-    .when("if the public address of {me} has changed")
-    .only("is_translated");
-const CALL_THIS: Advice = run("networkdb up --peer {own}")
-    .when("if an address has changed")
-    .on("{host}")
-    .only("own");
-const CALL_SERVER: Advice = run("networkdb up --peer SERVER")
-    .when("if the server has a new address")
-    .on("each host behind a NAT")
-    .unless("own");
-const USE_RELAYS: Advice = run("networkdb up --relay")
-    .when("if a host runs that has no direct path to this one")
-    .on("the hosts with --relay=false")
-    .only("lacks_relay");
-const PRUNE: Advice = run("networkdb node prune")
-    .when("only if they will not return")
-    .on(ANY);
-
-/// The step for a rule of this host that may close a port on which another host is silent.
-const OPEN_OWN: Advice = GIVEN
-    .when("if a rule of {me} closes the port")
-    .only("command");
-
-/// The next three steps apply if there is no such rule.
-const OPEN: Advice = tell("open it there")
-    .when("if a firewall between the hosts, such as a security group, closes {ports}")
-    .unless("command");
-const ASK_OTHER: Advice = run("networkdb status")
-    .when("if its own firewall does")
-    .on("{host}")
-    .unless("command");
-
-const SHOW_RULES: Advice = run("nft list ruleset | grep -E 'table|chain|drop|reject'")
-    .when("if neither does, to see the rules of {me}")
-    .unless("command");
-
-const AWAIT_SHIM: Advice = tell("wait, because the agent starts another one").unless("stuck");
-const READ_SHIM_LOG: Advice = run("{log}").when("if this lasts").unless("stuck");
-const KILL_SHIM: Advice = run("{kill}")
-    .when("if the agent cannot kill it ({stuck})")
-    .only("stuck");
-
-const CHOOSE_ENCRYPTION: Advice =
-    run("networkdb up --encrypted").when("to go on without them, with encrypted networks");
-const CORRECT_LAYOUT: Advice = tell("correct its layout in the config file").run("kill -HUP {pid}");
-const DELETE: Advice = run("{request}").on(ANY);
-const DELETE_UNUSED: Advice = DELETE.when("when it is no longer used");
-const RAISE: Advice =
-    run("sysctl -w {setting} && echo {setting} >>/etc/sysctl.d/90-networkdb.conf")
-        .when("outside of any container");
-const RESTART_DOCKER: Advice = run("systemctl restart docker")
-    .when("to restore Docker's rules (this stops containers, unless live-restore is on)");
-const SHOW_LOAD: Advice = run("top -b -n 1 | head -n 15; nstat -asz 'Udp*Errors'")
-    .when("if it stalls, or the network to it loses packets");
+use super::steps::{
+    ADVERTISE, ASK_OTHER, AWAIT_SHIM, CALL_SERVER, CALL_THIS, CHOOSE_ENCRYPTION, CORRECT_LAYOUT,
+    DELETE, DELETE_UNUSED, GIVEN, INVITE, KILL_SHIM, LEAVE_OWN, OPEN, OPEN_OWN, PASTE, PRUNE,
+    RAISE, READ_SHIM_LOG, RESTART_DOCKER, SHOW_LOAD, SHOW_RULES, START, USE_RELAYS,
+};
 
 libnetwork::codes! {
     pub

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use libnetwork::fault::Code;
 use libnetwork::fault::remedy::{ANY, Advice, HERE, THEN};
 
-use super::wording::placeholders;
+use super::{Message, events, findings};
 
 type Lists = [&'static [Code]; 3];
 
@@ -17,11 +17,7 @@ thread_local! {
 /// Returns the codes that this thread uses.
 pub(crate) fn replaced(lists: Lists) -> Lists {
     static BLANK: LazyLock<Lists> = LazyLock::new(|| {
-        let lists = [
-            crate::events::codes::ALL,
-            crate::findings::codes::ALL,
-            libnetwork::fault::codes::ALL,
-        ];
+        let lists = [events::ALL, findings::ALL, libnetwork::fault::codes::ALL];
         lists.map(|it| &*Vec::from_iter(it.iter().map(blank)).leak())
     });
     if IS_REPLACED.get() { *BLANK } else { lists }
@@ -36,6 +32,11 @@ pub(crate) fn with_both<T: PartialEq + std::fmt::Debug>(run: impl Fn() -> T) -> 
     IS_REPLACED.set(false);
     assert_eq!(worded, coded);
     worded
+}
+
+pub(crate) fn placeholders(sentence: &str) -> impl Iterator<Item = &str> {
+    let parts = sentence.split('{').skip(1);
+    parts.map(|part| part.split_once('}').unwrap().0)
 }
 
 /// Keeps only the commands, the arguments, and the three values of a step that the API defines.
@@ -63,8 +64,9 @@ fn blank(code: &Code) -> Code {
 #[should_panic = "host_hidden"]
 fn sentences_do_change() {
     with_both(|| {
-        crate::findings::CodedNote::new(&crate::findings::codes::host_hidden(), &|_| None)
-            .note
-            .summary
+        Message::from(&findings::host_hidden())
+            .write("")
+            .unwrap()
+            .text
     });
 }
