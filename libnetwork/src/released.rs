@@ -175,7 +175,11 @@ fn removed_network_keeps_its_subnets() {
 
 #[test]
 fn records_of_hosts_are_read_whole() {
-    assert_kept::<HostRecord>("_cluster/hosts");
+    for (_, stored) in entries("_cluster/hosts") {
+        serde_json::from_str::<HostRecord>(stored).unwrap();
+        // This member has only repeated the entry `encrypted`.
+        read_whole::<HostRecord>(stored.replace(r#""encrypts":true,"#, "").as_bytes());
+    }
     assert_kept::<Profile>("_cluster/members");
     let ends = assert_kept::<End>("_cluster/former-members");
     assert_eq!(ends, [End::Removed; 8]);

@@ -44,7 +44,7 @@ pub(super) fn summarize(events: Vec<Event>) -> Vec<Event> {
             rest = later;
         }
     }
-    all.sort_by_key(|it| it.time_ms);
+    all.sort_by_key(|it| (it.time_ms, it.kind));
     all
 }
 

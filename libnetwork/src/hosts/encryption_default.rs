@@ -29,7 +29,8 @@ pub(crate) const PLAIN: &str = "plain";
 /// Key of the entry that exists after encryption was turned on. It overrides [`PLAIN`].
 pub(crate) const ENCRYPTED: &str = "encrypted";
 
-/// Key of the entry that exists once the setting was chosen. Without it, [`PLAIN`] comes from an upgrade.
+/// Key of the entry that exists once the setting was chosen. Without it, [`PLAIN`] comes from an upgrade. The value
+/// is the Unix time in milliseconds at which encryption was last turned off, or empty.
 pub(crate) const CHOSEN: &str = "chosen";
 
 /// Number of digits of a network id that a list stores. With this length, a list has room for over 5,000 networks.
@@ -55,6 +56,10 @@ impl Exemptions {
             since_ms: now.as_millis(),
             plain: plain.map(short_id).collect(),
         }
+    }
+
+    pub(crate) fn since(&self) -> u128 {
+        self.since_ms
     }
 
     /// Returns true for a plain network that a host has created without knowing of the setting.

@@ -3,6 +3,7 @@
 //! The rules for the default are in [`encryption_default`](crate::hosts::encryption_default).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use networkdb::internal::engine::Store;
 use networkdb::{Closed, NetworkId, WriteError};
@@ -16,8 +17,7 @@ use crate::model::tables::delete;
 
 /// Value of the entry that turns encryption on for new networks.
 ///
-/// The lists of [`Exemptions`] are valid only if the entry has this value. A host that lacks the tables cannot list the plain
-/// networks, and writes an empty one.
+/// The lists of [`Exemptions`] are valid only if the entry has this value. Release 0.1.2 has stored an empty one.
 const HAS_LISTS: &[u8] = b"listed";
 
 /// Start of the keys of the lists of [`Exemptions`]. The tag of the node follows.
@@ -37,8 +37,10 @@ impl NetworkStore {
             }
             delete(&entries, PLAIN).await?;
         } else {
-            for key in [CHOSEN, PLAIN].into_iter().filter(|it| !has(it)) {
-                entries.put(key, &Vec::new()).await?;
+            if has(ENCRYPTED) || !has(PLAIN) || !has(CHOSEN) {
+                let now = self.node.unix_time().as_millis().to_string();
+                entries.put(CHOSEN, &now.into_bytes()).await?;
+                entries.put(PLAIN, &Vec::new()).await?;
             }
             delete(&entries, ENCRYPTED).await?;
             self.delete_lists().await?;
@@ -51,14 +53,14 @@ impl NetworkStore {
 
     async fn turn_encryption_on(&self, has_tables: bool) -> Result<(), WriteError> {
         let entries = table(&self.node, SECURITY).unsynced();
-        if !has_tables {
-            return entries.put(ENCRYPTED, &Vec::new()).await.map(drop);
+        // A host without the tables does not know the plain networks.
+        if has_tables {
+            let now = self.node.unix_time().max(turned_off(self.node.store()));
+            let list = Exemptions::new(self.known().iter(), now);
+            let list = serde_json::to_vec(&list).expect("a number and texts are JSON");
+            let key = format!("{LISTS}{}", self.node.id().tag());
+            entries.put(&key, &list).await?;
         }
-        self.delete_lists().await?;
-        let list = Exemptions::new(self.known().iter(), self.node.unix_time());
-        let list = serde_json::to_vec(&list).expect("a number and texts are JSON");
-        let key = format!("{LISTS}{}", self.node.id().tag());
-        entries.put(&key, &list).await?;
         entries.put(ENCRYPTED, &HAS_LISTS.to_vec()).await.map(drop)
     }
 
@@ -152,5 +154,12 @@ fn exemptions(store: &Store) -> Option<Exemptions> {
     each_record(store, &table_name(SECURITY), LISTS, |_, value| {
         lists.extend(serde_json::from_slice::<Exemptions>(value));
     });
-    lists.into_iter().min()
+    let since = turned_off(store).as_millis();
+    lists.into_iter().filter(|it| it.since() >= since).min()
+}
+
+/// Returns the Unix time at which encryption was last turned off. Earlier lists come from hosts that were cut off then.
+fn turned_off(store: &Store) -> Duration {
+    let millis = entry(store, CHOSEN).and_then(|it| serde_json::from_slice(&it).ok());
+    Duration::from_millis(millis.unwrap_or(0))
 }

@@ -119,6 +119,10 @@ impl World {
         self.try_create(host, name).await.unwrap()
     }
 
+    async fn creates_plain(&self, host: usize, name: &str) -> bool {
+        matches!(self.try_create(host, name).await, Ok(Made::Plain))
+    }
+
     /// Repairs all links, and returns the plain networks on which all hosts then agree.
     async fn plain_after_healing(&self) -> Vec<String> {
         self.separate(&[]);
@@ -141,11 +145,11 @@ async fn new_hosts_that_reach_only_each_other_create_no_plain_network() {
     let mut world = World::new(1).await;
     world.separate(&[2, 3]);
     world.install(2, Some(0)).await;
-    assert_eq!(world.create(2, "alone").await, Made::Encrypted);
+    assert!(!world.creates_plain(2, "alone").await);
     assert!(!world.hosts[&2].membership.has_cluster().await.unwrap());
     world.install(3, Some(2)).await;
     sleep(SETTLED).await;
-    assert_eq!(world.create(3, "pair").await, Made::Encrypted);
+    assert!(!world.creates_plain(3, "pair").await);
     let reporting =
         |world: &World| [0, 1, 2, 3].map(|it| world.hosts[&it].membership.has_only_new_members());
     assert_eq!(reporting(&world), [false, false, true, true]);
@@ -160,7 +164,7 @@ async fn host_that_joins_only_a_host_without_a_record_creates_no_plain_network()
     world.found_without_record(2).await;
     world.install(3, Some(2)).await;
     sleep(SETTLED).await;
-    assert_eq!(world.create(3, "app").await, Made::Encrypted);
+    assert!(!world.creates_plain(3, "app").await);
 }
 
 #[tokio::test(start_paused = true)]

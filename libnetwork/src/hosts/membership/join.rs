@@ -22,7 +22,6 @@ use super::introductions::Origin;
 use super::keys::Revocations;
 use super::map::HostMap;
 use super::removal::REMOVED;
-use crate::hosts::encryption_default::encrypts_new_networks;
 use crate::hosts::sites::Neighbour;
 
 /// The answer to a host that may be a member, but has no data path.
@@ -196,7 +195,7 @@ impl Membership {
             unable: map.without_site(|it| it != tag),
             attestations: own.into_iter().chain(records).take(SENT_MAX).collect(),
             is_reached_at_source: is_reached_at_source == Some(Some(true)),
-            encrypts: has_encrypted_network || encrypts_new_networks(db),
+            encrypts: has_encrypted_network || self.expects_encrypted_networks(),
             lacks_peer: has_peer != Some(true),
             times,
         })

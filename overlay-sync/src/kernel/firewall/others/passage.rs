@@ -366,6 +366,8 @@ mod tests {
 
     #[test]
     fn chain_that_may_accept_replies_by_their_status_is_not_blamed() {
+        let inner = "docker0".to_owned();
+        let way = Passage { inner, ..way() };
         let rule = |left, right| json!({"rule": {"family": "ip", "table": "t", "chain": "c", "expr": [{"match": {"op": "in", "left": left, "right": right}}, {"accept": null}]}});
         for (status, is_closed) in [
             ("confirmed", false),
@@ -376,16 +378,12 @@ mod tests {
             let objects = [
                 json!({"table": {"family": "ip", "name": "t"}}),
                 json!({"chain": {"family": "ip", "table": "t", "name": "c", "type": "filter", "hook": "forward", "policy": "drop"}}),
-                rule(json!({"meta": {"key": "iifname"}}), "gw"),
+                rule(json!({"meta": {"key": "iifname"}}), "docker0"),
                 rule(json!({"ct": {"key": "status"}}), status),
             ];
             let mut rules = OtherRules::default();
             rules.add_tables(nftables::parse(&objects));
-            assert_eq!(
-                rules.closing_way_out(&way()).is_some(),
-                is_closed,
-                "{status}"
-            );
+            assert_eq!(rules.closing_way_out(&way).is_some(), is_closed, "{status}");
         }
     }
 
