@@ -178,7 +178,7 @@ fn records_of_hosts_are_read_whole() {
     for (_, stored) in entries("_cluster/hosts") {
         serde_json::from_str::<HostRecord>(stored).unwrap();
         // This member has only repeated the entry `encrypted`.
-        read_whole::<HostRecord>(stored.replace(r#""encrypts":true,"#, "").as_bytes());
+        read_whole::<HostRecord>(stored.replace(r#","encrypts":true"#, "").as_bytes());
     }
     assert_kept::<Profile>("_cluster/members");
     let ends = assert_kept::<End>("_cluster/former-members");
