@@ -65,7 +65,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} findings of the kind {{ $labels.kind }}"
-          action: "Run `networkdb status` on that host. It prints the cause and the command that fixes it."
+          action: "Run `networkdb status` on that host. It prints what is wrong, and the steps to take."
 
       # The other kinds, such as that of a replica that keeps crashing. Hosts that are down have their own alerts.
       - alert: NetworkDBFinding
@@ -74,7 +74,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} findings of the kind {{ $labels.kind }}"
-          action: "Run `networkdb status` on that host. It prints the cause and the command that fixes it."
+          action: "Run `networkdb status` on that host. It prints what is wrong, and the steps to take."
 
       - alert: NetworkDBClusterSplit
         expr: |
