@@ -68,9 +68,9 @@ impl EncryptionChoice {
     }
 
     /// Notifies the membership if this host may be among the founders.
-    pub(crate) fn announce(&self, definitions: &Definitions) {
+    pub(crate) async fn announce(&self, definitions: &Definitions) {
         if self.is_prepared {
-            definitions.membership.first_sync().note_prepared();
+            definitions.membership.note_prepared().await;
         }
     }
 }
@@ -110,7 +110,7 @@ async fn start_device(parts: &Parts) -> Result<(), String> {
     };
     let available = tasks::blocking(wireguard::available).await;
     available.map_err(|it| it.to_string())?;
-    parts.definitions.membership.first_sync().begin_test();
+    parts.definitions.membership.begin_test();
     let device = data_path.wireguard.await_device(true).await;
     let device = device.ok_or("its WireGuard device has not started")?;
     device.map(drop).map_err(|it| it.to_string())

@@ -57,7 +57,7 @@ pub(crate) async fn run(parts: Parts) {
 async fn follow(definitions: &Definitions, data_path: &DataPathParts) -> Result<(), Closed> {
     let mut networks = definitions.watch_networks().await?;
     let mut hosts = definitions.membership.watch();
-    let mut tests = definitions.membership.first_sync().tests();
+    let mut was_tested = false;
     let mut members = Members::default();
     let mut start = pin!(sleep(START_TIME));
     let mut has_waited = false;
@@ -75,7 +75,10 @@ async fn follow(definitions: &Definitions, data_path: &DataPathParts) -> Result<
                 changed?;
                 set_networks(&mut members, definitions, data_path);
             }
-            Ok(()) = tests.changed() => set_networks(&mut members, definitions, data_path),
+            () = definitions.membership.await_test(), if !was_tested => {
+                was_tested = true;
+                set_networks(&mut members, definitions, data_path);
+            }
         }
     }
 }
@@ -104,12 +107,7 @@ fn set_networks(members: &mut Members, definitions: &Definitions, data_path: &Da
         .map(|segment| (data_path.port, segment.vni))
         .collect();
     let has_encrypted = networks.iter().any(|it| it.options.encrypted);
-    let was_tested = definitions
-        .membership
-        .first_sync()
-        .tests()
-        .borrow()
-        .is_some();
+    let was_tested = definitions.membership.map().was_tested();
     members.wireguard = (has_encrypted || was_tested)
         .then(|| (data_path.path.local(), data_path.wireguard_port).into());
     // Collect the subnets of encrypted networks, but leave out a network that is marked as overlapping a route of a

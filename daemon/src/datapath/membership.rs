@@ -18,7 +18,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// Starts membership, and returns the future that runs it. Call this before the other parts start, because they depend
 /// on the site record of this host.
-pub(crate) fn start(parts: Parts, address: AddressHandle) -> impl Future<Output = ()> {
+pub(crate) async fn start(parts: Parts, address: AddressHandle) -> impl Future<Output = ()> {
     let tunnels = parts.data_path.as_ref().map(|it| {
         parts.definitions.feed.set_wireguard(&it.wireguard);
         Tunnels {
@@ -26,7 +26,7 @@ pub(crate) fn start(parts: Parts, address: AddressHandle) -> impl Future<Output 
             endpoint: SocketAddr::new(it.path.local(), it.wireguard_port),
         }
     });
-    let hosts = parts.definitions.membership.start(tunnels, address);
+    let hosts = parts.definitions.membership.start(tunnels, address).await;
     async move {
         let device = async {
             if let Some(data_path) = &parts.data_path {

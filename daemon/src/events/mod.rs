@@ -270,15 +270,15 @@ impl Journal {
         let Parts {
             db, definitions, ..
         } = &self.0.parts;
-        let sync = definitions.membership.first_sync();
+        let membership = &definitions.membership;
         let is_attached = db.networks().iter().any(|it| it.as_str() == CLUSTER);
         // Without the tables of the cluster, all hosts and networks would seem to be removed, or to be new later.
-        if !is_attached || sync.is_new() || sync.misses_lost_tables() {
+        if !is_attached || membership.map().is_new() || membership.misses_lost_tables() {
             return Ok(None);
         }
         let map = match state.recorder.known.is_empty() {
-            true => definitions.membership.refresh().await?,
-            false => definitions.membership.map(),
+            true => membership.refresh().await?,
+            false => membership.map(),
         };
         let inputs = Inputs::read(db, map);
         let mut cost = None;

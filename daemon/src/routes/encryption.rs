@@ -87,7 +87,7 @@ async fn get_contacts(State(rpc): State<Rpc>) -> Result<Json<Contacts>, Problem>
         members: of_token.members.iter().map(ToString::to_string).collect(),
         further: of_token.further,
         never_joined: !membership.has_cluster().await?,
-        is_searching: membership.first_sync().is_searching(),
+        is_searching: membership.map().is_searching(),
     }))
 }
 

@@ -102,7 +102,7 @@ async fn leave(
     }
     info!("leaving the cluster for good");
     // Announce the departure first, because that needs the cluster's tables and, behind a NAT, WireGuard.
-    if let Err(error) = parts.definitions.membership.life().end_own_life().await {
+    if let Err(error) = parts.definitions.membership.end_own_life().await {
         warn!(%error, "the other hosts may list this one as down; `networkdb node rm` removes it");
     }
     if let Some(data_path) = parts.data_path.clone() {
@@ -197,7 +197,6 @@ async fn remove(
     };
     let removed = definitions
         .membership
-        .life()
         .remove_host(&member, query.force)
         .await;
     removed.map_err(|error| match error {

@@ -139,7 +139,7 @@ async fn run_parts(flags: &AgentArgs, version: &str) -> Result<End> {
     duplicate::or_stopped(&db, address.move_records(&db, tunnel).await)?;
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
     let known = open_definitions(&db, has_lost_state, settings.expiry, version).await?;
-    settings.encryption.announce(&known);
+    settings.encryption.announce(&known).await;
     let loaded = loading.end();
     let (started, receiver) = watch::channel(Started::default());
     let keys = Keys::new(&known, settings.key_file.map(keys::file));
@@ -153,7 +153,7 @@ async fn run_parts(flags: &AgentArgs, version: &str) -> Result<End> {
         socket: socket.as_ref().map(diagnostic::Server::local_addr),
         started: receiver,
     };
-    let hosts = membership::start(parts.clone(), address.handle(settings.relay, seeds));
+    let hosts = membership::start(parts.clone(), address.handle(settings.relay, seeds)).await;
     let follow = |it: &RunningDataPath| it.follow(&parts.definitions);
     data_path.iter().for_each(follow);
     let for_containers = |it: &mut RunningDataPath| (it.parts.path.clone(), it.take_shim());
@@ -255,7 +255,7 @@ async fn open_definitions(
 ) -> Result<Definitions> {
     let definitions = duplicate::or_stopped(db, Definitions::open(db).await)?;
     if has_lost_state {
-        definitions.membership.first_sync().note_lost_state();
+        definitions.membership.note_lost_state().await;
     }
     definitions.membership.set_expiry(expiry);
     Ok(definitions.with_version(version))

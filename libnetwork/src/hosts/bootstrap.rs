@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Progress of a host in joining its cluster. It is part of the host's record.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Bootstrap {
     /// The host has had the tables of the cluster.
@@ -16,6 +16,7 @@ pub(crate) enum Bootstrap {
     /// The host is new, and reaches all of its seeds.
     Found,
     /// The host is new, and does not reach all of its seeds.
+    #[default]
     #[serde(other)]
     Searching,
 }

@@ -262,6 +262,10 @@ impl Lives {
         })
     }
 
+    pub(crate) fn record_of(&self, node: &NodeId) -> Option<&HostRecord> {
+        self.hosts.get(node)?.1.record.as_deref()
+    }
+
     pub(crate) fn address_of(&self, node: &NodeId) -> Option<SocketAddr> {
         self.hosts.get(node)?.1.address()
     }

@@ -44,7 +44,7 @@ impl NetworkStore {
             }
             delete(&entries, ENCRYPTED).await?;
             self.delete_lists().await?;
-            self.membership.first_sync().go_on();
+            self.membership.go_on().await;
         }
         let status = self.node.status().await?;
         self.membership.publish_host(&status).await?;

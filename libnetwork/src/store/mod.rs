@@ -181,7 +181,7 @@ impl Definitions {
     /// Sets the version that [`Definitions::maintain`] publishes for this host. Default: that of this crate.
     #[must_use]
     pub fn with_version(self, version: &str) -> Self {
-        self.membership.set_version(version);
+        self.membership.set_version(version.to_owned());
         self
     }
 

@@ -82,7 +82,7 @@ impl World {
     async fn run(&mut self, host: usize, node: &Node, has_lost_state: bool) {
         let definitions = Definitions::open(node).await.unwrap();
         if has_lost_state {
-            definitions.membership.first_sync().note_lost_state();
+            definitions.membership.note_lost_state().await;
         }
         tokio::spawn(definitions.clone().maintain());
         self.hosts.insert(host, definitions);

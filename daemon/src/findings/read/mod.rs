@@ -183,9 +183,9 @@ impl Reader {
             machine: MachineFacts::default(),
             unix_time: self.db.unix_time(),
             starved: self.read_starvation(&node),
-            is_searching: self.membership.first_sync().is_searching(),
+            is_searching: map.is_searching(),
             has_only_new_members: self.membership.has_only_new_members(),
-            misses_lost_tables: self.membership.first_sync().misses_lost_tables(),
+            misses_lost_tables: self.membership.misses_lost_tables(),
             awaits_invitation: self.membership.awaits_invitation(),
             is_rotation_unfinished: self.keys.is_unfinished(),
             returns: self.returns.update(&me, &members, now()),
@@ -239,7 +239,7 @@ impl Reader {
             seen_at: self.db.seen_at(),
             was_reached: self.was_reached,
             is_hidden: map.needs_tunnels() && !state.is_inner,
-            is_choosing: self.membership.is_choosing_address(),
+            is_choosing: map.is_choosing_address(),
             state,
         }
     }
@@ -315,7 +315,7 @@ impl Reader {
             return Vec::new();
         }
         let site = map.get(self.db.id()).and_then(|it| it.site.as_ref());
-        let given = self.membership.resolver().given_addresses().into_iter();
+        let given = map.given_addresses().into_iter();
         let members = given.chain(self.db.remembered_members());
         let former = site.into_iter().flat_map(|it| it.former.iter().copied());
         former.chain(members.map(|it| it.ip())).collect()
@@ -328,7 +328,7 @@ impl Reader {
         let mut unresolved = Vec::new();
         if is_alone {
             let own = [self.db.advertised_addr(), self.db.gossip_addr()];
-            let addresses = self.membership.resolver().addresses_of(&self.join).await;
+            let addresses = self.membership.addresses_of(&self.join).await;
             for (member, found) in self.join.iter().zip(addresses) {
                 unresolved.extend(found.is_empty().then(|| member.clone()));
                 seeds.extend(found.into_iter().filter(|addr| !own.contains(addr)));

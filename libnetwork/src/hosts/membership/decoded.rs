@@ -50,13 +50,6 @@ impl DecodedHosts {
             .filter_map(|(_, it)| Some((&it.owner, it.decoded.as_ref()?)))
     }
 
-    /// Returns the records of [`Self::each_record`] by node id.
-    pub(super) fn records(&mut self, db: &Node) -> BTreeMap<NodeId, Arc<HostRecord>> {
-        self.each_record(db)
-            .map(|(id, it)| (id.clone(), Arc::clone(it)))
-            .collect()
-    }
-
     /// Returns the valid profiles, each with the time of its entry.
     pub(super) fn profiles(
         &mut self,

@@ -37,6 +37,12 @@ pub struct Tunnels {
     pub endpoint: SocketAddr,
 }
 
+impl PartialEq for Tunnels {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.device, &other.device) && self.endpoint == other.endpoint
+    }
+}
+
 impl Device for WireGuard {
     fn configure(&self, config: Result<Config, WireGuardError>) {
         Self::configure(self, config);

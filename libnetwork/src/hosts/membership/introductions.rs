@@ -7,16 +7,14 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::identity::Attestation;
 use networkdb::internal::{LamportTime, Node, NodeTag};
-use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
 
 use super::keys::{KEYS, Revocations};
 use super::map::HostMap;
+use super::owner::Owner;
 use crate::hosts::peers::Statement;
 use crate::model::tables::{cluster, table_name};
 
@@ -33,14 +31,8 @@ const WAITING_MAX: Duration = Duration::from_secs(25);
 const CALLER_TIME: Duration = Duration::from_secs(10);
 
 /// The attestations that are used in place of the records of their hosts.
-#[derive(Debug)]
-pub(super) struct Introductions {
-    node: Node,
-    map: watch::Receiver<Arc<HostMap>>,
-    /// Wakes the task, which gives a new peer to the WireGuard device.
-    wake: Arc<Notify>,
-    all: Mutex<BTreeMap<NodeTag, Introduction>>,
-}
+#[derive(Debug, Default)]
+pub(super) struct Introductions(BTreeMap<NodeTag, Introduction>);
 
 /// An attestation that is used in place of the record of its host.
 #[derive(Debug)]
@@ -78,25 +70,15 @@ impl Origin {
 }
 
 impl Introductions {
-    pub(super) fn new(node: &Node, map: watch::Receiver<Arc<HostMap>>, wake: &Arc<Notify>) -> Self {
-        Self {
-            node: node.clone(),
-            map,
-            wake: Arc::clone(wake),
-            all: Mutex::default(),
-        }
-    }
-
     /// Returns the hosts whose join requests have had no effect for some time, each with the source address of its
     /// requests. The time in which this host `is_removed` does not count, because it then keeps its callers out itself.
     pub(super) fn callers(
-        &self,
+        &mut self,
         map: &HostMap,
         uptime: Duration,
         is_removed: bool,
     ) -> Vec<(NodeTag, IpAddr)> {
-        let mut all = self.all.lock();
-        let waiting = all.iter_mut().filter_map(|(tag, it)| {
+        let waiting = self.0.iter_mut().filter_map(|(tag, it)| {
             let (Origin::Request(source), last) = (it.origin, it.since.unwrap_or(uptime)) else {
                 return None;
             };
@@ -108,48 +90,35 @@ impl Introductions {
     }
 
     /// Returns the attestations of join requests that still stand for the records of their hosts.
-    pub(super) fn current(&self, uptime: Duration) -> Vec<(NodeTag, Vec<u8>)> {
-        let mut all = self.all.lock();
-        all.retain(|tag, it| {
+    pub(super) fn current(&mut self, db: &Node, uptime: Duration) -> Vec<(NodeTag, Vec<u8>)> {
+        self.0.retain(|tag, it| {
             let age = uptime.saturating_sub(*it.since.get_or_insert(uptime));
             age < INTRODUCTION_TIME
-                && self.timed_record_of(*tag).map(|(_, value)| value) == it.replaced
+                && timed_record_of(db, *tag).map(|(_, value)| value) == it.replaced
         });
-        all.iter()
+        self.0
+            .iter()
             .map(|(tag, it)| (*tag, it.value.clone()))
             .collect()
     }
 
-    /// Decodes and verifies an attestation. Its host must share a gossip key with this host, and must not be revoked.
-    pub(super) fn verify(&self, value: &[u8]) -> Result<(NodeTag, Statement), &'static str> {
-        let db = &self.node;
-        let attestation = Attestation::decode(value, &db.protocol().cluster);
-        let attestation = attestation.ok_or("its signature is wrong")?;
-        let keyring = db.keyring().borrow().clone();
-        if !keyring.is_some_and(|ring| ring.keys().any(|key| attestation.proves(key))) {
-            return Err("it has no gossip key of the member");
-        }
-        if Revocations::read(db).has_tag(attestation.tag()) {
-            return Err(super::removal::REMOVED);
-        }
-        let statement = serde_json::from_slice(attestation.statement());
-        Ok((
-            attestation.tag(),
-            statement.map_err(|_| "its statement cannot be read")?,
-        ))
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
+}
 
+impl Owner {
     /// Uses an attestation in place of the record of the host with this tag and tunnel address. If that host has sent
     /// the attestation itself, the introductions of other hosts with the same address are removed.
     pub(super) fn introduce(
-        &self,
+        &mut self,
         (tag, address): (NodeTag, IpAddr),
         value: Vec<u8>,
         origin: Origin,
     ) {
-        let (held, replaced) = self.timed_record_of(tag).unzip();
-        let is_up = self.map.borrow().is_up_by_tag(tag);
-        let mut all = self.all.lock();
+        let (held, replaced) = timed_record_of(&self.node, tag).unzip();
+        let is_up = self.map().is_up_by_tag(tag);
+        let all = &mut self.introductions.0;
         // Ignore an attestation that is older than the record. It would hide the record, which may never change again.
         let is_outdated = matches!(origin, Origin::Hearsay(Some(time)) if Some(time) < held);
         if !origin.is_hearsay() {
@@ -177,21 +146,36 @@ impl Introductions {
                     since,
                 },
             );
-            self.wake.notify_one();
+            // The plan gives the new peer to the WireGuard device.
+            self.is_plan_due = true;
         }
     }
+}
 
-    /// Returns the time and the value of a host's record in the table of the keys.
-    pub(super) fn timed_record_of(&self, tag: NodeTag) -> Option<(LamportTime, Vec<u8>)> {
-        let keys = self
-            .node
-            .store()
-            .network(&cluster())?
-            .table(&table_name(KEYS))?;
-        keys.inspect(&tag.to_string(), |it| {
-            Some((it.time(), it.kept_value()?.to_vec()))
-        })?
+/// Decodes and verifies an attestation. Its host must share a gossip key with this host, and must not be revoked.
+pub(super) fn verify(db: &Node, value: &[u8]) -> Result<(NodeTag, Statement), &'static str> {
+    let attestation = Attestation::decode(value, &db.protocol().cluster);
+    let attestation = attestation.ok_or("its signature is wrong")?;
+    let keyring = db.keyring().borrow().clone();
+    if !keyring.is_some_and(|ring| ring.keys().any(|key| attestation.proves(key))) {
+        return Err("it has no gossip key of the member");
     }
+    if Revocations::read(db).has_tag(attestation.tag()) {
+        return Err(super::removal::REMOVED);
+    }
+    let statement = serde_json::from_slice(attestation.statement());
+    Ok((
+        attestation.tag(),
+        statement.map_err(|_| "its statement cannot be read")?,
+    ))
+}
+
+/// Returns the time and the value of a host's record in the table of the keys.
+pub(super) fn timed_record_of(db: &Node, tag: NodeTag) -> Option<(LamportTime, Vec<u8>)> {
+    let keys = db.store().network(&cluster())?.table(&table_name(KEYS))?;
+    keys.inspect(&tag.to_string(), |it| {
+        Some((it.time(), it.kept_value()?.to_vec()))
+    })?
 }
 
 #[cfg(test)]
@@ -206,24 +190,22 @@ mod tests {
         let cluster = Cluster::new(1);
         let node = cluster.start_agent("a").await.into_node();
         let definitions = crate::store::Definitions::open(&node).await.unwrap();
-        let membership = &definitions.membership;
         let tag = NodeTag(7);
-        membership.attach().await.unwrap();
-        let introductions = &membership.0.introductions;
+        definitions.membership.attach().await.unwrap();
         table(&node, KEYS)
             .put(&tag.to_string(), &b"held".to_vec())
             .await
             .unwrap();
-        let (LamportTime(held), _) = introductions.timed_record_of(tag).unwrap();
+        let (LamportTime(held), _) = timed_record_of(&node, tag).unwrap();
         for (time, counts) in [
             (Some(held - 1), false),
             (Some(held + 1), true),
             (None, true),
         ] {
-            introductions.all.lock().clear();
+            let (mut owner, _) = Owner::open(&node).await.unwrap();
             let origin = Origin::Hearsay(time.map(LamportTime));
-            introductions.introduce((tag, [192, 168, 1, 16].into()), b"heard".to_vec(), origin);
-            let introduced = introductions.current(Duration::ZERO);
+            owner.introduce((tag, [192, 168, 1, 16].into()), b"heard".to_vec(), origin);
+            let introduced = owner.introductions.current(&node, Duration::ZERO);
             assert_eq!(introduced.len(), usize::from(counts), "{time:?}");
         }
     }

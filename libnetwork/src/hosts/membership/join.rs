@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::Membership;
-use super::introductions::Origin;
+use super::introductions::{Origin, timed_record_of, verify};
 use super::keys::Revocations;
 use super::map::HostMap;
 use super::removal::REMOVED;
@@ -110,12 +110,6 @@ pub(super) struct NoAnswer {
 }
 
 impl Membership {
-    /// Returns true until join requests have shown whether this host keeps its address.
-    #[must_use]
-    pub fn is_choosing_address(&self) -> bool {
-        self.0.settings.lock().is_choosing_address
-    }
-
     /// Answers a request from an address, in JSON.
     pub async fn answer(&self, request: Request, source: IpAddr) -> Vec<u8> {
         let answer = match request {
@@ -135,7 +129,7 @@ impl Membership {
     ) -> Result<JoinResponse, String> {
         let db = &self.0.node;
         let address = self.0.node.advertised_addr();
-        let (tag, statement) = self.0.introductions.verify(&request.attestation)?;
+        let (tag, statement) = verify(db, &request.attestation)?;
         let site = statement.site.ok_or(NO_SITE)?;
         if tag == db.id().tag() {
             return Err("it is this host".to_owned());
@@ -145,13 +139,12 @@ impl Membership {
             map.site()
                 .is_none_or(|it| it.addresses.contains(ip) || it.further.contains(ip))
         };
-        if let Some(ip) = request
+        if let Some(&ip) = request
             .called
             .as_ref()
             .filter(|it| !it.is_loopback() && !is_known(it))
         {
-            self.0.settings.lock().called_at = Some(*ip);
-            self.0.wake.notify_one();
+            self.note(move |it| it.own.called_at = Some(ip));
         }
         let has_version = address.is_ipv4() == request.address.is_ipv4();
         let is_tunnelled = map.site().is_some_and(|it| it.is_inner || site.is_inner);
@@ -160,11 +153,8 @@ impl Membership {
                 true => Origin::Remover,
                 false => Origin::Request(source),
             };
-            self.0.introductions.introduce(
-                (tag, request.address.ip()),
-                request.attestation,
-                origin,
-            );
+            let host = (tag, request.address.ip());
+            self.note(move |it| it.introduce(host, request.attestation, origin));
         }
         let at_source = SocketAddr::new(source, request.address.port());
         let is_elsewhere = source != request.address.ip();
@@ -182,11 +172,11 @@ impl Membership {
             false => Vec::new(),
         };
         let records = peers.iter().filter_map(|it| {
-            let (time, value) = self.0.introductions.timed_record_of(it.tag)?;
+            let (time, value) = timed_record_of(db, it.tag)?;
             Some(((it.tag.0, time), value))
         });
         let (times, records): (_, Vec<_>) = records.take(SENT_MAX).unzip();
-        let own = map.site().map(|_| self.0.signed.lock().value.clone());
+        let own = map.site().map(|_| self.map().own.attestation.clone());
         let has_encrypted_network = self.known_networks().iter().any(|it| it.options.encrypted);
         Ok(JoinResponse {
             address,
@@ -228,13 +218,12 @@ impl Membership {
     pub(super) async fn request_to_join(
         &self,
         at: SocketAddr,
-        attestation: Vec<u8>,
         is_translated: bool,
     ) -> Result<Answer, NoAnswer> {
         let db = &self.0.node;
         let address = self.0.node.advertised_addr();
         let request = Request::Join(JoinRequest {
-            attestation,
+            attestation: self.map().own.attestation.clone(),
             address,
             called: Some(at.ip()),
             is_translated,
@@ -253,12 +242,7 @@ impl Membership {
             .iter()
             .take(SENT_MAX)
             .filter_map(|value| {
-                let (tag, statement) = self
-                    .0
-                    .introductions
-                    .verify(value)
-                    .ok()
-                    .filter(|it| it.0 != db.id().tag())?;
+                let (tag, statement) = verify(db, value).ok().filter(|it| it.0 != db.id().tag())?;
                 Some((
                     tag,
                     statement.wireguard?.endpoint.ip(),
@@ -276,9 +260,8 @@ impl Membership {
             } else {
                 Origin::Hearsay(response.times.get(&tag.0).copied())
             };
-            self.0
-                .introductions
-                .introduce((*tag, *ip), (*value).clone(), origin);
+            let (host, value) = ((*tag, *ip), (*value).clone());
+            self.note(move |it| it.introduce(host, value, origin));
         }
         let is_other = at != response.address && address.is_ipv4() == response.address.is_ipv4();
         let is_astray = match member.filter(|it| is_other && !it.2.is_inner && !self.is_inner()) {
@@ -298,7 +281,12 @@ impl Membership {
     /// retries only after 5 s.
     async fn await_peer(&self, address: IpAddr) -> bool {
         for _ in 0..LOOKS {
-            if self.device().is_some_and(|it| it.has_peer(address)) {
+            if self
+                .map()
+                .own
+                .device()
+                .is_some_and(|it| it.has_peer(address))
+            {
                 return true;
             }
             sleep(PAUSE).await;

@@ -6,17 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use networkdb::internal::identity::{Attestation, ExchangeKey};
+use networkdb::internal::identity::Attestation;
 use networkdb::internal::{LamportTime, Node, NodeTag};
 use networkdb::{Closed, GossipKey, Keyring, NodeId, WriteError};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
 use super::Membership;
-use super::map::HostMap;
+use super::decoded::Held;
+use super::owner::Owner;
 use super::plan::KeyState;
-use crate::hosts::peers::{Attested, Statement, Tunnel};
+use crate::hosts::peers::{Attested, Statement};
 use crate::model::tables::{SECURITY, delete, each_record, table, table_name, tag_in};
 
 /// Table of the attestations, by the tags of their nodes. An attestation is a host's signed statement of its keys.
@@ -24,9 +24,6 @@ pub(super) const KEYS: &str = "keys";
 
 /// Prefix of the table key under which a revocation is stored. The tag of the revoked node follows.
 const REVOKED: &str = "revoked/";
-
-/// Label with which the WireGuard key is derived from the node's key.
-const WIREGUARD: &str = "wireguard";
 
 /// The hosts that were removed for good, or until they use an invitation.
 #[derive(Clone, Debug, Default)]
@@ -62,27 +59,15 @@ struct Checked {
     time: LamportTime,
 }
 
-/// The attestation of this host. Cheap to clone.
-#[derive(Clone, Debug, Default)]
-pub(super) struct OwnKey {
-    signed: Arc<Signed>,
-    /// The random keyring with which a revoked host isolates itself from the others.
-    isolation: Arc<Mutex<Option<Keyring>>>,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Signed {
-    statement: Statement,
-    keyring: Option<Keyring>,
-    /// The signed attestation. Empty before the first signature.
-    pub(super) value: Vec<u8>,
-}
+/// The content of an attestation: a statement, and the gossip keys that it proves.
+pub(super) type Signed = (Statement, Option<Keyring>);
 
 impl Attestations {
     /// Reads and verifies the records. An attestation in `introduced` is used in place of its host's record.
     pub(super) fn read(
         &mut self,
-        membership: &Membership,
+        db: &Node,
+        stored: &BTreeMap<NodeTag, Held<()>>,
         introduced: &[(NodeTag, Vec<u8>)],
         keyring: Option<&Keyring>,
     ) {
@@ -92,16 +77,13 @@ impl Attestations {
                 it.attested = attested(it.attestation.as_ref(), keyring);
             }
         }
-        let db = &membership.0.node;
-        let mut decoded = membership.0.decoded.lock();
-        let keys = decoded.keys(db).iter();
+        let keys = stored.iter();
         let is_new =
             |tag, value: &Arc<Vec<u8>>| self.all.get(&tag).is_none_or(|it| it.value != *value);
         let mut times = BTreeMap::from_iter(keys.clone().map(|(tag, it)| (*tag, it.time)));
         let changed = keys.filter(|(tag, it)| is_new(**tag, &it.value));
         let mut changed =
             BTreeMap::from_iter(changed.map(|(tag, it)| (*tag, Arc::clone(&it.value))));
-        drop(decoded);
         for (tag, value) in introduced {
             let value = Arc::new(value.clone());
             times.entry(*tag).or_default();
@@ -146,11 +128,11 @@ fn attested(attestation: Option<&Attestation>, keyring: Option<&Keyring>) -> Opt
     Some(Attested::new(attestation?, keyring?))
 }
 
-impl OwnKey {
+impl Owner {
     /// Signs this host's tunnel and site again if the tunnel, the site or the gossip keys have changed. Returns whether
     /// the table has the current attestation.
-    pub(super) fn update(&mut self, membership: &Membership, map: &HostMap) -> KeyState {
-        let db = &membership.0.node;
+    pub(super) fn sign(&mut self, last: &mut Option<Signed>) -> KeyState {
+        let (db, map) = (&self.node, self.map());
         let keyring = db.keyring().borrow().clone();
         let own = db.id().tag().to_string();
         let Some(published) = table(db, KEYS)
@@ -163,7 +145,7 @@ impl OwnKey {
         if map.lives().is_revoked(db.id()) {
             // A revoked host must not hold the cluster's gossip keys. Check that on each call, because the host can get
             // the keys again from a join token after it has isolated itself.
-            let has_keys = keyring.is_some() && keyring != *self.isolation.lock();
+            let has_keys = keyring.is_some() && keyring != self.own.isolation;
             return if has_keys {
                 KeyState::Revoked
             } else {
@@ -171,50 +153,20 @@ impl OwnKey {
             };
         }
         let statement = Statement {
-            wireguard: membership.own_tunnel(),
+            wireguard: self.own_tunnel(),
             site: map.site().cloned(),
         };
-        if self.signed.value.is_empty()
-            || self.signed.statement != statement
-            || self.signed.keyring != keyring
-        {
-            let json = serde_json::to_vec(&statement).expect("numbers and an address are JSON");
-            let value = db
-                .key()
-                .attest(&db.protocol().cluster, keyring.as_ref(), &json);
-            self.signed = Arc::new(Signed {
-                statement,
-                keyring,
-                value,
-            });
-            *membership.0.signed.lock() = Arc::clone(&self.signed);
+        let wanted = (statement, keyring);
+        if last.as_ref() != Some(&wanted) {
+            let json = serde_json::to_vec(&wanted.0).expect("numbers and an address are JSON");
+            let cluster = &db.protocol().cluster;
+            self.own.attestation = db.key().attest(cluster, wanted.1.as_ref(), &json);
+            *last = Some(wanted);
         }
-        match published.is_some_and(|it| it.value == self.signed.value) {
+        match published.is_some_and(|it| it.value == self.own.attestation) {
             true => KeyState::Current,
             false => KeyState::Outdated,
         }
-    }
-
-    pub(super) fn attestation(&self) -> Vec<u8> {
-        self.signed.value.clone()
-    }
-
-    pub(super) async fn publish(&self, db: &Node) -> Result<(), WriteError> {
-        let records = table(db, KEYS).unsynced();
-        let own = db.id().tag().to_string();
-        records.put(&own, &self.signed.value).await.map(drop)
-    }
-
-    pub(super) async fn isolate(&self, db: &Node) -> Result<(), WriteError> {
-        error!("this host was removed from the cluster for good");
-        let own = Keyring::new(GossipKey::generate());
-        *self.isolation.lock() = Some(own.clone());
-        // Stop sending gossip, because the members cannot decrypt packets under the new random key. They tolerate such
-        // packets only from the addresses that are stored in this host's revocation. If this host got another address
-        // and kept sending, the members would report a host with a wrong gossip key.
-        let muted = db.mute().await;
-        let isolated = muted.and(db.set_keyring(own).await);
-        isolated.map_err(|Closed| WriteError::Closed)
     }
 }
 
@@ -302,18 +254,26 @@ impl Membership {
         Some(self.attestation(host.tag())?.proves(keyring.primary()))
     }
 
-    pub(super) fn wireguard_key(&self) -> &ExchangeKey {
-        self.0
-            .wireguard_key
-            .get_or_init(|| self.0.node.key().exchange_key(WIREGUARD))
+    pub(super) async fn publish_key(&self) -> Result<(), WriteError> {
+        let records = table(&self.0.node, KEYS).unsynced();
+        let own = self.0.node.id().tag().to_string();
+        records
+            .put(&own, &self.map().own.attestation)
+            .await
+            .map(drop)
     }
 
-    pub(super) fn own_tunnel(&self) -> Option<Tunnel> {
-        let endpoint = self.0.tunnels.get()?.endpoint;
-        Some(Tunnel {
-            key: self.wireguard_key().public(),
-            endpoint,
-        })
+    pub(super) async fn isolate(&self) -> Result<(), WriteError> {
+        error!("this host was removed from the cluster for good");
+        let keyring = Keyring::new(GossipKey::generate());
+        let noted = keyring.clone();
+        self.change(|it| it.own.isolation = Some(noted)).await;
+        // Stop sending gossip, because the members cannot decrypt packets under the new random key. They tolerate such
+        // packets only from the addresses that are stored in this host's revocation. If this host got another address
+        // and kept sending, the members would report a host with a wrong gossip key.
+        let muted = self.0.node.mute().await;
+        let isolated = muted.and(self.0.node.set_keyring(keyring).await);
+        isolated.map_err(|Closed| WriteError::Closed)
     }
 
     /// Revokes a node, so that no member accepts its identity again. The node's host still has the gossip key, so that

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use networkdb::RemovalError;
@@ -11,15 +10,13 @@ use networkdb::internal::engine::{Lookup, MemberState, MemberStatus, Store};
 use networkdb::internal::{Node, NodeTag};
 use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, Raw, TableName, WriteError};
 use overlay_sync::model::record::PEER_TABLE;
-use parking_lot::Mutex;
 use tracing::info;
 
 use super::decoded::DecodedHosts;
 use super::keys::{KEYS, Revocations, revoke_until_invited};
-use super::records;
+use super::{Membership, records};
 use crate::hosts::inventory;
 use crate::hosts::life::{End, Facts, Life, Lives, Outage, Profile, Step};
-use crate::hosts::list::HostRecord;
 use crate::model::claims;
 use crate::model::tables::{
     cluster, delete_hidden, each_record, lease_table, made, table, table_name, tag_in,
@@ -54,7 +51,7 @@ pub enum RemoveError {
 
 /// Returns the hosts that a node knows.
 pub async fn lives(db: &Node) -> Result<Lives, Closed> {
-    read(db, &Mutex::default(), None, db.members().await?).await
+    read(db, &mut DecodedHosts::default(), db.members().await?).await
 }
 
 /// Returns the `attached` nodes, and all other nodes that have entries in the tables. Each comes with its record and
@@ -82,20 +79,16 @@ fn with_entries(
     all
 }
 
-/// Works like [`lives`]. If `own` is given, it replaces the published record of this host.
+/// Works like [`lives`], with a cache of the records.
 pub(super) async fn read(
     db: &Node,
-    decoded: &Mutex<DecodedHosts>,
-    own: Option<Arc<HostRecord>>,
+    decoded: &mut DecodedHosts,
     members: Vec<MemberStatus>,
 ) -> Result<Lives, Closed> {
     // Only attached nodes count as hosts, because a node that is not attached has no definitions and no addresses.
     let attached = db.attached_nodes(&cluster()).await?;
-    let mut all = with_entries(db, &mut decoded.lock(), attached);
-    if own.is_some() {
-        all.entry(db.id().clone()).or_default().record = own;
-    }
-    let mut keys: BTreeSet<NodeTag> = decoded.lock().keys(db).keys().copied().collect();
+    let mut all = with_entries(db, decoded, attached);
+    let mut keys: BTreeSet<NodeTag> = decoded.keys(db).keys().copied().collect();
     let mut ended = BTreeMap::new();
     let ends = table(db, ENDS);
     let revoked = Revocations::read(db);
@@ -213,21 +206,13 @@ pub(super) fn forwarding(db: &Node, lives: &Lives) -> BTreeMap<NodeId, NetworkId
     found
 }
 
-/// Writes the tables about the life of hosts.
-#[derive(Debug)]
-pub struct LifeWriter {
-    pub(super) node: Node,
-    /// This host has stored that it leaves, so the plan must not restore its membership.
-    pub(super) is_leaving: AtomicBool,
-}
-
-impl LifeWriter {
+impl Membership {
     /// Removes the nodes that have the id `name` and are not up, and frees their addresses. A host whose containers
     /// still answer is removed only if `is_forced` is true. A host without an expiry then stays out until it uses an
     /// invitation.
     pub async fn remove_host(&self, name: &NodeName, is_forced: bool) -> Result<(), RemoveError> {
-        let db = &self.node;
-        let lives = lives(&self.node).await?;
+        let db = &self.0.node;
+        let lives = lives(&self.0.node).await?;
         let named = lives.iter().filter(|(id, _)| id.name() == name);
         let dead: Vec<&NodeId> = named
             .filter(|it| it.1 != Life::Member)
@@ -261,25 +246,27 @@ impl LifeWriter {
     /// Stores that this host leaves permanently. Without this entry, hosts that are down now would later wait for this
     /// host.
     pub async fn end_own_life(&self) -> Result<(), WriteError> {
-        self.is_leaving.store(true, Ordering::Relaxed);
+        self.change(|it| it.own.is_leaving = true).await;
         // The leases would end anyway, but only their tombstones keep other hosts from reusing the addresses soon.
         let leases = self
+            .0
             .node
             .typed_table::<Raw>(&cluster(), &lease_table())
             .unsynced();
-        let own = Vec::from_iter(leases.iter().filter(|it| it.owner == *self.node.id()));
+        let own = Vec::from_iter(leases.iter().filter(|it| it.owner == *self.0.node.id()));
         for lease in own {
             // The departure matters more than a tombstone.
             drop(leases.delete(lease.key.as_str()).await);
         }
-        self.end_host(self.node.id(), End::Removed, SEEN_MAX).await
+        self.end_host(self.0.node.id(), End::Removed, SEEN_MAX)
+            .await
     }
 
     pub(super) async fn make_step(&self, step: Step, lives: &Lives) -> Result<(), WriteError> {
         match step {
             Step::Describe(id, profile, _) => {
                 let value = serde_json::to_vec(&profile).expect("texts and numbers are JSON");
-                let profiles = table(&self.node, PROFILES).unsynced();
+                let profiles = table(&self.0.node, PROFILES).unsynced();
                 profiles.put(&id.tag().to_string(), &value).await.map(drop)
             }
             Step::End(id, end, _) => self.end_host(&id, end, Duration::ZERO).await,
@@ -288,9 +275,9 @@ impl LifeWriter {
                 self.delete_entry(ENDS, id.tag()).await
             }
             Step::BeginOutage(id, epoch, waited) => {
-                let since = self.node.unix_time().saturating_sub(waited).as_secs();
+                let since = self.0.node.unix_time().saturating_sub(waited).as_secs();
                 let value = serde_json::to_vec(&Outage { epoch, since }).expect("numbers are JSON");
-                let outages = table(&self.node, OUTAGES).unsynced();
+                let outages = table(&self.0.node, OUTAGES).unsynced();
                 outages.put(&id.tag().to_string(), &value).await.map(drop)
             }
             Step::EndOutage(id) => self.delete_entry(OUTAGES, id.tag()).await,
@@ -298,7 +285,7 @@ impl LifeWriter {
                 // The call removes all failed nodes with this name, so it is skipped if one of them still counts as
                 // down. An error means that the node has just returned.
                 if lives.down().all(|(other, _)| other.name() != id.name()) {
-                    drop(self.node.remove_failed(id.name(), true).await);
+                    drop(self.0.node.remove_failed(id.name(), true).await);
                 }
                 Ok(())
             }
@@ -314,8 +301,8 @@ impl LifeWriter {
     /// other hosts have seen the entry.
     async fn end_host(&self, id: &NodeId, end: End, wait: Duration) -> Result<(), WriteError> {
         let value = serde_json::to_vec(&end).expect("a text and an address are JSON");
-        let ends = table(&self.node, ENDS);
-        let keep = self.node.protocol().stored_reap_interval;
+        let ends = table(&self.0.node, ENDS);
+        let keep = self.0.node.protocol().stored_reap_interval;
         let written = ends.put_for(&id.tag().to_string(), &value, keep).await?;
         info!(node = %id, ?end, "host is no longer a member");
         if !wait.is_zero() {
@@ -326,15 +313,15 @@ impl LifeWriter {
     }
 
     async fn sweep(&self, id: &NodeId) -> Result<(), WriteError> {
-        end_leases_of(&self.node, |owner| owner == id).await?;
-        claims::delete_of(&self.node, id).await?;
+        end_leases_of(&self.0.node, |owner| owner == id).await?;
+        claims::delete_of(&self.0.node, id).await?;
         self.delete_entry(KEYS, id.tag()).await?;
         self.delete_entry(OUTAGES, id.tag()).await?;
         self.delete_entry(PROFILES, id.tag()).await
     }
 
     async fn delete_entry(&self, of: &str, tag: NodeTag) -> Result<(), WriteError> {
-        match table(&self.node, of)
+        match table(&self.0.node, of)
             .unsynced()
             .delete(&tag.to_string())
             .await

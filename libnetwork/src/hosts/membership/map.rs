@@ -15,6 +15,8 @@ use networkdb::{NetworkId, NodeId};
 use overlay_sync::relay::paths::Path;
 use tokio::sync::watch;
 
+use super::names::addresses_in;
+use super::own::Own;
 use crate::hosts::life::{Life, Lives};
 use crate::hosts::list::{Hosts, is_up};
 use crate::hosts::peers::{Conflict, Tunnel};
@@ -35,7 +37,7 @@ pub struct HostMap {
     pub(super) keys: Option<Arc<Peers>>,
     /// The site of this host. `None` if this host cannot reach hosts with inner addresses.
     pub(super) own_site: Option<OwnSite>,
-    pub(super) troubles: Arc<Troubles>,
+    pub(super) own: Arc<Own>,
 }
 
 /// The tunnels that do not work, by the tunnel address of the other host. That host need not be a member.
@@ -240,7 +242,19 @@ impl HostMap {
 
     #[must_use]
     pub fn troubles(&self) -> &Troubles {
-        &self.troubles
+        &self.own.troubles
+    }
+
+    /// Returns true until join requests have shown whether this host keeps its address.
+    #[must_use]
+    pub fn is_choosing_address(&self) -> bool {
+        self.own.is_choosing_address
+    }
+
+    /// Returns the last addresses of the seeds of this host, and of the other members that it was given.
+    #[must_use]
+    pub fn given_addresses(&self) -> Vec<SocketAddr> {
+        addresses_in(&self.own.names, &self.own.given)
     }
 
     /// Returns the nodes, sorted by id.

@@ -5,14 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use networkdb::internal::Node;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::timeout;
+
+use super::Membership;
 
 /// Longest wait for the first lookup of a name.
 const LOOKUP_WAIT: Duration = Duration::from_secs(1);
@@ -32,42 +30,16 @@ pub(super) fn is_name(member: &str) -> bool {
         && member.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
 }
 
-/// Resolves the names of members, and keeps their last addresses.
-#[derive(Debug)]
-pub struct Resolver {
-    node: Node,
-    /// Wakes the task after a change of the addresses.
-    wake: Arc<Notify>,
-    pub(super) names: Mutex<Names>,
-    /// The seeds and contacts of this host.
-    pub(super) given: Mutex<Vec<String>>,
-}
-
-impl Resolver {
-    pub(super) fn new(node: &Node, wake: &Arc<Notify>) -> Self {
-        Self {
-            node: node.clone(),
-            wake: Arc::clone(wake),
-            names: Mutex::default(),
-            given: Mutex::default(),
-        }
-    }
-
+impl Membership {
     /// Returns the last addresses of `members`, each given as `HOST[:PORT]`. A name that never resolved has no
     /// addresses.
     pub async fn addresses_of(&self, members: &[String]) -> Vec<Vec<SocketAddr>> {
         join_all(members.iter().map(|it| self.last_addresses(it))).await
     }
 
-    /// Returns the last addresses of the seeds of this host, and of the other members that it was given.
-    #[must_use]
-    pub fn given_addresses(&self) -> Vec<SocketAddr> {
-        addresses_in(&self.names.lock(), &self.given.lock())
-    }
-
     /// Returns the addresses of each seed other than this host. A seed that does not resolve has none.
     pub(super) async fn other_seeds(&self) -> Vec<Vec<SocketAddr>> {
-        let node = &self.node;
+        let node = &self.0.node;
         let bound = node.gossip_addr();
         // Loopback addresses count as this host too, because a host's own name often resolves to a loopback address.
         let is_own = |addr: &SocketAddr| {
@@ -92,7 +64,7 @@ impl Resolver {
     /// Looks up `members` concurrently. Only the first lookup of a name has a timeout.
     pub(super) async fn look_up_all(&self, members: &[String]) {
         let lookups = members.iter().map(async |member| {
-            let is_known = self.names.lock().contains_key(member);
+            let is_known = self.map().own.names.contains_key(member);
             match is_known {
                 true => self.look_up(member).await,
                 false => drop(self.last_addresses(member).await),
@@ -102,26 +74,20 @@ impl Resolver {
     }
 
     async fn last_addresses(&self, member: &str) -> Vec<SocketAddr> {
-        if let Some(known) = self.names.lock().get(member) {
+        if let Some(known) = self.map().own.names.get(member) {
             return known.clone();
         }
-        timeout(LOOKUP_WAIT, self.look_up(member))
-            .await
-            .unwrap_or_default();
-        self.wake.notify_one();
-        self.names
-            .lock()
-            .entry(member.to_owned())
-            .or_default()
-            .clone()
+        drop(timeout(LOOKUP_WAIT, self.look_up(member)).await);
+        let name = member.to_owned();
+        let map = self.change(|it| _ = it.own.names.entry(name).or_default());
+        map.await.own.names.get(member).cloned().unwrap_or_default()
     }
 
     async fn look_up(&self, member: &str) {
         // An error is ignored here, because the node already logs the seeds that do not resolve.
-        if let Ok(found) = self.node.resolve_member(member).await
-            && self.names.lock().insert(member.to_owned(), found.clone()) != Some(found)
-        {
-            self.wake.notify_one();
+        if let Ok(found) = self.0.node.resolve_member(member).await {
+            let name = member.to_owned();
+            self.note(|it| _ = it.own.names.insert(name, found));
         }
     }
 }

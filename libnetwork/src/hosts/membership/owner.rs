@@ -1,4 +1,4 @@
-//! Makes the [`HostMap`] from the nodes, the tables and the observations of the data path. Nothing else writes it.
+//! The state of the membership task. It makes the [`HostMap`] from the nodes, the tables and the observations.
 //!
 //! The tables are read only after a table or the state of a node has changed. Each record is decoded and verified once.
 
@@ -7,18 +7,29 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::internal::engine::{Digest, MemberState, MemberStatus};
+use networkdb::internal::engine::{Barred, Digest, MemberState, MemberStatus};
+use networkdb::internal::identity::ExchangeKey;
 use networkdb::internal::{Epoch, Node, NodeTag};
 use networkdb::{Closed, Keyring, NodeId};
+use tokio::sync::watch;
+use tracing::warn;
 
+use super::bootstrap::Knowledge;
+use super::decoded::DecodedHosts;
+use super::introductions::Introductions;
 use super::keys::{Attestations, KEYS, Revocations};
 use super::life::{self, ENDS, OUTAGES, PROFILES};
-use super::map::{HostEntry, HostMap, Peers, Troubles};
-use super::{Membership, PERIOD, records};
+use super::map::{HostEntry, HostMap, Peers};
+use super::own::Own;
+use super::{PERIOD, records};
+use crate::hosts::encryption_default::keep_plain;
 use crate::hosts::life::{Life, Lives};
-use crate::hosts::peers::{self, Candidate, Selection};
+use crate::hosts::peers::{self, Candidate, Selection, Tunnel};
 use crate::hosts::sites::{self, Neighbour, OwnSite};
 use crate::model::tables::{SECURITY, cluster, lease_table, table_name};
+
+/// Label with which the WireGuard key is derived from the node's key.
+const WIREGUARD: &str = "wireguard";
 
 /// The precision of the measurements in a map.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -30,9 +41,20 @@ pub(super) enum Precision {
     Smoothed,
 }
 
-/// The state between two maps.
-#[derive(Debug, Default)]
+/// All that this host keeps about the hosts.
+#[derive(Debug)]
 pub(super) struct Owner {
+    pub(super) node: Node,
+    /// The published map gets a copy of it with [`Self::publish_own`].
+    pub(super) own: Own,
+    pub(super) introductions: Introductions,
+    pub(super) wireguard_key: ExchangeKey,
+    /// The nodes that the database bars.
+    pub(super) barred: Barred,
+    /// A message has changed an input of the plan since the last plan.
+    pub(super) is_plan_due: bool,
+    published: watch::Sender<Arc<HostMap>>,
+    decoded: DecodedHosts,
     /// The inputs from which `stored` was computed.
     sources: Option<Sources>,
     leases: Option<Digest>,
@@ -73,44 +95,104 @@ struct KnownNode {
     address: Option<IpAddr>,
 }
 
-impl Membership {
-    /// Publishes the map if it has changed, and returns it.
+impl Owner {
+    /// Continues from the stored record of this host, and makes the first map.
+    pub(super) async fn open(node: &Node) -> Result<(Self, watch::Receiver<Arc<HostMap>>), Closed> {
+        let mut decoded = DecodedHosts::default();
+        let stored = decoded.each_record(node).find(|it| it.0 == node.id());
+        let stored = stored.map(|it| Arc::clone(it.1));
+        if let Some(stored) = &stored
+            && let Err(error) = keep_plain(node, stored).await
+        {
+            warn!(%error, "new networks are encrypted from now on, because the setting cannot be stored");
+        }
+        let own = Own {
+            version: records::LIBRARY_VERSION.to_owned(),
+            expiry: Some(node.protocol().node_reap_interval),
+            known: Knowledge::resume(stored.as_deref()),
+            ..Own::default()
+        };
+        let me = node.id();
+        let (published, receiver) = watch::channel(Arc::new(HostMap {
+            me: me.clone(),
+            entries: BTreeMap::new(),
+            lives: Arc::new(Lives::new(me.clone(), BTreeMap::new(), BTreeSet::new())),
+            keys: None,
+            own_site: None,
+            own: Arc::new(own.clone()),
+        }));
+        let mut owner = Self {
+            node: node.clone(),
+            own,
+            introductions: Introductions::default(),
+            wireguard_key: node.key().exchange_key(WIREGUARD),
+            barred: Barred::default(),
+            is_plan_due: false,
+            published,
+            decoded,
+            sources: None,
+            leases: None,
+            stored: BTreeMap::new(),
+            attestations: Attestations::default(),
+            selection: Selection::default(),
+            forwarding: BTreeSet::new(),
+            searched_at: Duration::ZERO,
+        };
+        owner.bar_removed(Duration::ZERO);
+        let uptime = node.status().await?.uptime;
+        owner.update_map(Precision::Exact, uptime).await?;
+        Ok((owner, receiver))
+    }
+
+    pub(super) fn map(&self) -> Arc<HostMap> {
+        Arc::clone(&self.published.borrow())
+    }
+
+    /// Publishes the part about this host. Returns true if it has changed.
+    pub(super) fn publish_own(&self) -> bool {
+        self.published.send_if_modified(|map| {
+            let is_new = *map.own != self.own;
+            if is_new {
+                Arc::make_mut(map).own = Arc::new(self.own.clone());
+            }
+            is_new
+        })
+    }
+
+    /// Publishes the hosts if they have changed, and returns the map.
     pub(super) async fn update_map(
-        &self,
+        &mut self,
         precision: Precision,
         uptime: Duration,
     ) -> Result<Arc<HostMap>, Closed> {
-        let db = &self.0.node;
-        let mut owner = self.0.owner.lock().await;
+        let db = &self.node.clone();
         let members = db.members().await?;
         let before = self.map();
-        let sources = Sources::read(self, &members, uptime);
+        let sources = self.read_sources(&members, uptime);
         let leases = db.table_digest(&cluster(), &lease_table());
         // A change of the leases matters only if it changes the set of failed hosts that have leases.
         let has_other_leases =
-            owner.leases != leases && life::failed_owners(db.store()) != before.lives.with_leases();
-        let is_new = has_other_leases || owner.sources.as_ref() != Some(&sources);
-        owner.leases = leases;
+            self.leases != leases && life::failed_owners(db.store()) != before.lives.with_leases();
+        let is_new = has_other_leases || self.sources.as_ref() != Some(&sources);
+        self.leases = leases;
         let mut lives = Arc::clone(&before.lives);
         let mut keys = before.keys.clone();
         if is_new {
-            lives = Arc::new(life::read(db, &self.0.decoded, None, members.clone()).await?);
-            keys = owner
-                .read_tables(self, &sources, &lives, &members)
+            lives = Arc::new(life::read(db, &mut self.decoded, members.clone()).await?);
+            keys = self
+                .read_tables(&sources, &lives, &members)
                 .map(Arc::new)
                 .or(keys);
-            owner.sources = Some(sources);
+            self.sources = Some(sources);
         }
-        if is_new || precision == Precision::Exact || uptime >= owner.searched_at + PERIOD / 2 {
-            owner.forwarding = life::forwarding(db, &lives).into_keys().collect();
-            owner.searched_at = uptime;
+        if is_new || precision == Precision::Exact || uptime >= self.searched_at + PERIOD / 2 {
+            self.forwarding = life::forwarding(db, &lives).into_keys().collect();
+            self.searched_at = uptime;
         }
-        let own_site = keys
-            .as_ref()
-            .and_then(|it| owner.own_site(self, it, &before));
+        let own_site = keys.as_ref().and_then(|it| self.own_site(it, &before));
         let members = lives.members(members);
-        let entries = owner
-            .entries(self, &members, own_site.as_ref())
+        let entries = self
+            .entries(&members, own_site.as_ref())
             .map(|(tag, new)| (tag, shared(new, before.entries.get(&tag), precision)))
             .collect();
         let map = HostMap {
@@ -119,31 +201,25 @@ impl Membership {
             lives,
             keys,
             own_site,
-            troubles: Arc::clone(&before.troubles),
+            own: Arc::clone(&before.own),
         };
         if map.is_same(&before) {
             return Ok(before);
         }
         let map = Arc::new(map);
-        self.0.map.send_replace(Arc::clone(&map));
+        self.published.send_replace(Arc::clone(&map));
         Ok(map)
     }
 
-    /// Publishes the tunnels that do not work.
-    pub(super) async fn set_troubles(&self, troubles: Troubles) {
-        let _owner = self.0.owner.lock().await;
-        if *self.map().troubles != troubles {
-            let troubles = Arc::new(troubles);
-            self.0
-                .map
-                .send_modify(|it| Arc::make_mut(it).troubles = troubles);
-        }
+    pub(super) fn own_tunnel(&self) -> Option<Tunnel> {
+        Some(Tunnel {
+            endpoint: self.own.tunnels.as_ref()?.endpoint,
+            key: self.wireguard_key.public(),
+        })
     }
-}
 
-impl Sources {
-    fn read(membership: &Membership, members: &[MemberStatus], uptime: Duration) -> Self {
-        let db = &membership.0.node;
+    fn read_sources(&mut self, members: &[MemberStatus], uptime: Duration) -> Sources {
+        let db = &self.node;
         let cluster = cluster();
         let [keys, security, profiles, ends, outages] =
             [KEYS, SECURITY, PROFILES, ENDS, OUTAGES].map(table_name);
@@ -158,29 +234,22 @@ impl Sources {
             epoch: it.epoch,
             address: it.addr.map(|it| it.ip()),
         });
-        Self {
+        Sources {
             tables: [keys, security, profiles, ends, outages, records::table()]
                 .map(|it| db.table_digest(&cluster, &it)),
             nodes: nodes.collect(),
             attached: db.peer_count(&cluster),
-            introduced: membership.0.introductions.current(uptime),
+            introduced: self.introductions.current(db, uptime),
             keyring: db.keyring().borrow().clone(),
-            has_tunnels: membership.0.tunnels.get().is_some(),
+            has_tunnels: self.own.tunnels.is_some(),
         }
     }
-}
 
-impl Owner {
     /// Returns the site of this host. Returns `None` if this host cannot have a site.
-    fn own_site(
-        &self,
-        membership: &Membership,
-        peers: &Peers,
-        before: &HostMap,
-    ) -> Option<OwnSite> {
-        let me = membership.0.node.id().tag();
-        let wanted = membership.wanted_site()?;
-        membership.0.node.keyring().borrow().as_ref()?;
+    fn own_site(&self, peers: &Peers, before: &HostMap) -> Option<OwnSite> {
+        let me = self.node.id().tag();
+        let wanted = self.own.site.clone()?;
+        self.node.keyring().borrow().as_ref()?;
         // Continue from the site in the last run's record. That site has the site number, and the endpoints at which
         // other hosts wait for this host after a reboot.
         let mut site = match before
@@ -190,11 +259,11 @@ impl Owner {
             Some(last) => wanted.continuing(last),
             None => wanted,
         };
-        if let Some(is_hidden) = membership.0.settings.lock().is_hidden {
+        if let Some(is_hidden) = self.own.is_hidden {
             site.set_hidden(is_hidden);
         }
         site.observed
-            .extend(membership.device()?.observed().borrow().iter());
+            .extend(self.own.device()?.observed().borrow().iter());
         Some(sites::settle(
             me,
             site,
@@ -207,23 +276,23 @@ impl Owner {
     /// host lacks the table of the keys.
     fn read_tables(
         &mut self,
-        membership: &Membership,
         sources: &Sources,
         lives: &Lives,
         members: &[MemberStatus],
     ) -> Option<Peers> {
-        let db = &membership.0.node;
-        let revoked = Revocations::read(&membership.0.node);
+        let db = &self.node.clone();
+        let revoked = Revocations::read(db);
         // Select peers only while this host has the table of the keys. Without it, all peers would seem to have left.
         let peers = db.is_attached(&cluster()).then(|| {
+            let (stored, keyring) = (self.decoded.keys(db), sources.keyring.as_ref());
             self.attestations
-                .read(membership, &sources.introduced, sources.keyring.as_ref());
+                .read(db, stored, &sources.introduced, keyring);
             // Do not exclude a removed host that has sent a join request. That is how a host returns if it was removed
             // while it was cut off.
             let is_introduced = |tag| sources.introduced.iter().any(|it| it.0 == tag);
             let ended = lives.ended().into_iter().filter(|it| !is_introduced(*it));
             let out: BTreeSet<NodeTag> = ended.chain(revoked.tags().map(|it| it.0)).collect();
-            self.select_peers(membership, sources, members, &out)
+            self.select_peers(sources, members, &out)
         });
         let stored = lives.with_tunnels().map(|(tag, life, tunnel)| {
             let has_primary_key = self.attestations.get(tag).map(|it| it.has_primary_key);
@@ -250,12 +319,11 @@ impl Owner {
 
     fn select_peers(
         &mut self,
-        membership: &Membership,
         sources: &Sources,
         members: &[MemberStatus],
         out: &BTreeSet<NodeTag>,
     ) -> Peers {
-        let db: &Node = &membership.0.node;
+        let me = self.node.id().tag();
         let members: BTreeMap<NodeTag, &MemberStatus> =
             members.iter().map(|it| (it.id.tag(), it)).collect();
         let is_up = |tag: NodeTag| {
@@ -272,7 +340,7 @@ impl Owner {
             return Peers::default();
         }
         let has_lagging_keys = valid.clone().any(|(it, _)| it.has_more_keys);
-        if let Some(own) = membership.own_tunnel() {
+        if let Some(own) = self.own_tunnel() {
             let candidates = valid.map(|(attested, time)| Candidate {
                 attested,
                 is_up: is_up(attested.tag),
@@ -282,7 +350,7 @@ impl Owner {
                 is_introduced: sources.introduced.iter().any(|it| it.0 == attested.tag),
                 time,
             });
-            self.selection = peers::select(candidates, (db.id().tag(), own), &self.selection);
+            self.selection = peers::select(candidates, (me, own), &self.selection);
         }
         let neighbours = self.selection.peers.iter().map(|(tag, it)| Neighbour {
             tag: *tag,
@@ -300,13 +368,13 @@ impl Owner {
     /// Adds the nodes and the observations to the stored parts. Returns the entries in the order of their tags.
     fn entries(
         &self,
-        membership: &Membership,
         members: &[MemberStatus],
         own: Option<&OwnSite>,
     ) -> impl Iterator<Item = (NodeTag, HostEntry)> {
-        let me = membership.0.node.id().tag();
-        let broken = membership.0.broken_tunnels.lock().clone();
-        let paths = membership
+        let me = self.node.id().tag();
+        let broken = &self.own.broken_tunnels;
+        let paths = self
+            .own
             .device()
             .map(|it| it.paths().borrow().clone())
             .unwrap_or_default();

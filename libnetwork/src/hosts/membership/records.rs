@@ -1,16 +1,16 @@
 //! Publishes the record of this host, and reads those of the others. The rules are in [`hosts`](crate::hosts::list).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::{Node, node::NodeStatus};
 use networkdb::{Closed, NodeId, Raw, Table, TableName, TableOptions, WriteError};
-use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::decoded::DecodedHosts;
+use super::own::Own;
+use super::owner::Precision;
 use super::{Membership, life};
+use crate::hosts::life::Lives;
 use crate::hosts::list::{Host, HostRecord, Hosts, UnfitHosts};
 use crate::model::tables::cluster;
 
@@ -29,8 +29,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 impl Membership {
     /// Returns the hosts of the cluster.
     pub(crate) async fn hosts(&self) -> Result<Hosts, Closed> {
-        let version = self.0.settings.lock().version.clone();
-        read(&self.0.node, &version, &self.0.decoded).await
+        let map = self.current_map(Precision::Smoothed).await?;
+        with_own(&self.0.node, &map.lives, &map.own.version).await
     }
 
     /// Fails unless all hosts are known to have all capabilities. Waits up to 1.5 s for the records of hosts that are
@@ -56,7 +56,7 @@ impl Membership {
         let mut pauses = 0;
         loop {
             let mut hosts: Vec<Host> = self.hosts().await?.iter().cloned().collect();
-            let Some(own) = self.0.settings.lock().underlay.clone() else {
+            let Some(own) = self.map().own.underlay.clone() else {
                 return Ok(hosts.into_iter().collect());
             };
             let with_record = hosts.iter().filter(|host| host.name.is_some());
@@ -64,9 +64,9 @@ impl Membership {
             // Wait for all live nodes, because a new member attaches to the tables a moment after it has joined.
             let live = self.0.node.cluster_peers().into_iter().map(|peer| peer.id);
             let missing: BTreeSet<NodeId> = live.filter(|id| !with_record.contains(id)).collect();
-            let is_awaited = missing.is_subset(&self.0.awaited.lock());
+            let is_awaited = missing.is_subset(&self.map().own.awaited);
             if is_awaited || has_waited(&self.0.node, pauses).await? {
-                *self.0.awaited.lock() = missing;
+                self.note(|it| it.own.awaited = missing);
                 if let Some(host) = hosts.iter_mut().find(|host| host.id == *me) {
                     host.underlay = Some(own);
                 }
@@ -77,27 +77,9 @@ impl Membership {
         }
     }
 
-    /// Returns the current record of this host if it needs to be published, or `None` if the table already has it.
-    pub(super) fn outdated_record(&self, status: &NodeStatus) -> Option<HostRecord> {
-        let me = self.0.node.id();
-        let settings = self.0.settings.lock();
-        let mut record = HostRecord::new(
-            status.hostname.clone(),
-            settings.version.clone(),
-            status.epoch,
-        );
-        record.underlay.clone_from(&settings.underlay);
-        record.expires_after = settings.expiry.map(|it| it.as_secs());
-        record.bootstrap = Some(self.0.first_sync.known.lock().bootstrap);
-        let stored = records(&self.0.node).get(&key(me)).ok().flatten();
-        stored
-            .is_none_or(|it| it.value != encode(&record) || it.owner != *me)
-            .then_some(record)
-    }
-
     /// Writes the record of this host, unless the table has it.
     pub(crate) async fn publish_host(&self, status: &NodeStatus) -> Result<(), WriteError> {
-        let Some(record) = self.outdated_record(status) else {
+        let Some(record) = outdated_record(&self.0.node, &self.map().own, status) else {
             return Ok(());
         };
         records(&self.0.node)
@@ -120,9 +102,21 @@ impl Membership {
     }
 }
 
+/// Returns the current record of this host if it needs to be published, or `None` if the table already has it.
+pub(super) fn outdated_record(db: &Node, own: &Own, status: &NodeStatus) -> Option<HostRecord> {
+    let mut record = HostRecord::new(status.hostname.clone(), own.version.clone(), status.epoch);
+    record.underlay.clone_from(&own.underlay);
+    record.expires_after = own.expiry.map(|it| it.as_secs());
+    record.bootstrap = Some(own.known.bootstrap);
+    let stored = records(db).get(&key(db.id())).ok().flatten();
+    stored
+        .is_none_or(|it| it.value != encode(&record) || it.owner != *db.id())
+        .then_some(record)
+}
+
 /// Returns the hosts that a node knows.
 pub(crate) async fn hosts(db: &Node) -> Result<Hosts, Closed> {
-    read(db, LIBRARY_VERSION, &Mutex::default()).await
+    with_own(db, &life::lives(db).await?, LIBRARY_VERSION).await
 }
 
 /// Returns true if `pauses` is long enough for the most distant host to have published its record.
@@ -142,22 +136,23 @@ pub(crate) fn table() -> TableName {
 }
 
 /// Returns the hosts. This host is listed with `version` until it has published its record.
-async fn read(db: &Node, version: &str, decoded: &Mutex<DecodedHosts>) -> Result<Hosts, Closed> {
-    let members = db.members().await?;
-    let mut own = None;
-    let is_published = |me| {
-        decoded
-            .lock()
-            .each_record(db)
-            .any(|(id, it)| id == db.id() && !it.is_stale(me))
-    };
-    if let Some(me) = members.iter().find(|it| it.id == *db.id())
-        && !is_published(me)
+async fn with_own(db: &Node, lives: &Lives, version: &str) -> Result<Hosts, Closed> {
+    let hosts = lives.hosts();
+    if hosts
+        .iter()
+        .any(|it| it.id == *db.id() && it.name.is_some())
     {
-        let record = HostRecord::new(db.status().await?.hostname, version.to_owned(), me.epoch);
-        own = Some(Arc::new(record));
+        return Ok(hosts);
     }
-    Ok(life::read(db, decoded, own, members).await?.hosts())
+    let status = db.status().await?;
+    let record = HostRecord::new(status.hostname, version.to_owned(), status.epoch);
+    let own = Host {
+        address: Some(db.advertised_addr().ip()),
+        is_up: true,
+        ..Host::new(db.id().clone(), None, Some(record))
+    };
+    let others = hosts.iter().filter(|it| it.id != *db.id()).cloned();
+    Ok(others.chain([own]).collect())
 }
 
 /// Deletes the record of a host.

@@ -11,11 +11,12 @@
 
 use std::time::Duration;
 
+use networkdb::internal::Node;
 use networkdb::internal::engine::Barred;
 
 use super::Membership;
 use super::keys::Revocations;
-use super::map::HostMap;
+use super::owner::Owner;
 
 /// The answer to the join request of a revoked host. Hosts of the last release send the same text.
 pub(super) const REMOVED: &str = "it was removed from the cluster for good";
@@ -36,6 +37,11 @@ pub(super) enum Reception {
 }
 
 impl Reception {
+    /// Returns true if this host knows that a person has removed it, and that an invitation would let it return.
+    pub(super) fn awaits_invitation(self, db: &Node) -> bool {
+        matches!(self, Self::Refused(_)) || Revocations::read(db).may_return(db.id().tag())
+    }
+
     /// Returns the state at the round at `uptime`. `is_revoked` is true if this host has its own revocation. `live`
     /// is the number of live hosts, or `None` if this host misses no other.
     fn at(self, uptime: Duration, is_revoked: bool, live: Option<usize>) -> Self {
@@ -54,9 +60,7 @@ impl Membership {
     /// Returns true if this host knows that a person has removed it, and that an invitation would let it return.
     #[must_use]
     pub fn awaits_invitation(&self) -> bool {
-        let db = &self.0.node;
-        let is_refused = matches!(*self.0.reception.lock(), Reception::Refused(_));
-        is_refused || Revocations::read(db).may_return(db.id().tag())
+        self.map().own.reception.awaits_invitation(&self.0.node)
     }
 
     /// Returns true if this host awaits an invitation, and no member gossips with it.
@@ -65,29 +69,31 @@ impl Membership {
         self.awaits_invitation() && self.map().is_alone()
     }
 
-    /// Bars the nodes that must not become members.
-    pub(super) fn bar_removed(&self, map: &HostMap, uptime: Duration) {
-        let db = &self.0.node;
-        let revoked = Revocations::read(db);
-        let is_revoked = revoked.may_return(db.id().tag());
-        let mut reception = self.0.reception.lock();
-        let live = (map.is_alone() || map.has_down_hosts()).then(|| db.member_count());
-        *reception = reception.at(uptime, is_revoked, live);
-        let barred = match is_revoked && !matches!(*reception, Reception::Accepted(_)) {
-            true => Barred::All,
-            false => Barred::Nodes(revoked.returnable().collect()),
-        };
-        if std::mem::replace(&mut *self.0.barred.lock(), barred.clone()) != barred {
-            db.set_barred(barred);
-        }
-    }
-
     /// Stores whether a member has refused a join request because this host was removed.
     pub(super) fn note_reception(&self, is_refused: bool) {
-        *self.0.reception.lock() = match is_refused {
+        let reception = match is_refused {
             true => Reception::Refused(self.0.node.member_count()),
             false => Reception::Accepted(None),
         };
+        self.note(move |it| it.own.reception = reception);
+    }
+}
+
+impl Owner {
+    /// Bars the nodes that must not become members.
+    pub(super) fn bar_removed(&mut self, uptime: Duration) {
+        let (db, map) = (&self.node, self.map());
+        let revoked = Revocations::read(db);
+        let is_revoked = revoked.may_return(db.id().tag());
+        let live = (map.is_alone() || map.has_down_hosts()).then(|| db.member_count());
+        self.own.reception = self.own.reception.at(uptime, is_revoked, live);
+        let barred = match is_revoked && !matches!(self.own.reception, Reception::Accepted(_)) {
+            true => Barred::All,
+            false => Barred::Nodes(revoked.returnable().collect()),
+        };
+        if std::mem::replace(&mut self.barred, barred.clone()) != barred {
+            db.set_barred(barred);
+        }
     }
 }
 

@@ -1,14 +1,15 @@
-//! The membership task. After each change it updates the map, makes a [plan](super::plan), and starts the steps that
-//! are due.
+//! The membership task. It serves the messages of the handles. While this host has a [`Role`], it also updates the map
+//! after each change, makes a [plan](super::plan), and starts the steps that are due.
 
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use base::tasks::now;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -16,16 +17,16 @@ use networkdb::internal::node::NodeStatus;
 use networkdb::{Closed, Mirror, Raw, WriteError};
 use overlay_sync::kernel::wireguard::WireGuardError;
 use overlay_sync::pace::{is_large, merge_time, until_beat};
-use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{sleep, sleep_until};
 use tracing::debug;
 
 use super::address::AddressHandle;
 use super::join::{self, NoAnswer};
-use super::keys::{KEYS, OwnKey};
+use super::keys::{KEYS, Signed};
 use super::life::{ENDS, OUTAGES, PROFILES};
 use super::map::HostMap;
-use super::owner::Precision;
+use super::owner::{Owner, Precision};
 use super::plan::{
     DeviceFacts, Facts, Joining, KeyState, Outcome, Plan, Planner, Standing, Step, add_callers,
     gossip_mtu, nat, plan_device,
@@ -52,13 +53,42 @@ const REST_MAX: Duration = Duration::from_secs(10);
 /// The key of a step, and its result.
 type Ended = (String, Result<Option<Outcome>, WriteError>);
 
-/// State of the task.
-pub(super) struct Task {
+type Inbox = mpsc::UnboundedReceiver<Message>;
+
+/// A request to the task.
+pub(super) struct Message {
+    pub(super) input: Input,
+    /// Gets a value once the map shows the result.
+    pub(super) done: oneshot::Sender<()>,
+}
+
+pub(super) enum Input {
+    Change(Box<dyn FnOnce(&mut Owner) + Send>),
+    /// Brings the map up to date.
+    Refresh(Precision),
+    /// Begins to act. It is ignored while this host acts already.
+    Act(Box<Role>),
+}
+
+/// What a host needs in order to act.
+pub(super) struct Role {
+    /// The handle for the steps.
+    pub(super) membership: Membership,
+    pub(super) address: Option<AddressHandle>,
+    /// The role ends when the sender is dropped.
+    pub(super) stop: oneshot::Receiver<()>,
+}
+
+/// State of the task while this host acts.
+struct Task<'a> {
+    owner: &'a mut Owner,
     membership: Membership,
+    stop: oneshot::Receiver<()>,
     /// The handle for this host's address. `None` unless this process is an agent. Other programs publish no key, and
     /// never change their address.
     address: Option<Arc<AddressHandle>>,
-    key: OwnKey,
+    /// The statement and the gossip keys of the last attestation.
+    signed: Option<Signed>,
     planner: Planner,
     schedule: Schedule<Step>,
     running: FuturesUnordered<BoxFuture<'static, Ended>>,
@@ -102,20 +132,48 @@ impl<T: Send + Sync> Changes for watch::Receiver<T> {
     }
 }
 
-impl Task {
-    pub(super) fn new(membership: &Membership, mut address: Option<AddressHandle>) -> Self {
-        // A host that has never met its cluster counts as new, because no member depends on its address yet.
-        if let Some(address) = address
-            .as_mut()
-            .filter(|it| !it.is_upgraded && !it.seeds.is_empty())
-        {
-            address.is_new |= membership.0.first_sync.is_new();
+/// Runs until the last handle is dropped, or until the node stops.
+pub(super) async fn run(mut owner: Owner, mut inbox: Inbox) -> Result<(), Closed> {
+    while let Some(Message { input, done }) = inbox.recv().await {
+        if let Input::Act(role) = input {
+            let task = Task::new(&mut owner, *role);
+            _ = done.send(());
+            task.run(&mut inbox).await?;
+        } else {
+            serve(&mut owner, Message { input, done }).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn serve(owner: &mut Owner, message: Message) -> Result<(), Closed> {
+    match message.input {
+        Input::Change(change) => {
+            change(owner);
+            owner.is_plan_due |= owner.publish_own();
+        }
+        Input::Refresh(precision) => {
+            let uptime = owner.node.status().await?.uptime;
+            owner.update_map(precision, uptime).await?;
+        }
+        Input::Act(_) => {}
+    }
+    _ = message.done.send(());
+    Ok(())
+}
+
+impl<'a> Task<'a> {
+    fn new(owner: &'a mut Owner, role: Role) -> Self {
+        let mut address = role.address;
+        if let Some(address) = &mut address {
+            // A host that has never met its cluster counts as new, because no member depends on its address yet.
+            let joins = !address.is_upgraded && !address.seeds.is_empty();
+            address.is_new |= joins && owner.own.known.is_new();
+            owner.own.given = [&address.seeds[..], &address.contacts].concat();
         }
         let address = address.map(Arc::new);
-        let has_site = address.as_ref().is_some_and(|it| set_site(membership, it));
-        if let Some(address) = &address {
-            *membership.0.resolver.given.lock() = [&address.seeds[..], &address.contacts].concat();
-        }
+        let has_site = address.as_ref().is_some_and(|it| set_site(owner, it));
+        owner.publish_own();
         let joining = match address.as_ref().filter(|_| has_site) {
             Some(it) => Joining::new(
                 it.inner.is_some(),
@@ -124,9 +182,11 @@ impl Task {
             None => Joining::new(false, false),
         };
         Self {
-            membership: membership.clone(),
+            owner,
+            membership: role.membership,
+            stop: role.stop,
             address,
-            key: OwnKey::default(),
+            signed: None,
             planner: Planner::new(joining),
             schedule: Schedule::default(),
             running: FuturesUnordered::new(),
@@ -137,19 +197,30 @@ impl Task {
         }
     }
 
-    /// Runs until the node stops.
-    pub(super) async fn run(mut self) -> Result<(), Closed> {
+    /// Runs until the role ends.
+    async fn run(mut self, inbox: &mut Inbox) -> Result<(), Closed> {
         let mut signals = self.signals().await?;
         self.networks = self.membership.known_networks();
         loop {
-            let before = Arc::downgrade(&self.membership.map().lives);
+            let before = Arc::downgrade(&self.owner.map().lives);
             let pause = self.round().await?;
-            let has_news = before.as_ptr() != Arc::as_ptr(&self.membership.map().lives);
-            self.wait(&mut signals, pause, has_news).await?;
+            let has_news = before.as_ptr() != Arc::as_ptr(&self.owner.map().lives);
+            if self
+                .wait(&mut signals, inbox, pause, has_news)
+                .await?
+                .is_break()
+            {
+                return Ok(());
+            }
             while let Some(Some(ended)) = self.running.next().now_or_never() {
                 self.finish(ended).await?;
             }
+            // Serve the waiting messages here too, so that a series of rounds does not delay them.
+            for message in Vec::from_iter(std::iter::from_fn(|| inbox.try_recv().ok())) {
+                serve(self.owner, message).await?;
+            }
             // The next round covers all these changes.
+            self.owner.is_plan_due = false;
             signals.members.mark_unchanged();
             for table in &mut signals.tables {
                 table.changed().now_or_never().transpose()?;
@@ -157,74 +228,60 @@ impl Task {
         }
     }
 
-    /// Waits until a round is due. Changes of other hosts are collected for a while first, so that one round handles
-    /// them all. A host that has just started collects them only briefly.
+    /// Serves messages and steps until a round is due, or the role ends.
+    ///
+    /// The task first rests, so that many changes or a lack of CPU time lead to fewer rounds. Changes of other hosts
+    /// are then collected for a while, so that one round handles them all. A host that has just started does not rest,
+    /// and collects them only briefly.
     async fn wait(
         &mut self,
         signals: &mut Signals,
+        inbox: &mut Inbox,
         pause: Duration,
         has_news: bool,
-    ) -> Result<(), Closed> {
-        let shared = self.membership.0.clone();
-        let merge = merge_time(self.membership.map().entries.len());
+    ) -> Result<ControlFlow<()>, Closed> {
+        let merge = merge_time(self.owner.map().entries.len());
         let busy = u32::from(has_news || !self.running.is_empty());
-        let rest = match self.is_starting {
-            true => Duration::ZERO,
-            false => merge * (shared.node.slowdown() - 1 + busy),
+        let (rest, merge) = match self.is_starting {
+            true => (Duration::ZERO, merge / 4),
+            false => (merge * (self.owner.node.slowdown() - 1 + busy), merge),
         };
-        let due = sleep(pause);
-        if !rest.is_zero() {
-            self.rest(signals, rest.min(REST_MAX)).await?;
-        }
-        let is_starting = self.is_starting;
-        let hosts = async {
+        let rested = now() + rest.min(REST_MAX);
+        let mut is_resting = !rest.is_zero();
+        let mut due = pin!(sleep(pause));
+        let mut hosts = pin!(async {
             let tables = select_all(signals.tables.iter_mut().map(|it| Box::pin(it.changed())));
             tokio::select! {
                 biased;
                 changed = signals.members.changed() => changed.map_err(|_| Closed)?,
                 (changed, ..) = tables => changed?,
             }
-            sleep(if is_starting { merge / 4 } else { merge }).await;
+            sleep(merge).await;
             Ok(())
-        };
-        let values = select_all(signals.values.iter_mut().map(|it| it.next()));
-        tokio::select! {
-            biased;
-            Some(ended) = self.running.next() => self.finish(ended).await?,
-            changed = hosts => changed?,
-            changed = signals.networks.changed() => {
-                changed?;
-                self.networks = self.membership.known_networks();
-            }
-            _ = values => {}
-            () = shared.wake.notified() => {}
-            () = due => {}
-        }
-        Ok(())
-    }
-
-    /// Pauses after a round, so that many changes or a lack of CPU time lead to fewer rounds. Running steps continue.
-    async fn rest(&mut self, signals: &mut Signals, time: Duration) -> Result<(), Closed> {
-        let mut end = pin!(sleep(time));
-        let mut is_over = false;
-        while !is_over {
+        });
+        let mut values = select_all(signals.values.iter_mut().map(|it| it.next()));
+        while is_resting || !self.owner.is_plan_due {
             tokio::select! {
                 biased;
+                _ = &mut self.stop => return Ok(ControlFlow::Break(())),
                 Some(ended) = self.running.next() => self.finish(ended).await?,
                 changed = signals.networks.changed() => {
                     changed?;
                     self.networks = self.membership.known_networks();
-                    is_over = true;
+                    break;
                 }
-                () = &mut end => break,
+                () = sleep_until(rested), if is_resting => is_resting = false,
+                changed = &mut hosts, if !is_resting => return changed.map(ControlFlow::Continue),
+                _ = &mut values, if !is_resting => break,
+                () = &mut due, if !is_resting => break,
+                Some(message) = inbox.recv() => serve(self.owner, message).await?,
             }
-            self.membership.0.wake.notify_one();
         }
-        Ok(())
+        Ok(ControlFlow::Continue(()))
     }
 
     async fn signals(&mut self) -> Result<Signals, Closed> {
-        let db = &self.membership.0.node;
+        let db = &self.owner.node;
         let mut tables = Vec::new();
         for name in [KEYS, SECURITY, PROFILES, ENDS, OUTAGES]
             .map(table_name)
@@ -239,7 +296,7 @@ impl Task {
                 .iter()
                 .map(|it| Box::new(it.state.clone()) as _),
         );
-        if let Some(device) = self.membership.device() {
+        if let Some(device) = self.owner.own.device() {
             values.extend([
                 Box::new(device.paths()) as _,
                 Box::new(device.observed()) as _,
@@ -255,45 +312,38 @@ impl Task {
 
     /// Plans, starts the steps that are due, and reports the faults. Returns the time until the next round.
     async fn round(&mut self) -> Result<Duration, Closed> {
-        let membership = self.membership.clone();
-        let db = &membership.0.node;
-        let has_site = self
-            .address
-            .as_ref()
-            .is_some_and(|it| set_site(&membership, it));
+        let db = &self.owner.node.clone();
+        let has_site = (self.address.as_ref()).is_some_and(|it| set_site(self.owner, it));
         let status = db.status().await?;
         self.is_starting = status.uptime <= NEW_TIME;
-        let map = membership
-            .update_map(Precision::Smoothed, status.uptime)
-            .await?;
-        membership.bar_removed(&map, status.uptime);
+        let map = (self.owner.update_map(Precision::Smoothed, status.uptime)).await?;
+        self.owner.bar_removed(status.uptime);
+        self.owner.own.is_ready &= !status.has_left && db.is_attached(&cluster());
         let is_encrypted = || self.networks.iter().any(|it| it.options.encrypted);
-        let encrypts = membership.device().is_some()
-            && (is_encrypted() || membership.expects_encrypted_networks());
+        let encrypts = self.owner.own.tunnels.is_some()
+            && (is_encrypted() || self.membership.expects_encrypted_networks());
         let mut plan = self.plan(&map, &status, has_site, encrypts);
-        membership.0.settings.lock().is_choosing_address =
-            self.planner.joining.is_choosing_address();
-        if plan.is_hidden.is_some()
-            && std::mem::replace(&mut membership.0.settings.lock().is_hidden, plan.is_hidden)
-                != plan.is_hidden
-        {
-            membership.0.wake.notify_one();
-        }
         for (key, step) in self.schedule.update(plan.steps, status.uptime) {
             self.start(key, step, &map, &status);
         }
         self.configure_device(&map, encrypts);
         self.report_faults(plan.faults);
-        if let Some(tunnels) = membership.0.tunnels.get() {
-            let is_removed = membership.awaits_invitation();
-            let callers = (membership.0.introductions).callers(&map, status.uptime, is_removed);
+        let own = &mut self.owner.own;
+        own.is_choosing_address = self.planner.joining.is_choosing_address();
+        if plan.is_hidden.is_some_and(|it| own.is_hidden != Some(it)) {
+            (own.is_hidden, self.owner.is_plan_due) = (plan.is_hidden, true);
+        }
+        if let Some(tunnels) = &own.tunnels {
+            let is_removed = own.reception.awaits_invitation(db);
+            let callers = (self.owner.introductions).callers(&map, status.uptime, is_removed);
             add_callers(&map, &callers, &mut plan.troubles);
             let mtu = gossip_mtu(&map, &self.networks, tunnels.endpoint.is_ipv6());
             if self.mtu.replace(mtu) != Some(mtu) {
                 db.fit_path(mtu).await?;
             }
         }
-        membership.set_troubles(plan.troubles).await;
+        own.troubles = plan.troubles;
+        self.owner.publish_own();
         let beat = match self.is_calm(&map, status.uptime) {
             true => PERIOD * CALM_BEATS,
             false => PERIOD.max(merge_time(map.entries.len())),
@@ -312,40 +362,37 @@ impl Task {
             && self.planner.is_idle()
             && self.schedule.is_empty()
             && !map.has_down_hosts()
-            && self.membership.0.introductions.current(uptime).is_empty()
+            && self.owner.introductions.is_empty()
     }
 
     fn plan(&mut self, map: &HostMap, status: &NodeStatus, has_site: bool, encrypts: bool) -> Plan {
-        let membership = &self.membership;
-        let shared = &membership.0;
-        let db = &membership.0.node;
+        let key = match self.address {
+            Some(_) => self.owner.sign(&mut self.signed),
+            None => KeyState::Current,
+        };
+        let Owner { node: db, own, .. } = &*self.owner;
         let address = self.address.as_deref();
         let state = address
             .filter(|_| has_site)
             .map(|it| it.state.borrow().clone());
         let mut networks = self.networks.iter();
         let plain = networks.find(|it| !it.options.encrypted && db.is_attached(&it.id()));
-        let has_tables = shared.first_sync.known.lock().has_tables;
-        let can_expire = shared.settings.lock().expiry.is_some();
+        let has_tables = own.known.has_tables;
         let mut seeds = db.seeds();
-        let names = shared.resolver.names.lock().clone();
         seeds.extend(address.iter().flat_map(|it| &it.seeds).cloned());
         self.planner.plan(&Facts {
             map,
             status,
-            is_ready: membership.is_ready(status),
+            is_ready: own.is_ready,
             has_tables,
-            is_leaving: shared.life.is_leaving.load(Ordering::Relaxed),
-            can_expire,
+            is_leaving: own.is_leaving,
+            can_expire: own.expiry.is_some(),
             is_agent: address.is_some(),
-            is_record_outdated: membership.outdated_record(status).is_some(),
-            key: match address.is_some() {
-                true => self.key.update(membership, map),
-                false => KeyState::Current,
-            },
+            is_record_outdated: records::outdated_record(db, own, status).is_some(),
+            key,
             seeds: &seeds,
             contacts: address.map_or(&[], |it| &it.contacts),
-            names: &names,
+            names: &own.names,
             standing: address
                 .zip(state.as_ref())
                 .map(|(address, state)| Standing {
@@ -363,16 +410,15 @@ impl Task {
     }
 
     fn configure_device(&mut self, map: &Arc<HostMap>, encrypts: bool) {
-        let shared = &self.membership.0;
-        let db = &self.membership.0.node;
-        let Some(tunnels) = shared.tunnels.get().filter(|_| map.keys.is_some()) else {
+        let Owner { node: db, own, .. } = &*self.owner;
+        let Some(tunnels) = own.tunnels.as_ref().filter(|_| map.keys.is_some()) else {
             return;
         };
         if db.keyring().borrow().is_none() {
             return tunnels.device.configure(Err(WireGuardError::NoGossipKey));
         }
         let answered = self.planner.joining.answered();
-        let is_testing = shared.first_sync.is_testing();
+        let is_testing = own.is_testing();
         let is_known = |it: &Configured| {
             it.map.has_peers_of(map)
                 && (it.encrypts, it.is_testing) == (encrypts, is_testing)
@@ -382,7 +428,7 @@ impl Task {
             return;
         }
         let facts = DeviceFacts {
-            key: self.membership.wireguard_key(),
+            key: &self.owner.wireguard_key,
             local: tunnels.endpoint,
             encrypts: encrypts || is_testing,
             answered: &answered,
@@ -405,7 +451,8 @@ impl Task {
 
     fn report_faults(&self, of_paths: Vec<Coded>) {
         let errors = self
-            .membership
+            .owner
+            .own
             .device()
             .into_iter()
             .flat_map(|it| it.errors());
@@ -441,14 +488,14 @@ impl Task {
             address: self.address.clone(),
             map: Arc::clone(map),
             status: status.clone(),
-            key: self.key.clone(),
         };
         self.running
             .push(Box::pin(async move { (key, action.run(step).await) }));
     }
 
     async fn finish(&mut self, (key, result): Ended) -> Result<(), Closed> {
-        let uptime = self.membership.0.node.status().await?.uptime;
+        let uptime = self.owner.node.status().await?.uptime;
+        self.owner.is_plan_due = true;
         let result = result.map(|outcome| outcome.into_iter().for_each(|it| self.planner.note(it)));
         let result =
             result.inspect_err(|error| debug!(step = key, %error, "step failed; trying again"));
@@ -464,7 +511,6 @@ struct Action {
     address: Option<Arc<AddressHandle>>,
     map: Arc<HostMap>,
     status: NodeStatus,
-    key: OwnKey,
 }
 
 impl Action {
@@ -480,13 +526,13 @@ impl Action {
                 return Ok(Some(Outcome::TablesChecked));
             }
             Step::PublishRecord => membership.publish_host(&self.status).await?,
-            Step::PublishKey => self.key.publish(db).await?,
-            Step::Isolate => self.key.isolate(db).await?,
+            Step::PublishKey => membership.publish_key().await?,
+            Step::Isolate => membership.isolate().await?,
             Step::AskSilentHosts => membership.call_silent_hosts().await,
             Step::DeleteRecord(id, ..) => records::delete(db, &id).await?,
-            Step::Life(step) => membership.0.life.make_step(step, self.map.lives()).await?,
+            Step::Life(step) => membership.make_step(step, self.map.lives()).await?,
             Step::Call(address, ..) => db.call(address).await,
-            Step::LookUp(members, _) => membership.0.resolver.look_up_all(&members).await,
+            Step::LookUp(members, _) => membership.look_up_all(&members).await,
             Step::CheckCopy(members) => {
                 return Ok(Some(Outcome::IsCopy(join::is_copy(db, &members).await)));
             }
@@ -513,10 +559,7 @@ impl Action {
             .address
             .as_ref()
             .is_some_and(|it| it.inner.is_none() && it.state.borrow().host.find(own).is_none());
-        match membership
-            .request_to_join(at, self.key.attestation(), is_translated)
-            .await
-        {
+        match membership.request_to_join(at, is_translated).await {
             Ok(answer) => Outcome::Answered(Box::new(answer)),
             Err(NoAnswer { reason, is_refused }) => {
                 debug!(address = %at, reason, "no answer to a join request");
@@ -527,22 +570,21 @@ impl Action {
 }
 
 /// Sets the site that is derived from the address of this host. Returns false if this host cannot have a site.
-fn set_site(membership: &Membership, address: &AddressHandle) -> bool {
-    let shared = &membership.0;
-    let db = &membership.0.node;
+fn set_site(owner: &mut Owner, address: &AddressHandle) -> bool {
+    let db = &owner.node;
     let own = db.advertised_addr();
     // A site requires that the tunnel address equals the gossip address, because inside the tunnels a host has only one
     // address.
-    let is_able = shared
+    let is_able = owner
+        .own
         .tunnels
-        .get()
+        .as_ref()
         .is_some_and(|it| it.endpoint.ip() == own.ip());
     let listens_on_all = db.gossip_addr().ip().is_unspecified();
     let mut site = nat::site(db.id().tag(), own, listens_on_all, address).filter(|_| is_able);
-    let mut settings = shared.settings.lock();
     if let Some(site) = &mut site {
-        site.further.extend(settings.called_at);
+        site.further.extend(owner.own.called_at);
     }
-    settings.site = site;
-    settings.site.is_some()
+    owner.own.site = site;
+    owner.own.site.is_some()
 }

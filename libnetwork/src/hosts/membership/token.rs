@@ -32,7 +32,7 @@ impl Membership {
         let own = self.0.node.advertised_addr();
         // Only a host with a site can have an inner address. If this host has no site, an address in the range of inner
         // addresses is an ordinary address of an interface, and may go into the token.
-        let has_sites = self.wanted_site().is_some();
+        let has_sites = map.own.site.is_some();
         let is_outer = |it: &SocketAddr| !(has_sites && is_inner(it.ip()));
         let mut hosts: Vec<&HostEntry> = map.iter().filter(|it| !it.has_left()).collect();
         hosts.sort_by_key(|it| (!it.is_up(), it.is_hidden(), it.address() != Some(own)));
@@ -47,10 +47,9 @@ impl Membership {
             .filter_map(|it| it.address())
             .take(MEMBERS_MAX)
             .collect();
-        let given = self.0.resolver.given.lock().clone();
         let sites = || hosts.iter().filter_map(|it| it.site.as_deref());
         let mut further: Vec<String> = sites().filter_map(|it| it.named_address()).collect();
-        further.extend(given.into_iter().filter(|it| is_name(it)));
+        further.extend(map.own.given.iter().filter(|it| is_name(it)).cloned());
         if !reachable().any(|it| it.is_up()) {
             members.push(own);
             let lan = map.site().and_then(|it| it.addresses.first());

@@ -300,11 +300,7 @@ impl World {
 
     pub(super) async fn remove(&mut self, place: &str, id: &NodeId) -> Result<(), String> {
         let definitions = self.machines[place].agent.definitions.clone();
-        let removed = definitions
-            .membership
-            .life()
-            .remove_host(id.name(), false)
-            .await;
+        let removed = definitions.membership.remove_host(id.name(), false).await;
         self.note(format_args!("{place}: node rm {id}: {removed:?}"));
         self.changes
             .retain(|it| !matches!(it, Change::Died(dead, ..) if dead.name() == id.name()));

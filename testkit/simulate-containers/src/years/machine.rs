@@ -176,17 +176,19 @@ impl Agent {
         let definitions = Definitions::open(&db).await?;
         let membership = definitions.membership.clone();
         if has_lost_state {
-            membership.first_sync().note_lost_state();
+            membership.note_lost_state().await;
         }
         membership.set_expiry(settings.is_ephemeral.then_some(EPHEMERAL));
         let tunnels = Tunnels {
             device: Arc::clone(&device) as _,
             endpoint,
         };
-        let hosts = membership.start(
-            Some(tunnels),
-            address.handle(settings.relay, settings.seeds.clone()),
-        );
+        let hosts = membership
+            .start(
+                Some(tunnels),
+                address.handle(settings.relay, settings.seeds.clone()),
+            )
+            .await;
         let keys = Keys::new(&definitions, Some(Arc::clone(file) as _));
         let agent = Self {
             monitor: Monitor::start(Sources {

@@ -104,7 +104,7 @@ impl World {
         if has_key_file && place == FIRST {
             // The command is that which has founded the cluster.
             let membership = &self.machines[place].agent.definitions.membership;
-            membership.first_sync().note_prepared();
+            membership.note_prepared().await;
         }
         Ok(())
     }

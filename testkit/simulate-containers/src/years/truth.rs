@@ -207,8 +207,8 @@ impl World {
                 // A host with a new key has tables, but does not know that they are those of its cluster.
                 group.iter().all(|it| {
                     let own = &self.machines[it].agent.definitions;
-                    let is_unsure = own.membership.first_sync().is_new()
-                        || own.membership.first_sync().misses_lost_tables();
+                    let is_unsure =
+                        own.membership.map().is_new() || own.membership.misses_lost_tables();
                     is_unsure || own.network_store.known().find(APP).is_none()
                 })
             }
