@@ -92,12 +92,12 @@ pub async fn call<T: DeserializeOwned>(client: &Client, call: &Call<T>) -> Resul
 #[must_use]
 pub fn describe(client: &Client, error: &anyhow::Error) -> String {
     let text = format!("agent at {}: {error:#}", client.addr());
-    let advice = error.downcast_ref().and_then(ClientError::advice);
+    let error: Option<&ClientError> = error.downcast_ref();
     // On a host without settings, do not advise `up`, which would create a second cluster.
     let is_new = matches!(std::fs::exists(format!("{HOME}/agent.json")), Ok(false));
     let is_named = matches!(client.addr(), diagnostic::ServerAddr::Tcp(..));
-    match advice {
-        Some(advice) if is_new && !is_named && advice.contains("`networkdb up`") => {
+    match error.and_then(ClientError::advice) {
+        Some(_) if is_new && !is_named && error.is_some_and(ClientError::is_absent) => {
             format!(
                 "{NO_CLUSTER}. If an agent should run already, name its address with --agent ({text})"
             )

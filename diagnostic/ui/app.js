@@ -35,7 +35,7 @@ const pollers = {
     networks = await readNetworks(place.network);
     follow();
     await readTables();
-  }),
+  }, 0.5),
   page: new Poller(10_000, readPage),
   entry: new Poller(10_000, readEntry),
 };

@@ -4,7 +4,7 @@
 import { announce } from "./dom.js";
 import { view } from "./patch.js";
 
-/** @typedef {{ situation?: string, host?: string, action?: string, command?: string, sudo_command?: string }} StepJson */
+/** @typedef {{ words: string, command?: string, sudo_command?: string }} StepJson */
 
 const CONFIRMATION_MS = 3000;
 
@@ -14,24 +14,10 @@ const CONFIRMATION_MS = 3000;
  */
 export const remedy = ({ steps = [] }) =>
   view("ol", { class: "steps" }, steps.map((step) => view("li", {},
-    view("span", {}, words(step)),
+    view("span", {}, step.words),
     step.command !== undefined && view("span", { class: "paste" },
       view("code", { class: "command" }, step.sudo_command ?? step.command),
       view("button", { type: "button", "data-copy": true, "aria-label": "Copy the command" }, "Copy")))));
-
-/**
- * Returns all that precedes the command of a step, as `networkdb status` writes it.
- * @param {StepJson} step
- */
-function words({ situation, host, action, command }) {
-  const text = [
-    situation !== undefined && `${situation}${situation === "then" ? " " : ", "}`,
-    host !== undefined && host !== "any host" && `on ${host}${action === undefined ? " " : ", "}`,
-    action,
-    command === undefined ? "." : `${action === undefined ? "" : ", then "}run:`,
-  ].filter(Boolean).join("");
-  return text.charAt(0).toUpperCase() + text.slice(1);
-}
 
 document.addEventListener("click", async ({ target }) => {
   if (!(target instanceof HTMLElement) || target.dataset.copy === undefined) return;

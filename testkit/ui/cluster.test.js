@@ -58,7 +58,7 @@ test("only the findings decide the verdict", async (t) => {
   const { page, mock } = await open(t, cluster);
   await untilShown(page, ".host .pill", "hibernating");
   await untilTexts(page, "#verdict h2", ["All is well"]);
-  cluster.findings.push({ kind: "clock", text: "the clock is late", value: "by 9 s", remedy: "set it", steps: [{ action: "set it" }], nodes: [idOf("host2")] });
+  cluster.findings.push({ kind: "clock", text: "the clock is late", value: "by 9 s", remedy: "set it", steps: [{ words: "Set it." }], nodes: [idOf("host2")] });
   await untilTexts(page, ".problems > li > *", ["clock the clock is late by 9 s Reported by host2", "Set it."]);
   await untilTexts(page, "#verdict h2, #said", ["1 finding", "1 finding"]);
   mock.errors.set("/v1/cluster", 503);
@@ -69,7 +69,7 @@ test("only the findings decide the verdict", async (t) => {
 
 test("an outage shows its time, the last containers and the notes, and a command can be copied", async (t) => {
   const cluster = broken(small());
-  cluster.notes = [{ text: "db runs twice; stop one", summary: "db runs twice", steps: [{ action: "stop one" }], nodes: [idOf("host2")] }];
+  cluster.notes = [{ text: "db runs twice; stop one", summary: "db runs twice", steps: [{ words: "Stop one." }], nodes: [idOf("host2")] }];
   const { page } = await open(t, cluster, { permissions: ["clipboard-read", "clipboard-write"] });
   await untilShown(page, ".host .pill", "down for 5 min");
   await untilShown(page, ".host .note", `Last ran: ${cluster.hosts[2].last_containers[0].name}`);
@@ -203,7 +203,7 @@ test("markup and control characters stay text", async (t) => {
   cluster.networks[0].name = name("network");
   cluster.services = [{ ...cluster.services[0], name: name("service") }];
   Object.assign(cluster.containers[0], { name: name("container"), services: [{ name: name("service"), health: "ready" }], aliases: [name("alias")] });
-  Object.assign(cluster.findings[0], { kind: name("kind"), text: name("text"), value: name("value"), steps: [{ situation: "if", action: name("remedy"), command: name("command") }] });
+  Object.assign(cluster.findings[0], { kind: name("kind"), text: name("text"), value: name("value"), steps: [{ words: name("remedy"), command: name("command") }] });
   const { page } = await open(t, cluster, { width: 390 });
   for (const kind of ["reason", "kind", "text", "value", "remedy", "command"]) await untilShown(page, "main", shown(kind));
   for (const kind of ["host", "network", "service", "container"]) {

@@ -60,8 +60,8 @@ export function broken(cluster) {
     stopped.last_containers = cluster.containers.filter((it) => it.node === stopped.node);
     stopped.down_seconds = state === "down" ? 300 : undefined;
     cluster.containers = cluster.containers.filter((it) => it.node !== stopped.node);
-    const steps = [{ host: stopped.name, command: "networkdb up", sudo_command: "networkdb up" },
-      { situation: "if it was rebuilt", command: "networkdb invite", sudo_command: "sudo networkdb invite" }];
+    const steps = [{ words: `On ${stopped.name} run:`, command: "networkdb up", sudo_command: "networkdb up" },
+      { words: "If it was rebuilt, run:", command: "networkdb invite", sudo_command: "sudo networkdb invite" }];
     const nodes = cluster.hosts.filter((it) => it.state === "up").map((it) => it.node);
     cluster.findings.push({ kind: state, text: `host ${stopped.name} is ${state}`, value: "for 2 min", remedy: "", steps, nodes });
   };
@@ -70,7 +70,7 @@ export function broken(cluster) {
   for (const [from, to] of [[first, peer], [peer, first]]) from.broken_tunnels.push({ to: to.node, network: idOf("app"), state: "unreachable" });
   cluster.findings.push({
     kind: "tunnel", text: `containers on ${first.name} and ${peer.name} do not reach each other`,
-    remedy: "", steps: [{ action: "open UDP port 4789 on both" }], nodes: [first.node, peer.node],
+    remedy: "", steps: [{ words: "Open UDP port 4789 on both." }], nodes: [first.node, peer.node],
   });
   Object.assign(cluster.containers.findLast((it) => it.service === "web"), inWeb("unhealthy"));
   return cluster;

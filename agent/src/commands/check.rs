@@ -4,8 +4,9 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use base::quote::one_line;
+use daemon::api::RemedyStep;
 use daemon::api::check::{CheckRequest, CheckStep, Outcome, PortCheckRequest};
-use daemon::process::sudo::for_reader;
+use daemon::process::sudo::needs_sudo;
 use daemon::process::{print_error, print_line};
 use diagnostic::ClientError;
 
@@ -63,12 +64,17 @@ fn print_step(step: &CheckStep) {
     };
     print(&step.result.to_string(), &step.step.to_string(), &step.text);
     step.host.iter().for_each(|host| print("", "host:", host));
-    match step.remedy.as_deref().map(for_reader).as_deref() {
-        Some(text) if remedy::is_read() => {
-            let (words, command) = remedy::split(text);
-            print("", "remedy:", words);
-            command.iter().for_each(|it| print("", "", it));
-        }
-        text => text.iter().for_each(|text| print("", "remedy:", text)),
+    let Some(last) = step.steps.last() else {
+        return;
+    };
+    let has_sudo = needs_sudo();
+    let line = RemedyStep::in_one_line(&step.steps, has_sudo);
+    // A person gets the last command on a line of its own.
+    let command = last.command_for(has_sudo);
+    if remedy::is_read() && !command.is_empty() {
+        print("", "remedy:", line[..line.len() - command.len()].trim_end());
+        print("", "", command);
+    } else {
+        print("", "remedy:", &line);
     }
 }

@@ -6,6 +6,8 @@ use diagnostic::{Call, Method};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::RemedyStep;
+
 /// A request to check the connectivity from a container to another container or to a service.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -59,6 +61,9 @@ pub struct CheckStep {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub remedy: Option<String>,
+    /// The steps of the remedy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<RemedyStep>,
 }
 
 /// A step in the check of the path from one container to another.
@@ -133,6 +138,7 @@ impl CheckStep {
             text,
             host: None,
             remedy: None,
+            steps: Vec::new(),
         }
     }
 }

@@ -1,8 +1,11 @@
 //! The steps of the remedy of a finding or a note.
 
+use base::quote::one_line;
 use libnetwork::fault::remedy::{Step, in_one_line};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+use crate::process::sudo::command_with_sudo;
 
 /// A step of a remedy. Empty JSON members are omitted.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
@@ -26,13 +29,33 @@ pub struct RemedyStep {
     /// The command in the form for a user with sudo.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub sudo_command: String,
+    /// The situation, the host and the action as a sentence. It ends with a colon if a command follows.
+    pub words: String,
+}
+
+impl From<Step<String>> for RemedyStep {
+    fn from(step: Step<String>) -> Self {
+        let new = Self {
+            sudo_command: command_with_sudo(&step.command),
+            situation: step.situation,
+            action: step.action,
+            command: step.command,
+            ..Self::default()
+        };
+        new.on(step.host)
+    }
 }
 
 impl RemedyStep {
-    /// Returns the text of the step without its command.
-    #[must_use]
-    pub fn words(&self) -> String {
-        self.step(false).words()
+    /// Sets the host, and writes the words.
+    pub(crate) fn on(mut self, host: String) -> Self {
+        self.host = host;
+        self.words = one_line(&self.step(false).words());
+        if let Some(first) = self.words.get_mut(..1) {
+            first.make_ascii_uppercase();
+        }
+        self.words += if self.command.is_empty() { "." } else { ":" };
+        self
     }
 
     /// Writes steps in one line, with the commands for a user with sudo or for root.
@@ -41,15 +64,21 @@ impl RemedyStep {
         in_one_line(&Vec::from_iter(steps.iter().map(|it| it.step(has_sudo))))
     }
 
+    /// Returns the command for a user with sudo, or for root.
+    #[must_use]
+    pub fn command_for(&self, has_sudo: bool) -> &str {
+        match has_sudo {
+            true => &self.sudo_command,
+            false => &self.command,
+        }
+    }
+
     fn step(&self, has_sudo: bool) -> Step<String> {
         Step {
             situation: self.situation.clone(),
             host: self.host.clone(),
             action: self.action.clone(),
-            command: match has_sudo {
-                true => self.sudo_command.clone(),
-                false => self.command.clone(),
-            },
+            command: self.command_for(has_sudo).to_owned(),
             condition: None,
         }
     }

@@ -11,8 +11,8 @@ use libnetwork::fault::shown;
 use libnetwork::model::endpoint::EXPOSED_NAME;
 use overlay_sync::model::record::Protocol;
 
-use super::judge::remedy::by_engine;
-use super::judge::{failed, listed};
+use super::judge::remedy::{Remedy, by_engine, run};
+use super::judge::{STATUS, STATUS_ALL, failed, listed};
 use crate::api::check::{CheckRequest, CheckStep, Outcome, Step};
 use crate::api::cluster::{Cluster, ClusterContainer, ClusterService, ContainerService, HostState};
 use crate::rpc::probe::Side;
@@ -240,7 +240,7 @@ fn sources<'a>(
             .collect();
         if found.is_empty() {
             let name = shown(&host.name);
-            let remedy = "run: networkdb expose NETWORK";
+            let remedy = run("networkdb expose NETWORK").on(&host.name);
             let text = format!(
                 "the programs of host {name} reach no network, because none is exposed there"
             );
@@ -248,7 +248,7 @@ fn sources<'a>(
                 Step::Network,
                 text,
                 Some(&host.name),
-                &format!("on {name} {remedy}"),
+                remedy,
             )));
         }
     }
@@ -383,36 +383,28 @@ fn unknown(cluster: &Cluster, named: &Named, what: &str) -> Unresolved {
         .iter()
         .filter(|it| it.reason.is_some())
         .collect();
-    let mut step = match (silent.first(), near) {
-        (Some(host), _) => {
-            let names = listed(silent.iter().map(|it| shown(&it.name)));
-            let text = format!(
-                "{text}, but the containers of {names} are not known: {}",
-                host.reason.as_deref().unwrap_or_default()
-            );
-            let mut step = failed(
-                Step::Name,
-                text,
-                Some(&host.name),
-                "run: networkdb status --all",
-            );
-            // Containers keep running while their agent does not answer, so the name may exist on that host.
-            if host.state != HostState::Down {
-                step.result = Outcome::Unknown;
-            }
-            step
-        }
-        (None, _) => failed(
-            Step::Name,
-            text,
-            None,
-            "start it in a network of the cluster; to list the running containers, run: networkdb ps",
-        ),
+    let similar = near.map(|(_, name)| format!("a similar name is {}", shown(name)));
+    let remedy = similar.map_or(Remedy::default(), Remedy::from);
+    let Some(host) = silent.first() else {
+        let remedy = remedy
+            .tell("if it does not run, start it in a network of the cluster")
+            .run("to list the running containers", "networkdb ps");
+        return Unresolved::Failed(failed(Step::Name, text, None, remedy));
     };
-    if let Some((_, name)) = near {
-        step.remedy = step
-            .remedy
-            .map(|remedy| format!("a similar name is {}; otherwise {remedy}", shown(name)));
+    let names = listed(silent.iter().map(|it| shown(&it.name)));
+    let text = format!(
+        "{text}, but the containers of {names} are not known: {}",
+        host.reason.as_deref().unwrap_or_default()
+    );
+    let mut step = failed(
+        Step::Name,
+        text,
+        Some(&host.name),
+        remedy.run("", STATUS_ALL),
+    );
+    // Containers keep running while their agent does not answer, so the name may exist on that host.
+    if host.state != HostState::Down {
+        step.result = Outcome::Unknown;
     }
     Unresolved::Failed(step)
 }
@@ -425,8 +417,7 @@ pub(super) fn crashing(cluster: &Cluster, step: Step, container: &ClusterContain
         .map_or("unknown".to_owned(), |it| it.to_string());
     let name = &container.name;
     let text = format!("container {name} on {host} keeps crashing, with exit code {code}");
-    let remedy = format!("on {} run: networkdb status", shown(host));
-    failed(step, text, Some(host), &remedy)
+    failed(step, text, Some(host), run(STATUS).on(host))
 }
 
 /// Returns the failed step for a source and a target that share no network.
@@ -447,21 +438,19 @@ fn apart(cluster: &Cluster, from: &[&ClusterContainer], to: &str, networks: &[&s
         .iter()
         .filter(|it| networks.contains(&it.id.as_str()));
     let remedy = match shared.find(|it| it.free_addresses.is_some()) {
-        Some(network) if is_host(from[0]) => format!(
-            "on {} run: networkdb expose {}",
-            shown(host),
-            one_line(&network.name)
-        ),
+        Some(network) if is_host(from[0]) => {
+            run(&format!("networkdb expose {}", network.name)).on(host)
+        }
         Some(network) => by_engine(
             from[0],
-            &shown(host),
+            host,
             &format!("connect {name} to that network"),
             &format!("network connect {} {name}", one_line(&network.name)),
         ),
-        None => "connect both to a network of the cluster; to list the networks, run: networkdb network ls"
-            .to_owned(),
+        None => Remedy::from("connect both to a network of the cluster")
+            .run("to list the networks", "networkdb network ls"),
     };
-    Unresolved::Failed(failed(Step::Network, text, Some(host), &remedy))
+    Unresolved::Failed(failed(Step::Network, text, Some(host), remedy))
 }
 
 impl<'a> Flow<'a> {

@@ -12,10 +12,12 @@ use std::net::IpAddr;
 
 use base::quote::shell_word;
 use base::quote::{abridged, one_line};
-use libnetwork::fault::{foreign, shown};
+use libnetwork::fault::foreign;
 use overlay_sync::model::record::Protocol;
 
+use self::remedy::{Remedy, run};
 use super::ends::Flow;
+use crate::api::RemedyStep;
 use crate::api::check::{CheckStep, Outcome, Step};
 use crate::api::cluster::{Cluster, ClusterContainer, Health};
 use crate::findings::Located;
@@ -24,6 +26,9 @@ use crate::rpc::probe::{Connected, Frontend, Resolved, Side};
 
 /// Largest number of items that a text lists.
 const LISTED_MAX: usize = 8;
+
+pub(super) const STATUS: &str = "networkdb status";
+pub(super) const STATUS_ALL: &str = "networkdb status --all";
 
 /// The observations of the hosts for one check. An `Err` holds the reason why a host could not make an observation.
 #[derive(Clone, Debug)]
@@ -57,15 +62,16 @@ pub(super) struct Path<'a> {
 type Judged = Result<CheckStep, Box<CheckStep>>;
 
 /// Returns a step that has failed.
-pub(super) fn failed(step: Step, text: String, host: Option<&str>, remedy: &str) -> CheckStep {
+pub(super) fn failed(step: Step, text: String, host: Option<&str>, remedy: Remedy) -> CheckStep {
     let mut failed = CheckStep::new(step, Outcome::Failed, one_line(&text));
     failed.host = host.map(one_line);
-    failed.remedy = Some(one_line(remedy));
+    failed.remedy = Some(RemedyStep::in_one_line(&remedy.0, false));
+    failed.steps = remedy.0;
     failed
 }
 
 /// Returns a step whose result is not known, because a host has not answered.
-fn undecided(step: Step, text: String, host: &str, remedy: &str) -> Box<CheckStep> {
+fn undecided(step: Step, text: String, host: &str, remedy: Remedy) -> Box<CheckStep> {
     let mut undecided = failed(step, text, Some(host), remedy);
     undecided.result = Outcome::Unknown;
     Box::new(undecided)
@@ -152,9 +158,14 @@ impl<'a> Observed<'a> {
         step: Step,
         on: &'a ClusterContainer,
         text: String,
-        remedy: &str,
+        remedy: impl Into<Remedy>,
     ) -> Result<T, Box<CheckStep>> {
-        Err(Box::new(failed(step, text, Some(self.host(on)), remedy)))
+        Err(Box::new(failed(
+            step,
+            text,
+            Some(self.host(on)),
+            remedy.into(),
+        )))
     }
 
     /// Unwraps an observation. If the host of the container `by` could not make the observation, stops the check with
@@ -169,7 +180,7 @@ impl<'a> Observed<'a> {
             let name = &by.name;
             let host = self.host(by);
             let text = format!("{host} has not probed {name}: {reason}");
-            let remedy = "try again; if this lasts, run: networkdb status --all";
+            let remedy = Remedy::from("try again").run("if this lasts", STATUS_ALL);
             undecided(step, text, host, remedy)
         })
     }
@@ -237,9 +248,9 @@ impl<'a> Observed<'a> {
             return skipped(step, "an address was given");
         };
         let expected = self.flow.expected();
-        let host = shown(self.host(from));
+        let host = self.host(from);
         let addresses = |all: &[IpAddr]| listed(all.iter().map(IpAddr::to_string));
-        let status = format!("on {host} run: networkdb status");
+        let status = run(STATUS).on(host);
         let (text, remedy) = match self.made(step, from, resolved)? {
             Resolved::Truncated => {
                 let count = self.paths.len();
@@ -251,7 +262,7 @@ impl<'a> Observed<'a> {
             Resolved::Addresses(found) if expected.iter().any(|it| found.contains(it)) => {
                 if let Some(ip) = self.flow.stranger(found) {
                     let text = format!("{} also resolves {name} to {ip}", from.name);
-                    return Err(self.stranger(step, &text, "no container with that name", &status));
+                    return Err(self.stranger(step, &text, "no container with that name", status));
                 }
                 return ok(step, &format!("{name} is {}", addresses(found)));
             }
@@ -260,8 +271,7 @@ impl<'a> Observed<'a> {
                     "{} does not get the name {name}, because other data had it first",
                     to.name
                 );
-                let remedy = format!("on {} run: networkdb status", shown(self.host(to)));
-                return self.fail(step, to, text, &remedy);
+                return self.fail(step, to, text, run(STATUS).on(self.host(to)));
             }
             // Without a virtual IP, the name resolves to the addresses of the ready containers.
             _ if self.needs_ready(name) && self.flow.ready().is_empty() => {
@@ -272,7 +282,7 @@ impl<'a> Observed<'a> {
                     "{} does not resolve {name}: its host lacks the record",
                     from.name
                 ),
-                "run: networkdb status --all".to_owned(),
+                run(STATUS_ALL),
             ),
             Resolved::Addresses(found) => (
                 format!(
@@ -284,7 +294,8 @@ impl<'a> Observed<'a> {
                 format!(
                     "rename one of them, or use the name {name}.{}",
                     self.network_name()
-                ),
+                )
+                .into(),
             ),
             Resolved::NoServer => (
                 format!("{} has no name server of networkdb", from.name),
@@ -292,12 +303,12 @@ impl<'a> Observed<'a> {
             ),
             Resolved::Failed(error) => (
                 format!("{} does not resolve {name}: {}", from.name, foreign(error)),
-                format!(
-                    "allow DNS on the loopback device of the container; for the name server, {status}"
-                ),
+                Remedy::from("allow DNS on the loopback device of the container")
+                    .run("for the name server", STATUS)
+                    .on(host),
             ),
         };
-        self.fail(step, from, text, &remedy)
+        self.fail(step, from, text, remedy)
     }
 
     /// Returns true if `name` belongs to a service and resolves to its ready containers instead of a virtual IP.
@@ -315,11 +326,7 @@ impl<'a> Observed<'a> {
         };
         let host = self.host(from);
         let ready = self.flow.ready();
-        let repair = format!(
-            "on {} run: ssd --repair {}",
-            shown(host),
-            self.network_name()
-        );
+        let repair = format!("ssd --repair {}", self.network_name());
         let fails_at_port = |targets: &[IpAddr]| {
             let mut failing = self.paths.iter().filter(|it| self.port(it).is_err());
             failing.any(|it| targets.contains(&self.flow.address(it.to)))
@@ -332,21 +339,18 @@ impl<'a> Observed<'a> {
             Frontend::Targets(_) if ready.is_empty() => return self.none_ready(step),
             Frontend::Targets(targets) => targets,
             Frontend::Off => {
-                let remedy = format!(
-                    "on {} run: networkdb config unset load-balancer",
-                    shown(host)
-                );
+                let remedy = run("networkdb config unset load-balancer").on(host);
                 let text = format!("load balancing is turned off on {host}");
-                return self.fail(step, from, text, &remedy);
+                return self.fail(step, from, text, remedy);
             }
             Frontend::Unavailable(reason) => {
                 let found = self.finding(from, |it| it.finding.kind == crate::api::Kind::Balancer);
-                let remedy = found.map_or("run: networkdb status", |it| &it.finding.remedy);
+                let remedy = found.map_or(run(STATUS).on(host), |it| remedy::of_finding(it, host));
                 let text = format!("{host} cannot balance services: {}", foreign(reason));
-                return self.fail(step, from, text, &format!("on {}, {remedy}", shown(host)));
+                return self.fail(step, from, text, remedy);
             }
         };
-        self.compare_targets(vip, targets, &repair)?;
+        self.compare_targets(vip, targets, &run(&repair).on(host))?;
         let is_direct = |it: &Path<'_>| it.connected == Some(Ok(Connected::Yes));
         if let Some(connected) = &self.through_vip
             && *self.made(step, from, connected)? != Connected::Yes
@@ -356,10 +360,9 @@ impl<'a> Observed<'a> {
                 "{} reaches the containers, but not their virtual IP {vip}",
                 from.name
             );
-            let remedy = format!(
-                "allow {vip} in the firewall of the container, if it has one; otherwise {repair}"
-            );
-            return self.fail(step, from, text, &remedy);
+            let remedy = format!("allow {vip} in the firewall of the container, if it has one");
+            let remedy = Remedy::from(remedy).run("otherwise", &repair).on(host);
+            return self.fail(step, from, text, remedy);
         }
         let on = |it: &&'a ClusterContainer| format!("{} on {}", it.name, self.host(it));
         let names = listed(ready.iter().map(on));
@@ -376,7 +379,7 @@ impl<'a> Observed<'a> {
         &self,
         vip: IpAddr,
         targets: &[IpAddr],
-        repair: &str,
+        repair: &Remedy,
     ) -> Result<(), Box<CheckStep>> {
         let step = Step::Balancer;
         let from = self.flow.from;
@@ -390,18 +393,18 @@ impl<'a> Observed<'a> {
                 "the kernel of {host} does not forward {vip} to {}, which is ready",
                 lost.name
             );
-            return self.fail(step, from, text, repair);
+            return self.fail(step, from, text, repair.clone());
         }
         let is_known = |ip: &&IpAddr| self.flow.to.iter().any(|it| it.addresses.contains(ip));
         if let Some(ip) = targets.iter().find(|ip| !is_known(ip)) {
             let text = format!("the kernel of {host} also forwards {vip} to {ip}");
-            return Err(self.stranger(step, &text, "no container of the service", repair));
+            return Err(self.stranger(step, &text, "no container of the service", repair.clone()));
         }
         Ok(())
     }
 
     /// Returns the last step for an address that no target has. `text` ends with that address.
-    fn stranger(&self, step: Step, text: &str, nobody: &str, repair: &str) -> Box<CheckStep> {
+    fn stranger(&self, step: Step, text: &str, nobody: &str, repair: Remedy) -> Box<CheckStep> {
         let Some(silent) = self.cluster.hosts.iter().find(|it| it.reason.is_some()) else {
             let text = format!("{text}, which {nobody} has");
             return Box::new(failed(step, text, Some(self.host(self.flow.from)), repair));
@@ -410,7 +413,7 @@ impl<'a> Observed<'a> {
             "{text}, which may be on {}; that host does not answer",
             silent.name
         );
-        undecided(step, text, &silent.name, "run: networkdb status --all")
+        undecided(step, text, &silent.name, run(STATUS_ALL))
     }
 
     /// Returns the failed step for a service that has no ready container.
@@ -441,66 +444,62 @@ impl<'a> Observed<'a> {
                         "service {name} has no containers on the hosts that answer; {} does not answer",
                         host.name
                     ),
-                    "run: networkdb status --all".to_owned(),
+                    run(STATUS_ALL),
                 ),
                 None => (
                     format!("service {name} has no containers"),
-                    format!(
-                        "start one, for example run: docker run -d --network {network} --label networkdb.service={name} IMAGE"
-                    ),
+                    Remedy::default().run("to start one", &format!("docker run -d --network {network} --label networkdb.service={name} IMAGE")),
                 ),
             };
             return Err(Box::new(failed(
                 step,
                 text,
                 silent.map(|it| it.name.as_str()),
-                &remedy,
+                remedy,
             )));
         };
         let (state, remedy) = self.why_not_ready(path, name);
         let text = format!("no container of service {name} is ready: {state}");
-        self.fail(step, path.to, text, &remedy)
+        self.fail(step, path.to, text, remedy)
     }
 
     /// Returns why a container is not ready in the service `name`, and the remedy.
-    fn why_not_ready(&self, path: &Path<'a>, name: &str) -> (String, String) {
-        let network = self.network_name();
+    fn why_not_ready(&self, path: &Path<'a>, name: &str) -> (String, Remedy) {
+        let inspect = format!(
+            "networkdb service inspect --network {} {name}",
+            self.network_name()
+        );
         let to = &path.to.name;
-        let host = shown(self.host(path.to));
         let health = self.flow.membership(path.to).and_then(|it| it.detail());
         match (health, self.port(path)) {
             (Some(Health::Drained), _) => (
                 format!("{to} is on a drained host"),
-                format!(
-                    "after the maintenance, run: networkdb node resume {}",
-                    shell_word(&path.to.node)
+                Remedy::default().run(
+                    "after the maintenance",
+                    &format!("networkdb node resume {}", shell_word(&path.to.node)),
                 ),
             ),
             (
                 Some(Health::Starting | Health::NotReady | Health::Failing | Health::Paused),
                 Err(cause),
-            ) if cause.result == Outcome::Failed => (cause.text, cause.remedy.unwrap_or_default()),
+            ) if cause.result == Outcome::Failed => (cause.text, Remedy(cause.steps)),
             (Some(Health::NotReady | Health::Failing), _)
                 if let Some(target) = self.closed_target(path) =>
             {
                 (
                     format!("{to} does not listen on {target}, the target of its published port"),
-                    format!(
-                        "correct the server or the target; for the ports, run: networkdb service inspect --network {network} {name}"
-                    ),
+                    Remedy::from("correct the server or the target").run("for the ports", &inspect),
                 )
             }
             (Some(Health::NotReady | Health::Failing), _) => (
                 format!("{to} does not pass the check of the service"),
-                format!(
-                    "correct the server or the check; for the check, run: networkdb service inspect --network {network} {name}"
-                ),
+                Remedy::from("correct the server or the check").run("for the check", &inspect),
             ),
             (health, _) => (
                 format!("{to} is {}", health.unwrap_or(Health::Starting)),
                 remedy::by_engine(
                     path.to,
-                    &host,
+                    self.host(path.to),
                     "wait, or look at its health checks",
                     &format!("inspect --format '{{{{json .State.Health}}}}' {to}"),
                 ),

@@ -13,7 +13,8 @@ use overlay_sync::model::record::Protocol;
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
-use super::judge::{failed, listed};
+use super::judge::remedy::Remedy;
+use super::judge::{STATUS, failed, listed};
 use crate::api::check::{CheckStep, Outcome, Step};
 use crate::api::cluster::Cluster;
 use crate::rpc::probe::Connected;
@@ -143,7 +144,10 @@ async fn follow_container(rpc: &Rpc, target: &Target) -> Vec<CheckStep> {
     let Some(publisher) = all.iter().find(is_reached).or(all.first()) else {
         let text =
             format!("no service publishes {port}, and no running container of host {host} does");
-        let remedy = "to see the published ports, run: networkdb service ls; or on that host: docker ps --all";
+        let remedy = Remedy::default()
+            .run("to see the ports of services", "networkdb service ls")
+            .run("for those of containers", "docker ps --all")
+            .on(host);
         return vec![failed(Step::Published, text, None, remedy)];
     };
     let name = foreign(&publisher.container);
@@ -153,7 +157,12 @@ async fn follow_container(rpc: &Rpc, target: &Target) -> Vec<CheckStep> {
                 .filter_map(|it| Some(it.port.host_ip?.to_string())),
         );
         let text = format!("container {name} publishes {port} only on {addresses}");
-        return vec![failed(Step::Published, text, Some(host), OTHER_ADDRESS)];
+        return vec![failed(
+            Step::Published,
+            text,
+            Some(host),
+            OTHER_ADDRESS.into(),
+        )];
     }
     let text = format!("container {name} on {host} publishes {port}");
     let published = CheckStep::new(Step::Published, Outcome::Ok, one_line(&text));
@@ -162,11 +171,10 @@ async fn follow_container(rpc: &Rpc, target: &Target) -> Vec<CheckStep> {
         Some(None) => accepted(*at),
         Some(Some(failure)) => {
             let inner = publisher.port.port;
-            let remedy = format!(
-                "let the container listen on port {inner} of all its addresses; if it does, {ASK_HOST}"
-            );
+            let remedy = format!("let the container listen on port {inner} of all its addresses");
+            let remedy = Remedy::from(remedy).run("if it does", STATUS).on(host);
             let text = format!("a connection to {at} {failure}");
-            failed(Step::Port, text, Some(host), &remedy)
+            failed(Step::Port, text, Some(host), remedy)
         }
     };
     vec![published, connection]
@@ -210,7 +218,6 @@ fn accepted(at: SocketAddr) -> CheckStep {
 
 const ONLY_TCP: &str = "connections are tested only for TCP";
 const OTHER_ADDRESS: &str = "use such an address, or publish the port on this one too";
-const ASK_HOST: &str = "for the cause, on that host run: networkdb status";
 
 impl Observed {
     /// Appends the steps that pass to `steps`. Returns the first step that does not pass as the error.
@@ -221,13 +228,13 @@ impl Observed {
         let service = &self.service;
         let port = format!("port {}/{}", at.port(), protocol.name());
         let fail =
-            |step, text: String, remedy: &str| Box::new(failed(step, text, Some(host), remedy));
+            |step, text: String, remedy: Remedy| Box::new(failed(step, text, Some(host), remedy));
         let mut add =
             |step, result, text: String| steps.push(CheckStep::new(step, result, one_line(&text)));
         if !self.subnets.is_empty() && !self.subnets.iter().any(|it| it.contains(&at.ip())) {
             let subnets = listed(self.subnets.iter().map(IpNet::to_string));
             let text = format!("service {service} publishes {port} only on addresses in {subnets}");
-            return Err(fail(Step::Published, text, OTHER_ADDRESS));
+            return Err(fail(Step::Published, text, OTHER_ADDRESS.into()));
         }
         add(
             Step::Published,
@@ -245,7 +252,7 @@ impl Observed {
             return Err(fail(
                 Step::Balancer,
                 text,
-                "stop that program, or publish another port",
+                "stop that program, or publish another port".into(),
             ));
         }
         let Some(targets) = state.targets[usize::from(at.is_ipv6())] else {
@@ -253,13 +260,10 @@ impl Observed {
                 "the host does not forward {port} for IPv{}",
                 if at.is_ipv6() { 6 } else { 4 }
             );
-            return Err(fail(
-                Step::Balancer,
-                text,
-                &format!(
-                    "if the network has no subnet of that version, use an address of the other one; otherwise, {ASK_HOST}"
-                ),
-            ));
+            let remedy =
+                "if the network has no subnet of that version, use an address of the other one";
+            let remedy = Remedy::from(remedy).run("otherwise", STATUS).on(host);
+            return Err(fail(Step::Balancer, text, remedy));
         };
         add(
             Step::Balancer,
@@ -276,7 +280,12 @@ impl Observed {
             (Some(obstacle), _) => {
                 let remedy =
                     "start or repair the container, or correct the target of the port or the check";
-                return Err(Box::new(failed(Step::Port, phrase(obstacle), None, remedy)));
+                return Err(Box::new(failed(
+                    Step::Port,
+                    phrase(obstacle),
+                    None,
+                    remedy.into(),
+                )));
             }
             (None, None) => {
                 let text = format!("a container listens; {ONLY_TCP}");
@@ -290,6 +299,7 @@ impl Observed {
         let text = format!(
             "a container listens, but a connection to {at} {text}: a firewall or a tunnel is in the way"
         );
-        Err(Box::new(failed(Step::Port, text, Some(host), ASK_HOST)))
+        let remedy = Remedy::default().run("for the cause", STATUS).on(host);
+        Err(Box::new(failed(Step::Port, text, Some(host), remedy)))
     }
 }

@@ -3,13 +3,12 @@
 use std::net::IpAddr;
 
 use clap::ValueEnum as _;
-use libnetwork::fault::remedy::{HERE, Step};
+use libnetwork::fault::remedy::HERE;
 use libnetwork::fault::{Code, Coded};
 use serde::{Deserialize, Serialize};
 
 use super::codes::Name;
 use crate::api::{Finding, Kind, Note, RemedyStep};
-use crate::process::sudo::command_with_sudo;
 use crate::text::messages::{Message, Sentences};
 
 /// The host, the network and the ports that a finding is about. Findings of several hosts with the same place have a
@@ -78,7 +77,7 @@ impl CodedNote {
     /// Writes the sentences, with the words `reporter` for the host that reports them.
     pub(crate) fn write(&mut self, reporter: &str) {
         if let Some(Sentences { text, steps }) = self.message.write(reporter) {
-            let steps = Vec::from_iter(steps.into_iter().map(with_sudo));
+            let steps = Vec::from_iter(steps.into_iter().map(RemedyStep::from));
             self.note.text = format!("{text}; {}", RemedyStep::in_one_line(&steps, false));
             self.note.summary = text;
             self.note.steps = steps;
@@ -111,7 +110,7 @@ impl Located {
     /// Writes the sentences, with the words `reporter` for the host that reports them.
     pub(crate) fn write(&mut self, reporter: &str) {
         if let Some(Sentences { text, steps }) = self.message.write(reporter) {
-            let steps = Vec::from_iter(steps.into_iter().map(with_sudo));
+            let steps = Vec::from_iter(steps.into_iter().map(RemedyStep::from));
             self.finding.text = text;
             self.finding.remedy = RemedyStep::in_one_line(&steps, false);
             self.steps = steps;
@@ -132,15 +131,5 @@ impl Located {
     /// Returns true if the finding has the code `name`.
     pub(crate) fn is(&self, name: Name) -> bool {
         self.code == name.code().name()
-    }
-}
-
-fn with_sudo(step: Step<String>) -> RemedyStep {
-    RemedyStep {
-        sudo_command: command_with_sudo(&step.command),
-        situation: step.situation,
-        host: step.host,
-        action: step.action,
-        command: step.command,
     }
 }

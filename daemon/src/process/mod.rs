@@ -15,7 +15,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use base::secret::hide_secrets;
-use rustix::process::geteuid;
 
 /// The limit on open files that the agent's unit sets. Each network takes about 30 descriptors.
 ///
@@ -51,29 +50,7 @@ pub fn block_on<T>(main: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// Prints a line on stderr.
 pub fn print_error(line: &str) {
-    // The agent's refusals contain advice for users of curl. Replace that advice by advice for users of this command.
-    // One case keeps the original text: the user is root already, and the advice is to use the Unix socket, so sudo
-    // would not help.
-    let line = match line.split_once("\n  sudo curl") {
-        Some((reason, rest)) if !rest.starts_with(" --unix-socket") => {
-            let reason = reason.replace("this server controls the data path of its host, so ", "");
-            format!("{reason}; run the command with sudo")
-        }
-        Some(_) if !geteuid().is_root() => {
-            let has_flag =
-                std::env::args_os().any(|it| it.as_encoded_bytes().starts_with(b"--agent"));
-            let more = if has_flag {
-                ", and without --agent"
-            } else {
-                ""
-            };
-            format!("only root may do that; run the command with sudo{more}")
-        }
-        None if line.ends_with("Bearer TOKEN\"") => {
-            format!("{line}; give --token-file, or on its host run the command with sudo")
-        }
-        Some(_) | None => sudo::for_reader(line),
-    };
+    let line = sudo::for_reader(line);
     // If stderr is closed, the exit code still reports the result.
     drop(writeln!(
         std::io::stderr(),

@@ -300,7 +300,7 @@ async fn remove_network(
 async fn remove_when_left(cluster: &Definitions, network: &str) -> Result<(), ChangeError> {
     for _ in 0..REMOVALS_MAX {
         match cluster.remove_network(network).await {
-            Err(ChangeError::InUse(it)) if it.users.iter().all(|it| it.starts_with("host ")) => {
+            Err(ChangeError::InUse(it)) if !it.has_services => {
                 tokio::time::sleep(REMOVAL_PERIOD).await;
             }
             removed => return removed,
@@ -368,11 +368,9 @@ pub(super) fn encryption_problem(error: EncryptionError) -> Problem {
 pub(super) fn change_problem(error: ChangeError) -> Problem {
     match error {
         ChangeError::Undefined(error) => Problem::undefined(error),
-        ChangeError::InUse(error) if error.users.iter().all(|it| it.starts_with("host ")) => {
-            Problem::network_in_use(format!(
-                "{error}. A host without containers stays in it for the entries of `networkdb table`, until `networkdb table detach`"
-            ))
-        }
+        ChangeError::InUse(error) if !error.has_services => Problem::network_in_use(format!(
+            "{error}. A host without containers stays in it for the entries of `networkdb table`, until `networkdb table detach`"
+        )),
         ChangeError::InUse(error) => Problem::network_in_use(error),
         ChangeError::Config(error) => Problem::shape(error),
         ChangeError::Service(error @ ServiceConflict::Ports(_)) => Problem::shape(error),

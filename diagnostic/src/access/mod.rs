@@ -24,7 +24,9 @@ use base::quote::{shell_word, shorten};
 use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use utoipa::ToSchema;
 
 use self::socket_owner::socket_owner;
 
@@ -134,6 +136,19 @@ pub(crate) struct AccessDenied {
     pub(crate) reason: String,
     /// A `curl` command that would succeed. It contains the values of the request, so it is not logged.
     pub(crate) advice: String,
+    pub(crate) needs: Option<Needs>,
+}
+
+/// What a refused request lacks, if another caller on the same host would have it.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Needs {
+    /// A token.
+    Token,
+    /// A connection that belongs to root.
+    Root,
+    /// The Unix socket, or a token.
+    Socket,
 }
 
 impl Access {
@@ -256,6 +271,7 @@ impl Access {
                 status: StatusCode::UNAUTHORIZED,
                 reason: "a token is required in the header \"Authorization: Bearer TOKEN\"".into(),
                 advice: String::new(),
+                needs: Some(Needs::Token),
             });
         }
         let is_reader = has_token && !self.tokens.iter().any(|it| it.accept(&head.headers));
@@ -385,7 +401,7 @@ impl Guard {
             "this server controls the data path of its host, so only root may change data: {why}"
         ))
         .advise("sudo curl", url, head);
-        Err(self.advise_socket(denied, "curl", head))
+        Err(self.advise_socket(denied.needing(Needs::Root), "curl", head))
     }
 
     fn refuse_tcp(&self, head: &Parts) -> AccessDenied {
@@ -398,7 +414,7 @@ impl Guard {
         let denied = AccessDenied::forbidden(format!(
             "this server lets TCP clients only read (--diagnostic-changes socket): {way} (--diagnostic-token-file)"
         ));
-        self.advise_socket(denied, "sudo curl", head)
+        self.advise_socket(denied.needing(Needs::Socket), "sudo curl", head)
     }
 
     fn advise_socket(&self, denied: AccessDenied, curl: &str, head: &Parts) -> AccessDenied {
@@ -499,7 +515,13 @@ impl AccessDenied {
             status: StatusCode::FORBIDDEN,
             reason: shorten(&reason, REASON_BYTES_MAX).into_owned(),
             advice: String::new(),
+            needs: None,
         }
+    }
+
+    fn needing(mut self, needs: Needs) -> Self {
+        self.needs = Some(needs);
+        self
     }
 
     /// Adds advice to the rejection: a command that repeats the request in an allowed way.

@@ -400,6 +400,13 @@ impl Answer {
 }
 
 impl ClientError {
+    /// Returns true if no server listens at the address.
+    #[must_use]
+    pub fn is_absent(&self) -> bool {
+        let kinds = [io::ErrorKind::ConnectionRefused, io::ErrorKind::NotFound];
+        matches!(self, Self::Connect { reason, .. } if kinds.contains(&reason.kind()))
+    }
+
     /// Returns advice for the user of a command if the agent could not be reached.
     #[must_use]
     pub fn advice(&self) -> Option<String> {

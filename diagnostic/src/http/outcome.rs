@@ -8,7 +8,7 @@ use hyper::header::{CONNECTION, HeaderValue, WWW_AUTHENTICATE};
 
 use super::Problem;
 use super::upload::UploadError;
-use crate::access::AccessDenied;
+use crate::access::{AccessDenied, Needs};
 
 /// The endpoint and the outcome of a request, for the log. A handler attaches this value to its response as an
 /// extension. If a response has no such extension, the log shows the method and the status instead.
@@ -36,6 +36,7 @@ pub(crate) struct Refused {
     reason: String,
     /// Advice for the client. The advice follows the reason in the response, but is not logged.
     advice: String,
+    needs: Option<Needs>,
 }
 
 impl Refused {
@@ -48,6 +49,7 @@ impl Refused {
             status,
             reason: reason.to_string(),
             advice: String::new(),
+            needs: None,
         }
     }
 
@@ -57,7 +59,7 @@ impl Refused {
         let outcome = format!("{}: {}", self.status.as_str(), self.reason);
         let reason = self.reason + &self.advice;
         let mut response = match is_web {
-            true => Problem::refused(self.status, reason).into_response(),
+            true => Problem::refused(self.status, reason, self.needs).into_response(),
             false => (self.status, format!("{}: {reason}\n", self.status)).into_response(),
         };
         response
@@ -79,6 +81,7 @@ impl From<AccessDenied> for Refused {
             status: denied.status,
             reason: denied.reason,
             advice: denied.advice,
+            needs: denied.needs,
         }
     }
 }

@@ -15,6 +15,8 @@ use networkdb::{Closed, NetworkError, NetworkId, NotReady, WriteError};
 use serde::{Deserialize, Serialize};
 use utoipa::{ToResponse, ToSchema};
 
+use crate::access::Needs;
+
 /// Media type of a problem document.
 const PROBLEM: &str = "application/problem+json";
 
@@ -56,6 +58,10 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     retry: bool,
+    /// What access control would accept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false, inline)]
+    needs: Option<Needs>,
 }
 
 /// A change that was made, although its request has failed.
@@ -101,7 +107,8 @@ macro_rules! kinds {
                 detail: shorten(&detail.to_string(), DETAIL_BYTES_MAX).into_owned(),
                 failures: Vec::new(),
                 made: None,
- retry: false,
+                retry: false,
+                needs: None,
             }
         })*
     };
@@ -197,7 +204,7 @@ impl Problem {
 
     /// Creates the problem of a request that was rejected before it reached an endpoint.
     #[must_use]
-    pub(crate) fn refused(status: StatusCode, detail: String) -> Self {
+    pub(crate) fn refused(status: StatusCode, detail: String, needs: Option<Needs>) -> Self {
         match status {
             StatusCode::BAD_REQUEST => return Self::bad_request(detail),
             StatusCode::REQUEST_TIMEOUT => return Self::timeout(detail),
@@ -212,6 +219,7 @@ impl Problem {
             failures: Vec::new(),
             made: None,
             retry: false,
+            needs,
         }
     }
 
@@ -378,7 +386,13 @@ impl From<JoinError> for Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.detail)
+        // The detail of such a refusal is written for users of curl.
+        f.write_str(match self.needs {
+            None => &self.detail,
+            Some(Needs::Token) => "a token is required; give --token-file, or on its host run the command with sudo",
+            Some(Needs::Root) => "only root may change data; run the command with sudo",
+            Some(Needs::Socket) => "changes need the Unix socket or a token; run the command with sudo and without --agent, or give --token-file",
+        })
     }
 }
 

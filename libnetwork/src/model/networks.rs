@@ -164,6 +164,8 @@ pub enum Conflict {
 pub struct InUse {
     /// Hosts and services, as in `host n1` and `service web`.
     pub users: Vec<String>,
+    /// True if a service is among the users.
+    pub has_services: bool,
 }
 
 /// Refuses to remove a network while hosts are attached to it, failed ones included, or services are defined in it.
@@ -172,11 +174,15 @@ pub fn check_removal<'a>(
     services: impl IntoIterator<Item = &'a Name>,
 ) -> Result<(), InUse> {
     let hosts = hosts.into_iter().map(|host| format!("host {host}"));
-    let services = services.into_iter().map(|name| format!("service {name}"));
+    let services = Vec::from_iter(services.into_iter().map(|name| format!("service {name}")));
+    let has_services = !services.is_empty();
     let users: Vec<String> = hosts.chain(services).collect();
     match users.is_empty() {
         true => Ok(()),
-        false => Err(InUse { users }),
+        false => Err(InUse {
+            users,
+            has_services,
+        }),
     }
 }
 

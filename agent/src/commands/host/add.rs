@@ -10,10 +10,12 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::{env, thread};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use base::quote::one_line;
 use daemon::api::invitations::Invitation;
 use daemon::process::{print_error, print_line};
 use daemon::settings::address::read_host;
 use libnetwork::hosts::membership::address::{Named, Stored, Wanted, is_domain};
+use serde_json::Value;
 
 use super::{Home, address, check_membership, current_token, encryption, invite, root, up};
 use crate::commands::args::{AddArgs, HostFlags, UpArgs};
@@ -45,9 +47,9 @@ const SCRIPT: &str = concat!(
     r#"if [ "$($s cat $to.new | wc -c)" -eq "$size" ] && $to.new --version >/dev/null; then $s mv $to.new $to; "#,
     r#"else $s rm $to.new; exit 126; fi; fi; "#,
     r#"if $s test -e /var/lib/networkdb/agent.json; then invitation=; fi; "#,
-    r#"code=3; if [ -n "$invitation" ]; then code=0; echo "$invitation" | $s $to join - ${flag:+"$flag"} || code=$?; fi; "#,
+    r#"code=3; if [ -n "$invitation" ]; then code=0; echo "$invitation" | $s $to join - -o json ${flag:+"$flag"} || code=$?; fi; "#,
     r#"[ $code = 2 ] || [ $code = 3 ] || exit $code; echo networkdb-needs-token >&2; echo networkdb-needs-token; read -r token; "#,
-    r#"echo "$token" | $s $to up --join - ${flag:+"$flag"}"#,
+    r#"echo "$token" | $s $to up --join - -o json ${flag:+"$flag"}"#,
 );
 
 /// Exit code of the script if the host cannot run the program.
@@ -305,8 +307,9 @@ fn talk(ssh: &mut Child, lines: &str, token: &str) -> Result<String> {
         writeln!(input, "{token}")?;
     }
     drop(input);
-    for line in output.filter(|line| line.starts_with("Its address is")) {
-        details = format!(" {line}{details}");
+    let report: Value = serde_json::from_str(&String::from_iter(output)).unwrap_or_default();
+    if let Some(address) = report["address_text"].as_str() {
+        details = format!(" {}{details}", one_line(address));
     }
     Ok(details)
 }

@@ -206,6 +206,8 @@ struct Report {
     changed: bool,
     node: String,
     address: String,
+    /// Sentences for people about the address and its alternatives.
+    address_text: String,
     /// Number of members that are up, including this host.
     members: usize,
     findings: Vec<Finding>,
@@ -221,10 +223,8 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
         true => "",
         false => " Without systemd, run `networkdb up` again after a reboot.",
     };
-    let mut lines = vec![
-        format!("This host is up.{hint}"),
-        address::describe_address(home).await?,
-    ];
+    let address_text = address::describe_address(home).await?;
+    let mut lines = vec![format!("This host is up.{hint}"), address_text.clone()];
     let mut changed = false;
     let mut fast_path = FastPathReport::default();
     if home::is_observer() {
@@ -249,6 +249,7 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
     Ok(Report {
         node: node.id.to_string(),
         address: node.advertised_addr,
+        address_text,
         members: 1 + others
             .iter()
             .filter(|it| it.state == StateName::Alive)

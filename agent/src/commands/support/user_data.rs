@@ -101,12 +101,8 @@ pub(super) fn clean_json(json: &mut Value) {
             ("text" | "summary" | "remedy" | "steps" | "subject", _) if quotes => {
                 *value = OMITTED.into();
             }
-            // The event about a changed network names its labels.
-            ("text", Value::String(text)) if is_change => {
-                if let Some((start, _)) = text.split_once(" label ") {
-                    *text = format!("{start} label {OMITTED}");
-                }
-            }
+            // The event about a changed network can name its labels.
+            ("text", _) if is_change => *value = OMITTED.into(),
             ("key", _) if is_difference => *value = OMITTED.into(),
             ("here" | "there", Value::Object(held)) if is_difference => {
                 held.remove("version");

@@ -8,6 +8,7 @@ use libnetwork::fault::shown;
 use crate::api::check::{CheckStep, Outcome, Step};
 use crate::api::cluster::{Cluster, ClusterContainer};
 use crate::check::judge::failed;
+use crate::check::judge::remedy::Remedy;
 
 /// The names that engines have for a container's own host.
 const HOST_NAMES: [&str; 2] = ["host.docker.internal", "host.containers.internal"];
@@ -23,7 +24,7 @@ pub(super) fn explain(cluster: &Cluster, from: &ClusterContainer, to: &str) -> O
             "{ip} is the gateway address of network {}; unlike on a bridge, it does not lead to the host",
             network.name
         );
-        return Some(failed(Step::Name, text, None, &way_to_host(from)));
+        return Some(failed(Step::Name, text, None, way_to_host(from)));
     }
     let mut hosts = cluster.hosts.iter();
     let is_host = hosts.any(|it| it.name == to || address.is_some() && it.address == address);
@@ -33,7 +34,10 @@ pub(super) fn explain(cluster: &Cluster, from: &ClusterContainer, to: &str) -> O
             shown(to),
             from.name
         );
-        let remedy = "connect to a container by its name; for a published port of a service, run: networkdb check HOST:PORT";
+        let remedy = Remedy::from("connect to a container by its name").run(
+            "for a published port of a service",
+            "networkdb check HOST:PORT",
+        );
         let mut step = failed(Step::Name, text, None, remedy);
         step.result = Outcome::Unknown;
         return Some(step);
@@ -44,22 +48,23 @@ pub(super) fn explain(cluster: &Cluster, from: &ClusterContainer, to: &str) -> O
         "no container or service in the cluster has the address {ip}, which is outside of its networks"
     );
     let remedy = "if a container has it on its second interface, as in docker_gwbridge, use the container's name, because other containers do not reach that interface";
-    Some(failed(Step::Name, text, None, remedy))
+    Some(failed(Step::Name, text, None, remedy.into()))
 }
 
 /// Returns the advice on how a container reaches the programs of its host.
-fn way_to_host(from: &ClusterContainer) -> String {
+fn way_to_host(from: &ClusterContainer) -> Remedy {
     let [of_docker, of_podman] = HOST_NAMES;
     match from.engine.as_deref() {
         Some("docker") => format!(
             "start {} with --add-host {of_docker}:host-gateway, and connect to that name",
             from.name
-        ),
+        )
+        .into(),
         Some(engine) if engine == "podman" || Rights::user_of(engine).is_some() => {
-            format!("connect to {of_podman}")
+            format!("connect to {of_podman}").into()
         }
         Some(_) | None => {
-            "connect to the host's own address; to list it, run: networkdb node ls".to_owned()
+            Remedy::from("connect to the host's own address").run("to list it", "networkdb node ls")
         }
     }
 }

@@ -2,7 +2,8 @@
 
 use libnetwork::fault::{foreign, phrase, shown};
 
-use super::{Judged, Observed, Path, ok, skipped};
+use super::remedy::{Remedy, by_engine, of_finding, run};
+use super::{Judged, Observed, Path, STATUS_ALL, ok, skipped};
 use crate::api::Kind;
 use crate::api::check::{CheckStep, Step};
 use crate::api::cluster::ClusterContainer;
@@ -91,13 +92,13 @@ impl<'a> Observed<'a> {
                     Some(_) => continue,
                 },
             };
-            let remedy = super::remedy::by_engine(
+            let remedy = by_engine(
                 ends[at],
-                &shown(self.host(ends[at])),
+                self.host(ends[at]),
                 "undo the change in the container, or restart it",
                 &format!("restart {name}"),
             );
-            return self.fail(step, ends[at], text, &remedy);
+            return self.fail(step, ends[at], text, remedy);
         }
         let [from, to] = ends;
         let [own, peer] = path.addresses;
@@ -117,7 +118,7 @@ impl<'a> Observed<'a> {
             let peer = ends[other];
             let name = &peer.name;
             let ip = path.addresses[other];
-            let status = "run: networkdb status --all".to_owned();
+            let status = run(STATUS_ALL);
             let (text, remedy) = match (&sides[at].no_rows, &sides[at].rows) {
                 (Some(reason), _) => (
                     format!("{host} does not carry the network: {}", foreign(reason)),
@@ -139,20 +140,18 @@ impl<'a> Observed<'a> {
                         let text = format!(
                             "the kernel of {host} lacks the entry of {name}, or has a wrong one"
                         );
-                        (
-                            text,
-                            format!("on {} run: networkdb datapath repair", shown(host)),
-                        )
+                        (text, run("networkdb datapath repair").on(host))
                     } else {
                         continue;
                     }
                 }
                 (None, _) => (
                     format!("{host} has no record of {name}, so it does not know where {ip} is"),
-                    format!("restart {name}, unless gossip is broken; to find out, {status}"),
+                    Remedy::from(format!("restart {name}, unless gossip is broken"))
+                        .run("to find out", STATUS_ALL),
                 ),
             };
-            return self.fail(step, ends[at], text, &remedy);
+            return self.fail(step, ends[at], text, remedy);
         }
         let [from, to] = ends.map(|it| self.host(it));
         let text = format!(
@@ -222,11 +221,13 @@ impl<'a> Observed<'a> {
                 "packets from {} do not pass the bridge of {from} to {}",
                 ends[sender].name, ends[receiver].name
             );
-            let remedy = format!(
-                "unless the network has icc=false, on {} run: networkdb datapath repair; networkdb status",
-                shown(from)
-            );
-            return self.fail(step, ends[0], text, &remedy);
+            let remedy = Remedy::default()
+                .run(
+                    "unless the network has icc=false",
+                    "networkdb datapath repair; networkdb status",
+                )
+                .on(from);
+            return self.fail(step, ends[0], text, remedy);
         }
         self.blocked(path, (sender, receiver), lost.len() == 2)
     }
@@ -272,12 +273,12 @@ impl<'a> Observed<'a> {
             .into_iter()
             .find(|at| usual != Some(sides[*at].tunnel_port));
         let blamed = blamed.unwrap_or(receiver);
-        let remedy = format!(
-            "on {} run: networkdb up --data-path-port {}",
-            shown(hosts[blamed]),
+        let command = format!(
+            "networkdb up --data-path-port {}",
             sides[1 - blamed].tunnel_port
         );
-        self.fail(step, ends[blamed], text, &remedy)
+        let remedy = run(&command).on(hosts[blamed]);
+        self.fail(step, ends[blamed], text, remedy)
     }
 
     /// Explains a tunnel that loses all packets in one direction, or in both.
@@ -314,7 +315,7 @@ impl<'a> Observed<'a> {
                 it.is(Name::tunnel_source_unknown)
                     || it.finding.kind == Kind::Port && it.place.ports.contains(&port)
             };
-            if let Some(Located { finding, .. }) = self
+            if let Some(found) = self
                 .finding(ends[at], is_cause)
                 .filter(|_| is_both || at == receiver)
                 .or(of_device)
@@ -322,10 +323,10 @@ impl<'a> Observed<'a> {
                 let text = format!(
                     "{observed}; {} reports: {}",
                     hosts[at],
-                    phrase(&finding.text)
+                    phrase(&found.finding.text)
                 );
-                let remedy = format!("on {}, {}", shown(hosts[at]), finding.remedy);
-                return self.fail(step, ends[at], text, &remedy);
+                let remedy = of_finding(found, hosts[at]);
+                return self.fail(step, ends[at], text, remedy);
             }
         }
         // Besides the probes of this check, the hosts regularly probe their tunnels. Those tunnel probes use the same
@@ -335,7 +336,8 @@ impl<'a> Observed<'a> {
                 "{observed}, but neither host reports that its own probes of the tunnel are lost, so the cause is unknown; the \
                  tunnel uses UDP port {port}"
             );
-            let remedy = "look for filters in both containers, and for the tunnels of the hosts run: networkdb status --all";
+            let remedy = Remedy::from("look for filters in both containers")
+                .run("for the tunnels of the hosts", STATUS_ALL);
             return self.fail(step, ends[receiver], text, remedy);
         }
         let place = if is_both {
@@ -350,7 +352,7 @@ impl<'a> Observed<'a> {
             shown(to),
             if is_both { " and back" } else { "" }
         );
-        self.fail(step, ends[receiver], text, &remedy)
+        self.fail(step, ends[receiver], text, remedy)
     }
 
     pub(super) fn large_packets(&self, path: &Path<'a>) -> Judged {
@@ -381,7 +383,8 @@ impl<'a> Observed<'a> {
                 "{to} has the MTU {} and {from} has {mtu}, so {to} loses larger packets",
                 mtus[receiver]
             );
-            let remedy = "restore the MTU in the container that has changed it; for the MTUs of the hosts, run: networkdb status --all";
+            let remedy = Remedy::from("restore the MTU in the container that has changed it")
+                .run("for the MTUs of the hosts", STATUS_ALL);
             return self.fail(step, ends[receiver], text, remedy);
         }
         let hosts = ends.map(|it| self.host(it));
@@ -389,15 +392,16 @@ impl<'a> Observed<'a> {
             "packets of {mtu} bytes, the MTU, do not pass from {} to {}; {passes} bytes do",
             hosts[sender], hosts[receiver]
         );
-        let remedy =
-            match passes >= MTU_MIN[usize::from(ends[0].addresses.iter().any(|ip| ip.is_ipv6()))] {
-                true => format!(
-                    "run: networkdb network update {} --mtu {}",
-                    self.network_name(),
-                    passes - passes % 10
-                ),
-                false => format!("raise the MTU between the hosts by {} bytes", mtu - passes),
-            };
-        self.fail(step, ends[receiver], text, &remedy)
+        let remedy = match passes
+            >= MTU_MIN[usize::from(ends[0].addresses.iter().any(|ip| ip.is_ipv6()))]
+        {
+            true => run(&format!(
+                "networkdb network update {} --mtu {}",
+                self.network_name(),
+                passes - passes % 10
+            )),
+            false => format!("raise the MTU between the hosts by {} bytes", mtu - passes).into(),
+        };
+        self.fail(step, ends[receiver], text, remedy)
     }
 }

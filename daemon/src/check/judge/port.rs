@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use libnetwork::fault::{foreign, shown};
 use overlay_sync::model::record::Protocol;
 
-use super::{Judged, Observed, Path, listed, ok, remedy, skipped};
+use super::remedy::{Remedy, by_engine};
+use super::{Judged, Observed, Path, STATUS_ALL, listed, ok, skipped};
 use crate::api::check::{CheckStep, Step};
 use crate::api::cluster::Health;
 use crate::check::ends::is_host;
@@ -29,12 +30,11 @@ impl<'a> Observed<'a> {
         let ip = path.addresses[1];
         let [_, side] = self.sides(step, path)?;
         let name = &to.name;
-        let host = shown(self.host(to));
+        let host = self.host(to);
         self.check_host(path)?;
         if to.health == Some(Health::Paused) {
-            let remedy =
-                remedy::by_engine(to, &host, "let it continue", &format!("unpause {name}"));
-            return self.fail(step, to, format!("{name} is paused"), &remedy);
+            let remedy = by_engine(to, host, "let it continue", &format!("unpause {name}"));
+            return self.fail(step, to, format!("{name} is paused"), remedy);
         }
         let all = listed(
             side.servers()
@@ -44,10 +44,14 @@ impl<'a> Observed<'a> {
             "it listens on {}",
             if all.is_empty() { "no port" } else { &all }
         );
-        let start = remedy::by_engine(to, &host, "start the server", &format!("logs {name}"));
+        let advice = match all.is_empty() {
+            true => "start the server",
+            false => "use one of those ports, or start the server",
+        };
+        let start = by_engine(to, host, advice, &format!("logs {name}"));
         let Some((protocol, port)) = path.port else {
             return match self.flow.service {
-                Some(_) => self.fail(step, to, format!("{name} listens on no port"), &start),
+                Some(_) => self.fail(step, to, format!("{name} listens on no port"), start),
                 None => skipped(step, &format!("no port of {name} was given; {open}")),
             };
         };
@@ -78,22 +82,14 @@ impl<'a> Observed<'a> {
                 let addresses = listed(bound.iter().map(IpAddr::to_string));
                 (
                     format!("{name} listens on port {target} of {addresses} only, not of {ip}"),
-                    listen,
+                    listen.into(),
                 )
             }
-            _ => self.published(name, port).unwrap_or_else(|| {
-                let other = if all.is_empty() {
-                    ""
-                } else {
-                    "use one of those ports, or "
-                };
-                (
-                    format!("{name} does not listen on {target}; {open}"),
-                    format!("{other}{start}"),
-                )
-            }),
+            _ => self
+                .published(name, port)
+                .unwrap_or_else(|| (format!("{name} does not listen on {target}; {open}"), start)),
         };
-        self.fail(step, to, text, &remedy)
+        self.fail(step, to, text, remedy)
     }
 
     /// Returns a container port to which a published port leads, but on which the path's target container does not
@@ -121,7 +117,7 @@ impl<'a> Observed<'a> {
     }
 
     /// Returns the cause and the remedy for a server that listens, but to which the test connection fails.
-    fn unanswered(&self, name: &str, target: &str, result: &Connected) -> (String, String) {
+    fn unanswered(&self, name: &str, target: &str, result: &Connected) -> (String, Remedy) {
         const FIREWALL: &str = "a firewall in one of the containers";
         let observed = match result {
             Connected::Failed(error) => format!("fails: {}", foreign(error)),
@@ -135,18 +131,19 @@ impl<'a> Observed<'a> {
         let from = &self.flow.from.name;
         (
             format!("{name} listens on {target}, but a connection {observed}"),
-            format!(
-                "allow {target} in the firewalls of {name} and {from}, or restart the server; for the hosts, run: networkdb status --all"
-            ),
+            Remedy::from(format!(
+                "allow {target} in the firewalls of {name} and {from}, or restart the server"
+            ))
+            .run("for the hosts", STATUS_ALL),
         )
     }
 
     /// Returns the cause and the remedy if `port` is a published host port that maps to another port of the container.
-    fn published(&self, name: &str, port: u16) -> Option<(String, String)> {
+    fn published(&self, name: &str, port: u16) -> Option<(String, Remedy)> {
         let mut ports = self.flow.published();
         let (_, (_, inner)) = ports.find(|(outer, (_, inner))| *outer == port && *inner != port)?;
         let text =
             format!("{port} is the published port of the hosts, and {name} does not listen on it");
-        Some((text, format!("between containers, use port {inner}")))
+        Some((text, format!("between containers, use port {inner}").into()))
     }
 }

@@ -1,11 +1,12 @@
 //! Judges whether the labels of the source and the target allow a connection in an isolated network.
 
 use base::quote::shell_word;
-use libnetwork::fault::{foreign, shown};
+use libnetwork::fault::foreign;
 use libnetwork::model::services::access::USER_PROJECT;
 use overlay_sync::model::isolation::{Access, Isolation, Port, no_label_reason, port_text};
 
-use super::{Judged, Observed, Path, ok, skipped};
+use super::remedy::run;
+use super::{Judged, Observed, Path, STATUS, ok, skipped};
 use crate::api::check::Step;
 use crate::rpc::probe::Connected;
 
@@ -23,8 +24,8 @@ impl<'a> Observed<'a> {
                 "the labels of {} are not known to its host, so the network refuses it",
                 unknown.name
             );
-            let remedy = format!("on {} run: networkdb status", shown(self.host(unknown)));
-            return self.fail(step, unknown, text, &remedy);
+            let remedy = run(STATUS).on(self.host(unknown));
+            return self.fail(step, unknown, text, remedy);
         };
         let at = path.port.map(|it| format!(" at port {}", port_text(it)));
         let who = foreign(&server.identity);
@@ -64,7 +65,7 @@ impl<'a> Observed<'a> {
                 step,
                 &format!("{text}, but the network is in watch mode; {need}"),
             ),
-            false => self.fail(step, to, text, &remedy),
+            false => self.fail(step, to, text, remedy),
         }
     }
 

@@ -173,18 +173,19 @@ pub(super) fn reporter(nodes: &[String], cluster: &Cluster) -> String {
 pub(super) fn locate_steps(steps: &mut [RemedyStep], nodes: &[String], cluster: &Cluster) {
     let names = Vec::from_iter(nodes.iter().map(|it| shown(cluster.host_name(it))));
     for step in steps {
-        step.host = match (step.host.as_str(), &names[..]) {
+        let host = match (step.host.as_str(), &names[..]) {
             // A step for "any host" may still need the network that the finding is about, and the reader's host may not
             // be in that network. So unless the reader's host reports the finding itself, name a host that does.
             (ANY, [first, ..]) if !nodes.contains(&cluster.node) => first.clone(),
             // Add no host to a step without a command. Such a step, as in "start it", may be about another host than
             // the reporting one.
-            ("", _) if step.command.is_empty() => continue,
+            ("", _) if step.command.is_empty() => String::new(),
             ("" | HERE, [only]) => only.clone(),
             ("" | HERE, all) if all.len() <= NAMED_MAX => format!("each of {}", all.join(", ")),
             ("" | HERE, _) => "each host that reports it".to_owned(),
-            (_, _) => continue,
+            (other, _) => other.to_owned(),
         };
+        *step = std::mem::take(step).on(host);
     }
 }
 

@@ -191,7 +191,7 @@ impl Uplinks {
                 let name = port.protocol.name();
                 let port = port.port;
                 let text = format!("port {port}/{name} is published by another network");
-                return Err(RequestError::port_taken(&text));
+                return Err(RequestError::explained(Errno::ADDRINUSE, &text));
             }
             Some(_) | None => drop(self.reserved.remove(&port)),
         }

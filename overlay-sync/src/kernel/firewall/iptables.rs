@@ -6,6 +6,7 @@
 use std::fs;
 use std::path::PathBuf;
 
+use rustix::io::Errno;
 use tracing::warn;
 
 use super::host::OwnLink;
@@ -139,8 +140,8 @@ impl Iptables {
 
 /// Returns true if an error says that iptables hangs or cannot get its lock. Its rules are then unknown, and may drop
 /// our packets.
-fn is_blocked(error: &str) -> bool {
-    error.contains("xtables lock") || error.contains("hangs, and was killed")
+fn is_blocked(error: &RequestError) -> bool {
+    error.is(Errno::TIMEDOUT) || error.to_string().contains("xtables lock")
 }
 
 fn has_legacy_table(is_v6: bool, table: &str) -> bool {
@@ -161,7 +162,7 @@ pub(super) fn reconcile(own: &[OwnLink]) -> Result<(), RequestError> {
             Ok(listed) => listed,
             // A blocked iptables is an error only if we have links. Without links, at worst a chain of ours is left
             // over.
-            Err(error) if is_blocked(&error.to_string()) && !own.is_empty() => return Err(error),
+            Err(error) if is_blocked(&error) && !own.is_empty() => return Err(error),
             // A variant that does not work here must not keep containers from starting.
             Err(error) => {
                 warn!(%error, "cannot read the rules of iptables");

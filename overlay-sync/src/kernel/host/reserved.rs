@@ -93,7 +93,10 @@ pub(in crate::kernel) fn bind(
 /// Returns the error for a port that another program has.
 pub(in crate::kernel) fn in_use(protocol: Protocol, port: u16) -> RequestError {
     let name = protocol.name();
-    RequestError::port_taken(&format!("port {port}/{name} is in use by another program"))
+    RequestError::explained(
+        Errno::ADDRINUSE,
+        &format!("port {port}/{name} is in use by another program"),
+    )
 }
 
 fn open(

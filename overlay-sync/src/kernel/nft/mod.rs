@@ -13,6 +13,7 @@ pub(super) mod table;
 
 use std::fs::File;
 
+use rustix::io::Errno;
 use serde_json::{Value, json};
 
 use self::netlink::{BRIDGE, INET};
@@ -43,7 +44,7 @@ pub(super) fn apply(namespace: Option<&File>, script: &str) -> Result<(), Reques
         if error.to_string().contains("Message too long") {
             return RequestError::custom(TOO_LONG);
         }
-        let is_refused = error.to_string().starts_with("nft: ");
+        let is_refused = error.errno == 0;
         let reason = is_refused.then(too_old).flatten();
         reason.map_or(error, |reason| RequestError::custom(&reason))
     })
@@ -77,7 +78,7 @@ pub(super) fn list(
 /// if `nft` is not installed.
 pub(super) fn list_all() -> Result<Vec<Value>, RequestError> {
     match run(None, &["-j", "--terse", "list", "ruleset"], "") {
-        Err(error) if error.to_string() == MISSING => Ok(Vec::new()),
+        Err(error) if error.is(Errno::NOPKG) => Ok(Vec::new()),
         output => parse_objects(&output?),
     }
 }
@@ -122,7 +123,7 @@ pub(super) fn remove(
     let script: String = held.map(|table| removal(family, table)).collect();
     match apply(namespace, &script) {
         // If `nft` is not installed, we cannot have created a table, so there is nothing to remove.
-        Err(error) if error.to_string() == MISSING => Ok(()),
+        Err(error) if error.is(Errno::NOPKG) => Ok(()),
         outcome => outcome,
     }
 }
@@ -186,7 +187,8 @@ fn execute(
     script: &str,
     is_change: bool,
 ) -> Result<Vec<u8>, RequestError> {
-    let path = program::find("nft").ok_or_else(|| RequestError::custom(MISSING))?;
+    let path =
+        program::find("nft").ok_or_else(|| RequestError::explained(Errno::NOPKG, MISSING))?;
     // A child process runs in the namespace of the thread that starts it.
     let work = || program::output(program::command(&path).args(args), script);
     let output = inside(namespace, || match is_change {

@@ -107,10 +107,18 @@ impl NetlinkSerializable for Raw {
     }
 }
 
+/// The numbers of errors whose text says all: any other cause, a taken port, a missing program and a hanging one.
+const EXPLAINED: [i32; 4] = [
+    0,
+    Errno::ADDRINUSE.raw_os_error(),
+    Errno::NOPKG.raw_os_error(),
+    Errno::TIMEDOUT.raw_os_error(),
+];
+
 /// Error of a request to the kernel.
 #[derive(Clone, Debug)]
 pub(crate) struct RequestError {
-    /// Error number of the kernel; 0 if the error did not come from the kernel.
+    /// Error number of the kernel, or one of [`EXPLAINED`].
     pub(crate) errno: i32,
     /// Additional error text.
     text: Option<String>,
@@ -125,10 +133,10 @@ impl RequestError {
         }
     }
 
-    /// Creates the error for a port that another program or network has.
-    pub(crate) fn port_taken(text: &str) -> Self {
+    /// Creates an error with one of the numbers in [`EXPLAINED`].
+    pub(crate) fn explained(errno: Errno, text: &str) -> Self {
         Self {
-            errno: Errno::ADDRINUSE.raw_os_error(),
+            errno: errno.raw_os_error(),
             ..Self::custom(text)
         }
     }
@@ -141,9 +149,11 @@ impl RequestError {
 
 impl From<io::Error> for RequestError {
     fn from(error: io::Error) -> Self {
-        let errno = error.raw_os_error().unwrap_or_default();
-        let text = (errno == 0).then(|| error.to_string());
-        Self { errno, text }
+        match (error.raw_os_error(), error.kind()) {
+            (Some(errno), _) => Self { errno, text: None },
+            (None, io::ErrorKind::TimedOut) => Self::explained(Errno::TIMEDOUT, &error.to_string()),
+            (None, _) => Self::custom(&error.to_string()),
+        }
     }
 }
 
@@ -159,7 +169,7 @@ impl From<Errno> for RequestError {
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.text, self.errno) {
-            (Some(text), _) if self.errno == 0 || self.is(Errno::ADDRINUSE) => f.write_str(text),
+            (Some(text), errno) if EXPLAINED.contains(&errno) => f.write_str(text),
             (Some(text), errno) => write!(f, "{text} ({})", io::Error::from_raw_os_error(errno)),
             (None, errno) => write!(f, "{}", io::Error::from_raw_os_error(errno)),
         }
