@@ -37,7 +37,7 @@ pub(crate) use self::services::{
     CreateServiceArgs, Mode, Scope, ServiceAction, ServiceArgs, UpdateServiceArgs,
 };
 
-/// Connects containers on many hosts, without a server to run. Shows a demo if no command is given.
+/// A gossip database, and networks for containers on many hosts, without a server to run. Shows a demo if no command is given.
 #[derive(Debug, Parser)]
 #[command(name = "networkdb", version = env!("NETWORKDB_VERSION"), args_conflicts_with_subcommands = true)]
 pub(crate) struct Args {

@@ -8,11 +8,12 @@ use anyhow::{Result, anyhow};
 use base::quote::{abridged, one_line};
 use base::tasks::now;
 use daemon::api::cluster::{Cluster, HostState};
-use daemon::api::{CodedStatus, Finding, Note, RemedyStep};
+use daemon::api::{CodedStatus, Finding, Kind, Note, RemedyStep};
 use daemon::process::print_line;
 use daemon::process::sudo::needs_sudo;
 use daemon::text::directory;
-use diagnostic::Client;
+use diagnostic::api::{Members, Node, StateName};
+use diagnostic::{Client, ClientError};
 use libnetwork::fault::{foreign, phrase};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -37,7 +38,12 @@ const NOTES_MAX: usize = 3;
 pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
     let asked = async {
-        let mut status = client.call(&CodedStatus::get()).await?;
+        let mut status = match client.call(&CodedStatus::get()).await {
+            Err(ClientError::Refused(it)) if it.code() == "unknown-path" => {
+                return of_database(&client).await;
+            }
+            status => status?,
+        };
         directory::load(&client).await;
         let (is_well, mut lines, mut json) = match args.all {
             true => {
@@ -68,6 +74,32 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
         lines.iter().for_each(|text| print_line(&one_line(text)));
     }
     Ok(ExitCode::from(u8::from(!is_well)))
+}
+
+/// Judges a node that is no agent, such as one of the demo or of a program. Such a node reports only its members.
+async fn of_database(client: &Client) -> Result<(bool, Vec<String>, Value)> {
+    let node = client.call(&Node::get()).await?.id;
+    let mut members = client.call(&Members::get()).await?.members;
+    members.retain(|it| it.state != StateName::Left);
+    let down = members.extract_if(.., |it| {
+        matches!(it.state, StateName::Down | StateName::Heard)
+    });
+    let findings = Vec::from_iter(down.map(|it| Finding {
+        kind: Kind::Down,
+        text: format!("node {} does not answer", foreign(it.id.as_str())),
+        value: None,
+        remedy: "if it has stopped, start it again".to_owned(),
+    }));
+    let up = members.len();
+    let bad = findings
+        .iter()
+        .map(|it| format!("bad: {}; {}", it.text, it.remedy));
+    let lines = match findings.is_empty() {
+        true => vec![format!("good: {node} is up; live members: {up}")],
+        false => bad.collect(),
+    };
+    let json = json!({"node": node, "members": up, "findings": findings});
+    Ok((findings.is_empty(), lines, json))
 }
 
 /// Reads the cluster. Asks again briefly while the only findings are missing reports, because those agents may just be

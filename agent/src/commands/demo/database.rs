@@ -163,6 +163,7 @@ impl Demo {
         ] {
             print_line(&format!("  {} table {command} --agent {agent}", own_path()));
         }
+        print_line(&format!("  {} status --agent {first}", own_path()));
         print_line(&format!("  {}", curl_line(first, "demo")));
         print_line("Press Ctrl-C to exit.\n");
     }

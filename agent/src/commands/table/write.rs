@@ -148,7 +148,7 @@ pub(super) async fn copy(table: &Table<'_>, key: &Key) -> Result<Vec<String>, Fa
             if client.call(&attached).await?.peers.len() > 1 {
                 return Ok(Vec::new());
             }
-            "this node is no agent, so only attached nodes get a copy".to_owned()
+            "no other node is attached to the network".to_owned()
         }
         Err(error) => {
             let text = format!("the entry is written, but may have no other copy: {error}");

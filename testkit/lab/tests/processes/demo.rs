@@ -132,6 +132,13 @@ fn demo_takes_port_2000_and_another_one_if_that_is_in_use() -> Result<()> {
     second.line("2 entries, one written on each node", 1)?;
     ensure!(run_curl(&first, beside())?.starts_with("OK\ntotal entries: 3\n"));
     ensure!(run_curl(&second, beside())?.starts_with("OK\ntotal entries: 2\n"));
+    let url = second.line("  curl '", 1)?;
+    let agent = url.split('/').next().unwrap_or_default();
+    let mut status = beside();
+    status.arg(binary()?).args(["status", "--agent", agent]);
+    let verdict = status.output()?;
+    let is_good = verdict.stdout == b"good: node1 is up; live members: 2\n";
+    ensure!(verdict.status.success() && is_good, "{verdict:?}");
     Ok(())
 }
 
