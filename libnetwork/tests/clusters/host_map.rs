@@ -65,3 +65,30 @@ async fn readers_wake_only_for_the_host_and_the_part_that_have_changed() {
         .unwrap();
     assert_eq!(addresses.map().iter().count(), 5);
 }
+
+#[tokio::test(start_paused = true)]
+async fn host_publishes_only_while_it_is_maintained_and_still_answers_afterwards() {
+    let cluster = Cluster::new(1);
+    let other = start(&cluster, "a").await;
+    let node = cluster.start_agent("b").await.into_node();
+    let own = Definitions::open(&node).await.unwrap().with_version("1");
+    let version_at = async |host: &Definitions| {
+        let hosts = host.hosts().await.unwrap();
+        hosts
+            .iter()
+            .find(|it| it.id == *node.id())
+            .unwrap()
+            .version
+            .clone()
+    };
+    assert_eq!(version_at(&own).await, "1");
+    timeout(MINUTE, own.clone().maintain()).await.unwrap_err();
+    assert_eq!(version_at(&other).await, "1");
+
+    let own = own.with_version("2");
+    sleep(MINUTE).await;
+    assert_eq!(version_at(&other).await, "1");
+    own.membership.refresh().await.unwrap();
+    timeout(MINUTE, own.clone().maintain()).await.unwrap_err();
+    assert_eq!(version_at(&other).await, "2");
+}
