@@ -43,7 +43,7 @@ upgrade() {
     shop 1 up -d --force-recreate
     all_rows_go_to_the_first
     upgrade 2
-    eventually reports name-withheld 1
+    ALL=1 eventually has_finding name-withheld at 1
     shop 2 restart db
     all_rows_go_to_the_first
     fails_with 'has a container on host1' shop 2 up -d --force-recreate db

@@ -96,7 +96,7 @@ has_addresses() {
     gets_rows 3 1 3
     on_switch 'ip link set p2 up'
     at 2 sh -c "$(at 1 networkdb invite)" 3>&-
-    eventually --within 90 reports name-lost 1
+    ALL=1 eventually --within 90 has_finding name-lost at 1
     gets_rows 3 1 2
     eventually has_addresses 1 2 shop_default db
     shop 2 down
@@ -107,7 +107,7 @@ has_addresses() {
     for host in 1 2; do
         launch $host "part$host" shop_default --volume wiki_files:/files --label com.docker.compose.project=wiki --label com.docker.compose.service=part$host
     done
-    eventually reports volume-not-shared 0
+    ALL=1 eventually is_good_with volume-not-shared at 1
     for host in 1 2; do at $host docker rm -f "part$host"; done
 }
 
@@ -129,7 +129,7 @@ has_addresses() {
         at $host docker run -d --name proxy --network shop_default --volume config:/config --stop-signal KILL box nc -ll -p 80 -e echo "on$host"
         eventually has_addresses $((3 - host)) 3 shop_default proxy
     done
-    eventually reports volume-on-several-hosts 0
+    ALL=1 eventually is_good_with volume-on-several-hosts at 1
     for _ in {1..4}; do
         [ "$(addresses 1 shop_default proxy | head -n 1)" = "$(at 1 docker inspect -f '{{.NetworkSettings.Networks.shop_default.IPAddress}}' proxy)" ]
         [ "$(addresses 3 shop_default proxy | head -n 1)" = "$(at 2 docker inspect -f '{{.NetworkSettings.Networks.shop_default.IPAddress}}' proxy)" ]

@@ -238,10 +238,9 @@ create_with_mac() {
     fails_with '10.90.0.9, which is already in use' at 1 networkdb engine move app
     at 2 docker rm -f rival
     eventually at 1 networkdb engine move app --dry-run
-    eventually has_finding 1 'docker network rm app'
+    eventually has_finding 'engine-network-taken: docker network rm app' at 1
     at 1 networkdb engine move app
-    run at 1 networkdb status
-    [[ $output != *'docker network rm'* ]]
+    reports_no 'any: docker network rm' at 1
     at 1 docker start new random
     launch 2 client app
     eventually answers 2 client fixed 10.90.0.9

@@ -150,7 +150,7 @@ teardown() {
 
 @test "a network with a name that the cluster cannot have stays in Docker, and is reported" {
     net 1 'a b'
-    eventually has_finding 1 'a b'
+    eventually has_finding 'engine-network-invalid: a b' at 1
     fails_with 'a b' launch 1 web 'a b'
     has_networks 1 'a b'
     at 1 docker network rm 'a b'
@@ -171,7 +171,7 @@ teardown() {
         at 1 networkdb network create "$name"
     done
     everywhere net{1..8}
-    eventually has_finding 2 taken 'docker network rm'
+    eventually has_finding 'engine-network-taken: taken; docker network rm' at 2
     at 2 docker network rm taken
     everywhere taken
     all_is_good
@@ -250,7 +250,7 @@ recreate() {
     for settings in '--subnet 172.28.6.0/24 --internal' '--subnet 172.28.7.0/24'; do
         read -ra options <<<"$settings"
         eventually recreate "${options[@]}"
-        eventually has_finding 1 app 'on all hosts'
+        eventually has_finding 'engine-network-differs: app' at 1
         fails_with app launch 1 web app
         at 1 docker rm web
         at 1 docker network rm app

@@ -73,15 +73,14 @@ turns_ipv6_off() {
     launch 1 client app
     launch 1 web app --publish 8002:80
     eventually receives web 10.77.0.2/8002 at 2
-    eventually read_finding 'userland-proxy off' at 1
-    [[ $FINDING == *'those of web'* ]]
+    eventually has_note 'ports-need-userland-proxy: web' at 1
     fails_with 'timed out' at 1 docker exec client nc -w 2 10.77.0.2 8002
     eventually answers 1 client web
     restart_docker
     at 1 docker start client web
     [ "$(at 1 docker exec client sh -c 'sleep 1 | nc -w 5 10.77.0.2 8002')" = web ]
     flush_networks
-    eventually prints_no userland-proxy at 1 networkdb status
+    eventually is_good_without ports-need-userland-proxy at 1
 }
 
 # The plugin refuses what the nftables backend of Docker 29 refuses while the host does not forward IPv6.

@@ -71,7 +71,7 @@ was_refused() {
     launch 1 rival app --ip 172.28.0.9
     start_docker 2
     eventually was_refused 2 fixed
-    eventually has_finding 2 fixed
+    eventually has_finding 'container-not-started: fixed' at 2
     at 1 docker rm -f rival
     eventually answers 1 client fixed
     all_is_good
@@ -96,14 +96,14 @@ was_refused() {
 @test "two networks with one name after a partition are reported, and keep no other network out" {
     testkit hosts fault add "$HOSTS" 'partition=1|2'
     for host in 1 2; do
-        eventually has_finding "$host" down
+        eventually has_finding down at "$host"
         net "$host" shop
         eventually at "$host" networkdb network inspect shop
         launch "$host" "web$host" shop
     done
     testkit hosts fault clear "$HOSTS"
-    eventually has_finding 1 shop
-    eventually has_finding 2 shop
+    eventually has_finding 'network-name-shared: shop' at 1
+    eventually has_finding 'network-name-shared: shop' at 2
     for name in net{1..8}; do
         at 1 networkdb network create "$name"
     done
@@ -120,7 +120,7 @@ was_refused() {
         at 2 networkdb network create "$name"
     done
     everywhere net{1..8}
-    eventually has_finding 1 swarmed 'docker network rm'
+    eventually has_finding 'engine-network-taken: swarmed; docker network rm' at 1
     at 1 docker network rm swarmed
     everywhere swarmed
     all_is_good

@@ -67,7 +67,7 @@ crash() {
     ALL=1 await_remedy 'container-left-stopped update' at 1 'container broken'
     at 1 sh -ec "$REMEDY"
     running old
-    eventually prints_no 'stays stopped' at 1 networkdb status --all
+    ALL=1 eventually is_good_without container-left-stopped at 1
 }
 
 has_restarted() {

@@ -59,7 +59,7 @@ has_peers() {
     works 1 2 3
 
     in_network 2 'ip link set eth0 mtu 1400'
-    eventually fails_with 'network update app --mtu 1278' on 1 networkdb status
+    eventually has_finding 'mtu-too-large: network update app --mtu 1278' on 1
     on 1 networkdb network update app --mtu 1278
     eventually inside c1 ping -c 1 -W 1 -M 'do' -s 1250 10.50.0.12
 
@@ -83,7 +83,7 @@ has_peers() {
     done
     on 1 networkdb key rotate --remove "$(id_of 3)"
     gets_no_reply c3 10.50.0.11
-    eventually fails_with 'removed from the cluster for good' on 3 networkdb status
+    eventually has_finding host-removed on 3
     eventually sees 2 alive 1
     works 1 2
 }

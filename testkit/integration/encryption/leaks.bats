@@ -78,7 +78,7 @@ is_encrypted() {
     configure 3 '{"data-path-addr": "10.77.0.3"}'
     in_network 3 'ip address add 10.77.0.3/32 dev lo; sysctl -qw net.ipv4.conf.all.arp_ignore=1'
     restart 3
-    patiently read_finding 'claims the WireGuard address or key of' on 1
+    patiently has_finding wireguard-claimed on 1
     reaches c1 10.50.0.12
     on 1 networkdb key rotate --remove "$(id_of 3)"
     works 1 2

@@ -139,15 +139,15 @@ gets_clear_frame() {
     eventually prints 'refuses the containers.*/dev/net/tun cannot be opened' on 3 networkdb up
     ip netns add "$HOSTS-c3"
     fails_with 'app is encrypted, and this host cannot encrypt' on 3 networkdb attach --network app --name c3 --netns "/run/netns/$HOSTS-c3"
-    eventually fails_with 'modprobe tun' on 3 networkdb status
+    eventually has_finding 'cannot-encrypt: modprobe tun' on 3
 
     in_network 2 "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }; add rule inet own in udp dport 4789 drop'"
     works 1 2
     in_network 2 'nft add rule inet own in udp dport 4788 drop'
-    eventually fails_with 'closes 4788/udp' on 2 networkdb status
+    eventually has_finding 'firewall-closes-port: 4788/udp' on 2
     in_tunnel 1 "ip link del \$DEV"
     eventually fails_with 'closes 4788/udp' on 1 networkdb check c1 c2
-    eventually fails_with 'no WireGuard handshake has succeeded: UDP port 4788' on 1 networkdb status
+    eventually has_finding 'wireguard-blocked: no WireGuard handshake; UDP port 4788' on 1
 }
 
 @test "containers behind 1:1 NAT and on a host with a new address stay encrypted" {

@@ -12,14 +12,14 @@ agent_runs() {
     host "$1" 'systemctl is-active --quiet networkdb'
 }
 
-# Waits until `status --all` on a host is bad, and has a pattern of `grep -E`: await_finding HOST PATTERN
+# Waits until `status --all` on a host has a finding: await_finding HOST PATTERN
 await_finding() {
-    patiently host "$1" "printed=\$(networkdb status --all) && exit 1; echo \"\$printed\"; echo \"\$printed\" | grep -Eq '$2'"
+    ALL=1 patiently has_finding "$2" in_system "$1"
 }
 
-# Waits until `events` on a host lists a line: await_event HOST PATTERN
+# Waits until a host lists an event: await_event HOST PATTERN
 await_event() {
-    patiently host "$1" "networkdb events --since $BEGAN | grep '$2'"
+    FILTER="--since $BEGAN" patiently has_event "$2" in_system "$1"
 }
 
 # Waits until `check` on a host fails: await_failed_check HOST ARGUMENTS
@@ -54,10 +54,10 @@ event_power-cut() {
     other=$(other_server "$1")
     power_off "$1"
     clear_kernel "$1"
-    await_finding "$other" 'is down'
+    await_finding "$other" down
     await_failed_check "$other" "fixed$other web$1:80"
     # An outage of less than 5 s leaves no event.
-    await_event "$other" 'went down'
+    await_event "$other" host-down
     boot "$1"
 }
 
@@ -139,7 +139,7 @@ event_rebuild() {
     rm "$WORK/system$1".{pid,system}
     install_host "$1"
     host "$1" 'networkdb init'
-    await_finding "$other" 'is down'
+    await_finding "$other" down
     host "$1" 'networkdb leave'
     join_host "$1"
     prints_no own-key-outdated host "$other" "journalctl -u networkdb --since @$BEGAN"
@@ -170,7 +170,7 @@ event_rotation() {
     local other
     other=$(other_server "$1")
     agent_runs "$1" && { host "$1" 'networkdb key rotate'; return; }
-    await_finding "$other" 'is down'
+    await_finding "$other" down
     host "$other" 'networkdb key rotate --force'
     host "$1" 'networkdb up' || true
     await_remedy 'own-key-outdated' in_system "$1"
@@ -202,12 +202,12 @@ event_full-disk() {
     # The file of the database has some room of its own.
     host "$1" "for key in \$(seq 30); do networkdb table put notes filler \$key $(printf %030000d 0); done" || true
     host "$1" "networkdb service create --network app unstored; systemctl restart networkdb" || true
-    await_finding "$1" 'No space'
+    await_finding "$1" 'state-not-stored: No space'
     host "$1" 'rm /srv/filler'
     patiently host "$1" "for key in \$(seq 30); do networkdb table rm notes filler \$key || [ \$? = 1 ]; done"
     patiently host "$1" 'networkdb service create --network app unstored'
     # A change that is undone at once can leave no event.
-    await_event "$1" 'service unstored'
+    await_event "$1" 'service-created: unstored'
     host "$1" 'networkdb service rm unstored'
 }
 
@@ -217,12 +217,12 @@ event_split() {
     other=$(other_server "$1")
     [ "$1" != 3 ] || port=w3
     on_switch "ip link set $port nomaster"
-    await_finding "$other" 'is down'
-    await_finding "$1" .
+    await_finding "$other" down
+    await_finding "$1" any
     await_failed_check "$other" "fixed$other web$1:80"
     host "$1" "docker restart site$1"
     host "$other" "docker restart site$other"
-    await_event "$other" 'went down'
+    await_event "$other" host-down
     on_switch "ip link set $port master br0"
 }
 

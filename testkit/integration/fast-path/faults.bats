@@ -23,7 +23,7 @@ agent_on() {
 
 # Succeeds if `up` and `status` on host 1, and `node ls` on host 2, print a text.
 all_say() {
-    on 1 networkdb status | grep -F "note: the fast path is limited, because $1" || return
+    has_note "fast-path-limited: $1" on 1 || return
     on 1 networkdb up | grep -F "The fast path is limited, because $1" || return
     on 2 networkdb node ls | grep -F "it is limited, because $1"
 }
@@ -237,7 +237,7 @@ all_say() {
 @test "a kernel without memory for the sockets of clients is a note, which ends with its cause" {
     local before
     with_backend
-    prints_no 'fast path' on 1 networkdb status
+    is_good_without fast-path-limited on 1
     # Before Linux 6.8, all namespaces share this setting.
     inside client test -e /proc/sys/net/core/optmem_max || lacks 'this kernel is older than Linux 6.8'
     before=$(inside client sysctl -n net.core.optmem_max)
@@ -246,7 +246,7 @@ all_say() {
     eventually all_say 'some VIPs are not translated: the kernel gives BPF no memory'
     inside client sysctl -qw "net.core.optmem_max=$before"
     has_recovered() {
-        gets "far 10.50.0.11 $VIP" "$VIP" && prints_no 'fast path' on 1 networkdb status
+        gets "far 10.50.0.11 $VIP" "$VIP" && is_good_without fast-path-limited on 1
     }
     eventually has_recovered
 }

@@ -29,7 +29,7 @@ status_with_sudo() {
 
 # Lets a firewall close the gossip port, runs the remedy, and compares the file: mends PROGRAM FILE ADDRESS
 mends() {
-    local rules command
+    local rules
     rules="# Rules of the operator
 *filter
 :INPUT ACCEPT [0:0]
@@ -38,9 +38,8 @@ mends() {
 -A INPUT -p tcp --dport 23 -j DROP
 COMMIT"
     at 1 sh -c 'mkdir -p /etc/iptables; echo "$0" >"$2"; chmod 640 "$2"; "$1-restore" --noflush "$2"' "$rules" "$1" "$2"
-    eventually fails_with "($1, chain INPUT) closes 7947/tcp" at 1 networkdb status
-    command=$(at 1 networkdb status | sed -n 's/.* closes 7947.*run: //p')
-    at 1 sh -c "$command"
+    eventually has_finding "firewall-closes-port: $1, chain INPUT; 7947/tcp" at 1
+    at 1 sh -c "${FINDING##*run: }"
     diff <(sed '/REJECT/i -A INPUT -p tcp --dport 7947 -j ACCEPT' <<<"$rules") <(at 1 cat "$2")
     [ "$(at 1 stat -c %a "$2")" = 640 ]
     before=$(at 1 "$1" -S INPUT)

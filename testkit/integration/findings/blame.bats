@@ -46,7 +46,7 @@ has_servers() {
     run on 3 networkdb up 3>&-
     echo "$output"
     await_remedy 'member-key-changed networkdb down' on 1
-    prints_no 'this host is cut off' on 2 sh -c 'networkdb status || true'
+    reports_no own-key-outdated on 2
     on 3 sh -ec "mv $STATE_DIR/good.key $STATE_DIR/gossip.key; $REMEDY" 3>&-
     eventually --within 60 on 1 networkdb status --all
 }
@@ -59,5 +59,5 @@ has_servers() {
     done
     eventually sh -c "testkit hosts exec $HOSTS 1 -- networkdb status | grep 'one of 5 such notes'"
     [ "$(on 1 networkdb status | grep -c 'has no running container')" = 1 ]
-    [ "$(on 1 networkdb status -o json | grep -c service-without-containers)" = 5 ]
+    [ "$(count_in notes service-without-containers on 1)" = 5 ]
 }

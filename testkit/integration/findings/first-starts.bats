@@ -52,5 +52,5 @@ teardown() {
     # The same host still finds a rule that is really there.
     launch 1 web app
     at 1 iptables -I DOCKER-USER -j DROP
-    eventually --within 120 has_finding 1 'rule 1 of the chain DOCKER-USER'
+    eventually --within 120 has_finding 'way-filtered: rule 1; DOCKER-USER' at 1
 }

@@ -87,7 +87,7 @@ is_mended() {
 @test "a fault without a known cause is a finding" {
     at 1 nft 'add table bridge hidden; add chain bridge hidden in { type filter hook input priority 0; policy drop; }'
     is_broken
-    await_remedy 'way-closed link show' at 1 'the cause is not known'
+    await_remedy 'way-closed link show' at 1
     shows 'table bridge hidden' at 1
     await_remedy 'way-closed grep' at 1
     shows arp_ignore at 1
@@ -109,7 +109,7 @@ is_mended() {
 @test "a rule that drops all is a finding, and rules for some ports and clients are none" {
     at 1 iptables -I DOCKER-USER -j DROP
     is_broken
-    await_remedy 'way-filtered' at 1 'rule 1 of the chain DOCKER-USER'
+    await_remedy 'way-filtered' at 1 'rule 1; DOCKER-USER'
     shows '^1 .* DROP' at 1
     at 1 sh -ec 'iptables -D DOCKER-USER 1
         iptables -I DOCKER-USER -p tcp --dport 25 -j DROP
@@ -178,7 +178,7 @@ stays_good() {
     launch 1 db app --restart always --mount "type=bind,source=$BATS_TEST_TMPDIR/data,target=/data"
     rmdir "$BATS_TEST_TMPDIR/data"
     kill -9 "$(at 1 docker inspect -f '{{.State.Pid}}' db)"
-    eventually has_finding 1 'container db has a restart policy, but does not start'
+    eventually has_finding 'container-not-started: db' at 1
     mkdir "$BATS_TEST_TMPDIR/data"
     eventually answers 1 web db
     all_is_good
@@ -196,7 +196,7 @@ stays_good() {
     chmod 644 "$BATS_TEST_TMPDIR/app/run"
     since=$EPOCHSECONDS
     kill -9 "$(at 1 docker inspect -f '{{.State.Pid}}' db)"
-    eventually has_finding 1 'container db has a restart policy, but does not start'
+    eventually has_finding 'container-not-started: db' at 1
     # The pause doubles from 50 ms to 5 s. Each attempt joins the network.
     sleep 15
     attempts=$(at 1 docker events --since "$since" --until "$EPOCHSECONDS" --filter type=network --filter event=connect | grep -c name=app)
@@ -239,8 +239,8 @@ stays_good() {
     at 1 networkdb network create mail --subnet 172.28.0.0/24
     everywhere mail
     at 2 docker network create --subnet 172.28.0.0/16 later
-    follow 'bridge-overlaps' at 2 'network later of docker'
-    eventually prints_no overlaps at 2 networkdb status
+    follow 'bridge-overlaps' at 2 'later; docker'
+    eventually is_good_without bridge-overlaps at 2
 }
 
 @test "a test packet that differs from real traffic blames nothing" {

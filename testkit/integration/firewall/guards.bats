@@ -69,7 +69,7 @@ ping_from_bridge() {
     # The kernel adds no filter through a link whose filters are in a shared block.
     at 1 sh -c 'kill -STOP "$1"; tc qdisc del dev "$0" clsact
         tc qdisc add dev "$0" ingress_block 7 clsact; kill -CONT "$1"' "$port" "$(agent_of 1)"
-    eventually fails_with 'cannot keep the containers on the gateway bridges apart' at 1 networkdb status
+    eventually has_finding 'rules-not-written: gateway bridges' at 1
     at 1 tc qdisc del dev "$port" clsact
     eventually has_filters "$before"
     eventually at 1 networkdb status

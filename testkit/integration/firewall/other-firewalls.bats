@@ -32,16 +32,11 @@ first() {
     nsenter -t "$(cat "$BATS_TEST_TMPDIR/pid")" --net --mount -- "$@"
 }
 
-# Succeeds if the status of host 1 has a text: reports TEXT
-reports() {
-    fails_with "$1" first networkdb status
-}
-
 on_first() {
     first "${@:2}"
 }
 
-# Waits for a finding of host 1, and runs its command: mend CODE TEXT
+# Waits for a finding of host 1, and runs its command: mend CODE VALUES
 mend() {
     follow "$1" on_first 1 "$2"
 }
@@ -81,11 +76,11 @@ while True:
 # Opens a firewall that drops by default, and loads its stored rules again: journey NAME RELOAD_COMMAND
 journey() {
     start
-    mend 'firewall-closes-port' "($1) closes 4788/udp, 7947/tcp, 7947/udp"
+    mend 'firewall-closes-port' "($1); 4788/udp, 7947/tcp, 7947/udp"
     eventually first networkdb status
     join_and_publish
     run -1 first networkdb run --network app --name out -- sh -c "timeout 2 bash -c ': </dev/tcp/10.77.0.4/80' || exit 1"
-    mend 'firewall-does-not-forward' 'does not forward the packets of br-'
+    mend 'firewall-does-not-forward' br-
     all_works
     first sh -ec "$2"
     all_works
@@ -95,9 +90,9 @@ journey() {
     first ufw --force enable
     journey ufw 'ufw reload; nft flush ruleset; ufw --force enable'
     first sh -ec 'ufw delete allow 4788/udp; ufw deny from 10.77.0.3 to any port 4000:5000 proto udp; ufw deny 4788/udp'
-    mend 'firewall-closes-port' '(ufw) closes 4788/udp'
+    mend 'firewall-closes-port' '(ufw); 4788/udp'
     first ufw default deny outgoing
-    mend 'firewall-closes-port' '(ufw) closes 4788/udp, 7947/tcp, 7947/udp'
+    mend 'firewall-closes-port' '(ufw); 4788/udp, 7947/tcp, 7947/udp'
     all_works
 }
 
@@ -109,7 +104,7 @@ journey() {
     first sh -ec 'firewall-cmd --permanent --zone=work --add-interface=eth0; firewall-cmd --reload'
     journey firewalld 'firewall-cmd --reload'
     first firewall-cmd --zone=work --add-rich-rule='rule port port=4788 protocol=udp drop'
-    mend 'firewall-closes-port' '(firewalld) closes 4788/udp'
+    mend 'firewall-closes-port' '(firewalld); 4788/udp'
     all_works
 }
 
@@ -151,7 +146,7 @@ END
     all_works
     for element in 'banned { 10.77.0.2/31 }' 'closed { 4789 }'; do
         on 1 nft "add element inet crowd $element"
-        eventually reports '(nftables, chain inet crowd input) closes 4789/udp'
+        eventually has_finding 'firewall-closes-port: nftables, chain inet crowd input; 4789/udp' first
         on 1 nft "delete element inet crowd $element"
         eventually first networkdb status
     done
@@ -197,7 +192,7 @@ with_iptables() {
     await_remedy 'tunnel-blocked networkdb status' on 2
     [[ $PLACE == *' at 10.77.0.2' ]]
     fails_with 'also add the new ones where yours come from' first sh -c "$REMEDY"
-    mend 'firewall-closes-port' 'closes 4789/udp'
+    mend 'firewall-closes-port' 4789/udp
     all_works
 }
 
@@ -209,7 +204,7 @@ with_iptables() {
     on 2 ip address add 10.77.0.99/32 dev eth0
     on 2 nft 'add table ip own; add chain ip own sent { type filter hook postrouting priority 100; }
         add rule ip own sent udp dport 4789 ip saddr set 10.77.0.99'
-    await_remedy 'tunnel-source-unknown' on_first 1 'has their source: 10.77.0.99'
+    await_remedy 'tunnel-source-unknown' on_first 1 10.77.0.99
     on 2 sh -c "$REMEDY"
     all_works
 }
@@ -217,12 +212,12 @@ with_iptables() {
 @test "a host that cannot write its rules or settings says so" {
     first sh -ec 'mount --bind /proc/sys /proc/sys; mount -o remount,bind,ro /proc/sys'
     first sh -ec 'networkdb init --encrypted=false; networkdb network create local --driver bridge'
-    eventually reports 'net.ipv4.conf.all.forwarding is 0'
+    eventually has_finding 'rules-not-written: net.ipv4.conf.all.forwarding' first
     on 1 sysctl -qw net.ipv4.ip_forward=1
     eventually first networkdb status
     nft=$(command -v nft)
     first sh -ec "mount --bind /dev/null $nft; networkdb network create app"
-    eventually reports 'cannot restrict VXLAN to members: the program nft is not installed'
+    eventually has_finding 'nft-missing: VXLAN' first
     first umount "$nft"
     eventually first networkdb status
     first nft list table inet networkdb-tunnels

@@ -81,6 +81,6 @@ teardown() {
     in_system 1 networkdb status
     # The agent reads the rules of others without being root.
     in_system 1 iptables-legacy -A INPUT -p udp --dport 4788 -j DROP
-    eventually fails_with 'closes 4788/udp' in_system 1 networkdb status
+    eventually has_finding 'firewall-closes-port: 4788/udp' in_system 1
     remove_systems 1
 }

@@ -43,7 +43,7 @@ load ../lib/cluster
 @test "a host without its address blames no other, and continues when it returns" {
     cluster
     in_network 2 'ip -4 address flush dev eth0'
-    eventually reports 'no longer has its address 10.77.0.3' on 2
+    eventually has_finding 'address-lost-with-other: 10.77.0.3' on 2
     [ "$(on 2 networkdb status | wc -l)" = 1 ]
     lease 2 10.77.0.3
     works 1 2 3
@@ -61,7 +61,7 @@ load ../lib/cluster
     containers 1 2
     in_network 1 'ip link del wg0'
     for host in 1 2; do
-        eventually reports "no longer has its address 10.8.0.$host" on "$host"
+        eventually has_finding "address-lost-with-other: 10.8.0.$host" on "$host"
     done
     follow 'address-lost-with-other' on 1
     follow 'address-lost-with-other' on 2
@@ -75,7 +75,7 @@ load ../lib/cluster
     join 2 --advertise-addr 10.77.0.3
     containers 1 2
     lease 2 10.77.0.22
-    eventually reports 'no longer has 10.77.0.3, the address of its settings' on 2
+    eventually has_finding 'address-replaced: 10.77.0.3' on 2
     eventually reaches c1 10.50.0.12
     follow 'address-replaced' on 2
     works 1 2
@@ -99,7 +99,7 @@ load ../lib/cluster
         add rule ip router in ip daddr 10.99.0.22 dnat to 10.82.0.2; add rule ip router out iifname p2 snat to 10.99.0.22'
         conntrack --flush"
     eventually reaches c1 10.50.0.12
-    eventually reports 'no longer has 10.99.0.2, the address of its settings' on 2
+    eventually has_finding 'address-replaced: 10.99.0.2' on 2
     run_remedies on 2
     works 1 2
 }
@@ -112,7 +112,7 @@ load ../lib/cluster
     for host in 1 2; do
         on "$host" networkdb run --network app --name "c$host" -- sleep 100 3>&- &
     done
-    eventually reports 'behind a NAT at 10.99.0.2' on 2
+    eventually has_finding 'nat-closed-for-tunnels: 10.99.0.2' on 2
 }
 
 @test "a mistyped address is named, and the printed command mends it" {
@@ -163,10 +163,12 @@ load ../lib/cluster
         done
     done
     name=$(on 3 sed -n 's/.*"node_id": *"\([^"]*\)".*/\1/p' /var/lib/networkdb/node.json)
-    for host in 1 2 3; do
-        eventually reports flapping on "$host"
-        [[ $(on "$host" networkdb status | grep flapping | grep -vc "$name") == 0 ]]
+    for host in 1 2; do
+        eventually has_finding "member-flapping: ${name:?}" on "$host"
+        [ "$(count_in findings flapping on "$host")" = 1 ]
     done
+    eventually has_finding own-flapping on 3
+    reports_no member-flapping on 3
 }
 
 @test "joining hosts learn the settings of the cluster" {
@@ -220,5 +222,5 @@ load ../lib/cluster
     run -0 join 2 --advertise-addr 192.168.99.2
     [[ $output != *alone* ]]
     containers 1 2
-    on 2 networkdb status | grep 'its gossip takes WireGuard'
+    has_note host-hidden on 2
 }

@@ -54,8 +54,8 @@ metrics() {
     shows 'w2 on host2, .*, drained$' on 1 networkdb service inspect web
     shows '^host2 .* up,drained ' on 1 networkdb node ls
     shows 'service_containers.*service="web",state="drained"} 1' metrics 1
-    shows 'host3 +drained host2' on 1 networkdb events --host host2
-    shows 'host3 +drained host2' on 1 networkdb events --host 10.77.0.3
+    FILTER='--host host2' has_event 'host-drained: host3; host2' on 1
+    FILTER='--host 10.77.0.3' has_event 'host-drained: host3; host2' on 1
 
     restart_agent 2 KILL
     replica 2 app web late
@@ -77,7 +77,7 @@ metrics() {
     testkit hosts fault clear "$HOSTS"
     run -1 is_listed web 0/2 on 1
     sleep 3
-    [ "$(on 1 networkdb events | grep -c 'is no longer ready')" -le 1 ]
+    [ "$(count_in events container-unready on 1)" -le 1 ]
     on 1 networkdb node resume host2
     on 1 networkdb node resume host3
     eventually is_listed web 2/2 on 1
@@ -127,7 +127,7 @@ metrics() {
     shows 'host_state.*name="host3".*state="drained"} 1' metrics 1
 
     shows 'host3 has not confirmed' on 1 networkdb node resume host3
-    eventually fails_with 'NetworkDB is not running on it' on 1 networkdb status
+    eventually has_finding agent-stopped on 1
     on 1 networkdb node drain host3
     eventually on 1 networkdb status
     as_named 3 networkdb up

@@ -74,9 +74,9 @@ refutes() {
     cluster
     testkit hosts fault add "$HOSTS" 'partition=1|2'
     fails_with 'no reply from' on 1 networkdb network create other
-    eventually fails_with 'is up, but this host gets no answer from it' on 1 networkdb status
+    eventually has_finding member-unreachable on 1
     run ! on 1 networkdb status
-    [[ $output != *'answers over UDP'* && $output != *'does not answer requests'* ]]
+    reports_no 'gossip-port-blocked|member-silent' on 1
     testkit hosts fault clear "$HOSTS"
     works 1 2 3
 }

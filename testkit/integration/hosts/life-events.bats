@@ -85,7 +85,7 @@ free_addresses() {
     eventually on 1 networkdb key rotate
     on 2 sh -c "networkdb down; cp -a $BATS_TEST_TMPDIR/snapshot/. $STATE_DIR"
     fails_with 'is outdated' on 2 networkdb up 3>&-
-    eventually has_only member-key-outdated 1
+    eventually has_only member-key-outdated on 1
     join 2 3>&-
     works 1 2 3
 }
@@ -100,9 +100,9 @@ free_addresses() {
         on $host networkdb key rotate --force
     done
     testkit hosts fault clear "$HOSTS"
-    is_decided() { [ "$( (codes 1; codes 2) | sort | xargs)" = 'member-key-outdated own-key-outdated' ]; }
+    is_decided() { [ "$( (codes_in all on 1; codes_in all on 2) | sort | xargs)" = 'member-key-outdated own-key-outdated' ]; }
     eventually is_decided
-    if has_code own-key-outdated 2; then
+    if has_finding own-key-outdated on 2; then
         join_with_token 2
     else
         on 1 sh -c "$(on 2 networkdb token)" 3>&-
@@ -119,8 +119,8 @@ free_addresses() {
     for number in 1 2 3 4 5 6; do
         pass_through $number
     done
-    eventually has_code addresses-held 1
-    eventually has_code hosts-down 1
+    eventually has_finding addresses-held on 1
+    eventually has_finding hosts-down on 1
     [ "$(free_addresses)" != "$before" ]
     [ "$(on 2 networkdb node prune | grep -c 'is removed')" = 6 ]
     eventually are_members 1 2

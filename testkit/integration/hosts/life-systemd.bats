@@ -117,8 +117,8 @@ reaches_first() {
     for host in 1 2 3 4; do power_off $host; done
     boot 1
     boot 2
-    patiently read_finding 'host3' in_system 2
-    patiently read_finding 'host4' in_system 2
+    patiently has_finding 'down: host3' in_system 2
+    patiently has_finding 'down: host4' in_system 2
     in_system 2 networkdb node prune
     patiently are_well 2
     in_system 1 networkdb key rotate

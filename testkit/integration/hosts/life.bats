@@ -11,7 +11,7 @@ load ../lib/life
     plain cluster
     die 3
     restart_all 1 2
-    eventually has_code host-down 1
+    eventually has_finding host-down on 1
     on 1 networkdb network inspect app | grep -E 'held: +[0-9]+ addresses'
     fails_with 'is up' on 2 networkdb node rm "${ADDRESS[1]}"
     [ "$(on 2 networkdb node rm "${ADDRESS[3]}")" = "${ADDRESS[3]} is removed" ]
@@ -44,8 +44,8 @@ load ../lib/life
     fails_with 'is outdated' on 2 networkdb up 3>&-
     fails_with 'is outdated' on 2 networkdb token
     on 2 networkdb token --force | grep 'up --join'
-    eventually has_only own-key-outdated 2
-    eventually has_only member-key-outdated 1
+    eventually has_only own-key-outdated on 2
+    eventually has_only member-key-outdated on 1
     join 2 3>&-
     works 1 2 3
 }
@@ -55,9 +55,9 @@ load ../lib/life
     on 1 networkdb network create app
     on 1 sh -c "networkdb down; rm $STATE_DIR/key; networkdb up" 3>&-
     on 1 networkdb network inspect app
-    eventually reports 'this host has a new identity' on 1
+    eventually has_finding node-key-lost on 1
     on 1 sh -c "networkdb down; rm $STATE_DIR/state.redb; networkdb up" 3>&-
-    eventually reports 'has lost its stored networks' on 1
+    eventually has_finding tables-lost on 1
     fails_with 'has not reached its cluster' on 1 networkdb key rotate
     on 1 networkdb up --encrypted=false
     eventually on 1 networkdb status

@@ -113,6 +113,6 @@ start_up() {
 
     in_system 1 networkdb service update --check http:80/missing web
     PATIENCE=180 patiently prints $'NetworkDBHostDown host3\nNetworkDBServiceDown web' alerts "$firing"
-    eventually fails_with 'serves nobody' in_system 1 networkdb status
+    eventually has_finding port-serves-nobody in_system 1
     throughout 10 prints $'NetworkDBHostDown host3\nNetworkDBServiceDown web' alerts ALERTS
 }

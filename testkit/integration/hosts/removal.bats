@@ -41,7 +41,7 @@ is_out() {
     restart_all 1 2
     revive 3
     throughout 10 is_out 3
-    eventually has_only host-removed-until-join 3
+    eventually has_only host-removed-until-join on 3
     [ "$(on 3 networkdb table get app config color || true)" != red ]
     run ! reaches c3 10.50.0.11
     are_members 1 2
@@ -129,8 +129,8 @@ prunes() {
     on_switch 'ip link set p1 down'
     eventually prunes 2 3
     on_switch 'ip link set p1 up'
-    eventually has_code host-removed-until-join 2
-    eventually has_code host-removed-until-join 3
+    eventually has_finding host-removed-until-join on 2
+    eventually has_finding host-removed-until-join on 3
     reaches c2 10.50.0.13
     eventually on 2 networkdb node rm "${ADDRESS[1]}" --force
     works 2 3
@@ -174,7 +174,7 @@ prunes() {
     # The host reaches only the member with the last release, and must understand its refusal.
     on 1 networkdb down
     revive 3
-    eventually has_only host-removed-until-join 3
+    eventually has_only host-removed-until-join on 3
     on 1 networkdb up 3>&-
     throughout 10 is_out 3
     prints_no "${ADDRESS[3]} " released on 2 networkdb node ls

@@ -76,7 +76,7 @@ identity() {
         done
         on 1 networkdb up 3>&-
         if [ "$lost" = key ]; then
-            eventually fails_with 'this host has a new identity' on 1 networkdb status
+            eventually has_finding node-key-lost on 1
             on 1 sh -c 'networkdb down && networkdb up' 3>&-
         fi
         eventually are_good 1 2
@@ -103,7 +103,7 @@ on_small() {
     # Without the logs, no room becomes free at the start.
     on_small sh -c "rm $S/agent.log*; ! head -c 5M /dev/zero >$S/filler"
     on_small networkdb up 3>&-
-    eventually fails_with 'No space left' on 1 networkdb status
+    eventually has_finding 'state-not-stored: No space left' on 1
     eventually finds_web 2
     on_small rm $S/filler
     eventually are_good 1 2

@@ -51,12 +51,12 @@ is_listed() {
     on 1 networkdb table ls _cluster containers -o json | grep 'jobs1.*mail'
 }
 
-# Succeeds if the status of a host names exactly the services that were only on host 3: names_losses HOST [FLAG]
+# Succeeds if the status of a host names exactly the services that were only on host 3: names_losses HOST
 names_losses() {
     local notes
-    notes=$(on "$1" networkdb status "${@:2}" | grep -o 'network [a-z]* lost their last container[^;]*' | sort | tee /dev/stderr)
-    [ "$notes" = 'network app lost their last container when host3 went down: db, web
-network back lost their last container when host3 went down: jobs, mail' ]
+    notes=$(select_in notes services-lost-with-host on "$1" | jq -r .summary | sed -E 's/.*\b(app|back)\b.*\b(host3)\b.*: /\1 \2 /' | sort)
+    echo "$notes"
+    [ "$notes" = $'app host3 db, web\nback host3 jobs, mail' ]
 }
 
 # Erases all that host 3 has, while it is cut off.
@@ -71,8 +71,8 @@ has_no_trace() {
     prints_no '\b(web|jobs|mail)\b' "$@" networkdb service ls || return
     prints_no '^networkdb_(hidden_entries.*|members.state="(down|heard)".) [1-9]|service="(web|jobs|mail)"' \
         "$@" curl -sf --unix-socket "$AGENT_SOCKET" localhost/metrics || return
-    prints_no 'lost their last' "$@" networkdb status || return
-    "$@" networkdb status | grep 'service db of network app has no running container'
+    is_good_without services-lost-with-host "$@" || return
+    has_note 'service-without-containers: db; app' "$@"
 }
 
 # Requires that the port and the name of the service web are free.
@@ -91,7 +91,7 @@ resolves() {
 @test "a dead host's services are named, and its replacement ends them" {
     on_switch 'ip link set p3 down'
     for host in 1 2; do eventually names_losses $host; done
-    names_losses 1 --all
+    ALL=1 names_losses 1
     fails_with '8000' on 2 networkdb service create --network app --publish 8000:80 other
     erase
     at 3 sh -c "$(on 1 networkdb invite)" 3>&-
@@ -103,8 +103,8 @@ resolves() {
 
 @test "a stopped agent loses no service" {
     at 3 networkdb down
-    eventually has_code agent-stopped 1
-    for host in 1 2; do prints_no 'lost their last' on $host sh -c 'networkdb status || true'; done
+    eventually has_finding agent-stopped on 1
+    for host in 1 2; do reports_no services-lost-with-host on $host; done
     at 3 networkdb up 3>&-
 }
 

@@ -131,8 +131,8 @@ has_dropped() {
     served_by web1,web2 127.0.0.1 8080 on 2
     served_by web1,web2 "${ADDRESS[2]}" 8080 inside web2
     eventually all_are_good
-    rewrites_headers || on 2 networkdb status | grep '^note: .*user namespace'
-    prints_no 'user namespace' on 1 networkdb status
+    rewrites_headers || has_note headers-not-rewritten on 2
+    is_good_without headers-not-rewritten on 1
 }
 
 @test "a neighbour cannot reach an uplink while the rules of the host are missing" {
@@ -196,5 +196,5 @@ client.sendto(bytes([8, 0, 0, 0]) + (int(sys.argv[2]) << 8).to_bytes(4, "big") +
     server 1 c1 --ip 10.50.0.11
     server 2 c2 --ip 10.50.0.12
     eventually reaches c2 10.50.0.11
-    eventually fails_with 'runs in a user namespace in which the kernel refuses the rules for relays' on 2 networkdb status
+    eventually has_finding path-needs-relay on 2
 }

@@ -61,15 +61,7 @@ gets_rows() {
     done
 }
 
-# Succeeds if `status --all` of host 1 has a code, and exits with a status: reports CODE STATUS
-reports() {
-    local printed status=0
-    printed=$("$RUNNER" 1 networkdb status --all -o json) || status=$?
-    echo "$printed"
-    [[ $printed == *"\"$1\""* && $status == "$2" ]]
-}
-
 # Succeeds if the cluster is good, and has no note about names.
 has_no_note() {
-    prints_no '"(volume-(on-several-hosts|not-shared)|name-(withheld|lost))"' "$RUNNER" 1 networkdb status --all -o json
+    ALL=1 is_good_without 'volume-on-several-hosts|volume-not-shared|name-withheld|name-lost' "$RUNNER" 1
 }

@@ -56,12 +56,83 @@ released() {
     PATH=${RELEASED:?}:$PATH "$@"
 }
 
-# Prints the codes in a part of `status`, one in each line. The command is a runner with its host: codes_in findings|notes|all COMMAND...
-# With ALL, it reads `status --all`.
+# Prints the findings, notes or events that match a pattern, as one JSON object in each line. It is the only function that reads them.
+# The command is a runner with its host: select_in findings|notes|all|good|events PATTERN COMMAND...
+#
+# `good` has the notes, and fails if there is a finding. With ALL, it reads `status --all`. FILTER has flags for `events`.
+#
+# A pattern is `CODE[|CODE...][: VALUE[; VALUE...]]`. A kind or `any` can stand for a code. An event has a kind, or `KIND/CODE` if it is
+# about a finding. The JSON has no arguments, so the values must be whole words of the member `words`, in their order. That member has
+# the text with the remedy, or the host of an event with its text.
+select_in() {
+    local printed status=0 view=(status ${ALL:+--all})
+    [ "$1" != events ] || read -ra view <<<"events ${FILTER:-}"
+    printed=$("${@:3}" networkdb "${view[@]}" -o json) || status=$?
+    jq -cn --arg part "$1" --arg pattern "$2" --argjson status "$status" '
+        def whole: (if test("^\\w") then "\\b" else "" end) + gsub("(?<it>[^\\w ])"; "\\\(.it)") + (if test("\\w$") then "\\b" else "" end);
+        ($pattern | capture("^(?<codes>[^:]+)(: (?<values>.+))?$") // error("\($pattern) is no pattern")) as {$codes, $values}
+        | input
+        | if $status != (if $part == "events" or $part == "good" or .findings == [] then 0 else 1 end)
+          then error("exit code \($status) with \(.)")
+          elif $part == "events" then .[] | .words = "\(.host // "-") \(.text)" | .names = [.kind, "\(.kind)/\(.code)"]
+          else ({findings, notes, good: .notes, all: (.findings + .notes)}[$part] // [])[]
+              | .words = ([([.text, .value // empty] | join(" ")), .remedy // empty] | join("; ")) | .names = [.code, .kind // empty]
+          end
+        | select(any(.names[], "any"; test("^(\($codes))$")))
+        | select(.words | test($values // "" | split("; ") | map(whole) | join(".*")))' <<<"$printed"
+}
+
+# Prints the codes in a part of `status`, one in each line: codes_in findings|notes|all COMMAND...
 codes_in() {
-    local printed
-    printed=$("${@:2}" networkdb status ${ALL:+--all} -o json) || (($? == 1)) || return
-    jq -r --arg part "$1" '(if $part == "all" then .findings, .notes else .[$part] end) // [] | .[].code' <<<"$printed"
+    local selected
+    selected=$(select_in "$1" any "${@:2}") && jq -r .code <<<"$selected"
+}
+
+# Prints the number of matches: count_in PART PATTERN COMMAND...
+count_in() {
+    local selected
+    selected=$(select_in "$@") && jq -s length <<<"$selected"
+}
+
+# Succeeds if there is a match, and sets FINDING to the words of the first one: is_in PART PATTERN COMMAND...
+is_in() {
+    local selected
+    selected=$(select_in "$@") || return
+    if [ -z "$selected" ]; then
+        echo "nothing matches '$2' among:"
+        select_in "$1" any "${@:3}" | jq -r '"\(.code // .kind): \(.words)"'
+        return 1
+    fi
+    FINDING=$(jq -rn input.words <<<"$selected")
+    echo "$FINDING"
+}
+
+# Succeeds if there is no match. A code that the manual lacks would never match, so it is an error: is_not_in PART PATTERN COMMAND...
+is_not_in() {
+    local code codes pages=("${BASH_SOURCE[0]%/*}"/../../../docs/reference/{findings,events}.md)
+    IFS='|/' read -ra codes <<<"${2%%:*}"
+    for code in "${codes[@]}"; do
+        [ "$code" = any ] || grep -qE "^## $code\$|^\*\*$code\*\*|^\|.*\`$code\`" "${pages[@]}" ||
+            { echo "the manual has no code or kind '$code'"; return 1; }
+    done
+    prints_no . select_in "$@"
+}
+
+# Each of these takes PATTERN COMMAND... `reports_no` reads findings and notes.
+has_finding() { is_in findings "$@"; }
+has_note() { is_in notes "$@"; }
+has_event() { is_in events "$@"; }
+is_good_with() { is_in good "$@"; }
+is_good_without() { is_not_in good "$@"; }
+reports_no() { is_not_in all "$@"; }
+lacks_event() { is_not_in events "$@"; }
+
+# Succeeds if the findings and notes have exactly some codes, in the order of the alphabet: has_only 'CODE...' COMMAND...
+has_only() {
+    local codes
+    codes=$(codes_in all "${@:2}") || return
+    echo "codes: $codes"
+    [ "$(sort <<<"$codes" | xargs)" = "$1" ]
 }
 
 # Joins a host with an invitation of host 1: join HOST [FLAG...]

@@ -26,21 +26,6 @@ node_id() {
     on "$1" grep node_id $STATE_DIR/node.json
 }
 
-# Prints the codes of a host's findings: codes HOST
-codes() {
-    codes_in all on "$1"
-}
-
-# Succeeds if a host has a finding: has_code CODE HOST
-has_code() {
-    codes "$2" | grep -x "$1"
-}
-
-# Succeeds if it has no other one: has_only CODE HOST
-has_only() {
-    [ "$(codes "$2" | tee /dev/stderr)" = "$1" ]
-}
-
 # Succeeds if some hosts are well, and list only each other: are_members HOST...
 are_members() {
     local host listed

@@ -142,8 +142,3 @@ run_remedies() {
         "$1" "$2" sh -c "$remedy" </dev/null || return
     done < <("$1" "$2" networkdb status | sed -n 's/^bad: .*run: //p' | sort -u)
 }
-
-# Succeeds if `networkdb status` on a host prints a text: reports TEXT RUNNER HOST
-reports() {
-    fails_with "$1" "$2" "$3" networkdb status
-}

@@ -15,34 +15,26 @@ patiently() {
     done
 }
 
-# Succeeds if a host has a finding with a text, and sets FINDING to its line: read_finding TEXT RUNNER HOST
-read_finding() {
-    local printed
-    printed=$("$2" "$3" networkdb status) || true
-    echo "$printed"
-    FINDING=$(grep -m 1 -F -- "$1" <<<"$printed")
-}
-
-# Succeeds if host 1 or 2 has a finding with a text, and sets FOUND to that host: find_host TEXT RUNNER
+# Succeeds if host 1 or 2 has a finding, and sets FOUND to that host: find_host PATTERN RUNNER
 find_host() {
     for FOUND in 1 2; do
-        read_finding "$1" "$2" "$FOUND" && return
+        has_finding "$1" "$2" "$FOUND" && return
     done
 }
 
-# Succeeds if a host has a finding or a note with a code and a text. Sets FINDING to its words. Sets REMEDY to the first of its commands that
-# has some part, and PLACE to the host of that step: read_step 'CODE [PART]' RUNNER HOST [TEXT]
+# Succeeds if a host has a finding or a note with a code, and with values as in `select_in`. Sets FINDING to its words. Sets REMEDY to the
+# first of its commands that has some part, and PLACE to the host of that step: read_step 'CODE [PART]' RUNNER HOST [VALUES]
 read_step() {
-    local printed
-    printed=$("$2" "$3" networkdb status ${ALL:+--all} -o json) || true
-    printed=$(python3 -c 'import json, sys
-(code, _, part), text, status = sys.argv[1].partition(" "), sys.argv[2], json.load(sys.stdin)
-for found in status["findings"] + status.get("notes", []):
-    words = found["text"] + "; " + found.get("remedy", "")
-    steps = [it for it in found.get("steps", []) if "command" in it and part in it["command"]]
-    if found["code"] in (code, sys.argv[3]) and text in words and steps:
-        sys.exit(print(words, steps[0]["command"], steps[0].get("host", "this host"), sep="\n"))
-sys.exit(f"no such step in {status}")' "$1" "${4:-}" "${OR_CODE:-}" <<<"$printed") || return
+    local code part printed pattern
+    read -r code part <<<"$1"
+    pattern=$code${OR_CODE:+|$OR_CODE}${4:+: $4}
+    printed=$(select_in all "$pattern" "$2" "$3" | jq -r --arg part "$part" '
+        .words as $words | .steps[]? | select(.command and (.command | contains($part))) | $words, .command, .host // "this host"')
+    if [ -z "$printed" ]; then
+        echo "'$pattern' has no step with '$part' in:"
+        select_in all any "$2" "$3"
+        return 1
+    fi
     { read -r FINDING && read -r REMEDY && read -r PLACE; } <<<"$printed"
 }
 

@@ -78,17 +78,6 @@ answers() {
     [ "$(at "$1" docker exec "$2" nc -w 2 "${4:-$3}" 80)" = "$3" ]
 }
 
-# Succeeds if one finding of a host has all the texts: has_finding HOST TEXT...
-has_finding() {
-    local lines text status=0
-    lines=$(at "$1" networkdb status) || status=$?
-    echo "$lines"
-    ((status == 1)) || return
-    for text in "${@:2}"; do
-        lines=$(grep -F -- "$text" <<<"$lines") || return
-    done
-}
-
 # Waits until no host has a finding.
 all_is_good() {
     eventually at 1 networkdb status

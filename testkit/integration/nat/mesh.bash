@@ -42,11 +42,6 @@ add_container() {
     eventually on "$1" networkdb attach --network app --name "c$1" --ip "10.50.0.1$1" --netns "/run/netns/$HOSTS-c$1"
 }
 
-# Succeeds if a host gossips in the tunnels, although it has kept its address: is_hidden HOST
-is_hidden() {
-    codes_in notes on "$1" | grep -x host-hidden
-}
-
 # Succeeds if the commands work that need a connection to each member: commands_work HOST
 commands_work() {
     eventually --within 60 on "$1" networkdb status --all

@@ -112,7 +112,7 @@ load mesh
     eventually --within 60 prints 10.77.0.111 advertised 1
     eventually transfers 3 1
     eventually transfers 3 2
-    reports 'networkdb up --advertise-addr 10.77.0.111' on 1
+    has_finding 'address-replaced: networkdb up --advertise-addr 10.77.0.111' on 1
     named_up 1 --advertise-addr 10.77.0.111
     works 1 2 3
 }
@@ -149,11 +149,11 @@ load mesh
     mixed_cluster server public
     containers 1 2
     vpn 2 1500
-    eventually is_hidden 2
+    eventually has_note host-hidden on 2
     works 1 2
     commands_work 1
     in_network 2 'ip link delete wg0'
-    eventually prints_no host-hidden on 2 networkdb status -o json
+    eventually is_good_without host-hidden on 2
     works 1 2
     [ "$(advertised 2)" = 198.18.2.2 ]
 }
@@ -164,7 +164,7 @@ load mesh
     filter 2
     filter 3
     on_switch 'conntrack --flush 2>/dev/null'
-    for host in 2 3; do eventually --within 60 is_hidden $host; done
+    for host in 2 3; do eventually --within 60 has_note host-hidden on $host; done
     commands_work 2
     restart_all 2 3
     works 1 2 3
@@ -178,7 +178,7 @@ load mesh
     named_join 2 --advertise-addr 10.77.0.102
     containers 1 2
     on_router 2 'nft flush chain ip home ports; conntrack --flush 2>/dev/null'
-    eventually --within 60 is_hidden 2
+    eventually --within 60 has_note host-hidden on 2
     works 1 2
     commands_work 1
 }

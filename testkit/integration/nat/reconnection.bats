@@ -17,8 +17,8 @@ load mesh
     containers 1 2 3
     lease 1 10.77.0.50
     eventually prints 10.77.0.50 advertised 1
-    eventually reports 'networkdb up --peer' on 1
-    eventually reports 'networkdb up --peer' on 2
+    eventually has_finding 'alone|down: networkdb up --peer' on 1
+    eventually has_finding 'alone|down: networkdb up --peer' on 2
     named_join_with_token 2
     works 1 2 3
     named_join_with_token 2 -o json | grep '"changed": false'
@@ -92,8 +92,8 @@ load mesh
     containers 1 2
     wipe 1
     named_init 1
-    eventually reports 'another host answers at its address' on 2
-    reports 'networkdb leave' on 2
+    eventually has_finding host-displaced on 2
+    has_finding 'host-displaced: networkdb leave' on 2
     on 1 networkdb leave
     join_with 2 1
     add_container 1
@@ -104,9 +104,9 @@ load mesh
     mixed_cluster server plain
     on 2 sh -c 'networkdb keygen >/var/lib/networkdb/gossip.key; networkdb down'
     on 2 sh -c 'networkdb up 3>&-' || true
-    eventually reports 'are refused' on 2
+    eventually has_finding messages-refused on 2
     for _ in {1..12}; do
-        prints_no blocked codes_in findings on 2
+        reports_no '[a-z-]*-blocked' on 2
         sleep 1
     done
 }
@@ -119,7 +119,7 @@ load mesh
     lease 1 10.77.0.3
     lease 2 10.77.0.2
     named_up 1
-    eventually reports 'another host answers at its address' on 1
+    eventually has_finding host-displaced on 1
     named_up 2
     works 1 2
 }
@@ -136,7 +136,7 @@ load mesh
     named_init 3
     on 2 networkdb down
     named_up 2
-    eventually prints 'also looks for the others at 10.77.0.2' on 2 networkdb status
+    eventually is_good_with 'address-refuses: 10.77.0.2' on 2
     on 2 networkdb status
     on 1 networkdb status
 }
@@ -154,7 +154,7 @@ load mesh
     in_network 2 'ip neigh flush all'
     named_init 4
     named_up 2
-    eventually prints 'also looks for the others at 10.77.0.4' on 2 networkdb status
+    eventually is_good_with 'address-refuses: 10.77.0.4' on 2
     on 2 networkdb status
 }
 
@@ -201,10 +201,10 @@ load mesh
     on_switch "nft 'add table bridge cuts; add chain bridge cuts cuts { type filter hook forward priority filter; }; add rule bridge cuts cuts udp dport 4788 drop'"
     fails_with 'none has called this host' named_up 1 "$token"
     restart_all 1
-    has_only members-behind-nat 1
+    has_only members-behind-nat on 1
     named_up 2
-    eventually --within 60 has_code caller-without-tunnel 1
-    eventually --within 60 reports 'no answer from 10.77.0.2:4788' on 2
+    eventually --within 60 has_finding caller-without-tunnel on 1
+    eventually --within 60 has_finding 'host-outside-tunnel: 10.77.0.2:4788' on 2
     mend_cuts
     add_container 1
     works 1 2
@@ -254,7 +254,7 @@ load mesh
     keyed_up 1 --encrypted --peer 10.77.0.2
     silence_names 2
     keyed_up 2 --peer "$NAME"
-    within 8 has_only not-joined 2
+    within 8 has_only not-joined on 2
     name_is 10.77.0.2
     eventually --within 60 are_members 1 2
 }
@@ -284,8 +284,8 @@ load mesh
         on $host networkdb network create "net$host" --subnet "10.60.0.0/2$host"
     done
     mend_cuts
-    eventually reports 'which overlaps' on 1
-    eventually has_only network-conflict 2
+    eventually has_finding 'network-conflict: overlaps' on 1
+    eventually has_only network-conflict on 2
     follow 'network-conflict' on 1
     eventually are_members 1 2
 }
@@ -299,7 +299,7 @@ load mesh
     eventually on 1 networkdb node rm host3
     eventually prints_no host3 on 2 networkdb node ls
     on_switch 'ip link set p3 up'
-    eventually --within 60 has_code host-removed-until-join 3
+    eventually --within 60 has_finding host-removed-until-join on 3
     named_join 3
     eventually --within 60 are_members 1 2 3
     works 1 2 3

@@ -96,7 +96,7 @@ works_without() {
     containers 1 2
     lease 1 10.77.0.50
     eventually prints 10.77.0.50 advertised 1
-    eventually reports 'is down' on 2
+    eventually has_finding down on 2
     named_join_with_token 2
     works 1 2
 }
@@ -190,7 +190,7 @@ works_without() {
         named_up $host --relay=false
         loses_contact c2 10.50.0.13
         loses_contact c3 10.50.0.12
-        eventually reports '--relay=false' on 2
+        eventually has_finding 'alone|down|tunnel: --relay=false' on 2
         if ((host == 1)); then
             await_remedy 'path-missing --relay' on 3
         else
@@ -228,7 +228,7 @@ time.sleep(600)" 3>&- &
     rival=$!
     eventually prints :7947 on 1 ss -Hltn
     named_up 1
-    eventually reports 'cannot listen on TCP port 7947 of IPv6' on 1
+    eventually has_finding 'ipv6-port-unavailable: 7947' on 1
     kill $rival
     eventually on 1 networkdb status
     named_join 2
@@ -253,7 +253,7 @@ time.sleep(600)" 3>&- &
     eventually sees 1 down 1
     on 1 networkdb key rotate --force
     mend_cuts
-    eventually reports 'has rotated the gossip key without it' on 2
+    eventually has_finding own-key-outdated on 2
     named_join 2
     works 1 2
 }
@@ -339,7 +339,7 @@ time.sleep(600)" 3>&- &
     eventually on 1 networkdb node rm host3
     eventually prints_no host3 on 2 networkdb node ls
     on_router 3 'ip link set wan up; ip route replace default via 10.77.0.1'
-    eventually --within 60 has_code host-removed-until-join 3
+    eventually --within 60 has_finding host-removed-until-join on 3
     named_join 3
     eventually --within 60 are_members 1 2 3
     works 1 2 3

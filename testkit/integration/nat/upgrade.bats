@@ -39,6 +39,6 @@ load mesh
     released named_up 3 "$token"
     released named_up 4 "$token"
     containers 1 2 3 4
-    is_hidden 2
+    has_note host-hidden on 2
     commands_work 4
 }

@@ -74,7 +74,7 @@ lookup() {
 it = socket.socket(type=socket.SOCK_DGRAM)
 it.setsockopt(0, socket.IP_ADD_MEMBERSHIP, socket.inet_aton('228.8.8.8') + socket.inet_aton('$gateway'))
 time.sleep(1000)"
-    patiently reports 'container stray has joined the group 228.8.8.8 only on its interface to the outside' at 1
+    patiently has_finding 'group-on-gateway: stray; 228.8.8.8' at 1
     prints_no box-a at 1 sh -c 'networkdb status; true'
     at 1 docker rm -f stray
     eventually at 1 networkdb status
@@ -105,11 +105,11 @@ time.sleep(1000)"
     at 2 docker run -d --name early --network app box sleep 1000
     on_switch 'sysctl -qw net.ipv6.conf.all.forwarding=1'
     in_network 2 'ip -6 route add default via fd77::1'
-    eventually at 2 sh -c 'networkdb status | grep "docker_gwbridge has only IPv4"'
+    eventually has_note 'gateway-without-ipv6: docker_gwbridge' at 2
     at 2 sh -c 'docker rm -f early; docker network rm docker_gwbridge'
     eventually at 2 docker run --rm --network app box ping -c 1 -W 3 "$OUTSIDE_V6"
     at 2 docker run --rm --network app box ping -c 1 -W 3 "$OUTSIDE"
-    prints_no 'only IPv4' at 2 networkdb status
+    is_good_without gateway-without-ipv6 at 2
 }
 
 @test "the programs of a host reach an exposed network, and nobody else does" {

@@ -158,11 +158,11 @@ has_metric() {
     eventually has_metric shim_up 1
     shim=$(shim_of 2)
     kill -STOP "$shim"
-    eventually fails_with "the shim does not answer" at 2 networkdb status
+    eventually has_finding shim-hangs at 2
     eventually has_metric shim_replacements_total 1
     eventually answers "NOERROR 10.61.0.50" "$CLIENT" A far
     answers "NOERROR 10.62.0.50" "$CLIENT" A near
     [ "$(shim_of 2)" != "$shim" ]
     start 2 later --network zone
-    eventually prints_no shim sh -c "nsenter -t $(agent_of 2) --all networkdb status; true"
+    eventually reports_no 'shim-[a-z-]*' at 2
 }

@@ -43,11 +43,6 @@ has_mtu() {
     inside "$1" ip link show "$2" | grep " mtu $3 "
 }
 
-# Succeeds if `status` has a line with a pattern of `grep -E`: reports PATTERN on|at HOST
-reports() {
-    { "${@:2}" networkdb status || true; } | grep -E -- "$1"
-}
-
 # Succeeds if a container reaches an address with packets that are larger than any MTU: passes NAME ADDRESS
 passes() {
     inside "$1" ping -c 1 -W 1 -s 20000 "$2"
@@ -87,7 +82,7 @@ subnet() {
     run -0 --separate-stderr on 1 networkdb network create lan --subnet "$lan"
     # shellcheck disable=SC2154
     [[ $stderr == *"warning: network lan has the subnet $lan"* ]]
-    eventually reports "network lan .* route to $lan of host" on 2
+    eventually has_finding "network-hides-routes: lan; $lan; $lan" on 2
     on 1 networkdb network update lan --label networkdb.hides-routes=yes
     eventually on 2 networkdb status
 
@@ -95,7 +90,7 @@ subnet() {
     on 2 ip address add 10.237.200.5/24 dev eth0
     await_remedy 'network-hides-routes apply' on 1
     second=$REMEDY
-    await_remedy 'network-hides-routes' on 1 'route to 10.237.200.0/24 of host'
+    await_remedy 'network-hides-routes' on 1 'to 10.237.200.0/24'
     on 1 sh -ec "cd $BATS_TEST_TMPDIR; $REMEDY; sed -i 's#10.237.[0-9.]*/#10.238.0.0/#' networks.yaml; $second"
     on 1 networkdb network inspect app | grep shop
     attach 2 app two
@@ -103,7 +98,7 @@ subnet() {
     eventually on 1 networkdb status
 
     on 2 ip address add 172.16.3.1/24 dev eth0
-    await_remedy 'bridge-hides-route' on 2 'route to 172.16.3.0/24'
+    await_remedy 'bridge-hides-route' on 2 'to 172.16.3.0/24'
     on 2 networkdb detach --network app two
     on 2 sh -c "$REMEDY"
     attach 2 app again
@@ -127,7 +122,7 @@ subnet() {
     three=$(attach 3 app three)
     has_mtu three eth1 1400
     eventually reaches one "$three"
-    await_remedy 'mtu-too-large' on 1 'allows only 1278'
+    await_remedy 'mtu-too-large' on 1 1278
     [ "$REMEDY" = 'networkdb network update app --mtu 1278' ]
     on 1 sh -c "$REMEDY"
     eventually has_mtu one eth0 1278
@@ -197,7 +192,7 @@ subnet() {
     cluster at 2
     eventually at 2 docker network inspect app
     [ "$(at 2 docker run --rm --network app box cat /sys/class/net/eth{0,1}/mtu | xargs)" = '1290 1400' ]
-    await_remedy 'mtu-too-large' at 1 'allows only 1278'
+    await_remedy 'mtu-too-large' at 1 1278
     at 1 sh -c "$REMEDY"
     mtus_are() {
         [ "$(at 1 docker exec one cat /sys/class/net/eth{0,1}/mtu | xargs)" = "$1" ]
@@ -217,7 +212,7 @@ subnet() {
     on 3 networkdb up --data-path-port 8472
     one=$(attach 1 app one)
     attach 3 app three
-    await_remedy 'tunnel-port-differs' on 1 'has the VXLAN port 8472 and the cluster 4789'
+    await_remedy 'tunnel-port-differs' on 1 '8472; 4789'
     gets_no_reply three "$one"
     on 3 sh -c "$REMEDY"
     eventually reaches three "$one"

@@ -120,7 +120,7 @@ shim() {
     in_system 1 sh -ec 'sed -i "/^DynamicUser/d; s/^User=.*/User=networkdb/" /etc/systemd/system/networkdb-shim.service
         systemctl daemon-reload
         systemctl restart networkdb-shim'
-    eventually fails_with 'can read the keys' in_system 1 networkdb status
+    eventually has_finding shim-shares-user in_system 1
     run ! is_locked_out "$(shim)" in_system 1
     run -1 in_system 1 networkdb status
     in_system 1 sh -c "${output##*run: }"

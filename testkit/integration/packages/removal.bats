@@ -290,10 +290,10 @@ docker_is_healthy() {
     fails_with 'the unit networkdb.service sets' root networkdb config set diagnostic-socket /run/other.sock
     fails_with 'nothing has changed: node-id: the state directory belongs to' root networkdb config set node-id other
     root mv /var/lib/networkdb/gossip.key /root
-    eventually fails_with 'would not start again' root networkdb status
+    eventually has_finding settings-invalid root
     root mv /root/gossip.key /var/lib/networkdb
     root sed -i '1a "loglevel": "DEBUG",' /var/lib/networkdb/agent.json
-    fails_with 'would not start again' on 2 networkdb status --all
+    ALL=1 has_finding settings-invalid on 2
     fails_with 'Job for networkdb.service failed' root systemctl reload networkdb
     root sed -i s/loglevel/log-level/ /var/lib/networkdb/agent.json
     root systemctl reload networkdb

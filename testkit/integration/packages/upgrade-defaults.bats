@@ -71,7 +71,7 @@ undecided_cluster() {
 
 # Prints the number of hosts that report a code: count_of CODE COMMAND...
 count_of() {
-    "${@:2}" networkdb status --all -o json | jq --arg code "$1" '[.findings[] | select(.code == $code) | .nodes[]] | unique | length'
+    ALL=1 select_in findings "$@" | jq -s '[.[].nodes[]] | unique | length'
 }
 
 close_tunnels() {
@@ -111,7 +111,7 @@ new_network_is() {
     at 2 curl -sf "$AGENT/ready"
 
     run_eager new 8098
-    eventually fails_with 'come from its image new' at 1 networkdb status
+    eventually has_finding 'image-labels-ignored: image new' at 1
     fails_with refused on 3 curl -sS -v 10.77.0.2:8098
     at 1 networkdb config set network-diagnostic-port 2000 3>&-
     at 1 sh -c 'networkdb down && networkdb up' 3>&-
@@ -138,7 +138,7 @@ new_network_is() {
     end_agent 2
     run_agent 2 --key-file "$KEY" --encrypted
     for host in 1 2; do eventually new_network_is yes $host; done
-    prints_no plain codes_in notes at 1
+    reports_no new-networks-plain at 1
     at 1 networkdb network ls | grep ' app .* no$'
 }
 
@@ -149,7 +149,7 @@ new_network_is() {
     new_network_is no 1
     at 2 sh -c "$(at 1 networkdb invite)" 3>&-
     eventually new_network_is no 2
-    prints_no plain codes_in notes at 2
+    reports_no new-networks-plain at 2
     prints_no wireguard ask_agent 2 -sf localhost/v1/encryption
 }
 
@@ -160,5 +160,5 @@ new_network_is() {
     for host in 1 2; do at $host sh -c "echo '{' >$DIR/agent.json"; done
     eventually prints '^2$' count_of settings-invalid at 2
     eventually prints '^2$' count_of settings-invalid released at 1
-    fails_with 'config check --config' at 2 networkdb status --all
+    ALL=1 has_finding 'settings-invalid: config check --config' at 2
 }

@@ -322,7 +322,7 @@ answers() {
         in_system 2 kill -9 "$(podman inspect --format '{{.State.Pid}}' $name)"
     done
     for name in alone member; do
-        patiently read_finding "container $name has a restart policy, but does not start" in_system 2
+        patiently has_finding "container-not-started: $name" in_system 2
     done
     in_system 2 mkdir /srv/data
     eventually prints 'true true false' podman_runs alone member resting
@@ -349,10 +349,10 @@ podman_runs() {
 @test "the interface to the outside does not count as a second container with the same labels" {
     in_system 3 networkdb engine cni app --default
     in_system 3 ctr run -d --cni --cpu-shares 0 --label networkdb.identity=lone --rootfs /srv/box lone /bin/sleep 1000
-    await_remedy 'access-label-unused' in_system 3 'container lone '
-    run in_system 3 networkdb status
+    await_remedy 'access-label-unused' in_system 3 lone
+    run count_in all access-label-unused in_system 3
     in_system 3 sh -ec 'ctr task rm -f lone; ctr container rm lone'
-    prints 1 grep -c 'is in no isolated network' <<<"$output"
+    [ "$output" = 1 ]
 }
 
 @test "a container with networkdb.allow is cut off until its network is watched, and CNI refuses it" {
@@ -360,7 +360,7 @@ podman_runs() {
     eventually podman network inspect open
     podman run -d --name client --network open box sleep 1000
     podman run -d --name db --network open -l networkdb.allow=none box sh -c "$(server db)"
-    await_remedy 'access-label-refused' in_system 2 'container db '
+    await_remedy 'access-label-refused' in_system 2 db
     # shellcheck disable=SC2016 # The shell of the container expands it.
     eventually podman exec db sh -c '[ "$(busybox ls /sys/class/net)" = lo ]'
     follow 'access-label-refused' in_system 2
@@ -413,10 +413,10 @@ END
         eventually in_system 3 podman network exists app
         in_system 3 podman run -d --name pod-$trusts --network app --label networkdb.service=eager --stop-signal KILL eager httpd -f
         in_system 3 ctr run -d --cni --cpu-shares 0 --label networkdb.service=eager localhost/eager:latest ctr-$trusts /bin/httpd -f
-        text='have no effect, because they come from its image localhost/eager:latest'
-        [ $trusts = false ] || text='configures services of the cluster with its labels'
         for name in {pod,ctr}-$trusts; do
-            eventually in_system 3 sh -c "networkdb status | grep -F 'container $name $text: \"networkdb.publish=8443:80\"'"
+            pattern="image-labels-ignored: $name; localhost/eager:latest"
+            [ $trusts = false ] || pattern="image-labels-applied: $name"
+            eventually is_in all "$pattern; \"networkdb.publish=8443:80\"" in_system 3
         done
         eventually at 1 networkdb service inspect eager
         if $trusts; then eventually on 3 curl -s -m 2 127.0.0.1:8443; else prints_no 8443 at 1 networkdb service ls; fi

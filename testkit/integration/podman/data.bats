@@ -48,7 +48,7 @@ ask() {
     database 1 first
     eventually prints first ask
     database 2 second
-    eventually fails_with 'container second lacks its names' in_system 2 networkdb status
+    eventually has_finding 'name-lost: second' in_system 2
     prints 1 count_addresses
     prints first ask
     in_system 1 podman rm --force first

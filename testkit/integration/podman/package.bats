@@ -114,9 +114,9 @@ teardown_file() {
 @test "the remedies work for names that Podman keeps for itself" {
     for name in podman private; do
         run -0 in_system 2 networkdb network create $name
-        [[ $output == *"network $name is missing in podman"* ]]
+        [[ $output == *"$name; podman"* ]]
         # For `private`, the finding quotes the error of Podman.
-        OR_CODE=engine-network-missing follow 'engine-network-reserved network rm' in_system 2 "network $name is missing in podman"
+        OR_CODE=engine-network-missing follow 'engine-network-reserved network rm' in_system 2 "$name; podman"
     done
     eventually in_system 2 networkdb status
 }

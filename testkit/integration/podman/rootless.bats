@@ -70,11 +70,6 @@ shows() {
     grep -E "$1" <<<"$printed" || { echo "$printed"; return 1; }
 }
 
-# Succeeds if a host has a finding, and not only a note, with a code: has_finding CODE RUNNER...
-has_finding() {
-    codes_in findings "${@:2}" | grep -x "$1"
-}
-
 # Requests an interface for a new namespace of a user, and prints the reply: forge USER NETWORK [COUNT]
 forge() {
     "$1" podman unshare unshare --net python3 /srv/forged.py plug "$2" /proc/self/ns/net "${@:3}"
@@ -228,7 +223,7 @@ from_manual() {
 @test "a user's faults are notes, and a user who stalls delays nobody" {
     root networkdb engine grant guest app
     start deploy odd --network app -l networkdb.servce=web
-    eventually shows 'rootless Podman of user deploy: container odd' root networkdb status
+    eventually is_good_with 'user-podman: deploy; container odd' root
     deploy podman rm -f odd
     deploy systemd-run --user --unit stall python3 /srv/forged.py stall
     local answer
@@ -237,8 +232,8 @@ from_manual() {
         # The agent reads Podman again after each grant.
         eventually deploy sh -c "ss -xlp | grep -q python3"
         root networkdb engine grant deploy app
-        [ $answer != huge ] || patiently shows 'rootless Podman of user deploy: .*more than [0-9]+ bytes' root networkdb status
-        [ $answer != many ] || patiently shows 'rootless Podman of user deploy: .*more than 512 entries' root networkdb status
+        [ $answer != huge ] || patiently is_good_with 'user-podman: deploy; more than; bytes' root
+        [ $answer != many ] || patiently is_good_with 'user-podman: deploy; more than 512 entries' root
         [ $answer = silent ] || deploy systemctl --user stop "api-$answer"
     done
     eventually prints far guest podman run --rm --network app box wget -qO- far
@@ -260,11 +255,12 @@ from_manual() {
     start deploy broken --network app --cap-add NET_ADMIN
     deploy podman exec broken sh -c 'busybox ip link delete gw0; busybox ip link set eth0 down mtu 600'
     local note
-    # The text of `status` has only the first of so many notes.
-    for note in 'container twin has no effect' 'several projects' 'asks for the scheduler rr' 'endpoint .*altered.* is unreachable' 'none is ready' 'serves nobody'; do
-        patiently shows "rootless Podman of user deploy: .*$note" root networkdb status -o json
+    # All have one code, so only their words tell them apart.
+    for note in 'container twin has no effect' 'several projects' 'asks for the scheduler rr' \
+        'altered; is unreachable' 'none is ready' 'serves nobody'; do
+        patiently is_good_with "user-podman: deploy; $note" root
     done
-    patiently shows 'rootless Podman of user deploy: port 27/tcp .* serves nobody' on 2 networkdb status
+    patiently is_good_with 'user-podman: deploy; 27/tcp; serves nobody' on 2
     throughout 5 root networkdb status --all
     root podman rm -f twin
     start root twin --network app -l networkdb.allow=all -l networkdb.service=deaf
@@ -287,24 +283,24 @@ from_manual() {
     if [[ $(deploy podman --version) == *' version '[45].* ]]; then
         # These versions ignore the setting.
         prints web on 2 curl -s -m 5 $HOST1:8080
-        prints_no 'do not work' root networkdb status
+        is_good_without user-ports-not-forwarded root
     else
-        eventually shows 'the -p ports of container web do not work' root networkdb status
+        eventually is_good_with 'user-ports-not-forwarded: web' root
         run ! on 2 curl -s -m 5 $HOST1:8080
     fi
     deploy podman rm -f web
-    eventually prints_no 'do not work' root networkdb status
+    eventually is_good_without user-ports-not-forwarded root
     deploy sh -c 'sed -i "/^.network/,\$d" .config/containers/containers.conf; systemctl --user stop networkdb-podman.service'
     start deploy web --network app -p 8080:80
     eventually prints web on 2 curl -s -m 5 $HOST1:8080
-    throughout 5 prints_no 'do not work' root networkdb status
+    throughout 5 is_good_without user-ports-not-forwarded root
     root networkdb service rm pasta
 }
 
 @test "a link to the socket of root's Podman is not followed" {
     deploy sh -c 'ln -sf /run/networkdb-podman.sock $XDG_RUNTIME_DIR/networkdb-podman.sock'
     root networkdb engine grant deploy app
-    patiently shows "rootless Podman of user deploy: .*not the user's own" root networkdb status
+    patiently is_good_with "user-podman: deploy; not the user's own" root
     root podman network exists secret
     deploy sh -c 'rm $XDG_RUNTIME_DIR/networkdb-podman.sock; systemctl --user restart networkdb-podman.socket'
 }
@@ -315,8 +311,8 @@ from_manual() {
     start guest blog --network app
     eventually prints web fetch guest blog gone
     prints 'Disconnected web. User deploy can no longer use any network of the cluster on this host.' root networkdb engine revoke deploy
-    eventually shows 'granted app to user guest' root networkdb events
-    eventually shows 'revoked all networks from user deploy' root networkdb events
+    eventually has_event 'grant-given: app; guest' root
+    eventually has_event 'grant-ended: all networks; deploy' root
     prints_no 'eth0|gw0' deploy podman exec web busybox ip link
     prints_no '^web ' root networkdb ps
     eventually prints_no gone root networkdb service ls
@@ -425,13 +421,14 @@ END
     start deploy web --network app
     shows '^User deploy did not have the network secret' root networkdb engine revoke deploy secret
     root networkdb engine revoke deploy app secret
-    eventually shows 'revoked app from user deploy' root networkdb events
-    prints_no 'secret from user deploy' root networkdb events
+    eventually has_event 'grant-ended: app; deploy' root
+    lacks_event 'grant-ended: secret; deploy' root
     root networkdb engine grant deploy app
-    PATIENCE=30 patiently shows 'user deploy: container web .*it was disconnected.*: sudo -iu deploy podman restart web$' root networkdb status
+    PATIENCE=30 patiently is_good_with 'user-podman: deploy; container web; it was disconnected' root
+    [[ $FINDING == *': sudo -iu deploy podman restart web' ]]
     deploy podman restart web
     eventually prints far fetch deploy web far
-    eventually prints_no 'it was disconnected' root networkdb status
+    eventually is_good_without 'user-podman: container web' root
 }
 
 @test "a Quadlet unit is reported if it keeps crashing, and not if its user restarts it again and again" {

@@ -31,7 +31,7 @@ has_ports() {
     restart 1
     testkit hosts fault clear "$HOSTS"
     eventually has_ports web '8201:80/tcp 8202:80/tcp'
-    follow 'service-changes-conflict' on 1 'two commands have set the port 8081/tcp'
+    follow 'service-changes-conflict' on 1 'port 8081/tcp'
     follow 'service-removed-and-changed' on 2
     works 1 2
     has_ports web '8201:80/tcp 8202:80/tcp'
@@ -51,7 +51,7 @@ has_ports() {
     # The later write of a record wins.
     for round in 1 2 3; do on 2 networkdb network update --label two=$round kept; done
     testkit hosts fault clear "$HOSTS"
-    follow 'network-changes-conflict' on 1 'two commands have set the MTU of network app'
+    follow 'network-changes-conflict' on 1 'MTU; app'
     follow 'network-removed-and-kept' on 2
     follow 'network-removed-and-changed' on 2
     works 1 2
@@ -72,6 +72,6 @@ has_ports() {
     wait "${started[@]}"
     eventually has_ports web "$(echo 800{1..6}:80/tcp)"
     [ "$(on 1 networkdb network inspect -o json app | grep -c '"l[1-6]": "x"')" = 6 ]
-    eventually read_finding 'note: service web of network app has no running container' on 2
+    eventually has_note 'service-without-containers: web; app' on 2
     on 2 networkdb status --all | grep '^note: service web'
 }

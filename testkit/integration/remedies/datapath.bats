@@ -228,7 +228,7 @@ pair_with_range() {
         container "$host" app "twin$host" --ip 10.50.0.7
     done
     testkit hosts fault clear "$HOSTS"
-    patiently find_host 'is not connected to network app' on
+    patiently find_host 'attached-not-connected: app' on
     follow 'attached-not-connected' on "$FOUND"
     container "$FOUND" app "twin$FOUND"
     eventually reaches "twin$FOUND" 10.50.0.7
@@ -242,7 +242,7 @@ pair_with_range() {
         api "$host" PUT "addresses/app/own$host" --json '{"ip": "10.50.0.7"}'
     done
     testkit hosts fault clear "$HOSTS"
-    patiently find_host 'was disconnected' on
+    patiently find_host address-taken-over on
     follow 'address-taken-over' on "$FOUND"
     works 1 2
 }
@@ -270,7 +270,7 @@ pair_with_range() {
     kill "$(cat "$BATS_TEST_TMPDIR/pid")"
     rm "$socket"
     restart 1
-    eventually reports 'start its plugin' on 1
+    eventually has_finding driver-missing on 1
     start_plugin
     eventually on 1 networkdb status
     container 1 plugged two

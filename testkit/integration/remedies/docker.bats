@@ -50,7 +50,7 @@ teardown() {
     follow 'engine-needs-ipv4' at 2
     eventually at 2 networkdb status
     at 2 networkdb up
-    eventually has_finding 2 'create it with an IPv4 subnet'
+    eventually has_finding engine-needs-ipv4 at 2
     at 1 networkdb network rm six
     at 1 networkdb network create six --subnet fd00:6::/64 --subnet 10.60.0.0/24
     carries six
@@ -84,7 +84,7 @@ teardown() {
     everywhere app
     launch 1 web app
     eventually at 2 sh -c 'docker network rm app; docker network create -d networkdb --ipam-driver networkdb --subnet 10.72.0.0/24 app'
-    eventually has_finding 2 'other subnets' 'remove its containers and the network on all hosts first'
+    eventually has_finding 'engine-network-differs: other subnets' at 2
     at 1 docker rm -f web
     at 2 docker network rm app
     at 1 docker network rm --force app
@@ -100,7 +100,7 @@ teardown() {
     everywhere app
     launch 2 db app
     at 1 curl -sS --unix-socket "$AGENT_SOCKET" --fail-with-body -X PUT --json '{"internal": true}' localhost/v1/definitions/networks/app
-    eventually has_finding 2 'reach the outside' 'remove its containers on this host, and create them again'
+    eventually has_finding engine-network-not-internal at 2
     at 2 docker rm -f db
     is_internal() { [ "$(at 2 docker network inspect -f '{{.Internal}}' app)" = true ]; }
     eventually is_internal
@@ -141,11 +141,11 @@ teardown() {
     everywhere app
     testkit hosts fault add "$HOSTS" 'partition=1|2'
     for host in 1 2; do
-        eventually has_finding "$host" down
+        eventually has_finding down at "$host"
         launch "$host" "web$host" app --ip 10.74.0.9
     done
     testkit hosts fault clear "$HOSTS"
-    patiently find_host 'create it again if it has a fixed address' at
+    patiently find_host container-not-connected at
     at "$FOUND" docker rm -f "web$FOUND"
     launch "$FOUND" "web$FOUND" app
     eventually answers 1 web1 web2

@@ -78,7 +78,7 @@ teardown() {
     at 1 docker run -d --name web --network app labelled sleep 600
     ALL=1 await_remedy 'image-labels-applied' at 2
     at 1 sh -ec "$REMEDY" 3>&-
-    eventually has_finding 1 'have no effect, because they come from its image'
+    eventually has_finding image-labels-ignored at 1
 }
 
 @test "Docker refuses to create a network" {

@@ -48,7 +48,7 @@ cable() {
     on 3 networkdb detach --network alone db
     sleep 4
     cable 3
-    ALL=1 await_remedy 'host-down ping' on 1 'does not answer (down for '
+    ALL=1 await_remedy 'host-down ping' on 1 'down for'
     since=$(on 1 networkdb node ls -o json | grep down_since)
     for host in 1 2; do restart "$host"; done
     [ "$(on 2 networkdb node ls -o json | grep down_since)" = "$since" ]
@@ -136,7 +136,7 @@ cable() {
     run on 3 networkdb up 3>&-
     ALL=1 await_remedy 'member-key-outdated' on 1 10.77.0.4
     [[ $PLACE != each* ]]
-    prints_no 'is down' on 1 sh -c 'networkdb status --all || true'
+    ALL=1 reports_no down on 1
     invite 1 3
     works 1 2 3
 }

@@ -28,7 +28,7 @@ start_web() {
         on "$host" networkdb service create --network app --publish 8080:80 "web$host"
     done
     testkit hosts fault clear "$HOSTS"
-    patiently find_host 'lacks a port: port 8080/tcp belongs to' on
+    patiently find_host 'service-port-taken: 8080/tcp' on
     [[ $FINDING =~ belongs\ to\ service\ (web[12]) ]]
     keeper=${BASH_REMATCH[1]}
     follow 'service-port-taken' on "$FOUND"
@@ -136,13 +136,13 @@ in_app() {
     on 1 sh -ec 'iptables -N InstanceServices; iptables -A OUTPUT -d 169.254.0.0/16 -j InstanceServices
         iptables -A InstanceServices -d 169.254.0.0/16 -p tcp -j REJECT --reject-with tcp-reset'
     fails_with refused on 1 bash -c ': </dev/tcp/127.0.0.1/8080'
-    follow 'firewall-closes-services' on 1 '(iptables, chain InstanceServices, rule 1) closes the ports of services to local programs'
+    follow 'firewall-closes-services' on 1 '(iptables, chain InstanceServices, rule 1); local programs'
     receives web 127.0.0.1/8080 on 1
 
     on 1 nft 'add table inet own; add chain inet own guard { type filter hook forward priority filter; }
         add rule inet own guard ip daddr 169.254.0.0/16 reject with tcp reset'
     fails_with refused on 2 bash -c ': </dev/tcp/10.77.0.2/8080'
-    await_remedy 'firewall-closes-services' on 1 'closes the ports of services to clients on other machines'
+    await_remedy 'firewall-closes-services' on 1 'clients on other machines'
     # The rest of the command would change a file of this machine.
     on 1 sh -ec "${REMEDY%% && printf*}"
     receives web 10.77.0.2/8080 on 2

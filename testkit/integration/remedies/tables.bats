@@ -12,7 +12,7 @@ load ../lib/remedies
     form_cluster on 1 2 3
     on 1 networkdb table put shop config color blue
     die 3
-    await_remedy 'copies-missing prune' on 1 'only 2 of 3'
+    await_remedy 'copies-missing prune' on 1 '2 of 3'
     eventually on 1 sh -ec "$REMEDY; networkdb status"
 }
 
@@ -23,7 +23,7 @@ load ../lib/remedies
     api 1 PUT networks/large
     fill 1 500
     on 2 networkdb up 3>&-
-    await_remedy 'copies-missing memory-max' on 1 'only 1 of 2'
+    await_remedy 'copies-missing memory-max' on 1 '1 of 2'
     on 2 sh -ec "${REMEDY/SIZE/64M}" 3>&-
     patiently on 1 networkdb status
     eventually on 2 networkdb table get large t 500 >/dev/null

@@ -79,10 +79,6 @@ has_members() {
     [ "$(on 1 curl -sf --unix-socket "$AGENT_SOCKET" localhost/v1/members | grep -o '"alive"' | wc -l)" = "$1" ]
 }
 
-has_note() {
-    codes_in notes on "$1" | grep -x tunnels-take-turns
-}
-
 @test "three reachable hosts send no more than those of the release" {
     sends_no_more 3
 }
@@ -118,7 +114,7 @@ has_note() {
 
 @test "among 52 hosts traffic comes first, status says what it knows, and a host of the release sees no fault" {
     form many 52 "${RELEASED:?}/networkdb" networkdb
-    eventually has_note 2
+    eventually has_note tunnels-take-turns on 2
     # The joins overload two cores, so only later lines count.
     eventually on 1 networkdb status
     logged=$(on 1 cat /var/lib/networkdb/agent.log | wc -l)
@@ -139,7 +135,7 @@ has_note() {
     on 5 nft 'table inet test { chain in { type filter hook input priority 0; udp dport 4788 drop; }; }'
     fails_with 'closes 4788/udp' on 6 networkdb check c6 c5
     eventually has_state unreachable 5 52
-    eventually fails_with 4788 on 6 networkdb status
+    eventually has_finding 'port|tunnel: 4788' on 6
     on 5 nft delete table inet test
     eventually on 2 networkdb status --all
 }

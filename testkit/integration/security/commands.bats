@@ -8,26 +8,19 @@ load ../lib/engine
 load ../lib/field
 load mixed-hosts
 
-# Succeeds if the status of a host is good or bad, and has a text: status_is good|bad TEXT COMMAND_PREFIX...
-status_is() {
-    local printed
-    printed=$("${@:3}" networkdb status) || true
-    [[ $printed == "$1"* && $printed == *"$2"* ]] || { echo "$printed"; false; }
-}
-
 @test "the labels of an image have no effect on a host that has inherited the setting, and are a note otherwise" {
     image | at 2 docker import --change 'LABEL networkdb.service=shop networkdb.publish=8443:80' - eager
     image | at 2 docker import --change 'LABEL com.docker.swarm.service.name=shop com.docker.swarm.task.id=1' - task
     at 2 docker run -d --name eager --network app eager httpd -f
     at 2 docker run -d --name task --network app task httpd -f
     at 2 docker run -d --name own --network app --label networkdb.service=own --label networkdb.publish= eager httpd -f
-    eventually status_is bad 'image eager: "networkdb.publish=8443:80 networkdb.service=shop"' at 2
-    eventually status_is bad 'image task' at 2
+    eventually has_finding 'image-labels-ignored: image eager; "networkdb.publish=8443:80 networkdb.service=shop"' at 2
+    eventually has_finding 'image-labels-ignored: image task' at 2
     eventually gives 'NAME own' eval 'at 1 networkdb service ls | cut -d " " -f 1 | xargs'
     fails_with refused on 3 curl -sS -v 10.77.0.2:8443
     at 2 docker rm -f task
     at 2 networkdb up --image-labels 3>&-
-    eventually status_is good 'image eager of container eager configures services of the cluster with its labels: "networkdb.publish=8443:80' at 2
+    eventually is_good_with 'image-labels-applied: eager; eager; "networkdb.publish=8443:80' at 2
     eventually on 3 curl -sS 10.77.0.2:8443
     at 2 networkdb up --image-labels=false 3>&-
     eventually fails_with refused on 3 curl -sS -v 10.77.0.2:8443
@@ -53,7 +46,7 @@ status_is() {
     at 2 sh -c 'networkdb down; networkdb up' 3>&-
     for host in 'at 1' 'at 2' 'on 3'; do
         # shellcheck disable=SC2086 # It has two words.
-        eventually status_is bad 'earlier tokens are still valid' $host
+        eventually has_finding rotation-unfinished $host
     done
     on 3 rm -r /var/lib/networkdb/gossip.new
     at 1 networkdb key rotate

@@ -82,7 +82,7 @@ sends_no_clear_text() {
 # Succeeds if an image opens no port on a host: image_opens_no_port HOST
 image_opens_no_port() {
     at "$1" docker run -d --name eager --network app eager httpd -f
-    eventually fails_with 'come from its image eager' at "$1" networkdb status || return
+    eventually has_finding 'image-labels-ignored: image eager' at "$1" || return
     # shellcheck disable=SC2153 # A library sets it.
     fails_with refused on 3 curl -sS -v "${ADDRESS[$1]}:8099"
 }

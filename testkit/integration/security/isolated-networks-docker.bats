@@ -123,15 +123,15 @@ networks: {default: {name: edge, external: true}}" >"$BATS_TEST_TMPDIR/new.yaml"
     [ "$(IMAGE=greedy first 2 "$db")" = closed ]
     at 2 docker run -d --name greedy --network edge --stop-signal KILL greedy nc -ll -p 80 -e echo greedy
     [ "$(first 1 greedy)" = closed ]
-    eventually has_finding 2 'container greedy' 'its image has that label'
+    eventually has_finding 'labels-invalid: greedy; its image has that label' at 2
     launch 2 typo edge -l 'networkdb.allow=/job:80, shop/web:http'
-    eventually has_finding 2 'container typo' '"shop/web:http" in networkdb.allow admits nothing'
+    eventually has_finding 'labels-invalid: typo; "shop/web:http"; networkdb.allow' at 2
     [ "$(first 1 typo --name job)" = typo ]
     at 2 docker run -d --name side --network container:typo -l networkdb.allow=all --stop-signal KILL box sleep 1000
-    eventually has_finding 2 'container side' 'only the labels of that one count'
+    eventually has_finding 'labels-invalid: side; only the labels of that one count' at 2
     fails_with 'use the option isolated=true' net 1 -o isolate=true near
     launch 1 one edge -l networkdb.identity=a/web -l networkdb.service=web
     launch 2 two edge -l networkdb.identity=b/web -l networkdb.service=web
-    eventually has_finding 1 'service web' 'several projects: "a, b"'
-    eventually at 1 sh -c 'networkdb status 2>&1 | grep "/typo.* admits .*/job.*, which no container"'
+    eventually has_finding 'service-in-several-projects: web; "a, b"' at 1
+    eventually has_note 'allow-matches-nothing: /typo; /job' at 1
 }

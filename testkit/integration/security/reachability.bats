@@ -24,7 +24,7 @@ load reachability
 @test "the table holds after a flush of the firewall" {
     on_members 'networkdb up >/dev/null; nft flush ruleset'
     all_is_well
-    in_system 1 networkdb status | grep 'systemctl restart docker'
+    has_note 'docker-rules-missing: systemctl restart docker' in_system 1
     prints_no docker in_system 2 networkdb status
 }
 

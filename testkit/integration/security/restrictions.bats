@@ -49,7 +49,7 @@ gets() {
     eventually at 1 sh -c "networkdb service ls | grep ' 5/5 '"
     eventually gets 'last public' 10.77.0.2/5432 at 2
     eventually gets 'last public' 10.77.0.3/5432 at 1
-    eventually has_finding 1 'container wrong' 'no published port leads to it'
+    eventually has_finding 'labels-invalid: wrong; no published port' at 1
 
     at 1 docker rm -f public wrong
     at 2 docker rm -f last moved
@@ -114,7 +114,7 @@ gets() {
     eventually answers 1 client db
     # The operator's command ends the isolation, and only the next start is refused.
     at 1 networkdb network update edge --isolated=false
-    eventually has_finding 2 'container db ' 'is in no isolated network'
+    eventually has_finding 'access-label-unused: db' at 2
     throughout 2 answers 1 client db
     fails_with 'no network of the container is isolated' at 2 docker restart db
 
@@ -133,7 +133,7 @@ gets() {
     local db
     db=$(address_of 2 db)
     at 2 docker run -d --name side --network container:db -l networkdb.allow=none --stop-signal KILL box sleep 1000
-    eventually has_finding 2 'container side' 'it is cut off'
+    eventually has_finding 'labels-invalid: side; cut off' at 2
     eventually at 1 docker exec client sh -c "! nc -w 1 $db 80"
     at 2 docker rm -f side
     eventually answers 1 client db
@@ -188,7 +188,7 @@ gets() {
     at 1 networkdb table put shop config SECRET7 SECRET8
     at 1 networkdb table get shop config SECRET7
     launch 1 web app -l 'networkdb.allow=SECRET9,SECRET 11' -l networkdb.service=web -l networkdb.check=http:80/SECRET12
-    eventually has_finding 1 'container web' 'SECRET 11'
+    eventually has_finding 'labels-invalid: web; SECRET 11' at 1
     # Prints the files of an archive, and the decoded values of its entries.
     contents() {
         at 1 networkdb support -o - "$@" 2>/dev/null | tar -xzO >"$BATS_TEST_TMPDIR/all"

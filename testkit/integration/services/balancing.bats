@@ -115,7 +115,7 @@ all_are_good() {
         eventually outside_gets "a $OUTSIDE" tcp $address 8080
         eventually outside_gets "b $OUTSIDE" tcp $address 9090
     done
-    eventually reports 'service "api" of network other lacks a port on this host: port 9090/tcp' on 3
+    eventually has_finding 'host-port-taken: api; other; 9090/tcp' on 3
     outside_gets "a $OUTSIDE" tcp 10.77.0.4 8080
     run_remedies on 3
     all_are_good

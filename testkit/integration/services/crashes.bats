@@ -62,10 +62,10 @@ shows() {
     eventually shows '^web .* 1/3 .*fast \(exit code 3\), slow \(exit code 4\)$' service ls
     eventually shows '^admin .* 0/1 .*slow \(exit code 4\)$' service ls
     eventually shows 'slow on host2, .*crashing with exit code 4; .* in admin' service inspect web
-    await_remedy 'replica-crashing' in_system 1 'container fast of service web keeps crashing, with exit code 3'
+    await_remedy 'replica-crashing' in_system 1 'fast; web; 3'
     in_system 1 sh -c "$REMEDY"
-    eventually shows 'host2 .*container slow of service web and service admin keeps crashing, with exit code 4' events --service ADMIN --host 10.77.0.3
-    throughout 10 fails_with 'container slow of service' in_system 2 networkdb status
+    FILTER='--service ADMIN --host 10.77.0.3' eventually has_event 'finding-began/replica-crashing: host2; slow; web; admin; 4' in_system 1
+    throughout 10 has_finding 'replica-crashing: slow' in_system 2
 
     in_system 1 docker stop fast
     eventually in_system 2 podman stop slow
@@ -93,7 +93,7 @@ shows() {
 @test "a container in no service is a problem too, and a repeated job is none" {
     launch 1 docker job 'exit 0'
     launch 1 docker worker 'sleep 1; exit 5'
-    await_remedy 'container-crashing' in_system 1 'container worker keeps crashing, with exit code 5'
+    await_remedy 'container-crashing' in_system 1 'worker; 5'
     in_system 1 sh -c "$REMEDY"
     run -1 in_system 1 networkdb status
     [[ $output != *'container job'* ]]
@@ -127,9 +127,9 @@ END
     unit 2 podman site 'exit 7'
     eventually --within 60 shows '^api .* 0/1 .*api \(exit code 6\)$' service ls
     eventually --within 60 shows '^site .* 0/1 .*site \(exit code 7\)$' service ls
-    fails_with 'container site of service site keeps crashing, with exit code 7' in_system 2 networkdb status
+    has_finding 'replica-crashing: site; site; 7' in_system 2
     prints_no 'podman logs' in_system 2 sh -c 'networkdb status || true'
-    eventually shows 'host1 .*container api of service api keeps crashing, with exit code 6' events
+    eventually has_event 'finding-began/replica-crashing: host1; api; api; 6' in_system 1
     in_system 2 curl -s --unix-socket "$AGENT_SOCKET" localhost/metrics |
         grep -x 'networkdb_service_containers_crashing{network="app",service="site"} 1'
     in_system 1 systemctl stop api
@@ -149,7 +149,7 @@ END
         in_system 2 systemctl restart quick deaf
         prints_no CRASHING in_system 1 networkdb service ls
     done
-    prints_no '(quick|deaf) keeps crashing' in_system 1 networkdb events
+    for name in quick deaf; do lacks_event "finding-began/replica-crashing|finding-began/container-crashing: $name" in_system 1; done
 }
 
 @test "a restart of the agent does not end a slow loop" {

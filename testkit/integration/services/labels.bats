@@ -82,8 +82,8 @@ END
 
     launch 3 three --label networkdb.publish=9090:80
     launch 3 four --label networkdb.publish=eighty
-    eventually reports 'lacks a port of container three: its label asks for 9090:80/tcp, other containers for 8080:80/tcp' at 3
-    eventually reports 'container four: label "networkdb.publish" has no effect' at 3
+    eventually has_finding 'label-ports-differ: three; 9090:80/tcp; 8080:80/tcp' at 3
+    eventually has_finding 'labels-invalid: four; "networkdb.publish"' at 3
     eventually outside_gets "four $OUTSIDE,one $OUTSIDE,three $OUTSIDE" tcp 10.77.0.2 8080
     at 1 docker rm -f one
     at 3 docker rm -f four

@@ -57,7 +57,7 @@ pid_of() {
     eventually prints_no '^adm' at 1 networkdb service ls
     is_listed web 0/1 at 1
     gives refused at 1 docker exec client /usr/bin/python3 /field.py ask tcp 0.0.0.0 "$vip" 80
-    at 1 networkdb status | grep '^note: service web'
+    has_note 'service-without-containers: web' at 1
     at 2 docker rm web1
     eventually prints_no '^web' at 1 networkdb service ls
     in_docker 2 adm1 adm --network app --label networkdb.service=adm
@@ -105,7 +105,7 @@ pid_of() {
     done
     eventually at 1 networkdb status --all
     at 1 networkdb network update --label networkdb.publish=1:1 aaa
-    eventually read_finding 'label networkdb.publish of network aaa has no effect' at 2
+    eventually has_finding 'label-on-network: networkdb.publish; aaa' at 2
     at 1 networkdb network update --label-rm networkdb.publish aaa
 }
 

@@ -131,7 +131,7 @@ stop_server() {
     start
     on 1 networkdb service create --network app -p 8204:81 wrong
     on 1 networkdb service create --network app -p 8205:80 --check tcp:81 sick
-    on 2 networkdb status | grep '^note: service web of network app has no running container'
+    has_note 'service-without-containers: web; app' on 2
     eventually on 2 sh -c 'curl -s --unix-socket /run/networkdb/networkdb.sock localhost/metrics | grep -x "networkdb_service_containers{.*service=\"web\".*state=\"ready\"} 0"'
     fails_with 'has no running container' on 1 networkdb check "${ADDRESS[2]}:8080"
     fails_with 'no service publishes port 81/udp' on 1 networkdb check "${ADDRESS[2]}:81/udp"
@@ -141,8 +141,8 @@ stop_server() {
     backend 3 web a
     eventually on 1 networkdb check "${ADDRESS[2]}:8080"
     on 1 networkdb check localhost:8080/udp
-    patiently read_finding 'port 8204/tcp of service wrong in network app serves nobody: container w does not listen on 81/tcp, but on 80' on 1
-    patiently read_finding 'container s fails its check tcp:81' on 3
+    patiently has_finding 'port-serves-nobody: 8204/tcp; wrong; app; w does not listen on 81/tcp, but on 80' on 1
+    patiently has_finding 'port-serves-nobody: container s; check tcp:81' on 3
     fails_with 'does not listen on 81/tcp' on 1 networkdb check "${ADDRESS[3]}:8204"
     on 1 networkdb service update -p 8204:80 wrong
     on 1 networkdb service update --no-check sick
@@ -163,12 +163,12 @@ stop_server() {
     for protocol in tcp udp; do eventually gives "a $FAR" far ask $protocol "$FAR" "${ADDRESS[2]}" 53; done
     served_by stub 127.0.0.53 53 on 2
     eventually on 2 networkdb status
-    eventually read_finding 'port 8090/tcp is in use' on 3
+    eventually has_finding 'host-port-taken: 8090/tcp is in use' on 3
 
     on 3 networkdb down
     pkill -P $own
     on 3 networkdb up 3>&-
-    eventually read_finding 'port 8090/tcp is in use' on 3
+    eventually has_finding 'host-port-taken: 8090/tcp is in use' on 3
     in_network 3 "exec python3 $CLIENTS serve own 0.0.0.0 8090" >/dev/null 2>&1 3>&- &
     own=$!
     eventually served_by own 127.0.0.1 8090 on 3

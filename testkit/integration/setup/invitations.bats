@@ -229,7 +229,7 @@ print("2" + base64.urlsafe_b64encode(data + hashlib.sha256(data).digest()[:3]).d
     named 3 "$(on 1 networkdb invite)"
     on 3 networkdb down
     eventually on 1 networkdb key rotate --remove host2 --remove host3
-    eventually fails_with 'removed from the cluster for good' on 2 networkdb status
+    eventually has_finding host-removed on 2
     fails_with 'removed from the cluster for good' on 2 networkdb invite
     fails_with 'removed from the cluster for good' on 2 networkdb token
     command=$(on 1 networkdb invite)

@@ -39,10 +39,14 @@ EOF
     in_system 1 nft -f /etc/nftables.conf
 }
 
-# Waits for a finding of host 1, and pastes its command: paste_remedy TEXT
+with_sudo() {
+    typed "sudo $*"
+}
+
+# Waits for a finding of host 1, and pastes the command in its line: paste_remedy PATTERN
 paste_remedy() {
-    eventually fails_with "$1" typed 'sudo networkdb status'
-    typed "$(typed 'sudo networkdb status' | grep -F "$1" | sed -n '1s/.*run: //p')"
+    eventually has_finding "$1" with_sudo
+    typed "$(typed 'sudo networkdb status' | grep -F "${FINDING%%; *}" | sed -n '1s/.*run: //p')"
     eventually typed 'sudo networkdb status'
 }
 
@@ -50,7 +54,7 @@ paste_remedy() {
     firewall
     command=$(typed 'networkdb init' | tail -n 1)
     fails_with 'firewall' on 2 sh -c "$command 3>&-"
-    paste_remedy 'the firewall of this host'
+    paste_remedy firewall-closes-port
     in_system 1 grep 'tcp dport 7947' /etc/nftables.conf
     on 2 sh -c "$command" 3>&-
     eventually on 2 networkdb status
@@ -64,7 +68,7 @@ paste_remedy() {
     on 2 sh -c "$(typed 'sudo networkdb invite')" 3>&-
     typed 'sudo networkdb service create --network app --publish 8080:80 web'
     on 2 networkdb run --network app --name web1 --service web -- sh -c "echo \$\$ >$BATS_TEST_TMPDIR/server; exec networkdb hello" >/dev/null 2>&1 3>&- &
-    paste_remedy 'closes 4789/udp'
+    paste_remedy 'firewall-closes-port: 4789/udp'
     eventually on 3 curl -sSf -m 2 10.77.0.2:8080
     typed "$(sed -n 's/^host2[$] \(sudo nft \)/\1/p' "$BATS_TEST_DIRNAME/../../../docs/firewall.md" | sed s,192.0.2.0/24,10.77.0.3,)"
     is_closed 10.77.0.2/8080 on 3

@@ -40,11 +40,11 @@ is_discovered() {
     service update --detach --network-add web later
     service create --name shop --network web --stop-signal KILL -l traefik.enable=true box sleep 1000
     [ "$(at 1 docker inspect -f '{{range .NetworksAttachments}}{{.Addresses}}{{end}}' "$(at 1 docker service ps -q shop)")" = '[]' ]
-    eventually read_finding 'service later has the label prometheus-job' at 1
+    eventually has_note 'swarm-api-without-address: later; prometheus-job' at 1
     ALL=1 follow 'swarm-api-without-address' at 1 'service shop'
     socket=$(grep -o '/run/[^ ]*\.sock' <<<"$FINDING")
     eventually prints_no quiet at 1 networkdb status
     service update --label-rm traefik.enable --container-label-add traefik.enable=true shop
     eventually is_discovered
-    eventually prints_no 'service shop' at 1 networkdb status
+    eventually is_good_without 'any: shop' at 1
 }

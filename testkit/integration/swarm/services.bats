@@ -77,7 +77,7 @@ start_client() {
 @test "a node that joins later takes tasks, after its containers have left the name" {
     at 3 docker run -d --name early --network app --stop-signal KILL box sleep 10000
     join_swarm 3
-    eventually reports 'create these containers again, in network app-local' at 3
+    eventually has_finding 'swarm-name-in-use: app-local' at 3
     at 3 docker rm -f early
     at_last at 1 sh -c 'docker node inspect host3 | grep networkdb-swarm'
     service scale web=3
@@ -162,7 +162,7 @@ END
 @test "a task that swarm replaces after each crash is reported, until its service is removed" {
     at 1 docker service create --quiet --detach --no-resolve-image --name broken --network app --restart-delay 1s \
         --constraint node.hostname==host2 box sh -c 'sleep 1; exit 9'
-    eventually --within 90 fails_with 'container broken.1 of service broken keeps crashing, with exit code 9' at 2 networkdb status
+    eventually --within 90 has_finding 'replica-crashing: broken.1; broken; 9' at 2
     lists_crash() { at 3 networkdb service ls | grep -E '^broken .* 0/1 .*broken\.1.* \(exit code 9\)$'; }
     eventually lists_crash
     service rm broken
