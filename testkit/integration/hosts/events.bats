@@ -18,7 +18,15 @@ story() {
     tail -n +2 <<<"$printed" | cut -c 18- | tr -s ' '
 }
 
-# Succeeds if each pattern of `grep -E` matches exactly one whole event on a host: tells HOST PATTERN...
+# Succeeds if each pattern of `select_in` matches exactly one event on a host: lists HOST PATTERN...
+lists() {
+    local pattern
+    for pattern in "${@:2}"; do
+        [ "$(count_in events "$pattern" on "$1")" = 1 ] || { story "$1"; echo "not once: $pattern"; return 1; }
+    done
+}
+
+# The same for the cases about the printed lines, each of which a pattern of `grep -E` matches as a whole: tells HOST PATTERN...
 tells() {
     local printed pattern
     printed=$(story "$1") || return
@@ -28,10 +36,11 @@ tells() {
     done
 }
 
-# Prints the events on a host without the findings, which a busy machine can cause: changes HOST
+# Prints the kind, the words and the count of the events on a host. A busy machine can cause findings, so it omits them: changes HOST
 changes() {
-    local printed
-    printed=$(story "$1") && grep -vE '^[^ ]+ (found|ended)' <<<"$printed"
+    local selected
+    selected=$(select_in events any on "$1") &&
+        jq -r 'select(.kind | startswith("finding-") | not) | "\(.kind): \(.words) \(.repeats.count // 1)"' <<<"$selected"
 }
 
 # Stops and starts the agent of a host, and keeps its name: named_restart HOST
@@ -90,24 +99,24 @@ crash() {
     container 1 app c1
     container 2 app old --service wiki
     serve old
-    eventually tells 1 'host2 container old in service wiki in app became ready'
+    eventually lists 1 'container-ready: host2; old; wiki; app'
     # The other hosts get the list of its containers after 2 s.
     sleep 4
     on 2 networkdb down
-    eventually --within 60 tells 1 'host2 went down, but its containers still answer; it last listed old'
+    eventually --within 60 lists 1 'host-down: host2; still answer; old'
     on_switch 'ip link set p2 down'
-    eventually --within 90 tells 1 'host2 is still down, and its containers no longer answer' '- service wiki in app has no ready container'
+    eventually --within 90 lists 1 'host-containers: host2; no longer' 'service-unready: wiki; app; no ready container'
     container 1 app new --service wiki
     serve new
-    eventually tells 1 '- service wiki in app has a ready container again after .*: new on host1'
-    story 1 --service wiki | grep 'container new in service wiki in app became ready'
-    prints_no 'went down|created network' story 1 --service wiki
+    eventually lists 1 'service-ready: wiki; app; after; new on host1'
+    FILTER='--service wiki' has_event 'container-ready: new; wiki; app' on 1
+    FILTER='--service wiki' lacks_event 'host-down|network-created' on 1
 }
 
 @test "a restart invents nothing, a missed change keeps its interval, and a quiet cluster writes nothing" {
     plain named_cluster 2
     on 1 networkdb network create app
-    eventually tells 2 'host1 created network app' 'host2 joined'
+    eventually lists 2 'network-created: host1; app' 'host-joined: host2'
     before=$(changes 2)
     on 1 networkdb down
     on 2 networkdb down
@@ -115,12 +124,12 @@ crash() {
     on 2 sed -i -E 's/("boot",\{"value":")[^"]*/\1earlier/' $EVENTS
     as_named 1 networkdb up
     as_named 2 networkdb up
-    eventually tells 2 'host2 returned after a reboot'
+    eventually lists 2 'host-returned: host2; reboot'
     eventually on 1 networkdb status
-    [ "$(changes 2 | grep -vx 'host2 returned after a reboot')" = "$before" ]
+    [ "$(changes 2 | grep -v '^host-returned: host2 .*reboot 1$')" = "$before" ]
 
     on 2 networkdb down
-    eventually --within 60 tells 1 'host2 went down'
+    eventually --within 60 lists 1 'host-down: host2'
     on 1 networkdb network update app --mtu 1300
     as_named 2 networkdb up
     eventually tells 2 'host1 changed network app: MTU .* -> 1300' 'host2 returned after [0-9]+ s'
@@ -140,11 +149,12 @@ crash() {
     plain named_cluster 1
     on 1 networkdb network create first
     on 1 networkdb network create second
-    eventually tells 1 'host1 created network first' 'host1 created network second'
+    eventually lists 1 'network-created: host1; first' 'network-created: host1; second'
     on 1 networkdb down
     on 1 sed -i 's/created_network.*first.*/\x00\xff/' $EVENTS
     as_named 1 networkdb up
-    [ "$(changes 1 | grep -v invitation)" = $'host1 created the cluster\nhost1 created network second' ]
+    [ "$(changes 1 | grep -v ^invitation- | cut -d ' ' -f 1,2 | xargs)" = 'host-joined: host1 network-created: host1' ]
+    lists 1 'network-created: host1; second'
     on 1 networkdb events 2>&1 | grep 'may be missing: it has dropped 1 damaged lines'
     eventually on 1 networkdb status
 
@@ -166,7 +176,7 @@ crash() {
 @test "--follow prints each event once, and --since takes the forms of docker events" {
     plain named_cluster 2
     on 1 networkdb network create early
-    eventually tells 2 'host1 created network early'
+    eventually lists 2 'network-created: host1; early'
     sleep 2
     middle=$EPOCHSECONDS
     # Two of the forms below name the time half a second later.
@@ -182,14 +192,15 @@ crash() {
     export TZ=EAST-2
     for form in "$middle" "$middle.5" %FT%T %FT%T.5 %FT%T%:z; do
         [[ $form != %* ]] || form=$(date -d "@$middle" "+$form")
-        [ "$(story 1 --since "$form" | grep -c -e 'network early' -e 'removed network late')" = 1 ]
+        FILTER="--since $form" lacks_event 'any: early' on 1
+        FILTER="--since $form" lists 1 'network-removed: late'
     done
     for form in 1h30m 0.5h 7d 0 %F %F%:z %FT%H %FT%H:%M; do
         [[ $form != %* ]] || form=$(date -d '10 minutes ago' "+$form")
-        story 1 --since "$form" | grep 'network early'
+        FILTER="--since $form" has_event 'network-created: early' on 1
     done
-    story 1 --since "$(date -u -d '10 minutes ago' +%FT%TZ)" | grep 'network early'
-    prints_no 'network' story 1 --since 500ms
+    FILTER="--since $(date -u -d '10 minutes ago' +%FT%TZ)" has_event 'network-created: early' on 1
+    FILTER='--since 500ms' lacks_event 'network-[a-z]*' on 1
     on 1 networkdb events --since "$middle" | grep -E "^($(date -d "@$middle" '+%b %e %H')|$(date '+%b %e %H')):.*removed network late"
     run -2 on 1 networkdb events --since yesterday
     [ "$(story 1 --until "$middle" --follow | grep -o 'network [a-z]*')" = 'network early' ]
@@ -218,22 +229,24 @@ crash() {
 @test "a host that was cut off brings its events to --follow, and its view of the others never counts" {
     plain named_cluster 3
     followed=$BATS_TEST_TMPDIR/followed
-    on 1 networkdb events --follow >"$followed" 3>&- &
-    eventually tells 3 'host2 joined' 'host3 joined'
+    on 1 networkdb events --follow -o json >"$followed" 3>&- &
+    # A runner that answers with the events that the follower has printed.
+    follower() { jq -s . "$followed"; }
+    eventually lists 3 'host-joined: host2' 'host-joined: host3'
     on_switch 'ip link set p3 down'
-    eventually --within 60 tells 3 'host1 went down' 'host2 went down'
+    eventually --within 60 lists 3 'host-down: host1' 'host-down: host2'
     on 3 networkdb invite --uses 7
     # An ordinary request of the follower reaches back two minutes.
     sleep 130
     on_switch 'ip link set p3 up'
-    eventually --within 60 grep 'host3 *issued an invitation for 7 hosts' "$followed"
-    eventually grep 'host3 *returned' "$followed"
-    prints_no 'host[12] +(went down|returned)' cat "$followed"
-    [ "$(grep -c 'host3 *went down' "$followed")" = 1 ]
+    eventually --within 60 has_event 'invitation-issued: host3; 7' follower
+    eventually has_event 'host-returned: host3' follower
+    for host in 1 2; do lacks_event "host-down|host-returned: host$host" follower; done
+    [ "$(count_in events 'host-down: host3' follower)" = 1 ]
 
     on 2 networkdb leave
-    eventually tells 1 'host2 left.*' 'host3 went down'
-    prints_no 'host[12] (went down|returned)' story 1
+    eventually lists 1 'host-left: host2' 'host-down: host3'
+    for host in 1 2; do lacks_event "host-down|host-returned: host$host" on 1; done
 }
 
 @test "a summary of repetitions hides no other change" {
