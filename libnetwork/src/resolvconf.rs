@@ -257,7 +257,7 @@ impl fmt::Display for NameServer {
 }
 
 /// Domain of a search list, without dots at its ends. `.` alone is the root domain, which a file does not need.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq, derive_more::Display)]
 pub struct SearchDomain(String);
 
 impl FromStr for SearchDomain {
@@ -277,14 +277,8 @@ impl FromStr for SearchDomain {
     }
 }
 
-impl fmt::Display for SearchDomain {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 /// Option of a resolver, as resolv.conf(5) lists them. Unknown ones are valid, because resolvers ignore them.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq, derive_more::Display)]
 pub struct ResolverOption(String);
 
 impl ResolverOption {
@@ -300,12 +294,6 @@ impl FromStr for ResolverOption {
     fn from_str(text: &str) -> Result<Self, ValueError> {
         let option = is_word(text).then(|| Self(text.to_owned()));
         option.ok_or(ValueError::Option)
-    }
-}
-
-impl fmt::Display for ResolverOption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

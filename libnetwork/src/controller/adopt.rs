@@ -28,6 +28,8 @@ pub(crate) struct EndpointChange {
     pub(crate) listed_ports: Option<BTreeSet<u16>>,
     pub(crate) claimed: Option<Claimed>,
     pub(crate) withheld: Option<Withheld>,
+    /// An IPv6 address to remove. It stays reserved, because it shares its lease with the endpoint's IPv4 address.
+    pub(crate) withdrawn: Option<IpNet>,
 }
 
 impl Controller {
@@ -61,21 +63,8 @@ impl Controller {
         change: EndpointChange,
     ) -> Result<(), AttachError> {
         let id = id.clone();
-        self.run_to_end(|state| async move { state.change_endpoint(&id, change, None).await })
+        self.run_to_end(|state| async move { state.change_endpoint(&id, change).await })
             .await
-    }
-
-    /// Removes the IPv6 address of an endpoint. The removed address stays reserved, because it shares its lease with
-    /// the endpoint's IPv4 address.
-    pub(super) async fn withdraw_ipv6(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
-        let id = endpoint.id.clone();
-        let ipv6 = endpoint.addresses.get(1).copied();
-        self.run_to_end(|state| async move {
-            state
-                .change_endpoint(&id, EndpointChange::default(), ipv6)
-                .await
-        })
-        .await
     }
 
     /// Sets up the name server of a container again after its engine has started. Does nothing if the container's
@@ -111,12 +100,7 @@ impl ControllerState {
         refusal.map_or(Ok(()), Err)
     }
 
-    async fn change_endpoint(
-        &self,
-        id: &Key,
-        change: EndpointChange,
-        withdrawn: Option<IpNet>,
-    ) -> Result<(), AttachError> {
+    async fn change_endpoint(&self, id: &Key, change: EndpointChange) -> Result<(), AttachError> {
         let (endpoint, new, _locks) = loop {
             let Some(endpoint) = self.endpoints.with_id(id) else {
                 return Ok(());
@@ -134,8 +118,7 @@ impl ControllerState {
         };
         let (network, driver) = self.drivers.network_with_id(&endpoint.network).await?;
         let has_mac = change.mac.is_some();
-        let mut changed = self.changed(endpoint.clone(), change)?;
-        changed.addresses.retain(|it| Some(*it) != withdrawn);
+        let changed = self.changed(endpoint.clone(), change)?;
         if has_mac {
             driver.keep_mac(&changed).await?;
         }
@@ -177,6 +160,9 @@ impl ControllerState {
         endpoint.listed_ports = change.listed_ports.unwrap_or(endpoint.listed_ports);
         endpoint.claimed = change.claimed.or(endpoint.claimed);
         endpoint.withheld = change.withheld.unwrap_or(endpoint.withheld);
+        endpoint
+            .addresses
+            .retain(|it| Some(*it) != change.withdrawn);
         if let Some(path) = change.namespace {
             let kept = self.namespaces.keep(&path);
             self.executor.keep(&endpoint.id, kept);

@@ -34,15 +34,6 @@ pub(super) enum NewOwner {
     Host,
 }
 
-impl NewOwner {
-    fn asker(self, endpoint: &Endpoint) -> Asker {
-        match self {
-            Self::Engine(_, asker) => asker,
-            Self::Caller | Self::Plugin(_) | Self::Host => asker_of(endpoint),
-        }
-    }
-}
-
 impl ControllerState {
     pub(super) async fn attach(
         &self,
@@ -68,10 +59,7 @@ impl ControllerState {
                     return Ok(existing);
                 }
                 if is_connected || !is_same && self.namespaces.is_running(&existing) {
-                    let Endpoint {
-                        name, namespace, ..
-                    } = existing;
-                    return Err(AttachError::Exists { name, namespace });
+                    return Err(exists(existing));
                 }
                 // The existing endpoint is stale, so remove it. Its namespace id may still match, because a new
                 // namespace can reuse the inode number of an old namespace.
@@ -94,15 +82,21 @@ impl ControllerState {
         self.choose_ports(&mut new.ports)?;
         let ip = new.ip;
         let mut endpoint = self.new_endpoint(&network, new, namespace_id, owner.clone());
-        let asker = owner.asker(&endpoint);
+        let asker = match owner {
+            NewOwner::Engine(_, asker) => asker,
+            NewOwner::Caller | NewOwner::Plugin(_) | NewOwner::Host => asker_of(&endpoint),
+        };
         endpoint.uses_gateway = matches!(endpoint.owner(), Owner::Caller | Owner::Plugin(_))
             && needs_gateway(&network, &*driver);
         self.executor.keep(&endpoint.id, kept);
         let as_asked = endpoint.clone();
-        let (joined, ()) = join!(
-            self.establish((&network, &*driver), &mut endpoint, (ip, &asker)),
-            self.names.open_queries(&network, &as_asked)
-        );
+        // Give the endpoint an address and its interfaces, store it and announce it.
+        let established = async {
+            let place = (&network, &*driver);
+            self.connect(place, &mut endpoint, (ip, &asker)).await?;
+            self.complete(&*driver, &endpoint).await
+        };
+        let (joined, ()) = join!(established, self.names.open_queries(&network, &as_asked));
         match joined {
             Ok(()) => {
                 join!(
@@ -174,12 +168,11 @@ impl ControllerState {
     ) -> Result<(), AttachError> {
         let host = self.namespaces.open(HOST.as_ref())?;
         match (host == *id, driver.is_host()) {
-            (true, false) => return Err(AttachError::HostNamespace(path.to_owned())),
-            (false, true) => return Err(AttachError::OwnNamespace(path.to_owned())),
-            (true, true) => {}
-            (false, false) => self.check_other_networks(network, id).await?,
+            (true, false) => Err(AttachError::HostNamespace(path.to_owned())),
+            (false, true) => Err(AttachError::OwnNamespace(path.to_owned())),
+            (true, true) => Ok(()),
+            (false, false) => self.check_other_networks(network, id).await,
         }
-        Ok(())
     }
 
     /// Refuses a container that is already in this network, or in another network whose subnets overlap this network's.
@@ -208,17 +201,6 @@ impl ControllerState {
             }
         }
         Ok(())
-    }
-
-    /// Gives an address and its interfaces to a new endpoint, stores it and announces it.
-    async fn establish(
-        &self,
-        (network, driver): (&Network, &dyn Driver),
-        endpoint: &mut Endpoint,
-        wanted: (Option<IpAddr>, &Asker),
-    ) -> Result<(), AttachError> {
-        self.connect((network, driver), endpoint, wanted).await?;
-        self.complete(driver, endpoint).await
     }
 
     /// Stores and announces an endpoint that has its interface, and connects its container to the outside.
@@ -376,9 +358,7 @@ impl ControllerState {
         key: &str,
     ) -> Result<(), AttachError> {
         match self.endpoints.get(key) {
-            Some(Stored::Attached(Endpoint {
-                name, namespace, ..
-            })) => Err(AttachError::Exists { name, namespace }),
+            Some(Stored::Attached(existing)) => Err(exists(existing)),
             Some(Stored::Incomplete(left)) => Ok(self.clear(driver, network, key, &left).await?),
             None => Ok(()),
         }
@@ -435,6 +415,14 @@ impl ControllerState {
             driver.tear_down(network).await?;
         }
         Ok(())
+    }
+}
+
+/// Returns the error for a request that an existing endpoint is in the way of.
+pub(super) fn exists(endpoint: Endpoint) -> AttachError {
+    AttachError::Exists {
+        name: endpoint.name,
+        namespace: endpoint.namespace,
     }
 }
 

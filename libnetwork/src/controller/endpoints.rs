@@ -180,12 +180,7 @@ impl Endpoints {
 
     /// Returns the attached endpoints that fulfil a condition, sorted by network and name.
     pub(super) fn filter(&self, is_wanted: impl Fn(&Endpoint) -> bool) -> Vec<Endpoint> {
-        let known = self.known.lock();
-        let attached = known.values().filter_map(Stored::attached);
-        attached
-            .filter(|endpoint| is_wanted(endpoint))
-            .cloned()
-            .collect()
+        self.range(0, usize::MAX, is_wanted)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -9,7 +9,9 @@ use overlay_sync::Mac;
 
 use super::gateway::INTERFACE;
 use super::reconciler::NetworkRepair;
-use super::{AttachError, Controller, DetachError, Endpoint, HOST, NewEndpoint, NewOwner};
+use super::{
+    AttachError, Controller, DetachError, Endpoint, EndpointChange, HOST, NewEndpoint, NewOwner,
+};
 use crate::model::endpoint::{CNI, Phase};
 use crate::model::networks::Name;
 use crate::model::tables::delete;
@@ -107,7 +109,11 @@ impl Controller {
             && held.contains(ipv4)
             && !held.contains(ipv6)
         {
-            self.withdraw_ipv6(endpoint).await?;
+            let change = EndpointChange {
+                withdrawn: Some(*ipv6),
+                ..EndpointChange::default()
+            };
+            self.change_endpoint(&endpoint.id, change).await?;
         }
         Ok(())
     }

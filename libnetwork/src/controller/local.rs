@@ -86,15 +86,10 @@ impl LocalNetworks {
 
     /// Returns a network, given by id or name.
     pub(super) fn find(&self, id_or_name: &str) -> Option<Network> {
-        let mut networks = self.list();
-        let by_id = networks.iter().position(|it| it.id.as_str() == id_or_name);
-        let by_name = || {
-            networks
-                .iter()
-                .position(|it| it.name.as_str() == id_or_name)
-        };
-        let found = by_id.or_else(by_name)?;
-        Some(networks.swap_remove(found))
+        let networks = self.list();
+        let by_id = networks.iter().find(|it| it.id.as_str() == id_or_name);
+        let by_name = || networks.iter().find(|it| it.name.as_str() == id_or_name);
+        by_id.or_else(by_name).cloned()
     }
 
     /// Returns the state of a network, `None` if it was removed.
@@ -177,15 +172,12 @@ impl LocalNetworks {
         endpoint: &Key,
     ) -> Result<(), WriteError> {
         let found = self.offsets(network).find(|(_, of)| of == endpoint);
-        match found {
-            // No sync is needed here. The removal of the endpoint follows, and syncs the disk.
-            Some((offset, _)) => {
-                self.note_freed(network, offset);
-                let addresses = self.addresses.unsynced();
-                delete(&addresses, &format!("{network}/{offset}")).await
-            }
-            None => Ok(()),
-        }
+        let Some((offset, _)) = found else {
+            return Ok(());
+        };
+        self.note_freed(network, offset);
+        // No sync is needed here. The removal of the endpoint follows, and syncs the disk.
+        delete(&self.addresses.unsynced(), &format!("{network}/{offset}")).await
     }
 
     fn note_freed(&self, network: &NetworkId, offset: u32) {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use overlay_sync::Mac;
 
-use super::attach::{asker_of, needs_gateway};
+use super::attach::{asker_of, exists, needs_gateway};
 use super::{
     AttachError, Controller, ControllerState, DetachError, Endpoint, HOST, NewEndpoint, NewOwner,
     NoEndpoint, PublishedPort, Stored,
@@ -128,10 +128,7 @@ impl ControllerState {
         let current = self.lock_current(&endpoint.id).await;
         let (mut endpoint, _lock) = current.ok_or_else(|| missing(endpoint))?;
         if !endpoint.is_starting || endpoint.is_of_engine {
-            let Endpoint {
-                name, namespace, ..
-            } = endpoint;
-            return Err(AttachError::Exists { name, namespace });
+            return Err(exists(endpoint));
         }
         let (network, driver) = self.drivers.network_with_id(&endpoint.network).await?;
         let id = self.namespaces.open(&namespace)?;

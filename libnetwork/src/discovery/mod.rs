@@ -149,17 +149,10 @@ impl Ciphers {
 
     /// Decrypts a record. Returns the listing, and true if the record was encrypted with the primary key.
     pub(crate) fn open(&self, key: &Key, msg: &[u8]) -> Option<(Listing, bool)> {
+        let aad = key.as_str().as_bytes();
         self.0.iter().enumerate().find_map(|(at, cipher)| {
-            let json = cipher
-                .decrypt(
-                    &Nonce::default(),
-                    Payload {
-                        msg,
-                        aad: key.as_str().as_bytes(),
-                    },
-                )
-                .ok()?;
-            Some((serde_json::from_slice(&json).ok()?, at == 0))
+            let json = cipher.decrypt(&Nonce::default(), Payload { msg, aad });
+            Some((serde_json::from_slice(&json.ok()?).ok()?, at == 0))
         })
     }
 }

@@ -1,13 +1,10 @@
 //! The network `host`: containers use the interfaces of the host.
 
-use std::collections::BTreeSet;
-
 use async_trait::async_trait;
 use networkdb::{Key, NetworkId};
 use overlay_sync::kernel::container::Namespace;
-use overlay_sync::kernel::host_bridge::ForwardedPort;
 
-use super::{Driver, Network, RefusedPorts, built_in, is_running};
+use super::{Driver, Network, built_in, is_running};
 use crate::drivers::attach_error::{AttachError, DetachError};
 use crate::model::endpoint::Endpoint;
 
@@ -27,18 +24,6 @@ impl Driver for HostNetwork {
 
     async fn find_network(&self, id_or_name: &str) -> Result<Option<Network>, AttachError> {
         Ok(built_in("host", self.name(), id_or_name))
-    }
-
-    async fn set_up(
-        &self,
-        _: &Network,
-        _: &BTreeSet<ForwardedPort>,
-    ) -> Result<RefusedPorts, AttachError> {
-        Ok(Vec::new())
-    }
-
-    async fn tear_down(&self, _: &NetworkId) -> Result<(), DetachError> {
-        Ok(())
     }
 
     async fn connect(

@@ -110,12 +110,14 @@ pub trait Driver: fmt::Debug + Send + Sync {
     }
 
     /// Prepares this host for containers in a network, and forwards published ports to the containers. Returns the
-    /// ports that cannot be forwarded. `ports` is empty unless the driver has [`Gateway::Own`].
+    /// ports that cannot be forwarded. `ports` is empty unless the driver has [`Gateway::Own`]. By default does nothing.
     async fn set_up(
         &self,
-        network: &Network,
-        ports: &BTreeSet<ForwardedPort>,
-    ) -> Result<RefusedPorts, AttachError>;
+        _network: &Network,
+        _ports: &BTreeSet<ForwardedPort>,
+    ) -> Result<RefusedPorts, AttachError> {
+        Ok(Vec::new())
+    }
 
     /// Works like [`Driver::set_up`], but opens no socket on the `unreserved` ports, because a container engine may
     /// open those itself.
@@ -129,7 +131,9 @@ pub trait Driver: fmt::Debug + Send + Sync {
     }
 
     /// Removes what [`Driver::set_up`] has created. No container of this host is in the network.
-    async fn tear_down(&self, network: &NetworkId) -> Result<(), DetachError>;
+    async fn tear_down(&self, _network: &NetworkId) -> Result<(), DetachError> {
+        Ok(())
+    }
 
     /// Gives addresses to an endpoint, or returns the addresses that it already has. By default returns `None`.
     /// The controller then chooses the addresses by itself, and tells no other host.

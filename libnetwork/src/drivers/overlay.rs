@@ -10,14 +10,14 @@ use async_trait::async_trait;
 use base::tasks;
 use ipnet::IpNet;
 use networkdb::internal::Node;
-use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch, WriteError};
+use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, Watch, WriteError};
 use overlay_sync::Mac;
 use overlay_sync::driver::{DataPath, DataPathError, InterfaceWatch, RegisterError};
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::{bridge_name, exposed};
 use overlay_sync::model::isolation::Access;
-use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{EndpointRecord, PeerRecord};
 use overlay_sync::reconcile::QueryError;
 use overlay_sync::reconcile::services::Balancing;
 use overlay_sync::service::source::{is_balancer, record_key};
@@ -32,7 +32,7 @@ use crate::discovery;
 use crate::drivers::attach_error::{AttachError, DetachError};
 use crate::model::endpoint::{Endpoint, EndpointRecords};
 use crate::model::networks::NetworkDefinition;
-use crate::model::tables::delete;
+use crate::model::tables::{delete, endpoint_table, peer_table};
 use crate::store::leases::{Addresses, Asker, Disconnected, disk};
 use crate::store::{ChangeError, Definitions};
 
@@ -157,13 +157,11 @@ impl Overlay {
     }
 
     fn peers(&self, network: &NetworkId) -> Table<Raw> {
-        let table = TableName::new(PEER_TABLE).expect("a short name");
-        self.db.typed_table(network, &table)
+        self.db.typed_table(network, &peer_table())
     }
 
     fn names(&self, network: &NetworkId) -> Table<Raw> {
-        let table = TableName::new(ENDPOINT_TABLE).expect("a short name");
-        self.db.typed_table(network, &table)
+        self.db.typed_table(network, &endpoint_table())
     }
 
     /// Writes the records of an endpoint. Each address has one record in the peer table and one in the endpoint table.
@@ -463,8 +461,7 @@ impl Driver for Overlay {
     }
 
     async fn names(&self, network: &NetworkId) -> Option<Mirror<EndpointRecord>> {
-        let table = TableName::new(ENDPOINT_TABLE).expect("a short name");
-        let records = self.db.typed_table::<EndpointRecords>(network, &table);
+        let records: Table<EndpointRecords> = self.db.typed_table(network, &endpoint_table());
         // Fails only if the node has stopped.
         records.mirror("").await.ok()
     }

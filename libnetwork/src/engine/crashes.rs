@@ -236,8 +236,7 @@ impl Crashes {
             self.replicas.remove(replica_name(container));
         }
         for (name, replica) in self.replicas.iter().filter(|it| it.1.is_loop(true, now)) {
-            let mut running = snapshot.containers.iter().filter(|it| it.is_running);
-            let current = running.find(|it| replica_name(it) == name);
+            let current = snapshot.running().find(|it| replica_name(it) == name);
             if replica.is_loop(current.is_some(), now) {
                 report(&replica.crashes, engine, "", plan);
                 self.loops.extend(replica.crashes.first().map(|it| {
@@ -375,7 +374,7 @@ fn report(crashes: &[ContainerSummary], engine: &str, target: &str, plan: &mut P
         names => codes::replica_crashing(name, names, code, engine, target),
     };
     let fault = cause.of(Subject::Container(name.clone()));
-    plan.report(format!("crashes/{name}"), fault, Duration::ZERO);
+    plan.report(format!("crashes/{name}"), fault);
 }
 
 #[cfg(test)]

@@ -3,9 +3,8 @@
 //! These findings are only notes, because the agent cannot see whether any program depends on the usual effect.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use super::plan::{Action, Plan, Step};
+use super::plan::Plan;
 use super::{Container, Network, Snapshot, SwarmService};
 use crate::fault::{Fault, Subject, codes};
 use crate::model::networks::Networks;
@@ -28,16 +27,11 @@ pub(super) fn add(engine: &str, snapshot: &Snapshot, definitions: &Networks, pla
         let cause = codes::swarm_api_without_address(&service.name, label, &ours.name);
         Some(cause.of(Subject::Service(service.name.clone())))
     });
-    let all = of_services
-        .chain(hairpin(snapshot))
-        .chain(overlaps(engine, snapshot));
-    for (number, fault) in all.enumerate() {
-        let step = Step {
-            subject: fault.subject.clone(),
-            action: Action::Report(fault),
-            after: Duration::ZERO,
-        };
-        plan.steps.insert(format!("note/{number}"), step);
+    let mut all: Vec<Fault> = of_services.collect();
+    all.extend(hairpin(snapshot));
+    all.extend(overlaps(engine, snapshot));
+    for (number, fault) in all.into_iter().enumerate() {
+        plan.report(format!("note/{number}"), fault);
     }
 }
 
@@ -77,9 +71,8 @@ fn overlaps<'a>(engine: &'a str, snapshot: &'a Snapshot) -> impl Iterator<Item =
         .filter(is_bridge)
         .filter_map(move |bridge| {
             let mut ours = snapshot
-                .networks
-                .iter()
-                .filter(|it| it.is_ours && it.placeholder.is_none());
+                .our_networks()
+                .filter(|it| it.placeholder.is_none());
             let (network, (subnet, theirs)) =
                 ours.find_map(|it| Some((it, it.settings.overlap(&bridge.settings.subnets)?)))?;
             let cause = codes::bridge_overlaps(&bridge.name, engine, theirs, &network.name, subnet);

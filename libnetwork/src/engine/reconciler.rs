@@ -245,8 +245,7 @@ impl Reconciler {
 
     /// Queries the engine about the endpoints that no running container has. Normally there is none.
     async fn read_reserved(&self, snapshot: &Snapshot) {
-        let running = snapshot.containers.iter().filter(|it| it.is_running);
-        let attachments = running.flat_map(|it| &it.attachments);
+        let attachments = snapshot.running().flat_map(|it| &it.attachments);
         let claimed = BTreeSet::from_iter(attachments.filter_map(|it| it.address));
         let mut unclaimed = self.endpoints();
         unclaimed.retain(|it| {
@@ -255,7 +254,7 @@ impl Reconciler {
                 .all(|net| !claimed.contains(&net.addr()))
         });
         let mut reserved = BTreeSet::new();
-        for network in snapshot.networks.iter().filter(|it| it.is_ours) {
+        for network in snapshot.our_networks() {
             let is_inside = |it: &&Endpoint| {
                 let mut addresses = it.addresses.iter();
                 addresses.any(|net| network.settings.subnets.contains(&net.trunc()))
@@ -367,7 +366,7 @@ impl Reconciler {
     /// Returns all endpoints with their phases. If an endpoint was already seen running, its namespace is not read
     /// again.
     fn with_phases(&self, state: &mut State, snapshot: &Snapshot) -> Vec<(Endpoint, Phase)> {
-        let running = snapshot.containers.iter().filter(|it| it.is_running);
+        let running = snapshot.running();
         let starts = running.filter_map(|it| Some((it.namespace.as_ref()?, &it.details.started)));
         let starts = BTreeMap::from_iter(starts);
         let controller = &self.0.controller;
@@ -417,9 +416,8 @@ impl Reconciler {
         let mut errors = Vec::new();
         let (global, local): (Vec<&Network>, _) =
             snapshot.networks.iter().partition(|it| it.is_global);
-        let running = snapshot.containers.iter().filter(|it| it.is_running);
         for network in global.iter().filter(|it| it.is_ours) {
-            let mut users = running.clone();
+            let mut users = snapshot.running();
             match users.find(|it| it.attachments.iter().any(|it| it.is_in(network))) {
                 Some(user) => errors.push(format!(
                     "network {}: container {} uses it",
@@ -458,12 +456,9 @@ impl Reconciler {
         if snapshot.swarm.plugin.is_some() {
             engine.change_swarm(&SwarmChange::RemovePlugin).await?;
         }
-        let definitions = &self.0.definitions;
-        for key in definitions.backends.services_held_by(engine.name()) {
-            definitions
-                .backends
-                .hold_service(engine.name(), &key, false)
-                .await?;
+        let backends = &self.0.definitions.backends;
+        for key in backends.services_held_by(engine.name()) {
+            backends.hold_service(engine.name(), &key, false).await?;
         }
         self.withdraw_claims(&Networks::default()).await?;
         for network in controller.held(engine.name()) {

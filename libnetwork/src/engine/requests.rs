@@ -181,14 +181,8 @@ impl Reconciler {
         // Skip networks with equal subnets. Such a network can be this very network, which another host is creating at
         // the same time.
         for other in known.iter().filter(|other| other.subnets != subnets) {
-            if let Some((subnet, theirs)) = subnets.overlap(other.subnets) {
-                let name = other.name.clone();
-                return Err(Conflict::Subnet {
-                    subnet,
-                    theirs,
-                    name,
-                }
-                .into());
+            if let Some(conflict) = subnets.conflict_with(other) {
+                return Err(conflict.into());
             }
         }
         self.begin_creation(&mut state, request, true);
@@ -199,11 +193,6 @@ impl Reconciler {
     /// namespace of the host.
     pub async fn reserve(&self, pool: IpNet, ip: Option<IpAddr>) -> Result<Endpoint, RequestError> {
         let controller = &self.0.controller;
-        let mut progress = self.0.progress.subscribe();
-        let wait = START_MAX.saturating_sub(self.now());
-        // Wait until running containers have their addresses back. After a timeout, one of these addresses may be given
-        // out again, and the running container is then reported as a fault.
-        drop(timeout(wait, progress.wait_for(|it| it.has_settled)).await);
         let network = self.network_with(pool, None).await?;
         for earlier in self.endpoints().iter().filter(|it| it.network == network) {
             // Remove an unused earlier endpoint with the wanted address. The engine may have released it while this
@@ -248,6 +237,10 @@ impl Reconciler {
         name: Option<&str>,
     ) -> Result<NetworkId, RequestError> {
         let mut progress = self.0.progress.subscribe();
+        let wait = START_MAX.saturating_sub(self.now());
+        // Wait until running containers have their addresses back. After a timeout, one of these addresses may be given
+        // out again, and the running container is then reported as a fault.
+        drop(timeout(wait, progress.wait_for(|it| it.has_settled)).await);
         let found = timeout(DEFINITION_MAX, async {
             loop {
                 let (is_new, answer) = {
@@ -371,10 +364,6 @@ impl Reconciler {
     /// Connects a container to the network with the subnet `pool`, on behalf of the engine's plugin. This works even if
     /// the engine's API is blocked until this call returns.
     pub async fn plug(&self, pool: IpNet, request: PlugRequest) -> Result<Endpoint, RequestError> {
-        let mut progress = self.0.progress.subscribe();
-        let wait = START_MAX.saturating_sub(self.now());
-        // Wait until running containers have their addresses back, as in `reserve`.
-        drop(timeout(wait, progress.wait_for(|it| it.has_settled)).await);
         let network = self.network_with(pool, Some(&request.plug.network)).await?;
         self.plug_into(&network, request).await
     }

@@ -85,7 +85,7 @@ impl Reconciler {
 
 /// Returns the containers whose labels may turn clients away. An engine without our networks has none to protect.
 pub(super) fn existing(snapshot: &Snapshot) -> BTreeSet<String> {
-    let is_used = snapshot.networks.iter().any(|it| it.is_ours);
+    let is_used = snapshot.our_networks().next().is_some();
     let may_restrict = |it: &&Container| {
         let claimed = it.claimed.as_ref();
         is_used && claimed.is_none_or(|it| it.ignored(false).is_some())

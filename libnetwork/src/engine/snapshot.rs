@@ -334,6 +334,16 @@ pub struct Attachment {
 }
 
 impl Snapshot {
+    /// Returns the containers that run.
+    pub(super) fn running(&self) -> impl Iterator<Item = &Container> + Clone {
+        self.containers.iter().filter(|it| it.is_running)
+    }
+
+    /// Returns the networks that have our driver.
+    pub(super) fn our_networks(&self) -> impl Iterator<Item = &Network> {
+        self.networks.iter().filter(|it| it.is_ours)
+    }
+
     /// Returns the network of an attachment, `None` if it was removed.
     pub(super) fn network_of(&self, attachment: &Attachment) -> Option<&Network> {
         self.networks

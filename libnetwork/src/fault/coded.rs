@@ -73,7 +73,8 @@ pub struct Coded {
 }
 
 /// The names that a reader sees.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, derive_more::Debug)]
+#[debug("{reporter}")]
 pub struct Names<'a> {
     /// The words for the host that reports the fault.
     pub reporter: &'a str,
@@ -87,12 +88,6 @@ impl Names<'static> {
         reporter: HERE,
         of_ids: &|text| text.to_owned(),
     };
-}
-
-impl std::fmt::Debug for Names<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.reporter)
-    }
 }
 
 impl Code {

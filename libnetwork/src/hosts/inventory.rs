@@ -9,13 +9,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use networkdb::internal::Node;
-use networkdb::{NetworkId, NodeId, Raw, Table, TableName, TableOptions};
+use networkdb::{NetworkId, NodeId, Raw, Table, TableName};
 use overlay_sync::pace::is_large;
 use serde::{Deserialize, Serialize};
 
 use crate::model::endpoint::Endpoint;
 use crate::model::networks::Networks;
-use crate::model::tables::{cluster, each_record};
+use crate::model::tables::{cluster, each_record, stored_table};
 
 /// Largest number of elements in a list. The limit is low, because every host stores the lists of all hosts.
 const LISTED_MAX: usize = 100;
@@ -151,8 +151,7 @@ impl Inventory {
 
 /// Returns the name of the table. Its keys are the tags of the hosts.
 pub(crate) fn table_name() -> TableName {
-    let options = TableOptions::default().stored();
-    TableName::with_options("containers", options).expect("a short name")
+    stored_table("containers")
 }
 
 #[cfg(test)]

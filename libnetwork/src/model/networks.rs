@@ -27,8 +27,7 @@ pub(crate) mod record;
 mod settings;
 mod swarm;
 
-use std::fmt;
-
+use derive_more::{Display, Into};
 use ipnet::IpNet;
 use networkdb::{NetworkId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -60,9 +59,7 @@ const RESERVED_NAMES: [&str; 6] = [
 const NAME_MAX: usize = 128;
 
 /// Name of a network or a service: letters, digits, `_`, `.` and `-`. As in Docker, it begins with a letter or digit.
-#[derive(
-    Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, derive_more::Into,
-)]
+#[derive(Clone, Debug, Deserialize, Display, Eq, Into, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
@@ -105,12 +102,6 @@ impl TryFrom<String> for Name {
         let begins = text.starts_with(|char: char| char.is_ascii_alphanumeric());
         let is_valid = begins && text.len() <= NAME_MAX && text.bytes().all(is_valid);
         is_valid.then_some(Self(text)).ok_or(NameError)
-    }
-}
-
-impl fmt::Display for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

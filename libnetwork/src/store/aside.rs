@@ -13,7 +13,7 @@ use super::copies::COPY_TABLE;
 use super::{CreateError, Definitions, Run, VipRequest, known_networks};
 use crate::model::networks::{NetworkDefinition, NetworkDraft};
 use crate::model::services::ServiceDefinition;
-use crate::model::tables::{NETWORKS, SERVICES, cluster, delete};
+use crate::model::tables::{NETWORKS, SERVICES, cluster, delete, ignore_missing};
 
 /// Something that a person has stored, and that this host has set aside.
 #[derive(Clone, Debug)]
@@ -103,13 +103,8 @@ pub(super) async fn discard_bookkeeping(node: &Node) -> Result<(), WriteError> {
 }
 
 async fn discard(node: &Node, place: &NetworkId, entry: &SetAside) -> Result<(), WriteError> {
-    match node
-        .discard_set_aside(place, &entry.table, &entry.key)
-        .await
-    {
-        Err(WriteError::Missing { .. }) => Ok(()),
-        discarded => discarded,
-    }
+    let discarded = node.discard_set_aside(place, &entry.table, &entry.key);
+    ignore_missing(discarded.await)
 }
 
 impl Definitions {

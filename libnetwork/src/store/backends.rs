@@ -9,16 +9,15 @@ use std::net::IpAddr;
 
 use networkdb::internal::{Node, NodeTag};
 use networkdb::{Closed, NetworkId, Raw, Table, TableName, WriteError};
-use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, Protocol};
+use overlay_sync::model::record::{EndpointRecord, Protocol};
 use overlay_sync::service::PortLimits;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::leases::disk;
 use super::{ServiceRecord, each_record};
 use crate::hosts::membership::Membership;
 use crate::model::services::{Labels, Port, ServiceDefinition};
-use crate::model::tables::{cluster, delete};
+use crate::model::tables::{cluster, delete, endpoint_table, stored_table};
 
 /// Table with the troubles. Each key begins with the id of an endpoint.
 const TROUBLES: &str = "service-troubles";
@@ -233,9 +232,9 @@ impl Backends {
     /// Returns the records of ready containers on running hosts whose agents are down. No agent updates these records.
     pub(crate) fn unattended(&self, network: &NetworkId) -> Vec<EndpointRecord> {
         let map = self.membership.map();
-        let name = TableName::new(ENDPOINT_TABLE).expect("a short name");
+        let table = endpoint_table();
         let mut found = Vec::new();
-        self.node.walk(network, &name, |_, value, owner| {
+        self.node.walk(network, &table, |_, value, owner| {
             let record = (!map.is_up(owner)).then(|| EndpointRecord::decode(value).ok());
             found.extend(
                 record
@@ -247,7 +246,7 @@ impl Backends {
     }
 
     fn holder_table(&self) -> Table<()> {
-        self.node.typed_table(&cluster(), &disk::table(HOLDERS))
+        self.node.typed_table(&cluster(), &stored_table(HOLDERS))
     }
 
     /// Returns the lower-case keys of the services that are named in the labels of some container, on any host that
@@ -255,7 +254,8 @@ impl Backends {
     pub(crate) fn held_services(&self) -> BTreeSet<String> {
         let ended = self.membership.map().lives().ended();
         let mut keys = BTreeSet::new();
-        each_record(self.node.store(), &disk::table(HOLDERS), "", |record, _| {
+        let holders = stored_table(HOLDERS);
+        each_record(self.node.store(), &holders, "", |record, _| {
             if record.value().is_some() || !ended.contains(&record.owner().node.tag()) {
                 keys.extend(record.key().rsplitn(3, '/').nth(2).map(str::to_owned));
             }

@@ -118,9 +118,7 @@ impl Feed {
         let mut troubles = self.backends.trouble_table().mirror("").await?;
         let mut observed = self.backends.observed.subscribe();
         let own = self.node.advertised_addr().ip();
-        let stored: Table<Listener> = self
-            .node
-            .typed_table(&disk::network_of(self.node.id()), &disk::table(RIVALS));
+        let stored: Table<Listener> = disk::own_table(&self.node, RIVALS);
         let mut rivals = Rivals(stored.iter().map(|it| (it.value, BOOT_TIME)).collect());
         let mut hosts = self.membership.watch();
         let mut surveyor = Surveyor::default();
@@ -172,11 +170,8 @@ impl Feed {
             true => Ok(BTreeSet::new()),
             false => listeners().await,
         };
-        let (found, mut error) = found.map_or_else(
-            |error| (None, Some(error.to_string())),
-            |it| (Some(it), None),
-        );
-        rivals.update(found, published, self.node.status().await?.uptime);
+        let mut error = found.as_ref().err().map(ToString::to_string);
+        rivals.update(found.ok(), published, self.node.status().await?.uptime);
         let mut missing: BTreeSet<&Listener> = rivals.0.keys().collect();
         let stale = stored.iter().filter(|it| !missing.remove(&it.value));
         for entry in stale.collect::<Vec<_>>() {

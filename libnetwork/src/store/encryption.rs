@@ -13,7 +13,7 @@ use super::commands::await_creation;
 use super::{EncryptionError, NetworkStore, SECURITY, each_record, network_in, table, table_name};
 use crate::hosts::encryption_default::{CHOSEN, ENCRYPTED, Exemptions, PLAIN, entry};
 use crate::model::networks::NetworkDefinition;
-use crate::model::tables::delete;
+use crate::model::tables::{delete, ignore_changed};
 
 /// Value of the entry that turns encryption on for new networks.
 ///
@@ -130,11 +130,8 @@ impl NetworkStore {
             network.recorded_mtu = copy.default_mtu();
             network.options.encrypted = true;
             let edited = self.log.edited_record(network);
-            match self.records.amend(&record, &edited).await {
-                // The change of the record causes another call.
-                Ok(()) | Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
-                Err(error) => return Err(error),
-            }
+            // The change of the record causes another call.
+            ignore_changed(self.records.amend(&record, &edited).await)?;
         }
         Ok(())
     }

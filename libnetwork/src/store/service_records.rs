@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use networkdb::internal::Node;
-use networkdb::{Closed, NetworkId, NodeId, TableName};
-use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, Rootless};
+use networkdb::{Closed, NetworkId, NodeId};
+use overlay_sync::model::record::{EndpointRecord, Rootless};
 
 use super::Backends;
 use crate::hosts::membership::drain;
+use crate::model::tables::endpoint_table;
 
 /// The record of a container in a service.
 #[derive(Clone, Debug)]
@@ -67,11 +68,10 @@ impl Backends {
 
 /// Returns the visible and the hidden records of a network that belong to a service.
 pub(super) fn read(db: &Node, network: &NetworkId) -> Vec<ServiceRecord> {
-    let name = TableName::new(ENDPOINT_TABLE).expect("a short name");
     let mut found = Vec::new();
     let drained = drain::drained(db);
     let tables = db.store().network(network);
-    if let Some(table) = tables.and_then(|tables| tables.table(&name)) {
+    if let Some(table) = tables.and_then(|tables| tables.table(&endpoint_table())) {
         table.walk(|held| {
             let value = held.kept_value();
             let record = value.and_then(|value| EndpointRecord::decode(value).ok());

@@ -17,7 +17,7 @@ use futures_util::stream::iter;
 use networkdb::internal::Node;
 use networkdb::internal::engine::Lookup;
 use networkdb::{BoxError, Key, Mirror, NetworkId, NodeId, Raw, Table, TableName};
-use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
+use overlay_sync::model::record::{EndpointRecord, PEER_TABLE};
 use tokio::time::sleep;
 
 use crate::controller::services::{PARALLEL, observe_listed};
@@ -25,7 +25,7 @@ use crate::controller::{Controller, EndpointRecords};
 use crate::discovery::{self, Ciphers, Closed, Found, Listing, Member, table};
 use crate::drivers::Driver;
 use crate::hosts::membership::{HostEntry, HostMap};
-use crate::model::tables::delete;
+use crate::model::tables::{delete, endpoint_table};
 use crate::store::Definitions;
 
 /// Interval between two tests of whether the first list is complete.
@@ -139,7 +139,7 @@ impl<'a> Reader<'a> {
                 None => drop(delete(&stored, entry.key.as_str()).await),
             }
         }
-        let names = db.typed_table::<EndpointRecords>(network, &table_name(ENDPOINT_TABLE));
+        let names = db.typed_table::<EndpointRecords>(network, &endpoint_table());
         Ok(Self {
             known,
             records: table(db, network).mirror("").await?,
@@ -366,10 +366,6 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn table_name(name: &str) -> TableName {
-    TableName::new(name).expect("a short name")
-}
-
 fn lookup(db: &Node, network: &NetworkId, table: &str, key: &Key) -> Lookup {
-    db.lookup(network, &table_name(table), key)
+    db.lookup(network, &TableName::new(table).expect("a short name"), key)
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use networkdb::{Key, NetworkId, Raw, TableName};
-use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
+use networkdb::{Key, NetworkId, Raw};
+use overlay_sync::model::record::PeerRecord;
 use tokio::sync::MutexGuard;
 use tracing::info;
 
@@ -14,6 +14,7 @@ use crate::controller::{
 };
 use crate::drivers::{Driver, Network, is_port_name, port_name};
 use crate::model::endpoint::Phase;
+use crate::model::tables::peer_table;
 
 /// Next action on an endpoint.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -146,27 +147,17 @@ impl ControllerState {
 impl NetworkRepair<'_> {
     /// Repairs the driver's devices for the network, and the published ports.
     async fn repair_network(&self) -> Result<(), AttachError> {
-        let _lock = self
-            .state
-            .network_locks
-            .lock(self.network.id.as_str())
-            .await;
+        let state = self.state;
+        let id = &self.network.id;
+        let _lock = state.network_locks.lock(id.as_str()).await;
         // The network may have been removed in the meantime.
-        let is_own = self
-            .state
-            .networks
-            .stored(&self.network.id)
-            .is_some_and(|it| it.is_complete);
-        if !is_own && !self.state.endpoints.has_any_in(&self.network.id) {
+        let is_own = state.networks.stored(id).is_some_and(|it| it.is_complete);
+        if !is_own && !state.endpoints.has_any_in(id) {
             return Ok(());
         }
-        let refused = self
-            .state
-            .set_up(self.driver, self.network)
-            .await?
-            .into_iter()
-            .next();
-        refused.map_or(Ok(()), |(_, error)| Err(error.into()))
+        let refused = state.set_up(self.driver, self.network).await?;
+        let first = refused.into_iter().next();
+        first.map_or(Ok(()), |(_, error)| Err(error.into()))
     }
 
     /// Removes an endpoint if it is incomplete or its container has exited. Reconnects an endpoint that has lost its
@@ -328,10 +319,6 @@ impl NetworkRepair<'_> {
         }
         Ok(())
     }
-}
-
-fn peer_table() -> TableName {
-    TableName::new(PEER_TABLE).expect("a short name")
 }
 
 /// Returns what an endpoint needs.

@@ -235,14 +235,14 @@ pub(in crate::controller) fn plan(
         }
         if is_deserted(key) {
             let cause = codes::service_without_containers(name, &network, &service.ports);
-            plan.report(key, "", cause, Duration::ZERO);
+            plan.report(key, "", cause);
         }
         if let Some(port) = known.lost.get(key) {
             let rival = &known.by_key[&known.owners[port]];
             let port = host_port_text(*port);
             let of = network_name(networks, &rival.network);
             let cause = codes::service_port_taken(name, &network, port, &rival.name, of);
-            plan.report(key, "", cause, Duration::ZERO);
+            plan.report(key, "", cause);
         }
         let mut ports = known.permanent[key].iter();
         if let Some((port, (cause, replica))) =
@@ -288,8 +288,8 @@ fn report_unready(
 }
 
 impl Plan {
-    fn report(&mut self, key: &str, container: &str, cause: Coded, after: Duration) {
-        self.report_of(None, (key, container), cause, after);
+    fn report(&mut self, key: &str, container: &str, cause: Coded) {
+        self.report_of(None, (key, container), cause, Duration::ZERO);
     }
 
     /// Reports a fault, or a note if `user` has caused it.
@@ -423,7 +423,7 @@ impl Asking<'_> {
         let container = &self.endpoint.name;
         let port = host_port_text(port);
         let cause = codes::label_port_taken(self.name, network, container, port, &rival.name, of);
-        plan.report(key, container.as_str(), cause, Duration::ZERO);
+        plan.report(key, container.as_str(), cause);
     }
 
     /// Changes the service's ports to those of the labels, as soon as no container requests the old ports.
@@ -462,7 +462,7 @@ impl Asking<'_> {
             let network = network_name(self.networks, &service.network);
             let container = &self.endpoint.name;
             let cause = codes::label_ports_differ(self.name, network, container, wanted, others);
-            plan.report(&key, container.as_str(), cause, Duration::ZERO);
+            plan.report(&key, container.as_str(), cause);
         }
     }
 

@@ -451,7 +451,7 @@ fn forget_decisions(claims: &Claims, existing: &BTreeSet<&str>, plan: &mut Plan)
 fn add_step(key: &str, claim: Option<Claim>, plan: &mut Plan) {
     let subject = Subject::Network(network_in(key).to_owned());
     let action = Action::Claim(key.to_owned(), claim.map(Box::new));
-    plan.add(format!("right/{key}"), subject, action, Duration::ZERO);
+    plan.add(format!("right/{key}"), subject, action);
 }
 
 fn definition<'a>(

@@ -108,7 +108,7 @@ fn plan_endpoint(
         let after = if is_own { Duration::ZERO } else { LATE };
         if is_certain {
             let remove = Action::RemoveEndpoint(endpoint.clone());
-            plan.add(key(&endpoint.id), subject, remove, after);
+            plan.add_after(key(&endpoint.id), subject, remove, after);
         }
         return;
     }
@@ -140,7 +140,7 @@ fn plan_endpoint(
                 facts.snapshot.instance.clone(),
                 View::default(),
             );
-            plan.add(format!("view/{}", endpoint.id), subject, action, SHORTLY);
+            plan.add_after(format!("view/{}", endpoint.id), subject, action, SHORTLY);
         }
     } else if claims.is_empty() && !is_being_started(facts, endpoint, phase) {
         let after = match phase {
@@ -148,7 +148,7 @@ fn plan_endpoint(
             _ if facts.memory.starting.contains(&endpoint.id) => UNFINISHED,
             Phase::Reserved | Phase::Running => LATE,
         };
-        plan.add(
+        plan.add_after(
             key(&endpoint.id),
             subject,
             Action::RemoveEndpoint(endpoint.clone()),
@@ -191,7 +191,7 @@ fn report_way_out(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
     let engine = facts.engine;
     let cause = codes::container_without_gateway(name, engine, &internal.name, argument(name, id));
     let fault = cause.of(Subject::Container(name.clone()));
-    plan.report(format!("way-out/{id}"), fault, SHORTLY);
+    plan.report_after(format!("way-out/{id}"), fault, SHORTLY);
 }
 
 /// Reports a gateway network without IPv6, if running containers need it.
@@ -212,7 +212,6 @@ fn report_ipv6<'a>(facts: Facts<'_>, claims: impl Iterator<Item = &'a Claim<'a>>
         plan.report(
             "ipv6".to_owned(),
             cause.of(Subject::Network(gateway.name.clone())),
-            Duration::ZERO,
         );
     }
 }
@@ -231,10 +230,10 @@ fn plan_stopped(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
     let subject = || Subject::Container(name.clone());
     if container.is_refused && chain.iter().all(has_started) {
         let action = Action::Start(id.clone());
-        plan.add(format!("container/{id}"), subject(), action, Duration::ZERO);
+        plan.add(format!("container/{id}"), subject(), action);
     } else if let Some(reason) = &container.left_stopped {
         let cause = codes::container_left_stopped(name, reason, facts.engine, argument(name, id));
-        plan.report(format!("stopped/{id}"), cause.of(subject()), Duration::ZERO);
+        plan.report(format!("stopped/{id}"), cause.of(subject()));
     }
 }
 
@@ -253,7 +252,7 @@ impl Claim<'_> {
         if has_started && !is_known && !facts.snapshot.has_plugin {
             let key = format!("revisit/{}", endpoint.id);
             let action = Action::Revisit(endpoint.clone(), stage);
-            plan.add(key, self.subject(), action, Duration::ZERO);
+            plan.add(key, self.subject(), action);
         }
     }
 
@@ -302,6 +301,7 @@ impl Claim<'_> {
                 namespace: Some(namespace.clone()),
                 member: Some(member),
                 served: None,
+                withdrawn: None,
                 listed_ports: Some(listed),
                 withheld: Some(withheld),
                 claimed,
@@ -311,7 +311,7 @@ impl Claim<'_> {
             // snapshot may have got the address.
             let is_taken = phase == Phase::Running && !is_inside;
             let after = if is_taken { LATE } else { Duration::ZERO };
-            plan.add(
+            plan.add_after(
                 key(&endpoint.id),
                 self.subject(),
                 Action::Identify(endpoint.clone(), Box::new(change)),
@@ -332,7 +332,7 @@ impl Claim<'_> {
         if known.is_none_or(|(of, known)| of != instance || *known != view) {
             let action = Action::SetView(endpoint.clone(), instance.clone(), view);
             let key = format!("view/{}", endpoint.id);
-            plan.add(key, self.subject(), action, Duration::ZERO);
+            plan.add(key, self.subject(), action);
         }
     }
 
@@ -376,7 +376,7 @@ impl Claim<'_> {
         let key = format!("address/{network}/{address}");
         match plan.steps.contains_key(&key) {
             true => self.report(facts, "another container has its address", plan),
-            false => plan.add(key, self.subject(), action, Duration::ZERO),
+            false => plan.add(key, self.subject(), action),
         }
     }
 
@@ -395,7 +395,7 @@ impl Claim<'_> {
         let engine = facts.engine;
         let target = argument(name, id);
         let cause = codes::container_unusable(name, self.address, network, reason, engine, target);
-        plan.report(
+        plan.report_after(
             format!("claim/{id}/{network}"),
             cause.of(self.subject()),
             LATE,

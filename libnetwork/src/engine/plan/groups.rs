@@ -10,7 +10,6 @@
 //! Tests: `docker/move.bats`, `manual/deploy-tools.bats`.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use super::{Action, Facts, LATE, Plan, argument, containers};
 use crate::controller::{Endpoint, EndpointChange};
@@ -96,7 +95,7 @@ pub(super) fn plan(facts: Facts<'_>, owner: &Container, plan: &mut Plan) {
             let action = Action::Identify(endpoint.clone(), change);
             let key = containers::key(&endpoint.id);
             let name = owner.name.clone();
-            plan.add(key, Subject::Container(name), action, Duration::ZERO);
+            plan.add(key, Subject::Container(name), action);
         }
     }
 }
@@ -116,7 +115,7 @@ pub(super) fn report_lost(facts: Facts<'_>, member: &Container, plan: &mut Plan)
         let Container { id, name, .. } = member;
         let cause =
             codes::container_lost_namespace(name, &owner.name, facts.engine, argument(name, id));
-        plan.report(
+        plan.report_after(
             format!("namespace/{id}"),
             cause.of(Subject::Container(name.clone())),
             LATE,

@@ -99,7 +99,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         swarm.role == Role::Unknown && facts.definitions.iter().any(|it| it.swarm.is_some());
     for key in wanted.symmetric_difference(facts.held_services) {
         let subject = Subject::Service(key.rsplit('/').next().unwrap_or(key).to_owned());
-        plan.add(
+        plan.add_after(
             format!("service/{key}"),
             subject,
             Action::HoldService(key.clone(), wanted.contains(key)),
@@ -113,17 +113,13 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     for (service, label) in &facts.snapshot.swarm.misplaced_labels {
         let fault =
             codes::label_on_swarm_service(label, service).of(Subject::Service(service.clone()));
-        plan.report(format!("swarm-labels/{service}"), fault, Duration::ZERO);
+        plan.report(format!("swarm-labels/{service}"), fault);
     }
     for network in facts.definitions.iter() {
         if let Some(label) = network.labels.keys().find(|it| is_for_containers(it)) {
             let fault = codes::label_on_network(label, &network.name)
                 .of(Subject::Network(network.name.to_string()));
-            plan.report(
-                format!("network-labels/{}", network.name),
-                fault,
-                Duration::ZERO,
-            );
+            plan.report(format!("network-labels/{}", network.name), fault);
         }
     }
 }
@@ -165,11 +161,7 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
         let fault = it
             .cause(&container.name)
             .of(Subject::Service(container.name.clone()));
-        plan.report(
-            format!("image/{}/{number}", container.id),
-            fault,
-            Duration::ZERO,
-        );
+        plan.report(format!("image/{}/{number}", container.id), fault);
     }
     let has_access = container.claimed.as_ref().is_some_and(|it| it.has_labels);
     if container.labels.is_empty() && !has_access {
@@ -200,7 +192,7 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
     if !errors.is_empty() {
         let fault = codes::labels_invalid(&container.name, errors.join("; "))
             .of(Subject::Service(container.name.clone()));
-        plan.report(format!("labels/{}", container.id), fault, SHORTLY);
+        plan.report_after(format!("labels/{}", container.id), fault, SHORTLY);
     }
 }
 

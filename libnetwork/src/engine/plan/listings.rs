@@ -1,7 +1,6 @@
 //! Decides how [discovery](crate::discovery) lists a container.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use super::{Action, Facts, Plan};
 use crate::controller::Endpoint;
@@ -31,12 +30,7 @@ pub(super) fn plan(
     if facts.listings.get(&endpoint.id) != wanted.is_some().then_some(&wanted) {
         let subject = Subject::Container(endpoint.name.to_string());
         let action = Action::List(endpoint.id.clone(), wanted.map(Box::new));
-        plan.add(
-            format!("listing/{}", endpoint.id),
-            subject,
-            action,
-            Duration::ZERO,
-        );
+        plan.add(format!("listing/{}", endpoint.id), subject, action);
     }
 }
 
@@ -64,8 +58,7 @@ fn with_sharers(
 ) -> Listing {
     let snapshot = facts.snapshot;
     let mut found = listing(endpoint, owner, prefixes);
-    let running = snapshot.containers.iter().filter(|it| it.is_running);
-    for sharer in running.filter(|it| !it.details.is_entering) {
+    for sharer in snapshot.running().filter(|it| !it.details.is_entering) {
         let chain = super::groups::chain(snapshot, sharer);
         if chain.last() == Some(&owner) && chain.iter().all(|it| it.is_running) {
             let shares = Some(chain[0].id.clone());

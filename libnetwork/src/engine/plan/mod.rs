@@ -290,8 +290,13 @@ impl Plan {
         self.groups.get(&container.id).unwrap_or(container)
     }
 
-    /// Adds a step, unless there is one with the key.
-    fn add(&mut self, key: String, subject: Subject, action: Action, after: Duration) {
+    /// Adds a step that is due at once, unless there is one with the key.
+    fn add(&mut self, key: String, subject: Subject, action: Action) {
+        self.add_after(key, subject, action, Duration::ZERO);
+    }
+
+    /// Adds a step that is due after a delay, unless there is one with the key.
+    fn add_after(&mut self, key: String, subject: Subject, action: Action, after: Duration) {
         self.steps.entry(key).or_insert(Step {
             subject,
             action,
@@ -299,8 +304,12 @@ impl Plan {
         });
     }
 
-    pub(super) fn report(&mut self, key: String, fault: Fault, after: Duration) {
-        self.add(key, fault.subject.clone(), Action::Report(fault), after);
+    pub(super) fn report(&mut self, key: String, fault: Fault) {
+        self.report_after(key, fault, Duration::ZERO);
+    }
+
+    fn report_after(&mut self, key: String, fault: Fault, after: Duration) {
+        self.add_after(key, fault.subject.clone(), Action::Report(fault), after);
     }
 }
 

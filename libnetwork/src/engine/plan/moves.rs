@@ -15,7 +15,6 @@ mod warnings;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
 
 use ipnet::IpNet;
 
@@ -224,12 +223,12 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         if users.is_empty() {
             let key = networks::key(name);
             let action = Action::RemoveNetwork(id.clone());
-            plan.add(key, networks::subject(name), action, Duration::ZERO);
+            plan.add(key, networks::subject(name), action);
         }
         for user in users {
             let key = format!("container/{}", user.id);
             let action = Action::Disconnect(user.id.clone(), id.clone(), target.clone());
-            plan.add(key, networks::subject(name), action, Duration::ZERO);
+            plan.add(key, networks::subject(name), action);
         }
     }
 }

@@ -102,7 +102,7 @@ impl<'a> Views<'a> {
     fn names_in(&mut self, network: &'a Network) -> BTreeSet<String> {
         let names = self.foreign.entry(&network.id).or_insert_with(|| {
             let mut names = BTreeSet::new();
-            for container in self.snapshot.containers.iter().filter(|it| it.is_running) {
+            for container in self.snapshot.running() {
                 for attachment in container.attachments.iter().filter(|it| it.is_in(network)) {
                     for name in attachment.names.iter().chain([&container.name]) {
                         names.extend([name.clone(), format!("{name}.{}", network.name)]);

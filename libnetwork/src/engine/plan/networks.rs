@@ -31,7 +31,7 @@ struct Found<'a> {
 /// Adds the steps for networks.
 pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     let leaving = removals(facts, plan);
-    let ours = facts.snapshot.networks.iter().filter(|it| it.is_ours);
+    let ours = facts.snapshot.our_networks();
     let ours = ours.filter(|it| !is_for_swarm(facts, it));
     let mut ours: Vec<Found<'_>> = ours.map(|network| Found::new(facts, network)).collect();
     // If several networks have the same name, only the first one in this list stays. Prefer a network that a container
@@ -65,12 +65,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         let is_back = bound.any(|(own, of)| of == id && !facts.requested.contains_key(own));
         if is_back || facts.definitions.get(id).is_none() {
             let action = Action::StopWithholding(id.clone());
-            plan.add(
-                format!("withheld/{id}"),
-                subject(id.as_str()),
-                action,
-                Duration::ZERO,
-            );
+            plan.add(format!("withheld/{id}"), subject(id.as_str()), action);
         }
     }
     swarm::plan(facts, &mut wanted, plan);
@@ -79,7 +74,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         if facts.snapshot.networks.iter().all(|it| it.id != *id) {
             let subject = Subject::Network(id.clone());
             let action = Action::ForgetRequest(id.clone());
-            plan.add(format!("request/{id}"), subject, action, UNFINISHED);
+            plan.add_after(format!("request/{id}"), subject, action, UNFINISHED);
         }
     }
     holds(facts, &wanted, plan);
@@ -110,7 +105,7 @@ fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
         {
             let name = definition.name.as_str();
             let action = Action::Undefine(id.clone(), network.clone());
-            plan.add(key(name), subject(name), action, Duration::ZERO);
+            plan.add(key(name), subject(name), action);
             leaving.insert(network.clone());
         }
     }
@@ -126,7 +121,7 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Pla
     let networks = facts.snapshot.networks.iter();
     let others = networks.filter(|it| it.name == name || !is_for_swarm(facts, it));
     if let Some(cause) = copy_conflict(engine, others, definition) {
-        return plan.report(key(name), cause.of(subject(name)), SHORTLY);
+        return plan.report_after(key(name), cause.of(subject(name)), SHORTLY);
     }
     if facts.withheld.contains(&id) && !is_awaited(facts, name) {
         return;
@@ -158,7 +153,7 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Pla
         Duration::ZERO
     };
     let action = Action::CreateNetwork(definition.clone());
-    plan.add(key(name), subject(name), action, after);
+    plan.add_after(key(name), subject(name), action, after);
 }
 
 /// Returns true if a container needs a network with this name, which the engine lacks.
@@ -196,21 +191,14 @@ pub fn copy_conflict<'a>(
 /// Reports the networks that overlap the engine's gateway network, because a container cannot be in both.
 fn gateway_overlaps(facts: Facts<'_>, plan: &mut Plan) {
     let engine = facts.engine;
-    let networks = &facts.snapshot.networks;
-    for gateway in networks.iter().filter(|it| it.is_gateway) {
-        for network in networks
-            .iter()
-            .filter(|it| it.is_ours && !it.settings.internal && !is_for_swarm(facts, it))
-        {
+    let uses_gateway = |it: &&Network| !it.settings.internal && !is_for_swarm(facts, it);
+    for gateway in facts.snapshot.networks.iter().filter(|it| it.is_gateway) {
+        for network in facts.snapshot.our_networks().filter(uses_gateway) {
             if let Some((own, theirs)) = network.settings.overlap(&gateway.settings.subnets) {
                 let name = &network.name;
                 let other = &gateway.name;
                 let cause = codes::engine_gateway_overlaps(name, own, theirs, other, engine);
-                plan.report(
-                    format!("gateway/{name}"),
-                    cause.of(subject(name)),
-                    Duration::ZERO,
-                );
+                plan.report(format!("gateway/{name}"), cause.of(subject(name)));
             }
         }
     }
@@ -229,7 +217,7 @@ fn holds(facts: Facts<'_>, wanted: &BTreeSet<NetworkId>, plan: &mut Plan) {
         };
         let definition = facts.definitions.find(id.as_str());
         let name = definition.map_or(id.as_str(), |it| it.name.as_str());
-        plan.add(format!("hold/{id}"), subject(name), action, Duration::ZERO);
+        plan.add(format!("hold/{id}"), subject(name), action);
     }
 }
 
@@ -381,12 +369,12 @@ impl<'a> Found<'a> {
 
     fn add(self, action: Action, after: Duration, plan: &mut Plan) {
         let name = &self.network.name;
-        plan.add(key(name), subject(name), action, after);
+        plan.add_after(key(name), subject(name), action, after);
     }
 
     fn report(self, cause: Coded, plan: &mut Plan) {
         let name = &self.network.name;
-        plan.report(key(name), cause.of(subject(name)), Duration::ZERO);
+        plan.report(key(name), cause.of(subject(name)));
     }
 
     /// Reports a fault for the network, and refuses addresses to its containers.

@@ -5,8 +5,6 @@
 //!
 //! A container that has started in an isolated network stays connected if an operator turns the isolation off.
 
-use std::time::Duration;
-
 use super::{Action, Facts, Plan, containers, groups};
 use crate::controller::Endpoint;
 use crate::engine::{Attachment, Container};
@@ -20,7 +18,7 @@ const SHARED: &str =
 /// Fills [`Plan::closed`], and removes the CNI endpoints of those containers. The steps for networks must already be in
 /// the plan.
 pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
-    for container in facts.snapshot.containers.iter().filter(|it| it.is_running) {
+    for container in facts.snapshot.running() {
         let owner = plan.group(container);
         let Some(cause) = cause(facts, plan, container, owner) else {
             continue;
@@ -36,10 +34,10 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         for endpoint in plugged {
             let remove = Action::RemoveEndpoint(endpoint.clone());
             let key = containers::key(&endpoint.id);
-            plan.add(key, subject.clone(), remove, Duration::ZERO);
+            plan.add(key, subject.clone(), remove);
         }
         let key = format!("closed/{}", container.id);
-        plan.report(key, cause.of(subject), Duration::ZERO);
+        plan.report(key, cause.of(subject));
     }
 }
 

@@ -60,7 +60,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
             let name = &network.name;
             let action = Action::RemoveNetwork(network.id.clone());
             let after = delay(snapshot, kept);
-            plan.add(networks::key(name), networks::subject(name), action, after);
+            plan.add_after(networks::key(name), networks::subject(name), action, after);
         }
     }
 }
@@ -68,12 +68,11 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
 /// Stores the id of each of our networks for as long as the engine has the network, or a container refers to the id.
 fn pins(facts: Facts<'_>, plan: &mut Plan) {
     let snapshot = facts.snapshot;
-    let all = facts.snapshot.networks.iter();
-    let ours = all.filter(|it| it.is_ours && !snapshot.has_plugin);
+    let ours = snapshot.our_networks().filter(|_| !snapshot.has_plugin);
     let ours = BTreeMap::from_iter(ours.map(|it| (&it.id, &it.name)));
     let mut add = |id: &String, name: &str, is_kept: bool, after: Duration| {
         let action = Action::Pin(id.clone(), is_kept);
-        plan.add(format!("pin/{id}"), networks::subject(name), action, after);
+        plan.add_after(format!("pin/{id}"), networks::subject(name), action, after);
     };
     for (id, name) in ours.iter().filter(|it| !facts.pinned.contains(*it.0)) {
         add(id, name, true, Duration::ZERO);
@@ -121,7 +120,7 @@ impl Known<'_> {
             .filter(|it| !has_id(snapshot, it) && !self.placeholders.contains_key(it.as_str()));
         if let Some((first, network)) = first.zip(lost.map(|it| it.0).or(present)) {
             let action = Action::KeepId(first.clone(), network.clone());
-            plan.add(networks::key(first), subject, action, Duration::ZERO);
+            plan.add(networks::key(first), subject, action);
         } else if let Some((network, after)) = lost {
             // First remove the old endpoints that the engine released while no agent ran. They hold the container's
             // names, and perhaps its fixed addresses. A repair could also give such an endpoint a new interface, with
@@ -138,12 +137,12 @@ impl Known<'_> {
                 Some(it) => (containers::key(&it.id), Action::RemoveEndpoint(it.clone())),
                 None => (key, Action::Reconnect(id.clone(), network.clone())),
             };
-            plan.add(key, subject, action, after);
+            plan.add_after(key, subject, action, after);
         } else if let Some(kept) = kept.next().filter(|_| container.is_running) {
             let is_moving = has_id(snapshot, &kept.id);
             let reason = if is_moving { MOVING } else { UNDEFINED };
             let fault = codes::container_lost_network(name, &kept.name, reason).of(subject);
-            plan.report(key, fault, LATE);
+            plan.report_after(key, fault, LATE);
         }
     }
 }

@@ -219,7 +219,7 @@ impl Rights {
             | Action::KeepId(..) => false,
         });
         for (fault, after) in faults {
-            plan.report(format!("rights/{}", fault.text), fault, after);
+            plan.report_after(format!("rights/{}", fault.text), fault, after);
         }
     }
 }

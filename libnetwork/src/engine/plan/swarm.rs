@@ -62,7 +62,7 @@ pub(super) fn plan(facts: Facts<'_>, used: &mut BTreeSet<NetworkId>, plan: &mut 
             let after = if was_defined { Duration::ZERO } else { LATE };
             let name = &network.name;
             let action = Action::RemoveNetwork(network.id.clone());
-            plan.add(key(name), subject(name), action, after);
+            plan.add_after(key(name), subject(name), action, after);
         }
     }
     plan_plugin(facts, !all.is_empty(), plan);
@@ -79,7 +79,7 @@ fn plan_config(facts: Facts<'_>, config: &Network, all: &[Wanted<'_>], plan: &mu
     let was_tried = facts.memory.dropped.contains_key(&config.id);
     if config.copy_of.is_some() && !is_wanted && !is_used && !was_tried {
         let action = Action::RemoveConfig(config.id.clone());
-        plan.add(key(name), subject(name), action, LATE);
+        plan.add_after(key(name), subject(name), action, LATE);
     }
 }
 
@@ -88,10 +88,9 @@ fn plan_plugin(facts: Facts<'_>, has_networks: bool, plan: &mut Plan) {
     let swarm = &facts.snapshot.swarm;
     let subject = || Subject::Program(format!("{engine} swarm"));
     let mut change = |change, after| {
-        plan.add("plugin".to_owned(), subject(), Action::Swarm(change), after);
+        plan.add_after("plugin".to_owned(), subject(), Action::Swarm(change), after);
     };
-    let mut networks = facts.snapshot.networks.iter();
-    let is_used = networks.any(|it| it.is_ours && it.is_global);
+    let is_used = facts.snapshot.our_networks().any(|it| it.is_global);
     match (swarm.role, has_networks, swarm.plugin) {
         (Role::Worker | Role::Manager, true, None | Some(false)) => {
             change(SwarmChange::EnablePlugin, Duration::ZERO);
@@ -109,7 +108,7 @@ fn plan_plugin(facts: Facts<'_>, has_networks: bool, plan: &mut Plan) {
     }
     if let Some(error) = &swarm.error {
         let fault = codes::swarm_role_unknown(engine, error).of(subject());
-        plan.report("role".to_owned(), fault, LATE);
+        plan.report_after("role".to_owned(), fault, LATE);
     }
     let managers = swarm
         .without_plugin
@@ -117,7 +116,7 @@ fn plan_plugin(facts: Facts<'_>, has_networks: bool, plan: &mut Plan) {
         .filter(|it| it.1 == Role::Manager);
     for (name, _) in managers {
         let fault = codes::swarm_manager_without_plugin(name).of(subject());
-        plan.report(format!("manager/{name}"), fault, UNFINISHED);
+        plan.report_after(format!("manager/{name}"), fault, UNFINISHED);
     }
 }
 
@@ -210,22 +209,17 @@ impl<'a> Wanted<'a> {
 
     fn create(&self, name: &str, change: fn(NetworkDefinition) -> SwarmChange, plan: &mut Plan) {
         let action = Action::Swarm(change(self.definition.clone()));
-        plan.add(
-            key(name),
-            subject(self.swarm.name.as_str()),
-            action,
-            Duration::ZERO,
-        );
+        plan.add(key(name), subject(self.swarm.name.as_str()), action);
     }
 
     fn add(&self, action: Action, plan: &mut Plan) {
         let name = self.swarm.name.as_str();
-        plan.add(key(name), subject(name), action, Duration::ZERO);
+        plan.add(key(name), subject(name), action);
     }
 
     fn report(&self, cause: Coded, after: Duration, plan: &mut Plan) {
         let name = self.swarm.name.as_str();
-        plan.report(format!("swarm/{name}"), cause.of(subject(name)), after);
+        plan.report_after(format!("swarm/{name}"), cause.of(subject(name)), after);
     }
 }
 

@@ -8,8 +8,7 @@ use std::time::Duration;
 use networkdb::RemovalError;
 use networkdb::internal::engine::{Lookup, MemberState, MemberStatus, Store};
 use networkdb::internal::{Node, NodeTag};
-use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, Raw, TableName, WriteError};
-use overlay_sync::model::record::PEER_TABLE;
+use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, Raw, WriteError};
 use tracing::info;
 
 use super::decoded::DecodedHosts;
@@ -19,7 +18,8 @@ use crate::hosts::inventory;
 use crate::hosts::life::{End, Facts, Life, Lives, Outage, Profile, Step};
 use crate::model::claims;
 use crate::model::tables::{
-    cluster, delete_hidden, each_record, lease_table, made, table, table_name, tag_in,
+    cluster, delete_hidden, each_record, ignore_missing, lease_table, made, peer_table, table,
+    table_name, tag_in,
 };
 
 /// Table with the profiles of the members, by node tag.
@@ -190,13 +190,12 @@ pub(crate) fn failed_owners(store: &Store) -> BTreeSet<NodeId> {
 /// Returns the hosts whose agent is down but whose containers answer. Each comes with one network in which its
 /// containers answer.
 pub(super) fn forwarding(db: &Node, lives: &Lives) -> BTreeMap<NodeId, NetworkId> {
-    let peers = TableName::new(PEER_TABLE).expect("a short name");
     let mut found = BTreeMap::new();
     if lives.down().next().is_some() {
         for network in db.networks() {
             // A visible entry of a host that is down proves that its containers answer. Otherwise the entry would be
             // hidden.
-            db.walk(&network, &peers, |_, _, owner| {
+            db.walk(&network, &peer_table(), |_, _, owner| {
                 if lives.of(owner) == Some(Life::Down) && !found.contains_key(owner) {
                     found.insert(owner.clone(), network.clone());
                 }
@@ -321,13 +320,7 @@ impl Membership {
     }
 
     async fn delete_entry(&self, of: &str, tag: NodeTag) -> Result<(), WriteError> {
-        match table(&self.0.node, of)
-            .unsynced()
-            .delete(&tag.to_string())
-            .await
-        {
-            Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
+        let entries = table(&self.0.node, of).unsynced();
+        ignore_missing(entries.delete(&tag.to_string()).await)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use networkdb::internal::{Node, node::NodeStatus};
-use networkdb::{Closed, NodeId, Raw, Table, TableName, TableOptions, WriteError};
+use networkdb::{Closed, NodeId, Raw, Table, TableName, WriteError};
 use tokio::time::sleep;
 
 use super::own::Own;
@@ -12,7 +12,7 @@ use super::owner::Precision;
 use super::{Membership, life};
 use crate::hosts::life::Lives;
 use crate::hosts::list::{Host, HostRecord, Hosts, UnfitHosts};
-use crate::model::tables::cluster;
+use crate::model::tables::{cluster, stored_table};
 
 /// Version in the record of a program that sets none.
 pub(super) const LIBRARY_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -131,8 +131,7 @@ async fn has_waited(db: &Node, pauses: u32) -> Result<bool, Closed> {
 
 /// Returns the name of the table with the records of the hosts. Each host writes its own record.
 pub(crate) fn table() -> TableName {
-    let options = TableOptions::default().stored();
-    TableName::with_options("hosts", options).expect("a short name")
+    stored_table("hosts")
 }
 
 /// Returns the hosts. This host is listed with `version` until it has published its record.

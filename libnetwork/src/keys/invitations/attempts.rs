@@ -41,7 +41,7 @@ mod tests {
     #[test]
     fn flood_gets_few_lines_and_is_counted() {
         let mut attempts = Attempts::default();
-        let start = super::super::monotonic();
+        let start = base::tasks::now();
         let mut count = |host: u8, now| attempts.count(1, [192, 0, 2, host].into(), now);
         assert_eq!(
             [0, 0, 1].map(|it| count(it, start)),

@@ -24,12 +24,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base::tasks;
 use networkdb::Keyring;
 use networkdb::internal::node::{Guest, GuestRequest};
 use networkdb::internal::{Node, NodeTag};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use self::attempts::Attempts;
@@ -259,7 +260,7 @@ impl Invitations {
         // Log the refusal. The caller has proved that it knows the secret, so a refusal is the best sign of a leaked
         // invitation.
         if let Err(refusal) = &response
-            && let Some(omitted) = attempts.count(number, from, monotonic())
+            && let Some(omitted) = attempts.count(number, from, tasks::now())
         {
             let name = request.as_ref().map_or("", |it| &it.caller.name);
             warn!(invitation = show(number), %from, ?name, ?refusal, omitted, "invitation refused");
@@ -373,7 +374,7 @@ impl Invitations {
     fn now(&self) -> Time {
         Time {
             unix: self.db.unix_time().as_secs(),
-            monotonic: monotonic(),
+            monotonic: tasks::now(),
         }
     }
 }
@@ -390,11 +391,6 @@ fn key_id(number: u64, issuer: NodeTag, ring: &Ring) -> u32 {
 
 fn unreadable() -> Refusal {
     Refusal::Failed("it cannot read the request".to_owned())
-}
-
-#[expect(clippy::disallowed_methods, reason = "the wall clock can be set back")]
-fn monotonic() -> Instant {
-    Instant::now()
 }
 
 fn read(file: &dyn LedgerFile) -> Result<Ledger, String> {

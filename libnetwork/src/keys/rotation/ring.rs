@@ -58,11 +58,11 @@ pub enum TokenFit {
 }
 
 /// Why a step is refused.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, derive_more::Display)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub(super) enum Refusal {
-    #[display("another rotation has changed its keys")]
+    #[error("another rotation has changed its keys")]
     Overtaken,
-    #[display(
+    #[error(
         "its key file has {KEYS_MAX} keys; remove those that are not the first one on any host"
     )]
     Full,
@@ -271,8 +271,6 @@ impl fmt::Display for Ring {
         }
     }
 }
-
-impl std::error::Error for Refusal {}
 
 #[cfg(test)]
 mod tests {

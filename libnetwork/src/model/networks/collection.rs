@@ -12,7 +12,7 @@ use super::{Conflict, Name, NetworkDefinition};
 use crate::model::addresses::defaults::{
     CLUSTER_RANGES, SUBNET_PREFIX, free_subnet, overlapped, subnet_of, subnets_in,
 };
-use crate::model::addresses::overlap;
+use crate::model::addresses::{Subnets, overlap};
 
 /// Lowest VNI that is chosen for a network. It is far above the VNIs of Docker's own overlays, which count up from
 /// 4,096.
@@ -67,7 +67,7 @@ impl Networks {
         let mut others = self.0.iter().filter(|(other, _)| **other != id);
         others.find_map(|(_, other)| {
             let conflict = new.name_conflict(other).or_else(|| new.vni_conflict(other));
-            conflict.or_else(|| new.subnet_conflict(other))
+            conflict.or_else(|| new.subnets.conflict_with(other))
         })
     }
 
@@ -129,7 +129,9 @@ impl Networks {
         let mut lower = self.0.range::<NetworkId, _>(..&id);
         let mut attached = attached.iter().filter(|other| **other != id);
         let conflict = lower.find_map(|(_, other)| network.vni_conflict(other));
-        conflict.or_else(|| attached.find_map(|other| network.subnet_conflict(self.0.get(other)?)))
+        conflict.or_else(|| {
+            attached.find_map(|other| network.subnets.conflict_with(self.0.get(other)?))
+        })
     }
 
     /// Returns the conflicts to show to the operator: each network whose name, VNI or subnets conflict with those of a
@@ -143,7 +145,7 @@ impl Networks {
             let name = lower().find_map(|other| network.name_conflict(other));
             let vni = lower().find_map(|other| network.vni_conflict(other));
             let mut others = lower().filter(|other| other.name != network.name);
-            let subnet = others.find_map(|other| network.subnet_conflict(other));
+            let subnet = others.find_map(|other| network.subnets.conflict_with(other));
             let found = name.into_iter().chain(vni).chain(subnet);
             conflicts.extend(found.map(|conflict| (id.clone(), conflict)));
         }
@@ -172,9 +174,12 @@ impl NetworkDefinition {
             name: other.name.clone(),
         })
     }
+}
 
-    pub(super) fn subnet_conflict(&self, other: &Self) -> Option<Conflict> {
-        let (subnet, theirs) = self.subnets.overlap(other.subnets)?;
+impl Subnets {
+    /// Returns the conflict if one of these subnets overlaps a subnet of the network `other`.
+    pub(crate) fn conflict_with(self, other: &NetworkDefinition) -> Option<Conflict> {
+        let (subnet, theirs) = self.overlap(other.subnets)?;
         let name = other.name.clone();
         Some(Conflict::Subnet {
             subnet,

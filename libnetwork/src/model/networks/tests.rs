@@ -235,7 +235,7 @@ fn container_cannot_be_in_two_networks_with_overlapping_subnets() {
     ));
     assert_eq!(networks.attach_conflict(&app, &[app.id()]), None);
     let conflict = networks.attach_conflict(&app, &[db.id()]);
-    assert_eq!(conflict, app.subnet_conflict(&db));
+    assert_eq!(conflict, app.subnets.conflict_with(&db));
     assert!(conflict.is_some());
 }
 

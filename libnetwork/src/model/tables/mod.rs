@@ -5,6 +5,7 @@ mod decoded;
 use networkdb::internal::engine::{RecordRef, Store};
 use networkdb::internal::{Node, NodeTag};
 use networkdb::{Codec, Entry, NetworkId, NodeId, Raw, Table, TableName, TableOptions, WriteError};
+use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE};
 
 pub(crate) use self::decoded::Decoded;
 use crate::model::networks::NetworkDefinition;
@@ -64,15 +65,27 @@ pub(crate) fn made(written: Result<(), WriteError>) -> Result<(), WriteError> {
     }
 }
 
+/// Accepts a deletion that has failed because the entry is gone already.
+pub(crate) fn ignore_missing<T>(deleted: Result<T, WriteError>) -> Result<(), WriteError> {
+    match deleted {
+        Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Accepts a conditional write that has failed because its entry was changed or deleted since it was read.
+pub(crate) fn ignore_changed<T>(written: Result<T, WriteError>) -> Result<(), WriteError> {
+    match written {
+        Err(WriteError::Changed { .. }) => Ok(()),
+        written => ignore_missing(written),
+    }
+}
+
 /// Deletes an entry if there is one.
 pub(crate) async fn delete<C: Codec>(table: &Table<C>, key: &str) -> Result<(), WriteError> {
     match table.get(key) {
-        Ok(Some(_)) => {}
-        Ok(None) | Err(_) => return Ok(()),
-    }
-    match table.delete(key).await {
-        Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
-        Err(error) => Err(error),
+        Ok(Some(_)) => ignore_missing(table.delete(key).await),
+        Ok(None) | Err(_) => Ok(()),
     }
 }
 
@@ -104,10 +117,25 @@ pub(crate) async fn delete_hidden(
     Ok(deleted)
 }
 
+/// Returns the name of a table that is stored on disk.
+pub(crate) fn stored_table(name: &str) -> TableName {
+    let options = TableOptions::default().stored();
+    TableName::with_options(name, options).expect("a short name")
+}
+
 /// Returns the name of the table of all leases.
 pub(crate) fn lease_table() -> TableName {
-    let options = TableOptions::default().stored();
-    TableName::with_options("leases", options).expect("a short name")
+    stored_table("leases")
+}
+
+/// Returns the name of a network's table with the addresses of its containers.
+pub(crate) fn peer_table() -> TableName {
+    TableName::new(PEER_TABLE).expect("a short name")
+}
+
+/// Returns the name of a network's table with the names and services of its containers.
+pub(crate) fn endpoint_table() -> TableName {
+    TableName::new(ENDPOINT_TABLE).expect("a short name")
 }
 
 /// Returns the tag of the node that the key of a record names.

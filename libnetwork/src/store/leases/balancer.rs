@@ -9,9 +9,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
+use networkdb::{Key, NetworkId, Raw, WriteError};
 use overlay_sync::driver::DataPath;
-use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::PeerRecord;
 use overlay_sync::pace::Pace;
 use overlay_sync::service::source::{SourceLease, SourceLeases, SourceNeeds, record_key};
 use tokio::time::timeout;
@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use super::known::definition;
 use super::{Addresses, AssignError, Host, Place};
 use crate::fault::report;
+use crate::model::tables::peer_table;
 
 /// Interval between two checks while the balancer has or needs an address.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -173,8 +174,7 @@ async fn has_settled(path: &DataPath, endpoints: &BTreeSet<(NetworkId, Key)>) ->
 impl Host {
     /// Returns the offset in the record of an endpoint.
     pub(super) fn published_offset(&self, place: Place<'_>, endpoint: &Key) -> Option<u32> {
-        let table = TableName::new(PEER_TABLE).expect("a short name");
-        let records = self.db.typed_table::<Raw>(place.network, &table);
+        let records = self.db.typed_table::<Raw>(place.network, &peer_table());
         let record = PeerRecord::decode(&records.get(endpoint.as_str()).ok()??.value).ok()?;
         place.subnets.offset_of(record.endpoint.addr())
     }

@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering;
 use networkdb::internal::engine::{Digest, Lookup};
 use networkdb::internal::node::{WatchEvent, WatchFilter};
 use networkdb::{Closed, Key, NetworkId, TableName};
-use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::{EndpointRecord, PEER_TABLE, PeerRecord};
 
 use super::{Host, cluster, table};
 use crate::model::addresses::Subnets;
 use crate::model::ipam::leases::Lease;
-use crate::model::tables::{NETWORKS, SERVICES, table_name};
+use crate::model::tables::{NETWORKS, SERVICES, endpoint_table, peer_table, table_name};
 
 /// A fingerprint of all visible records that affect the addresses of this host.
 #[derive(Debug, Eq, PartialEq)]
@@ -36,7 +36,7 @@ impl OwnAddresses {
     /// Returns the subnets of a network and this host's offsets in them. Returns `None` if this host has no leases
     /// there.
     fn of(&mut self, host: &Host, network: &NetworkId) -> Option<&(Subnets, Vec<Range<u32>>)> {
-        let digest = host.db.digest(host.disk.network());
+        let digest = host.db.digest(&host.disk.network);
         if std::mem::replace(&mut self.digest, digest) != digest {
             self.networks.clear();
         }
@@ -62,7 +62,7 @@ impl Host {
         let defined = |name| self.db.table_digest(&cluster(), &table_name(name));
         Inputs {
             digests: [
-                self.db.digest(self.disk.network()),
+                self.db.digest(&self.disk.network),
                 defined(NETWORKS),
                 defined(SERVICES),
             ],
@@ -80,10 +80,9 @@ impl Host {
                 ..WatchFilter::default()
             })
         };
-        let named = |name| TableName::new(name).expect("a short name");
         let mut leases = watch(table(), true).await?;
-        let mut peers = watch(named(PEER_TABLE), false).await?;
-        let mut endpoints = watch(named(ENDPOINT_TABLE), false).await?;
+        let mut peers = watch(peer_table(), false).await?;
+        let mut endpoints = watch(endpoint_table(), false).await?;
         let mut own = OwnAddresses::default();
         loop {
             let event = tokio::select! {

@@ -10,10 +10,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use networkdb::internal::engine::{Lookup, Store};
 use networkdb::internal::{LamportTime, Node};
-use networkdb::{
-    Codec as _, Entry, Key, NameError, NetworkId, NodeId, NodeName, Table, TableName, TableOptions,
-    WriteError,
-};
+use networkdb::{Codec as _, Entry, Key, NetworkId, NodeId, NodeName, Table, WriteError};
 use overlay_sync::driver::HOST_NETWORK_PREFIX;
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +19,7 @@ use crate::model::addresses::{Block, Subnets};
 use crate::model::ipam::history::{Freed, History};
 use crate::model::ipam::leases::Lease;
 use crate::model::ipam::pool::Grant;
+use crate::model::tables::{ignore_changed, ignore_missing, stored_table};
 
 /// Key of the only entry in the table `contact`.
 const LAST: &str = "last";
@@ -91,7 +89,8 @@ impl Use {
 #[derive(Debug)]
 pub(super) struct Disk {
     me: NodeId,
-    network: NetworkId,
+    /// The network that has the tables.
+    pub(super) network: NetworkId,
     /// Subnets of the networks in which the host has leases, or remembers released addresses.
     subnets: Table<Subnets>,
     /// Granted leases, under the keys of their records.
@@ -101,7 +100,7 @@ pub(super) struct Disk {
     /// Addresses that were last used as a fixed address. Keys: `NETWORK/OFFSET`.
     fixed: Table<()>,
     /// Endpoints that have lost their address to another host. Keys: `NETWORK/ENDPOINT`.
-    disconnected: Table<Disconnected>,
+    pub(super) disconnected: Table<Disconnected>,
     /// The last time at which another host was up to receive this host's leases.
     contact: Table<Duration>,
 }
@@ -111,15 +110,9 @@ pub(crate) fn network_of(me: &NodeId) -> NetworkId {
     NetworkId::new(format!("{HOST_NETWORK_PREFIX}{}", me.tag())).expect("a short name")
 }
 
-/// Returns the name of a table that is stored on disk.
-pub(crate) fn table(name: &str) -> TableName {
-    let options = TableOptions::default().stored();
-    TableName::with_options(name, options).expect("a short name")
-}
-
 /// Opens a stored table that only this host has.
 pub(crate) fn own_table<C: networkdb::Codec>(db: &Node, name: &str) -> Table<C> {
-    db.typed_table(&network_of(db.id()), &table(name))
+    db.typed_table(&network_of(db.id()), &stored_table(name))
 }
 
 fn use_key(network: &NetworkId, offset: u32) -> String {
@@ -161,7 +154,7 @@ fn use_of(
     offset: u32,
 ) -> Option<(Use, LamportTime)> {
     let key = Key::new(use_key(network, offset)).ok()?;
-    match store.lookup(&network_of(me), &table("addresses"), &key) {
+    match store.lookup(&network_of(me), &stored_table("addresses"), &key) {
         Lookup::Visible { value, version } => Some((Use::decode(&value).ok()?, version.time)),
         Lookup::Deleted | Lookup::Hidden | Lookup::Absent => None,
     }
@@ -169,27 +162,16 @@ fn use_of(
 
 impl Disk {
     pub(super) fn new(db: &Node) -> Self {
-        let network = network_of(db.id());
         Self {
             me: db.id().clone(),
-            subnets: db.typed_table(&network, &table("subnets")),
-            grants: db.typed_table(&network, &table("grants")),
-            uses: db.typed_table(&network, &table("addresses")),
-            fixed: db.typed_table(&network, &table("fixed")),
-            disconnected: db.typed_table(&network, &table("disconnected")),
-            contact: db.typed_table(&network, &table("contact")),
-            network,
+            subnets: own_table(db, "subnets"),
+            grants: own_table(db, "grants"),
+            uses: own_table(db, "addresses"),
+            fixed: own_table(db, "fixed"),
+            disconnected: own_table(db, "disconnected"),
+            contact: own_table(db, "contact"),
+            network: network_of(db.id()),
         }
-    }
-
-    /// Returns the network that has the tables.
-    pub(super) fn network(&self) -> &NetworkId {
-        &self.network
-    }
-
-    /// Returns the endpoints that have lost their address.
-    pub(super) fn disconnected(&self) -> &Table<Disconnected> {
-        &self.disconnected
     }
 
     /// Returns the networks in which this host has leases.
@@ -241,7 +223,7 @@ impl Disk {
         if self.subnets(place.network) != Some(place.subnets) {
             self.start_history(place).await?;
         }
-        let key = self.grant_key(place.network, block)?;
+        let key = Lease::key(place.network, block, &self.me)?;
         self.grants.unsynced().put(key.as_str(), grant).await?;
         Ok(())
     }
@@ -252,7 +234,7 @@ impl Disk {
         network: &NetworkId,
         block: Block,
     ) -> Result<(), WriteError> {
-        delete(&self.grants, self.grant_key(network, block)?.as_str()).await
+        delete(&self.grants, Lease::key(network, block, &self.me)?.as_str()).await
     }
 
     /// Forgets a network in which this host has no leases, and the addresses that it has used there.
@@ -274,10 +256,7 @@ impl Disk {
             return Ok(());
         };
         self.set_fixed(network, offset, false).await?;
-        match self.uses.unsynced().delete_if(&freed).await {
-            Ok(_) | Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
+        ignore_changed(self.uses.unsynced().delete_if(&freed).await)
     }
 
     /// Records whether an address is fixed. This only changes the order of later addresses, so it does not wait for the disk.
@@ -293,10 +272,6 @@ impl Disk {
             true => fixed.put(&key, &()).await.map(drop),
             false => delete(&fixed, &key).await,
         }
-    }
-
-    fn grant_key(&self, network: &NetworkId, block: Block) -> Result<Key, NameError> {
-        Lease::key(network, block, &self.me)
     }
 
     /// Returns the endpoints in a network, by the offset of their addresses.
@@ -384,10 +359,7 @@ impl Disk {
         let Some((_, before)) = found.filter(|it| it.1.value != new) else {
             return Ok(());
         };
-        match self.uses.unsynced().update_if(&before, &new).await {
-            Ok(_) | Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
+        ignore_changed(self.uses.unsynced().update_if(&before, &new).await)
     }
 
     /// Takes an address from its endpoint.
@@ -447,10 +419,7 @@ async fn delete<C: networkdb::Codec>(table: &Table<C>, key: &str) -> Result<(), 
     if table.get(key).is_ok_and(|entry| entry.is_none()) {
         return Ok(());
     }
-    match table.delete(key).await {
-        Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
-        Err(error) => Err(error),
-    }
+    ignore_missing(table.delete(key).await)
 }
 
 #[cfg(test)]

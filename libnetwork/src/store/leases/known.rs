@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use networkdb::internal::engine::{Answers, ConsentRule, Decision, Lookup, Store};
 use networkdb::internal::{Node, Version};
-use networkdb::{Closed, Key, NetworkId, NodeId, TableName};
-use overlay_sync::model::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
+use networkdb::{Closed, Key, NetworkId, NodeId};
+use overlay_sync::model::record::{EndpointRecord, PeerRecord};
 use overlay_sync::service::source::is_balancer;
 use serde::Deserialize;
 
@@ -28,6 +28,7 @@ use crate::model::ipam::leases::{
 use crate::model::ipam::pool::{FixedAddressError, Grant, Pool};
 use crate::model::networks::NetworkDefinition;
 use crate::model::services::ServiceDefinition;
+use crate::model::tables::{endpoint_table, peer_table};
 use crate::store::copies::COPY_TABLE;
 use crate::store::{NETWORKS, SERVICES, cluster, each_record, hosts, table_name};
 
@@ -262,8 +263,7 @@ pub(crate) fn name_user(
             user = format!("the balancer of host {owner}");
         }
     });
-    let table = TableName::new(ENDPOINT_TABLE).expect("a short name");
-    db.walk(network, &table, |_, value, of| {
+    db.walk(network, &endpoint_table(), |_, value, of| {
         if let Ok(record) = EndpointRecord::decode(value)
             && *of == owner
             && is_same(record.endpoint_ip)
@@ -372,8 +372,7 @@ fn defined_vips(store: &Store, network: &NetworkId, subnets: Subnets) -> BTreeMa
 /// Returns the VIPs in the records of a network's endpoints. Programs can write these without a definition.
 fn served_vips(db: &Node, place: Place<'_>) -> BTreeMap<u32, String> {
     let mut vips = BTreeMap::new();
-    let table = TableName::new(ENDPOINT_TABLE).expect("a short name");
-    db.walk(place.network, &table, |_, value, _| {
+    db.walk(place.network, &endpoint_table(), |_, value, _| {
         if let Ok(record) = EndpointRecord::decode(value)
             && let Some(offset) = record.virtual_ip.and_then(|it| place.subnets.offset_of(it))
         {
@@ -395,8 +394,7 @@ fn running(db: &Node, place: Place<'_>) -> BTreeMap<u32, BTreeSet<NodeId>> {
 }
 
 fn walk_peers(db: &Node, network: &NetworkId, mut each: impl FnMut(&str, PeerRecord, &NodeId)) {
-    let table = TableName::new(PEER_TABLE).expect("a short name");
-    db.walk(network, &table, |key, value, owner| {
+    db.walk(network, &peer_table(), |key, value, owner| {
         if let Ok(record) = PeerRecord::decode(value) {
             each(key, record, owner);
         }

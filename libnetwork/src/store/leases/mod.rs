@@ -190,7 +190,7 @@ impl Addresses {
     ///
     /// An endpoint is listed until it gets another address or is released.
     pub async fn watch_disconnected(&self) -> Result<Watch<Disconnected>, Closed> {
-        self.host.disk.disconnected().watch("").await
+        self.host.disk.disconnected.watch("").await
     }
 
     /// Returns true if an endpoint has lost its address to another host.
@@ -217,10 +217,7 @@ impl Addresses {
 #[must_use]
 pub fn disconnected(db: &Node) -> Vec<Disconnected> {
     let disk = Disk::new(db);
-    disk.disconnected()
-        .iter()
-        .map(|entry| entry.value)
-        .collect()
+    disk.disconnected.iter().map(|entry| entry.value).collect()
 }
 
 /// Deletes the leases and records of the failed hosts named `host`, which will not return. Returns the number of
@@ -256,7 +253,7 @@ struct Host {
 impl Host {
     /// Returns the network with the leases, and the network with this host's local tables.
     fn networks(&self) -> [NetworkId; 2] {
-        [cluster(), self.disk.network().clone()]
+        [cluster(), self.disk.network.clone()]
     }
 
     /// Attaches this node to both of [`Host::networks`], unless it is attached.

@@ -330,14 +330,11 @@ impl Host {
 
     /// Reads the addresses of a network for an endpoint. For the balancer, its own record does not count as a use.
     fn known_for(&self, request: Request<'_>) -> Known<'_> {
-        let Request {
-            place, endpoint, ..
-        } = request;
-        let mut known = self.known(place);
+        let mut known = self.known(request.place);
         known.asker.clone_from(request.asker);
         known.reuses = request.reuses;
-        if self.is_balancer(endpoint) {
-            let own = self.published_offset(place, endpoint);
+        if self.is_balancer(request.endpoint) {
+            let own = self.published_offset(request.place, request.endpoint);
             let only_me = BTreeSet::from([self.db.id().clone()]);
             known
                 .others

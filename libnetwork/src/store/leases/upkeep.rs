@@ -9,8 +9,7 @@ use std::sync::Arc;
 
 use networkdb::internal::engine::Lookup;
 
-use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
-use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE};
+use networkdb::{Key, NetworkId, Raw, WriteError};
 use overlay_sync::pace::is_large;
 use tokio::sync::mpsc;
 use tokio::time::interval;
@@ -26,6 +25,7 @@ use crate::model::addresses::Block;
 use crate::model::ipam::leases::Lease;
 use crate::model::ipam::overlaps::{Changes, REQUEST_TIME_MAX};
 use crate::model::ipam::pool::Grant;
+use crate::model::tables::{endpoint_table, ignore_changed, ignore_missing, peer_table};
 
 /// While nothing changes, the task skips one round for each group of this many networks after the first group.
 const NETWORKS_PER_SKIP: usize = 4;
@@ -360,10 +360,7 @@ impl Host {
                 .put(key.as_str(), &Vec::new())
                 .await?;
         }
-        match self.leases.delete(key.as_str()).await {
-            Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
+        ignore_missing(self.leases.delete(key.as_str()).await)
     }
 
     /// Takes the address from an endpoint, because an endpoint on the host `keeper` has the same address. Deletes the
@@ -390,15 +387,11 @@ impl Host {
         if !self.is_balancer(&lost.endpoint) {
             self.disk.add_disconnected(&lost).await?;
         }
-        for table in [PEER_TABLE, ENDPOINT_TABLE] {
-            let table = TableName::new(table)?;
+        for table in [peer_table(), endpoint_table()] {
             let records = self.db.typed_table::<Raw>(network, &table);
             let record = records.get(lost.endpoint.as_str()).ok().flatten();
             if let Some(record) = record.filter(|record| record.owner == *self.db.id()) {
-                match records.delete_if(&record).await {
-                    Ok(_) | Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
-                    Err(error) => return Err(error),
-                }
+                ignore_changed(records.delete_if(&record).await)?;
             }
         }
         let now = self.db.unix_time();

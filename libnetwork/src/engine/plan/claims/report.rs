@@ -1,7 +1,6 @@
 //! Words the refusal of a second set of data, and reports withheld names and volumes on several hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use base::quote::{abridged, shell_word};
 use networkdb::NodeId;
@@ -60,7 +59,7 @@ pub(super) fn present(
         }
     };
     let fault = cause.of(Subject::Container(claim.container.clone()));
-    plan.report(format!("names/{key}"), fault, Duration::ZERO);
+    plan.report(format!("names/{key}"), fault);
 }
 
 /// Reports the running containers from which release 0.1.7 has withheld names.
@@ -75,7 +74,7 @@ pub(super) fn withheld_earlier(facts: Facts<'_>, plan: &mut Plan) {
             let names = abridged(names.iter().map(|it| foreign(it)), LISTED_MAX);
             let cause = codes::name_withheld(&container.name, names, network);
             let fault = cause.of(Subject::Container(container.name.clone()));
-            plan.report(format!("names/{id}/{network}"), fault, Duration::ZERO);
+            plan.report(format!("names/{id}/{network}"), fault);
         }
     }
 }
@@ -106,7 +105,7 @@ pub(super) fn volumes(claims: &Claims, plan: &mut Plan) {
             let places = abridged(hosts.iter().map(place), LISTED_MAX);
             let cause = codes::volume_not_shared(volume, project, places);
             let fault = cause.of(Subject::Program(claims.engine.clone()));
-            plan.report(format!("names/volume/{volume}"), fault, SHORTLY);
+            plan.report_after(format!("names/volume/{volume}"), fault, SHORTLY);
         }
     }
 }

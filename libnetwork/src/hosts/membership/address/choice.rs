@@ -4,7 +4,6 @@
 //! same interface. The host moves to another interface only if the move cannot send private traffic into a public
 //! network.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -34,7 +33,7 @@ const GUEST_BRIDGES: [&str; 11] = [
 ];
 
 /// Value of `--advertise-addr`.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
 pub enum Wanted {
     /// This address, also if the host does not have it (1:1 NAT).
@@ -45,7 +44,8 @@ pub enum Wanted {
 }
 
 /// An address that this host has.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq, derive_more::Display)]
+#[display("{} ({})", net.addr(), interface.escape_debug())]
 pub struct Local {
     pub net: IpNet,
     pub interface: String,
@@ -117,22 +117,6 @@ impl FromStr for Wanted {
 }
 
 crate::model::text_form::string_conversions!(Wanted, String);
-
-impl fmt::Display for Wanted {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ip(ip) => ip.fmt(f),
-            Self::Name(name) => f.write_str(name),
-            Self::Subnet(net) => net.fmt(f),
-        }
-    }
-}
-
-impl fmt::Display for Local {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.net.addr(), self.interface.escape_debug())
-    }
-}
 
 impl Local {
     /// Returns true if the address's interface only leads to the containers or virtual machines of this host.

@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use networkdb::internal::{Node, NodeConfig};
-use networkdb::{BoxError, Raw, TableName, WriteError};
+use networkdb::{BoxError, Raw, WriteError};
 use overlay_sync::model::isolation::Access;
-use overlay_sync::model::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::model::record::PeerRecord;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -31,6 +31,7 @@ pub(super) use self::handle::Move;
 pub use self::name::Named;
 pub use self::stored::{AddressFile, Inner, Stored};
 use super::Membership;
+use crate::model::tables::peer_table;
 
 /// Pause after a change of the addresses, so that their routes can follow. It is also the interval between two checks
 /// while the address is lost, because changes of routes cause no notification.
@@ -276,9 +277,8 @@ impl OwnAddress {
         if let (Some(old), Some(new)) = (self.stored.tunnel, tunnel)
             && old != new
         {
-            let table = TableName::new(PEER_TABLE).expect("a short name");
             for network in db.networks() {
-                let peers = db.typed_table::<Raw>(&network, &table);
+                let peers = db.typed_table::<Raw>(&network, &peer_table());
                 let own: Vec<_> = peers.iter().filter(|it| it.owner == *db.id()).collect();
                 for entry in own {
                     let record = PeerRecord::decode(&entry.value).ok();
