@@ -6,8 +6,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus};
 
-use anyhow::{Context as _, Result, ensure};
-use clap::CommandFactory as _;
+use anyhow::{Context as _, Result, anyhow, ensure};
 use daemon::api::endpoints::{
     AttachedEndpoint, EndpointAccess, NewAttachedEndpoint, detach as detach_call,
 };
@@ -21,8 +20,8 @@ use libnetwork::{Name, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::report::print_json;
-use crate::commands::args::{Args, AttachArgs, DetachArgs, EndpointArgs, OutputFormat, RunArgs};
+use super::report::{exit_with_usage, print_json};
+use crate::commands::args::{AttachArgs, DetachArgs, EndpointArgs, OutputFormat, RunArgs};
 use crate::commands::user::Account;
 
 /// Exit code of `run` if the sandbox cannot be created. The exit codes of `run` match those of `docker run`.
@@ -41,12 +40,13 @@ const HOSTNAME_MAX: usize = 64;
 
 /// Attaches a container to a network.
 pub(crate) async fn attach(args: &AttachArgs) -> Result<ExitCode> {
-    let client = args.server.client()?;
+    let client = args.common.server.client()?;
     let netns = std::path::absolute(&args.netns).context("--netns")?;
-    let name = args.name.clone();
-    let name = name.unwrap_or_else(|| name_of(&args.netns).unwrap_or_else(|| usage_error()));
+    let Some(name) = args.name.clone().or_else(|| name_of(&args.netns)) else {
+        exit_with_usage("the file name of --netns is not a valid endpoint name; add --name")
+    };
     match connect(&client, (&args.network, &name), netns, &args.endpoint).await {
-        Ok(endpoint) => print_endpoint(&endpoint, args.output),
+        Ok(endpoint) => print_endpoint(&endpoint, args.common.output),
         Err(error) => Ok(report(&client, error)),
     }
 }
@@ -94,28 +94,10 @@ pub(crate) async fn detach(args: &DetachArgs) -> Result<ExitCode> {
 pub(crate) async fn run(args: &RunArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
     log::start_for_command();
-    let has_own_network = args.network != "host";
-    let command = match command(args, has_own_network) {
-        Ok(command) => command,
+    let (command, sandbox) = match prepare(args) {
+        Ok(prepared) => prepared,
         Err(error) => {
             print_error(&format!("{error:#}"));
-            return Ok(EXIT_SANDBOX.into());
-        }
-    };
-    let options = SandboxOptions {
-        hostname: args.name.to_string(),
-        ..SandboxOptions::default()
-    };
-    let created = match has_own_network {
-        true => Sandbox::new(options),
-        false => Sandbox::of_host(options),
-    };
-    let sandbox = match created {
-        Ok(sandbox) => sandbox,
-        Err(error) => {
-            print_error(&format!(
-                "cannot create a network namespace: {error}; are you root?"
-            ));
             return Ok(EXIT_SANDBOX.into());
         }
     };
@@ -134,6 +116,23 @@ pub(crate) async fn run(args: &RunArgs) -> Result<ExitCode> {
         Err(error) => drop(report(&client, error)),
     }
     code
+}
+
+/// Returns the command of `run`, and a new sandbox for it.
+fn prepare(args: &RunArgs) -> Result<(Command, Sandbox)> {
+    let has_own_network = args.network != "host";
+    let command = command(args, has_own_network)?;
+    let options = SandboxOptions {
+        hostname: args.name.to_string(),
+        ..SandboxOptions::default()
+    };
+    let created = match has_own_network {
+        true => Sandbox::new(options),
+        false => Sandbox::of_host(options),
+    };
+    let sandbox =
+        created.map_err(|it| anyhow!("cannot create a network namespace: {it}; are you root?"))?;
+    Ok((command, sandbox))
 }
 
 /// Checks the flags of `run`, and returns its command.
@@ -200,13 +199,6 @@ fn exit_code(status: ExitStatus) -> ExitCode {
 fn name_of(netns: &Path) -> Option<Name> {
     let name = netns.file_name().filter(|_| !netns.starts_with("/proc"));
     Name::try_from(name?.to_str()?.to_owned()).ok()
-}
-
-fn usage_error() -> ! {
-    let text = "the file name of --netns is not a valid endpoint name; add --name";
-    Args::command()
-        .error(clap::error::ErrorKind::MissingRequiredArgument, text)
-        .exit()
 }
 
 /// Prints the published ports if the agent has chosen any. Prints to stderr, because stdout is reserved for the output

@@ -12,7 +12,7 @@ use diagnostic::ClientError;
 
 use super::args::{CheckArgs, OutputFormat};
 use super::remedy;
-use super::report::print_json;
+use super::report::{no_answer, print_json};
 
 const EXIT_USAGE: u8 = 2;
 const EXIT_NOT_CHECKED: u8 = 3;
@@ -40,10 +40,7 @@ pub(crate) async fn run(args: &CheckArgs) -> Result<ExitCode> {
             print_error(&problem.to_string());
             return Ok(ExitCode::from(EXIT_USAGE));
         }
-        Err(error) => {
-            print_error(&daemon::describe(&client, &error.into()));
-            return Ok(ExitCode::from(EXIT_NOT_CHECKED));
-        }
+        Err(error) => return Ok(no_answer(&client, &error.into())),
     };
     match args.list.output {
         OutputFormat::Json => print_json(&report)?,

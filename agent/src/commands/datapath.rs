@@ -17,7 +17,7 @@ use overlay_sync::reconcile::report::{NetworkReport, State};
 use overlay_sync::shim::Shim;
 use serde_json::{Value, json};
 
-use super::report::{EXIT_NO_ANSWER, no_answer};
+use super::report::{EXIT_NO_ANSWER, no_answer, print_json};
 use crate::commands::args::{CleanupArgs, DatapathAction, RequestArgs};
 
 /// Request for a network.
@@ -58,7 +58,7 @@ async fn request(args: &RequestArgs, request: Request) -> Result<ExitCode> {
         return Ok(no_answer(&client, &error));
     }
     if args.json {
-        print_line(&serde_json::to_string_pretty(&all.json).context("cannot format the results")?);
+        print_json(&all.json)?;
     } else {
         all.lines
             .iter()

@@ -13,15 +13,13 @@ use daemon::engines::plugged::SOCKET;
 use daemon::engines::podman::service::{NOT_RUNNING, is_own_host, program};
 use daemon::engines::{cni, links};
 use daemon::process::{print_error, print_line};
-use diagnostic::{Client, ClientError, ServerAddr};
+use diagnostic::{Client, ServerAddr};
 use libnetwork::Name;
 use libnetwork::engine::Rights;
 
+use super::report::exit_code_of_request;
 use super::{grants, root};
 use crate::commands::args::{CniArgs, EngineAction, RemoveEngineArgs};
-
-/// Exit code if the agent did not answer.
-const EXIT_NO_ANSWER: u8 = 3;
 
 /// Runs the command.
 pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
@@ -44,15 +42,7 @@ pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
         EngineAction::Cni(args) => configure_cni(&client, args).await,
         EngineAction::Clear => unreachable!("it needs no agent"),
     };
-    match done.map_err(anyhow::Error::downcast::<ClientError>) {
-        Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(Err(error)) => Err(error),
-        Err(Ok(ClientError::Refused(problem))) => Ok(super::report::refusal(&problem)),
-        Err(Ok(error)) => {
-            print_error(&daemon::describe(&client, &error.into()));
-            Ok(ExitCode::from(EXIT_NO_ANSWER))
-        }
-    }
+    exit_code_of_request(&client, done)
 }
 
 async fn clear() -> Result<ExitCode> {

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Write as _, stdout};
 use std::mem::take;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::Result;
 use base::quote::one_line;
 use daemon::api::cluster::HostState;
 use daemon::api::events::{Event, EventKind, EventSource, Events, Selection};
-use daemon::process::print_error;
+use daemon::process::{print_error, unix_time};
 use diagnostic::{Client, ClientError};
 use libnetwork::fault::{foreign, shown};
 use time::{OffsetDateTime, UtcOffset};
@@ -42,9 +42,7 @@ pub(crate) async fn run(args: &EventsArgs) -> Result<ExitCode> {
 }
 
 async fn list(client: &Client, args: &EventsArgs) -> Result<()> {
-    #[expect(clippy::disallowed_methods, reason = "a duration counts from now")]
-    let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
-    let now_ms = now.as_millis().try_into()?;
+    let now_ms = unix_time().as_millis().try_into()?;
     let offset = |ms| local(ms).offset().whole_seconds();
     let start_ms = args.since.unix_ms(now_ms, offset);
     let selection = Selection {

@@ -19,11 +19,11 @@ const LOOKUP_PAUSE: Duration = Duration::from_millis(250);
 
 /// Runs `expose`.
 pub(crate) async fn expose(args: &ExposeArgs) -> Result<ExitCode> {
-    let client = args.server.client()?;
+    let client = args.common.server.client()?;
     super::host::allow_resolved()?;
     let exposed = async {
         let exposed = daemon::call(&client, &ExposedNetwork::put(&args.network)).await?;
-        match args.output {
+        match args.common.output {
             OutputFormat::Json => print_json(&exposed)?,
             OutputFormat::Text => print(&exposed, finds_names(&exposed).await),
         }

@@ -13,16 +13,16 @@ use super::root;
 
 /// Runs the command.
 pub(crate) async fn run(KeyAction::Rotate(args): &KeyAction) -> Result<ExitCode> {
-    let client = args.server.client()?;
+    let client = args.common.server.client()?;
     // A command that restarts the agent would interrupt the rotation.
-    let is_own = args.server.agent.is_none();
+    let is_own = args.common.server.agent.is_none();
     let _turn = is_own.then(root::take_turn_if_root).transpose()?;
     let mut request = RotationRequest::default();
     request.remove = args.remove.clone();
     request.force = args.force;
     let rotated = async {
         let rotation = daemon::call(&client, &request.send()).await?;
-        match args.output {
+        match args.common.output {
             OutputFormat::Json => print_json(&rotation)?,
             OutputFormat::Text => print(&rotation),
         }

@@ -13,7 +13,7 @@ use diagnostic::{Client, ClientError};
 use networkdb::NodeName;
 
 use crate::commands::args::{LeaveArgs, PruneArgs, RemoveArgs};
-use crate::commands::report::{Refused, exit_code, is_made, no_answer, refusal};
+use crate::commands::report::{Refused, exit_code, is_made};
 use crate::commands::{host, root};
 
 /// Maximum number of networks that a warning names.
@@ -51,20 +51,12 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
         ),
         None => (client.call(&api::leave(args.force)).await, host::LEFT),
     };
-    match result {
-        Ok(()) => {
-            print_line(done);
-            Ok(ExitCode::SUCCESS)
-        }
-        Err(ClientError::Refused(problem)) => Ok(refusal(&problem)),
-        Err(error) => {
-            let is_denied = matches!(&error, ClientError::Connect { reason, .. } if reason.kind() == ErrorKind::PermissionDenied);
-            if is_own && is_denied {
-                root::require()?;
-            }
-            Ok(no_answer(&client, &error.into()))
-        }
+    let is_denied = matches!(&result, Err(ClientError::Connect { reason, .. }) if reason.kind() == ErrorKind::PermissionDenied);
+    if is_own && is_denied {
+        root::require()?;
     }
+    let printed = result.map(|()| print_line(done));
+    Ok(exit_code(&client, printed.map_err(Into::into)))
 }
 
 /// Runs `node rm`.

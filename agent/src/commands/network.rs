@@ -4,8 +4,6 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use base::quote::one_line;
-use clap::CommandFactory as _;
-use clap::error::ErrorKind;
 use daemon::api::definitions::overlay;
 use daemon::api::networks::{
     NetworkChange, NetworkDetails, NetworkList, NetworkRequest, NetworkSettings,
@@ -17,10 +15,8 @@ use overlay_sync::model::isolation::Isolation;
 use serde::Serialize;
 
 use super::cluster::{self, Listed};
-use super::report::{Refused, exit_code, print_json, print_table};
-use crate::commands::args::{
-    Args, CreateNetworkArgs, NetworkAction, OutputFormat, UpdateNetworkArgs,
-};
+use super::report::{Refused, exit_code, exit_with_usage, print_json, print_table};
+use crate::commands::args::{CreateNetworkArgs, NetworkAction, OutputFormat, UpdateNetworkArgs};
 
 /// A network with its containers on all hosts.
 #[derive(Debug, Serialize)]
@@ -37,20 +33,20 @@ struct Inspected<'a> {
 /// Runs the command.
 pub(crate) async fn run(action: &NetworkAction) -> Result<ExitCode> {
     let server = match action {
-        NetworkAction::Create(args) => &args.server,
-        NetworkAction::Update(args) => &args.server,
+        NetworkAction::Create(args) => &args.common.server,
+        NetworkAction::Update(args) => &args.common.server,
         NetworkAction::Ls(args) => &args.server,
-        NetworkAction::Refused(args) => &args.server,
-        NetworkAction::Inspect(args) | NetworkAction::Rm(args) => &args.server,
+        NetworkAction::Refused(args) => &args.common.server,
+        NetworkAction::Inspect(args) | NetworkAction::Rm(args) => &args.common.server,
     };
     let client = server.client()?;
     let done = match action {
         NetworkAction::Create(args) => create(&client, args).await,
         NetworkAction::Update(args) => update(&client, args).await,
         NetworkAction::Ls(args) => list(&client, args.output).await,
-        NetworkAction::Inspect(args) => inspect(&client, &args.networks, args.output).await,
+        NetworkAction::Inspect(args) => inspect(&client, &args.networks, args.common.output).await,
         NetworkAction::Refused(args) => super::refused::run(&client, args).await,
-        NetworkAction::Rm(args) => remove(&client, &args.networks, args.output).await,
+        NetworkAction::Rm(args) => remove(&client, &args.networks, args.common.output).await,
     };
     Ok(exit_code(&client, done))
 }
@@ -59,7 +55,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     let subnets = (!args.subnets.is_empty()).then(|| Subnets::new(args.subnets.iter().copied()));
     let subnets = subnets
         .transpose()
-        .unwrap_or_else(|error| exit_with_usage(format!("--subnet: {error}")));
+        .unwrap_or_else(|error| exit_with_usage(&format!("--subnet: {error}")));
     let mut new = NetworkRequest::new(args.name.clone(), args.vni, subnets);
     new.driver.clone_from(&args.driver);
     new.mtu = args.mtu;
@@ -72,7 +68,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     new.encrypted = args.encrypted == Some(true);
     let features = &args.features;
     if features.discovery == Some(false) && !features.prefixes.is_empty() {
-        exit_with_usage("--discovery-prefix: it needs discovery".to_owned());
+        exit_with_usage("--discovery-prefix: it needs discovery");
     }
     new.multicast = features.multicast == Some(true);
     new.discovery = features.discovery == Some(true);
@@ -80,7 +76,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     new.isolated = features.isolated.unwrap_or_default();
     for (name, ip) in &args.aux_addresses {
         if new.aux_addresses.insert(name.clone(), *ip).is_some() {
-            exit_with_usage(format!("--aux-address: the name {name:?} is given twice"));
+            exit_with_usage(&format!("--aux-address: the name {name:?} is given twice"));
         }
     }
     let wanted = NetworkSettings {
@@ -113,7 +109,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
              `--network {local}` does not"
         ));
     }
-    print_written(&network, args.output)
+    print_written(&network, args.common.output)
 }
 
 async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
@@ -159,7 +155,7 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
             "every host in network {name} has confirmed isolated={mode}"
         ));
     }
-    print_written(&changed, args.output)
+    print_written(&changed, args.common.output)
 }
 
 /// Tells the user how encrypting a network will affect its containers.
@@ -185,12 +181,6 @@ fn print_written(network: &NetworkDetails, output: OutputFormat) -> Result<()> {
         OutputFormat::Json => print_json(network)?,
     }
     Ok(())
-}
-
-fn exit_with_usage(text: String) -> ! {
-    Args::command()
-        .error(ErrorKind::ValueValidation, text)
-        .exit()
 }
 
 async fn list(client: &Client, output: OutputFormat) -> Result<()> {

@@ -55,7 +55,7 @@ pub(super) async fn run(client: &Client, args: &ExposeArgs) -> Result<()> {
     }
     let refused = &network.refused;
     let labels = &network.suggested_labels;
-    if args.output == OutputFormat::Json {
+    if args.common.output == OutputFormat::Json {
         return print_json(
             &json!({"isolated": details.isolated, "refused": refused, "suggested_labels": labels}),
         );

@@ -6,12 +6,16 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use base::quote::one_line;
+use clap::CommandFactory as _;
+use clap::error::ErrorKind;
 use daemon::process::{print_error, print_line};
 use diagnostic::api::Problem;
 use diagnostic::{Client, ClientError};
 use serde::Serialize;
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
+
+use super::args::Args;
 
 /// Exit code if the agent did not answer, or has made a change that its disk refuses.
 pub(crate) const EXIT_NO_ANSWER: u8 = 3;
@@ -37,8 +41,23 @@ pub(super) fn exit_code(client: &Client, done: Result<()>) -> ExitCode {
     no_answer(client, &error)
 }
 
+/// Works like [`exit_code`] for a failed request to the agent, and returns all other errors.
+pub(super) fn exit_code_of_request(client: &Client, done: Result<()>) -> Result<ExitCode> {
+    match done {
+        Err(error) if !error.is::<ClientError>() => Err(error),
+        done => Ok(exit_code(client, done)),
+    }
+}
+
+/// Reports wrong usage in the way of the parser of flags, and exits.
+pub(super) fn exit_with_usage(text: &str) -> ! {
+    Args::command()
+        .error(ErrorKind::ValueValidation, text)
+        .exit()
+}
+
 /// Prints a problem of the agent, and returns the exit code for it.
-pub(super) fn refusal(problem: &Problem) -> ExitCode {
+fn refusal(problem: &Problem) -> ExitCode {
     print_error(&problem.to_string());
     match is_made(problem) {
         true => ExitCode::from(EXIT_NO_ANSWER),

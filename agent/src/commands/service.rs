@@ -35,10 +35,10 @@ struct Found {
 /// Runs the command.
 pub(crate) async fn run(action: &ServiceAction) -> Result<ExitCode> {
     let server = match action {
-        ServiceAction::Create(args) => &args.server,
-        ServiceAction::Update(args) => &args.scope.server,
-        ServiceAction::Ls(scope) => &scope.server,
-        ServiceAction::Inspect(args) | ServiceAction::Rm(args) => &args.scope.server,
+        ServiceAction::Create(args) => &args.common.server,
+        ServiceAction::Update(args) => &args.scope.common.server,
+        ServiceAction::Ls(scope) => &scope.common.server,
+        ServiceAction::Inspect(args) | ServiceAction::Rm(args) => &args.scope.common.server,
     };
     let client = server.client()?;
     let done = match action {
@@ -227,7 +227,7 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
         );
         return Err(Refused(reason).into());
     }
-    print_written(&service, args.output)
+    print_written(&service, args.common.output)
 }
 
 /// Returns a warning that a service no longer follows the container labels that defined it. That happens when a command
@@ -300,7 +300,7 @@ async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
     if service.from_labels {
         changed.warnings.push(end_of_labels(client, service).await);
     }
-    print_written(&changed, args.scope.output)
+    print_written(&changed, args.scope.common.output)
 }
 
 /// Prints a service that was created or changed, and its warnings.
@@ -318,7 +318,7 @@ fn print_written(service: &ServiceDetails, output: OutputFormat) -> Result<()> {
 
 async fn list(client: &Client, scope: &Scope) -> Result<()> {
     let found = Found::read_all(client, scope).await?;
-    if scope.output == OutputFormat::Json {
+    if scope.common.output == OutputFormat::Json {
         return print_json(&found.services);
     }
     let rows = found.services.iter().map(|service| {
@@ -350,7 +350,7 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
     let directory = directory::load(client).await;
     let services = names.iter().map(|name| found.named(name));
     let services = services.collect::<Result<Vec<_>, _>>()?;
-    if scope.output == OutputFormat::Json {
+    if scope.common.output == OutputFormat::Json {
         return print_json(&services);
     }
     let print = |label: &str, value: &str| print_line(&format!("  {label:11}{value}"));
@@ -404,7 +404,7 @@ async fn remove(client: &Client, names: &[String], scope: &Scope) -> Result<()> 
         // this host, and another host may not have seen the removal yet. The agent confirms such a removal, and refuses
         // any other unknown name.
         daemon::call(client, &ServiceDetails::remove(network, name)).await?;
-        match scope.output {
+        match scope.common.output {
             OutputFormat::Text => print_line(name),
             OutputFormat::Json => print_json(&names)?,
         }
@@ -432,11 +432,11 @@ async fn remove(client: &Client, names: &[String], scope: &Scope) -> Result<()> 
                 "warning: service {name} has containers; those with the label networkdb.service will create it again"
             ));
         }
-        if scope.output == OutputFormat::Text {
+        if scope.common.output == OutputFormat::Text {
             print_line(name.as_str());
         }
     }
-    match scope.output {
+    match scope.common.output {
         OutputFormat::Text => Ok(()),
         OutputFormat::Json => print_json(&names),
     }

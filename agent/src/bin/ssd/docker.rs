@@ -10,7 +10,7 @@ use daemon::engines::swarm_overlays::{self, Overlay, Report};
 use serde_json::json;
 
 use crate::args::{Args, Command};
-use crate::print::abridged;
+use crate::print::per_container;
 use crate::{Verdict, print_line};
 
 /// Default name of the image with `ssd`, as the manual gives it.
@@ -155,10 +155,7 @@ fn report(found: &Report) -> Vec<String> {
                 .map(|name| format!("/{name}"))
                 .collect(),
         };
-        for container in abridged(containers, results.len()) {
-            lines.push(format!("Verifying container {container}..."));
-            lines.extend(results.iter().cloned());
-        }
+        lines.extend(per_container(containers, &results));
     }
     for it in &found.differences {
         let subject = it

@@ -49,22 +49,11 @@ const AGENT_MAX: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Verdict {
     /// No differences.
-    Equal,
+    Equal = 0,
     /// There are differences or findings.
-    Different,
-    /// A check failed.
-    Unchecked,
-}
-
-impl From<Verdict> for ExitCode {
-    fn from(verdict: Verdict) -> Self {
-        Self::from(match verdict {
-            Verdict::Equal => 0,
-            Verdict::Different => 1,
-            // clap exits with 2 for wrong usage.
-            Verdict::Unchecked => 3,
-        })
-    }
+    Different = 1,
+    /// A check failed. The code 2 is skipped, because clap exits with it for wrong usage.
+    Unchecked = 3,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -73,7 +62,7 @@ async fn main() -> ExitCode {
         print_error(&format!("{error:#}"));
         Verdict::Unchecked
     });
-    verdict.into()
+    ExitCode::from(verdict as u8)
 }
 
 /// Queries the agent, unless the network is an overlay of Docker.

@@ -32,11 +32,7 @@ pub(crate) fn network(check: &NetworkCheck) -> Vec<String> {
         lines.push(format!("Network {name} has no services. Skipping check"));
         return lines;
     }
-    let results = results(check);
-    for container in abridged(container_names(check), results.len()) {
-        lines.push(format!("Verifying container {container}..."));
-        lines.extend(results.iter().cloned());
-    }
+    lines.extend(per_container(container_names(check), &results(check)));
     lines.extend(ports(check));
     if check.is_unexplained() {
         lines.push(format!("Changes needed on network {name}:"));
@@ -51,17 +47,19 @@ pub(crate) fn network(check: &NetworkCheck) -> Vec<String> {
     lines
 }
 
-/// Replaces the container names by a single summary name if printing `lines` lines for each container would exceed
-/// [`REPEATED_MAX`].
-pub(crate) fn abridged(containers: Vec<String>, lines: usize) -> Vec<String> {
-    match containers.len() > 1 && containers.len() * lines > REPEATED_MAX {
-        true => vec![format!(
-            "{} and {} more",
-            containers[0],
-            containers.len() - 1
-        )],
-        false => containers,
+/// Repeats the results for each container. Replaces the container names by a single summary name if the lines would
+/// exceed [`REPEATED_MAX`].
+pub(crate) fn per_container(mut containers: Vec<String>, results: &[String]) -> Vec<String> {
+    let count = containers.len();
+    if count > 1 && count * results.len() > REPEATED_MAX {
+        containers = vec![format!("{} and {} more", containers[0], count - 1)];
     }
+    let mut lines = Vec::new();
+    for container in containers {
+        lines.push(format!("Verifying container {container}..."));
+        lines.extend_from_slice(results);
+    }
+    lines
 }
 
 /// Returns the containers to print results for. All containers of a host share one namespace, so their results are the

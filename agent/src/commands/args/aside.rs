@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use diagnostic::flags::ServerArgs;
 
-use super::tables::CommonArgs;
+use super::networks::CommonArgs;
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum AsideAction {

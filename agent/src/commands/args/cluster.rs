@@ -4,7 +4,7 @@ use clap::Subcommand;
 use diagnostic::flags::ServerArgs;
 use networkdb::NodeName;
 
-use super::OutputFormat;
+use super::networks::CommonArgs;
 use super::since::Since;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -78,14 +78,8 @@ pub(crate) struct PruneArgs {
     pub(crate) server: ServerArgs,
 }
 
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct ListArgs {
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
-    #[command(flatten)]
-    pub(crate) server: ServerArgs,
-}
+/// The flags of a command that lists something.
+pub(crate) type ListArgs = CommonArgs;
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct PsArgs {

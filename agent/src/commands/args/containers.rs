@@ -9,7 +9,7 @@ use libnetwork::Name;
 use libnetwork::controller::PortRange;
 use libnetwork::model::services::access::Claimed;
 
-use super::networks::{OutputFormat, name};
+use super::networks::{CommonArgs, name};
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct AttachArgs {
@@ -24,11 +24,8 @@ pub(crate) struct AttachArgs {
     pub(crate) name: Option<Name>,
     #[command(flatten)]
     pub(crate) endpoint: EndpointArgs,
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
     #[command(flatten)]
-    pub(crate) server: ServerArgs,
+    pub(crate) common: CommonArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]

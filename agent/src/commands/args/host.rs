@@ -9,11 +9,11 @@ use clap::builder::BoolishValueParser;
 use clap::{Subcommand, ValueEnum as _};
 use daemon::settings::args::DiagnosticChanges;
 use daemon::settings::values::TimeSpan;
-use diagnostic::flags::ServerArgs;
 use libnetwork::hosts::membership::address::Wanted;
 use libnetwork::keys::invitations::{LIFE_MAX, USES_MAX};
 
 use super::OutputFormat;
+use super::networks::CommonArgs;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct UpArgs {
@@ -218,11 +218,8 @@ pub(crate) struct RotateArgs {
     /// Leave out hosts that are down or run an old version. They are cut off until they join again with a new token, and keep their state
     #[arg(long)]
     pub(crate) force: bool,
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
     #[command(flatten)]
-    pub(crate) server: ServerArgs,
+    pub(crate) common: CommonArgs,
 }
 
 fn life(text: &str) -> Result<Duration, String> {

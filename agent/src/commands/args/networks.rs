@@ -29,7 +29,7 @@ pub(crate) enum NetworkAction {
     /// Changes also apply to running containers.
     Update(UpdateNetworkArgs),
     /// List the networks
-    Ls(ListNetworksArgs),
+    Ls(CommonArgs),
     /// Show networks with their containers on all hosts, and the number of free addresses
     Inspect(NamedNetworksArgs),
     /// List the connections that an isolated network refuses on any host, and the labels that would admit them
@@ -82,11 +82,8 @@ pub(crate) struct CreateNetworkArgs {
     /// Label
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label)]
     pub(crate) labels: Vec<(String, String)>,
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
     #[command(flatten)]
-    pub(crate) server: ServerArgs,
+    pub(crate) common: CommonArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -107,11 +104,8 @@ pub(crate) struct UpdateNetworkArgs {
     /// Label to remove
     #[arg(long = "label-rm", value_name = "NAME")]
     pub(crate) removed_labels: Vec<String>,
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
     #[command(flatten)]
-    pub(crate) server: ServerArgs,
+    pub(crate) common: CommonArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -138,11 +132,8 @@ pub(crate) struct FeatureArgs {
 pub(crate) struct ExposeArgs {
     /// Name or id
     pub(crate) network: String,
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
     #[command(flatten)]
-    pub(crate) server: ServerArgs,
+    pub(crate) common: CommonArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -154,24 +145,12 @@ pub(crate) struct UnexposeArgs {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct ListNetworksArgs {
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
-    #[command(flatten)]
-    pub(crate) server: ServerArgs,
-}
-
-#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct NamedNetworksArgs {
     /// Names or ids
     #[arg(required = true, value_name = "NETWORK")]
     pub(crate) networks: Vec<String>,
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
     #[command(flatten)]
-    pub(crate) server: ServerArgs,
+    pub(crate) common: CommonArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -197,6 +176,16 @@ pub(crate) struct ApplyArgs {
     /// Print what would change, with old and new values, and change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+/// The last flags of each command that asks an agent and prints a result.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct CommonArgs {
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    pub(crate) output: OutputFormat,
     #[command(flatten)]
     pub(crate) server: ServerArgs,
 }

@@ -3,11 +3,10 @@
 use std::net::IpAddr;
 
 use clap::{Subcommand, ValueEnum};
-use diagnostic::flags::ServerArgs;
 use libnetwork::Name;
 use libnetwork::model::services::{Check, Ports, PortsError, Selection};
 
-use super::networks::{OutputFormat, name};
+use super::networks::{CommonArgs, name};
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ServiceArgs {
@@ -71,11 +70,8 @@ pub(crate) struct CreateServiceArgs {
     /// What its name resolves to
     #[arg(long, value_name = "MODE", default_value = "vip", ignore_case = true)]
     pub(crate) endpoint_mode: Mode,
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
     #[command(flatten)]
-    pub(crate) server: ServerArgs,
+    pub(crate) common: CommonArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -124,11 +120,8 @@ pub(crate) struct Scope {
     /// Name or id of a network [default: all]
     #[arg(long, value_name = "NETWORK")]
     pub(crate) network: Option<String>,
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
     #[command(flatten)]
-    pub(crate) server: ServerArgs,
+    pub(crate) common: CommonArgs,
 }
 
 /// Parses published ports, in which the target port may be omitted.

@@ -9,6 +9,7 @@ use diagnostic::flags::ServerArgs;
 use networkdb::{Key, NetworkId, TableName, VersionTag};
 
 use super::OutputFormat;
+use super::networks::CommonArgs;
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct TableArgs {
@@ -59,16 +60,6 @@ pub(crate) enum TableAction {
     /// Reads a file of `table export`, a .env file, a JSON object, or the output of `etcdctl get -w json` or `consul kv export`.
     /// Skips owned and expired entries, and keys that exist. A file with an error changes nothing.
     Import(ImportArgs),
-}
-
-/// Flags of all commands.
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct CommonArgs {
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
-    #[command(flatten)]
-    pub(crate) server: ServerArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]

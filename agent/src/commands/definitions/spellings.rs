@@ -424,30 +424,23 @@ impl ServiceKeys {
 
 impl Keys for AttachmentKeys {
     fn read<'de, A: MapAccess<'de>>(&mut self, key: &str, map: &mut A) -> Result<(), A::Error> {
-        match key {
-            "aliases" => self.0 = list(map)?,
-            _ => {
-                return Err(unknown(
-                    key,
-                    "only `aliases` is possible here; the address of a service is its `vip`",
-                ));
-            }
+        if key != "aliases" {
+            let advice = "only `aliases` is possible here; the address of a service is its `vip`";
+            return Err(unknown(key, advice));
         }
+        self.0 = list(map)?;
         Ok(())
     }
 }
 
 impl Keys for DeployKeys {
     fn read<'de, A: MapAccess<'de>>(&mut self, key: &str, map: &mut A) -> Result<(), A::Error> {
-        match key {
-            "endpoint_mode" => self.0 = scalar(map)?,
-            _ => {
-                return Err(unknown(
-                    key,
-                    "`deploy` has only `endpoint_mode`, because this command starts no containers",
-                ));
-            }
+        if key != "endpoint_mode" {
+            let advice =
+                "`deploy` has only `endpoint_mode`, because this command starts no containers";
+            return Err(unknown(key, advice));
         }
+        self.0 = scalar(map)?;
         Ok(())
     }
 }

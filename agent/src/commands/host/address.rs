@@ -163,11 +163,8 @@ async fn check_translated(home: &Home, host: &HostView, ip: IpAddr) -> Result<()
         bail!("--advertise-addr: {ip} cannot be the address of a host");
     }
     let (_, others) = super::members(home).await.unwrap_or_default();
-    let has_it = |addr: &String| addr.parse::<SocketAddr>().is_ok_and(|it| it.ip() == ip);
-    if others
-        .iter()
-        .any(|it| it.state == StateName::Alive && it.addr.as_ref().is_some_and(has_it))
-    {
+    let mut live = others.iter().filter(|it| it.state == StateName::Alive);
+    if live.any(|it| it.addr.as_deref().and_then(ip_of) == Some(ip)) {
         bail!(
             "--advertise-addr: {ip} is the address of another host; `networkdb node ls` shows which"
         );
@@ -197,16 +194,13 @@ fn check_routes(host: &HostView, members: &[IpAddr]) -> Result<()> {
 /// Returns the addresses of the other members that a running agent knows.
 pub(super) async fn other_members(home: &Home) -> Vec<IpAddr> {
     let (_, others) = super::members(home).await.unwrap_or_default();
-    let others = others
-        .into_iter()
-        .filter_map(|it| it.addr?.parse::<SocketAddr>().ok());
-    others.map(|addr| addr.ip()).collect()
+    let addrs = others.into_iter().filter_map(|it| it.addr);
+    addrs.filter_map(|it| ip_of(&it)).collect()
 }
 
 /// Returns the line that names the address of the agent, and the other addresses that the agent could use.
 pub(super) async fn describe_address(home: &Home) -> Result<String> {
-    let node = home.client().call(&Node::get()).await?;
-    let ip = node.advertised_addr.parse::<SocketAddr>()?.ip();
+    let ip = own_ip(home).await?;
     if super::contacts(home).await?.inner_address {
         return Ok(format!(
             "The other hosts cannot connect to it, because it is behind a NAT or has another IP version. They reach it through WireGuard, at {ip}."
@@ -226,4 +220,15 @@ pub(super) async fn describe_address(home: &Home) -> Result<String> {
             "Its address is {own}. It also has {others}: --advertise-addr selects another one."
         ),
     })
+}
+
+/// Returns the address that the agent advertises.
+pub(super) async fn own_ip(home: &Home) -> Result<IpAddr> {
+    let node = home.client().call(&Node::get()).await?;
+    Ok(node.advertised_addr.parse::<SocketAddr>()?.ip())
+}
+
+/// Returns the IP address in a text of the form `IP:PORT`.
+pub(super) fn ip_of(addr: &str) -> Option<IpAddr> {
+    addr.parse::<SocketAddr>().ok().map(|it| it.ip())
 }

@@ -44,7 +44,7 @@ impl Claims {
     }
 
     pub(super) fn key(&self) -> NodeKey {
-        key(&self.own)
+        NodeKey::from_secret(Sha256::digest(&self.own).into())
     }
 
     pub(super) fn store(&self, home: &Home) -> Result<()> {
@@ -63,8 +63,4 @@ impl Claims {
         drop(fs::remove_dir(home.dir()));
         Ok(())
     }
-}
-
-fn key(line: &str) -> NodeKey {
-    NodeKey::from_secret(Sha256::digest(line).into())
 }

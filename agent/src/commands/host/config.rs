@@ -206,9 +206,7 @@ fn parse_settings(words: &[String]) -> Result<Config> {
 }
 
 fn is_path(key: &str) -> bool {
-    let flags = <AgentArgs as clap::Args>::augment_args(clap::Command::new("agent"));
-    let mut flags = flags.get_arguments();
-    flags.any(|it| it.get_long() == Some(key) && it.get_value_hint() == clap::ValueHint::AnyPath)
+    effective::flag(key).is_some_and(|it| it.get_value_hint() == clap::ValueHint::AnyPath)
 }
 
 fn describe(value: Option<&Value>) -> String {

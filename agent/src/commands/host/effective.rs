@@ -1,7 +1,5 @@
 //! `networkdb config get`: the settings that are in effect.
 
-use std::net::SocketAddr;
-
 use anyhow::{Result, bail};
 use clap::{Arg, Args as _, Command};
 use daemon::settings::args::AgentArgs;
@@ -9,6 +7,7 @@ use daemon::settings::{canonical, parse_config};
 use diagnostic::api::Node;
 use serde_json::{Value, json};
 
+use super::address::ip_of;
 use super::home::{Config, Home};
 use daemon::api::encryption::Encryption;
 
@@ -37,7 +36,7 @@ pub(super) async fn all(stored: Config, home: Option<&Home>) -> Result<Config> {
     let client = home.client();
     all.insert("diagnostic-socket".to_owned(), json!(home.socket()));
     if let Ok(node) = client.call(&Node::get()).await {
-        let ip = |addr: &str| json!(addr.parse().ok().as_ref().map(SocketAddr::ip));
+        let ip = |addr: &str| json!(ip_of(addr));
         let chosen = [
             ("node-id", json!(node.id)),
             ("hostname", json!(node.hostname)),
@@ -68,7 +67,7 @@ pub(super) fn refuse_unset(key: &str) -> Result<()> {
     }
 }
 
-fn flag(key: &str) -> Option<Arg> {
+pub(super) fn flag(key: &str) -> Option<Arg> {
     let command = AgentArgs::augment_args(Command::new("agent"));
     let mut flags = command.get_arguments();
     flags.find(|it| it.get_long() == Some(key)).cloned()

@@ -1,7 +1,5 @@
 //! The part of `networkdb up` that turns encryption on, and says what is encrypted.
 
-use std::net::SocketAddr;
-
 use anyhow::{Result, bail};
 use daemon::api::definitions::overlay;
 use daemon::api::encryption::Encryption;
@@ -9,10 +7,10 @@ use daemon::api::networks::NetworkList;
 use daemon::process::print_error;
 use daemon::settings::request;
 use diagnostic::ClientError;
-use diagnostic::api::Node;
 use libnetwork::hosts::sites::is_public;
 
 use super::Home;
+use super::address::own_ip;
 
 /// Limit on the unencrypted networks that the output names.
 const NAMED_MAX: usize = 5;
@@ -41,12 +39,7 @@ pub(super) async fn set_up(
         .iter()
         .filter(|it| it.driver == overlay() && !it.encrypted);
     let plain: Vec<&str> = plain.map(|it| it.name.as_str()).collect();
-    let ip = client
-        .call(&Node::get())
-        .await?
-        .advertised_addr
-        .parse::<SocketAddr>()?
-        .ip();
+    let ip = own_ip(home).await?;
     let subject = match networks.iter().any(|it| it.encrypted) {
         true => "Traffic of new networks",
         false => "Traffic of containers",

@@ -8,7 +8,6 @@ use anyhow::{Result, ensure};
 use daemon::api::invitations::{self as api, IssuedInvitation};
 use daemon::process::sudo::for_reader;
 use daemon::process::{print_error, print_line};
-use diagnostic::ClientError;
 use libnetwork::keys::invitations::{Fingerprint, show};
 use networkdb::internal::NodeTag;
 use networkdb::internal::node::Guest;
@@ -18,7 +17,7 @@ use super::home::Home;
 use super::invitation::Invitation;
 use super::token::Pass;
 use crate::commands::args::{InviteAction, InviteArgs, OutputFormat};
-use crate::commands::report::{Refused, exit_code, print_json, print_table};
+use crate::commands::report::{Refused, exit_code, exit_code_of_request, print_json, print_table};
 
 /// Lifetime of an invitation without `--expires`.
 pub(super) const LIFE: Duration = Duration::from_secs(3_600);
@@ -36,10 +35,7 @@ pub(crate) async fn invite(args: &InviteArgs) -> Result<ExitCode> {
         Some(InviteAction::Ls { output }) => list(&home, *output).await,
         Some(InviteAction::Revoke { .. }) | None => print(&home, args).await,
     };
-    match done {
-        Err(error) if !error.is::<ClientError>() => Err(error),
-        done => Ok(exit_code(&home.client(), done)),
-    }
+    exit_code_of_request(&home.client(), done)
 }
 
 /// Asks the agent to issue an invitation, and derives its secret.

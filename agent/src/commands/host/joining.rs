@@ -1,6 +1,6 @@
 //! The part of `networkdb up` that waits for other members, and gives advice if none answers.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use libnetwork::hosts::sites::is_public;
 use overlay_sync::relay::is_inner;
 use tokio::time::{sleep, timeout};
 
+use super::address::ip_of;
 use super::home::Home;
 use super::token::JoinToken;
 
@@ -64,10 +65,10 @@ pub(super) async fn has_member(home: &Home, ignored: &[IpAddr]) -> bool {
     let members = home.client().call(&Members::get()).await;
     let mut members = members.into_iter().flat_map(|it| it.members);
     members.any(|it| {
-        let addr = it.addr.and_then(|it| it.parse::<SocketAddr>().ok());
+        let ip = it.addr.as_deref().and_then(ip_of);
         it.state == StateName::Alive
             && it.round_trip_ms.is_some()
-            && addr.is_none_or(|it| !ignored.contains(&it.ip()))
+            && ip.is_none_or(|it| !ignored.contains(&it))
     })
 }
 
@@ -111,13 +112,9 @@ pub(super) fn not_joined(
     let outer = token
         .members
         .iter()
-        .filter(|it| *it != own && !it.parse::<SocketAddr>().is_ok_and(|it| is_inner(it.ip())));
+        .filter(|it| *it != own && !ip_of(it).is_some_and(is_inner));
     let members = outer.map(String::as_str).collect::<Vec<_>>().join(" or ");
-    let ip = own
-        .parse::<SocketAddr>()
-        .ok()
-        .map(|it| it.ip())
-        .filter(|it| !is_inner(*it));
+    let ip = ip_of(own).filter(|it| !is_inner(*it));
     let is_server = ip.is_some_and(is_public) && token.addrs().all(|it| !is_public(it.ip()));
     let call = format!("run this on one of them: networkdb up --peer {own}");
     if members.is_empty() {

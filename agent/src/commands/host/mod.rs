@@ -124,13 +124,11 @@ async fn current_token(home: &Home) -> Result<JoinToken> {
         .take(MEMBERS_MAX);
     let ring = home.read_keys()?;
     Ok(JoinToken {
-        keys: ring.lines(),
-        unreplaced: ring.unreplaced(),
-        former: ring.former,
         members: contacts.members,
         others: others.collect(),
         further: contacts.further,
         settings: shared_settings(home)?,
+        ..JoinToken::of_ring(&ring)
     })
 }
 

@@ -53,12 +53,7 @@ impl PreparedKey {
 
     /// Returns a token with the key and no members.
     pub(super) fn token(&self) -> JoinToken {
-        JoinToken {
-            keys: self.0.lines(),
-            former: self.0.former.clone(),
-            unreplaced: self.0.unreplaced(),
-            ..JoinToken::default()
-        }
+        JoinToken::of_ring(&self.0)
     }
 
     /// Stores the hash of this key, to remember that the host was set up with it. Does nothing if a hash is stored

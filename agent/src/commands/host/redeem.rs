@@ -74,10 +74,7 @@ pub(super) async fn token(
 async fn of_member(home: &Home, invitation: &Invitation) -> Result<Option<JoinToken>> {
     let is_member = has_member(home, &[]).await;
     let own = read_stored(home.dir()).address.map(|it| it.ip);
-    let is_own = |it: &String| {
-        it.parse::<SocketAddr>()
-            .is_ok_and(|it| Some(it.ip()) == own)
-    };
+    let is_own = |it: &str| own.is_some() && address::ip_of(it) == own;
     ensure!(
         is_member || !is_own(&invitation.addresses[0]),
         "this host has issued the invitation; run the command on the new host"
@@ -98,17 +95,13 @@ async fn of_member(home: &Home, invitation: &Invitation) -> Result<Option<JoinTo
     let ring = home.read_keys()?;
     let seeds = home.settings().join;
     Ok(Some(JoinToken {
-        keys: ring.lines(),
-        unreplaced: ring.unreplaced(),
-        former: ring.former,
         members: if seeds.is_empty() {
             invitation.addresses[..1].to_vec()
         } else {
             seeds
         },
-        others: Vec::new(),
         further: invitation.addresses.clone(),
-        settings: Config::new(),
+        ..JoinToken::of_ring(&ring)
     }))
 }
 

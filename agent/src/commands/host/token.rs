@@ -7,6 +7,7 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use daemon::settings::address::read_host;
+use libnetwork::keys::rotation::Ring;
 use overlay_sync::relay::is_inner;
 use prost::Message as _;
 
@@ -25,7 +26,10 @@ pub(super) enum Pass {
 }
 
 /// Gossip keys and members of a cluster.
-#[derive(Clone, Default, Eq, PartialEq)]
+///
+/// Its debug output hides the keys.
+#[derive(Clone, Default, Eq, PartialEq, derive_more::Debug)]
+#[debug("JoinToken {{ members: {members:?}, .. }}")]
 pub(crate) struct JoinToken {
     /// Keys in base64, as in a key file. The first one encrypts.
     pub(crate) keys: Vec<String>,
@@ -83,6 +87,16 @@ pub(crate) enum TokenError {
 }
 
 impl JoinToken {
+    /// Returns a token with the keys of a ring, and with no members and no settings.
+    pub(super) fn of_ring(ring: &Ring) -> Self {
+        Self {
+            keys: ring.lines(),
+            former: ring.former.clone(),
+            unreplaced: ring.unreplaced(),
+            ..Self::default()
+        }
+    }
+
     /// Returns the addresses of the members.
     pub(super) fn addrs(&self) -> impl Iterator<Item = SocketAddr> {
         self.members.iter().filter_map(|member| member.parse().ok())
@@ -149,15 +163,6 @@ impl JoinToken {
                 text => serde_json::from_str(text).ok()?,
             },
         })
-    }
-}
-
-/// Hides the keys.
-impl fmt::Debug for JoinToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JoinToken")
-            .field("members", &self.members)
-            .finish_non_exhaustive()
     }
 }
 

@@ -30,6 +30,8 @@ enum Target {
 }
 
 /// An unfinished archive. Dropping it removes the temporary file.
+#[derive(derive_more::Debug)]
+#[debug("Archive {{ target: {target:?}, bytes: {bytes}, .. }}")]
 pub(super) struct Archive {
     target: Target,
     top: String,
@@ -39,7 +41,8 @@ pub(super) struct Archive {
     scrubber: Scrubber,
     manifest: Vec<String>,
     bytes: usize,
-    omitted: usize,
+    /// Number of files that were omitted.
+    pub(super) omitted: usize,
 }
 
 /// A text for the archive.
@@ -98,11 +101,6 @@ impl Archive {
         self.append(path, &text)
     }
 
-    /// Returns the number of files that were omitted.
-    pub(super) fn omitted(&self) -> usize {
-        self.omitted
-    }
-
     /// Writes the manifest, and gives the archive its name. Returns the number of files.
     pub(super) fn finish(mut self) -> Result<usize> {
         let files = self.manifest.len() - self.omitted;
@@ -131,15 +129,6 @@ impl Archive {
         let tar = self.tar.as_mut().context("an archive is finished once")?;
         tar.append_data(&mut header, path, text.as_bytes())
             .context("cannot write the archive")
-    }
-}
-
-impl std::fmt::Debug for Archive {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Archive")
-            .field("target", &self.target)
-            .field("bytes", &self.bytes)
-            .finish_non_exhaustive()
     }
 }
 

@@ -178,12 +178,7 @@ impl<'a> Collector<'a> {
                 break;
             }
         }
-        self.archive.add(&Piece {
-            path: format!("agent/{file}.jsonl"),
-            source: self.source(first.target()),
-            text,
-            taken: start.elapsed(),
-        })
+        self.add(&format!("{file}.jsonl"), first.target(), text, start)
     }
 
     /// Stores the state of the data path and of the services, if the agent has a data path.
@@ -244,10 +239,20 @@ impl<'a> Collector<'a> {
         if self.detail != Detail::UserData {
             user_data::clean_json(&mut json);
         }
+        self.add(
+            &format!("{file}.json"),
+            target,
+            format!("{json:#}\n"),
+            start,
+        )
+    }
+
+    /// Stores the answer to a request for `target` that has begun at `start`.
+    fn add(&mut self, file: &str, target: &str, text: String, start: Instant) -> Result<()> {
         self.archive.add(&Piece {
-            path: format!("agent/{file}.json"),
+            path: format!("agent/{file}"),
             source: self.source(target),
-            text: format!("{json:#}\n"),
+            text,
             taken: start.elapsed(),
         })
     }
@@ -302,12 +307,7 @@ impl<'a> Collector<'a> {
                 .cut
                 .push(format!("{source}: not supported by this server"));
         }
-        self.archive.add(&Piece {
-            path: format!("agent/{file}"),
-            source,
-            text: answer.text(),
-            taken: start.elapsed(),
-        })
+        self.add(file, target, answer.text(), start)
     }
 
     async fn get<T: DeserializeOwned>(&mut self, call: &Call<T>) -> Option<(Answer, T)> {

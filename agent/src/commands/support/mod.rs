@@ -16,7 +16,7 @@ mod user_data;
 use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 use archive::{Archive, Piece};
@@ -33,7 +33,6 @@ use futures_util::future::join_all;
 use libnetwork::fault::shown;
 use scrub::Scrubber;
 use summary::Facts;
-use time::OffsetDateTime;
 use user_data::Detail;
 
 use crate::commands::args::SupportArgs;
@@ -75,8 +74,8 @@ async fn collect(args: &SupportArgs) -> Result<ExitCode> {
     }
     docker::add(&mut archive, &mut facts, detail(args)).await?;
     add_host(&mut archive, &mut facts).await?;
-    if archive.omitted() > 0 {
-        let count = archive.omitted();
+    if archive.omitted > 0 {
+        let count = archive.omitted;
         facts
             .cut
             .push(format!("the archive is full, {count} files are missing"));
@@ -235,14 +234,8 @@ fn piece(path: &str, source: &str, text: String) -> Piece {
 
 /// Formats a Unix time as `20260102T030405Z`.
 fn stamp(seconds: u64) -> String {
-    let seconds = i64::try_from(seconds).unwrap_or_default();
-    let time = OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let (year, month, day) = time.to_calendar_date();
-    let (hour, minute, second) = time.to_hms();
-    format!(
-        "{year:04}{:02}{day:02}T{hour:02}{minute:02}{second:02}Z",
-        u8::from(month)
-    )
+    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds));
+    time.to_string().replace(['-', ':'], "")
 }
 
 /// Prints a line on stderr.

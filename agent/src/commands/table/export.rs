@@ -89,22 +89,16 @@ fn all_networks(
     directory: &Directory,
     may_attach: bool,
 ) -> Result<Vec<NetworkId>, Failure> {
-    let Networks {
-        mut networks,
-        elsewhere,
-        ..
-    } = listed;
-    if !elsewhere.is_empty() && !may_attach {
-        let names = elsewhere.iter();
+    if !listed.elsewhere.is_empty() && !may_attach {
+        let names = listed.elsewhere.iter();
         let names = names.map(|it| shell_word(directory.network(it.as_str())));
         return Err(Failure::Unknown(format!(
             "this host is not attached to these networks: {}; add --attach, or name one network",
             abridged(names, NAMED_MAX)
         )));
     }
-    networks.retain(|it| !it.is_of_agents());
-    networks.extend(elsewhere);
-    Ok(networks)
+    let attached = listed.networks.into_iter().filter(|it| !it.is_of_agents());
+    Ok(attached.chain(listed.elsewhere).collect())
 }
 
 /// Detaches from a network that has no lasting entries. Otherwise a backup would keep it from being removed.
