@@ -71,9 +71,9 @@ pub(crate) struct DataPathSettings {
 #[derive(Debug)]
 pub(crate) struct RunningDataPath {
     pub(crate) parts: DataPathParts,
-    /// The shim, a helper process that holds namespaces and sockets while the agent restarts. `None` after
-    /// [`take_shim`](Self::take_shim).
-    shim: Option<HeldByShim>,
+    /// The shim, a helper process that holds namespaces and sockets while the agent restarts. The supervisor takes it, so
+    /// that the DNS servers of the containers can use it.
+    pub(crate) shim: Option<HeldByShim>,
     /// Probes the shim until this field is dropped.
     supervisor: Supervisor,
     running: DataPathThread,
@@ -276,7 +276,7 @@ impl DataPathSettings {
             firewall,
             wireguard,
             wireguard_port: address.wireguard_port(self.wireguard_port),
-            shim: supervisor.health(),
+            shim: supervisor.health.clone(),
             dir: self.dir.clone(),
             port: self.port,
             image_labels: self.image_labels,
@@ -291,11 +291,6 @@ impl DataPathSettings {
 }
 
 impl RunningDataPath {
-    /// Takes the shim, so that the DNS servers of the containers can use it.
-    pub(crate) fn take_shim(&mut self) -> Option<HeldByShim> {
-        self.shim.take()
-    }
-
     /// Passes the cluster's services and the layouts of its networks to the data path, now and after each change.
     pub(crate) fn follow(&self, definitions: &Definitions) {
         let path = self.parts.path.clone();

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use diagnostic::api::Problem;
 use libnetwork::Controller;
+use libnetwork::controller::Endpoint;
 use libnetwork::engine::Reconciler;
 use libnetwork::fault::Fault;
 use libnetwork::keys::invitations::Invitations;
@@ -33,7 +34,7 @@ pub(crate) struct Started {
     pub(crate) addresses: Option<Addresses>,
     /// The controller, which attaches containers; `None` without a data path.
     pub(crate) controller: Option<Controller>,
-    /// The Docker engine; `None` without a shim.
+    /// The Docker engine; `None` without a data path.
     pub(crate) docker: Option<Docker>,
     /// The engines with a plugin, Podman and CNI. They start with the controller.
     pub(crate) plugged: Option<Plugged>,
@@ -91,6 +92,10 @@ impl Parts {
         }
     }
 
+    fn started_controller(&self) -> Option<Controller> {
+        self.started.borrow().controller.clone()
+    }
+
     pub(crate) fn addresses(&self) -> Result<Addresses, Problem> {
         let addresses = self.started.borrow().addresses.clone();
         addresses.ok_or_else(|| Problem::starting("this host has just started"))
@@ -103,8 +108,13 @@ impl Parts {
             ));
         }
         self.require_state_dir()?;
-        let controller = self.started.borrow().controller.clone();
+        let controller = self.started_controller();
         controller.ok_or_else(|| Problem::starting("this host has just started"))
+    }
+
+    /// Returns the endpoints of this host; none if it attaches no containers, or not yet.
+    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
+        self.controller().map_or(Vec::new(), |it| it.endpoints())
     }
 
     /// Returns the Docker engine of this host.
@@ -126,19 +136,14 @@ impl Parts {
         let started = self.started.borrow().clone();
         let plugged = started.plugged.into_iter();
         let podmans = plugged.flat_map(|it| it.users.podmans().into_iter().chain([it.podman]));
-        let docker = started.docker.map(|it| it.reconciler());
-        let all = podmans.map(|it| it.reconciler()).chain(docker);
+        let docker = started.docker.map(|it| it.reconciler);
+        let all = podmans.map(|it| it.reconciler).chain(docker);
         all.map(|it| (it.engine_name().to_owned(), it)).collect()
     }
 
     /// Returns the faults that affect the containers of this host.
     pub(crate) fn faults(&self) -> Vec<Fault> {
-        let own = self
-            .started
-            .borrow()
-            .controller
-            .as_ref()
-            .map(Controller::networks);
+        let own = self.started_controller().map(|it| it.networks());
         let routes = self.definitions.hidden_routes(&own.unwrap_or_default());
         [self.definitions.faults.list(|_| true), routes].concat()
     }
@@ -166,35 +171,23 @@ impl Parts {
 
     /// Returns the networks of this host.
     pub(crate) fn networks(&self) -> Vec<NetworkDetails> {
-        let networks = self
-            .started
-            .borrow()
-            .controller
-            .as_ref()
-            .map(Controller::networks);
+        let networks = self.started_controller().map(|it| it.networks());
         let networks = networks.unwrap_or_default().into_iter();
         networks.filter_map(NetworkDetails::of_host).collect()
     }
 
     /// Returns a network of this host, given by id or name.
     pub(crate) fn network(&self, id_or_name: &str) -> Option<NetworkDetails> {
-        let networks = self.networks().into_iter();
         let is_wanted =
             |it: &NetworkDetails| it.id.as_str() == id_or_name || it.name.as_str() == id_or_name;
-        networks.into_iter().find(is_wanted)
+        self.networks().into_iter().find(is_wanted)
     }
 
     /// Returns a description of each attached container, by the key of its records. The description is `None` for the
     /// host's own endpoint in an exposed network.
     pub(crate) fn containers(&self) -> BTreeMap<Key, Option<String>> {
-        let endpoints = self
-            .started
-            .borrow()
-            .controller
-            .as_ref()
-            .map(Controller::endpoints)
-            .unwrap_or_default();
-        let described = endpoints.into_iter().map(|endpoint| {
+        let endpoints = self.started_controller().map(|it| it.endpoints());
+        let described = endpoints.into_iter().flatten().map(|endpoint| {
             let network = self.definition_name(&endpoint.network);
             let is_host = endpoint.name.as_str() == EXPOSED_NAME && endpoint.engine().is_none();
             (
@@ -219,13 +212,11 @@ impl Parts {
 
     /// Returns the name of a network, or its id if it has none.
     fn definition_name(&self, id: &NetworkId) -> String {
-        let of_host = self.network(id.as_str()).map(|network| network.name);
-        let name = of_host.or_else(|| {
-            let defined = store::known_networks(&self.db);
-            defined
-                .find(id.as_str())
-                .map(|network| network.name.clone())
-        });
-        name.map_or_else(|| id.to_string(), |name| name.to_string())
+        if let Some(own) = self.network(id.as_str()) {
+            return own.name.to_string();
+        }
+        let defined = store::known_networks(&self.db);
+        let found = defined.find(id.as_str());
+        found.map_or_else(|| id.to_string(), |it| it.name.to_string())
     }
 }

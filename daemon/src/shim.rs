@@ -82,7 +82,8 @@ pub(crate) enum Trouble {
 /// Handle of the task that probes the shim. Dropping the handle stops the task.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
-    health: watch::Receiver<Health>,
+    /// The result of the last probe.
+    pub(crate) health: watch::Receiver<Health>,
     task: AbortHandle,
 }
 
@@ -118,11 +119,6 @@ impl Supervisor {
         let (sender, health) = watch::channel(Health::default());
         let task = tasks::spawn("shim-probes", supervise(shim, db, sender)).abort_handle();
         Self { health, task }
-    }
-
-    /// Returns a receiver of the state of the shim.
-    pub(crate) fn health(&self) -> watch::Receiver<Health> {
-        self.health.clone()
     }
 }
 

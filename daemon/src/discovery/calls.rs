@@ -20,10 +20,11 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::describe::{self, Network};
-use super::events::{Containers, Listed, now};
+use super::events::{Containers, Listed};
 use super::filters::Filters;
 use super::parameters::Parameters;
 use crate::engines::parse_time;
+use crate::process::unix_time;
 
 /// The Docker API version that clients negotiate. The responses are valid in all versions.
 const VERSION: &str = "1.44";
@@ -244,9 +245,9 @@ impl Api {
         all.sort_by_cached_key(|it| Reverse(created(it)));
         all.truncate(limit.unwrap_or(usize::MAX));
         let mut readers = self.readers.lock();
-        readers.retain(|_, (time, _)| now() < *time + CATCH_UP);
+        readers.retain(|_, (time, _)| unix_time() < *time + CATCH_UP);
         let process = self.process.filter(|_| readers.len() < READERS_MAX);
-        readers.extend(process.map(|it| (it, (now(), listed.count))));
+        readers.extend(process.map(|it| (it, (unix_time(), listed.count))));
         let network = Arc::clone(&self.network);
         let items = all.into_iter().enumerate().map(move |(at, it)| {
             format!(
@@ -288,7 +289,7 @@ impl Api {
                 start.is_some_and(|it| (since..listed.since).contains(&it))
                     && filters.accept_event("start", it)
             };
-            until.is_some_and(|it| it <= now())
+            until.is_some_and(|it| it <= unix_time())
                 || listed.first() > 0
                 || listed.containers.values().any(has_started)
         };
@@ -299,7 +300,7 @@ impl Api {
             )));
         }
         let read = self.process.and_then(|it| self.readers.lock().remove(&it));
-        let read = read.filter(|(time, _)| listed.since <= *time && now() < *time + CATCH_UP);
+        let read = read.filter(|(time, _)| listed.since <= *time && unix_time() < *time + CATCH_UP);
         let next = match since.or(until) {
             Some(_) => listed.first(),
             None => read.map_or(listed.count, |(_, count)| count),
@@ -310,7 +311,7 @@ impl Api {
             next,
             breaks: listed.breaks,
             // In Docker, `since` selects only among past events, so a future time counts as now.
-            since: since.unwrap_or_default().min(now()),
+            since: since.unwrap_or_default().min(unix_time()),
             until,
         };
         Ok(with_json_type(Body::from_stream(unfold(
@@ -325,7 +326,7 @@ impl Stream {
     /// containers again.
     async fn next(mut self) -> Option<(Result<String, Infallible>, Self)> {
         loop {
-            let left = self.until.map(|it| it.saturating_sub(now()));
+            let left = self.until.map(|it| it.saturating_sub(unix_time()));
             let listed = self
                 .listed
                 .borrow_and_update()
@@ -431,7 +432,7 @@ mod tests {
             all.iter().enumerate().map(listing).collect(),
             ["traefik.".to_owned()].into(),
         );
-        sender.send_if_modified(|it| Listed::update(it, all, now(), now()));
+        sender.send_if_modified(|it| Listed::update(it, all, unix_time(), unix_time()));
     }
 
     fn api() -> (watch::Sender<Option<Listed>>, Api) {
@@ -519,7 +520,7 @@ mod tests {
         set(&sender, &[("a1", "web")]);
         let all = include_str!("../../../testkit/released/discovery.txt");
         for line in all.lines().filter(|it| it.starts_with('/')) {
-            let line = line.replace("NOW", &(now().as_secs() - 5).to_string());
+            let line = line.replace("NOW", &(unix_time().as_secs() - 5).to_string());
             let path = line.replace('"', "%22").replace('^', "%5E");
             assert_eq!(status(&api, "GET", &path).await, 200, "{line}");
         }
@@ -582,11 +583,11 @@ mod tests {
         set(&sender, &[]);
         let text = |time: Duration| format!("{}.{:09}", time.as_secs(), time.subsec_nanos());
         set(&sender, &[("a", "web")]);
-        let since = text(now());
+        let since = text(unix_time());
         set(&sender, &[]);
         let path = format!(
             "/events?since={since}&until={}",
-            text(now() + Duration::from_millis(50))
+            text(unix_time() + Duration::from_millis(50))
         );
         let lines = get(&api, &path).await.collect().await.unwrap().to_bytes();
         assert_eq!(actions(&lines), json!([["die", "a"]]));

@@ -8,8 +8,9 @@ use libnetwork::NetworkDefinition;
 use libnetwork::discovery::Listing;
 use serde_json::{Map, Value, json};
 
-use super::events::{Event, now};
+use super::events::Event;
 use crate::engines::parse_time;
+use crate::process::unix_time;
 
 /// The network that a discovery socket serves. These fields never change.
 #[derive(Debug)]
@@ -98,8 +99,8 @@ pub(super) fn listed(container: &Listing, network: &Network) -> Value {
         let (number, protocol) = it.split_once('/')?;
         Some(json!({"PrivatePort": number.parse::<u16>().ok()?, "Type": protocol}))
     });
-    let uptime =
-        parse_time(&container.started).map(|it| format!(" {}", rounded(now().saturating_sub(it))));
+    let uptime = parse_time(&container.started)
+        .map(|it| format!(" {}", rounded(unix_time().saturating_sub(it))));
     let health = match container.health.as_deref() {
         _ if container.is_paused => " (Paused)".to_owned(),
         None => String::new(),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use libnetwork::discovery::Listing;
 
@@ -129,11 +129,6 @@ fn events(before: &Containers, after: &Containers, time: Duration) -> Vec<Event>
         }
     }
     events
-}
-
-/// Returns the Unix time.
-pub(super) fn now() -> Duration {
-    UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -40,7 +40,9 @@ use tokio::time::{sleep, timeout};
 use tokio_io_timeout::TimeoutStream;
 
 use self::calls::Api;
-use self::events::{Listed, now};
+use self::events::Listed;
+use crate::engines::AgentParts;
+use crate::process::unix_time;
 
 /// Limit on the connections of a socket. At the limit, a new connection replaces a connection of the client that has
 /// the most connections.
@@ -105,18 +107,14 @@ impl Discovery {
     }
 
     /// Serves the networks with discovery until the node stops. `socket` is the path of the agent's own socket.
-    pub(crate) async fn run(
-        controller: Controller,
-        definitions: Definitions,
-        socket: Option<&Path>,
-    ) {
+    pub(crate) async fn run(agent: AgentParts, socket: Option<&Path>) {
         let dir = Self::directory(socket);
-        let Ok(mut changes) = definitions.watch_networks().await else {
+        let Ok(mut changes) = agent.definitions.watch_networks().await else {
             return;
         };
         let this = Arc::new(Self {
-            controller,
-            definitions,
+            controller: agent.controller,
+            definitions: agent.definitions,
             dir,
             read: Mutex::default(),
             released: Notify::new(),
@@ -253,7 +251,7 @@ impl Discovery {
             self.read.lock().insert(id.clone());
             let read = async {
                 loop {
-                    let since = now();
+                    let since = unix_time();
                     let last = Mutex::new(Vec::new());
                     let publish = || {
                         let known = self.definitions.network_store.known();
@@ -262,7 +260,7 @@ impl Discovery {
                             .and_then(|it| it.options.discovery.clone())
                             .unwrap_or_default();
                         containers.send_if_modified(|it| {
-                            Listed::update(it, (last.lock().clone(), prefixes), since, now())
+                            Listed::update(it, (last.lock().clone(), prefixes), since, unix_time())
                         });
                     };
                     let report = |all| {

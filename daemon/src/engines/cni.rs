@@ -4,7 +4,7 @@
 //! sorts first only if the user asks for that.
 
 use std::collections::BTreeSet;
-use std::fs::{self, Permissions};
+use std::fs::{self, DirEntry, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -104,20 +104,13 @@ pub(crate) fn written() -> Result<Vec<String>> {
 
 /// Returns the names of all configurations.
 fn list() -> Result<BTreeSet<String>> {
-    let names = fs::read_dir(DIR).and_then(|all| {
-        all.map(|it| Ok(it?.file_name().to_string_lossy().into_owned()))
-            .collect()
-    });
-    let names: io::Result<Vec<String>> = match names {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        names => names,
+    let entries = match fs::read_dir(DIR).and_then(io::Result::<Vec<_>>::from_iter) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        entries => entries.with_context(|| format!("cannot read {DIR}"))?,
     };
-    let names = names
-        .with_context(|| format!("cannot read {DIR}"))?
-        .into_iter();
-    Ok(names
-        .filter(|name| ENDINGS.iter().any(|it| name.ends_with(it)))
-        .collect())
+    let name = |it: DirEntry| it.file_name().to_string_lossy().into_owned();
+    let is_config = |name: &String| ENDINGS.iter().any(|it| name.ends_with(it));
+    Ok(entries.into_iter().map(name).filter(is_config).collect())
 }
 
 /// Returns the network name that is part of the name of one of our files.

@@ -11,22 +11,18 @@ use std::time::Duration;
 
 use diagnostic::api::Problem;
 use ipnet::IpNet;
-use libnetwork::Controller;
 use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
 use libnetwork::engine::RequestError;
-use libnetwork::hosts::membership::Membership;
-use libnetwork::model::services::image::ImageLabels;
-use libnetwork::store::Definitions;
 use overlay_sync::pace::Pace;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::time::sleep;
 use tracing::{debug, info};
 
-use super::cni;
 use super::podman::Podman;
 pub use super::shared::NO_AGENT;
 use super::users::Users;
+use super::{AgentParts, cni};
 use crate::api::engines::{Engine as Status, EngineState};
 use crate::api::plugins::PluginEngine;
 
@@ -44,9 +40,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 pub(crate) struct Plugged {
     pub(crate) podman: Podman,
     pub(crate) users: Users,
-    pub(crate) image_labels: ImageLabels,
-    controller: Controller,
-    membership: Membership,
+    pub(crate) agent: AgentParts,
     /// True if the plugins reach this agent, and not another agent on the same machine.
     is_reached: bool,
     /// Held while notes are read.
@@ -82,19 +76,12 @@ impl Note {
 
 impl Plugged {
     /// Creates the engines for an agent that listens on the Unix socket `socket`.
-    pub(crate) fn new(
-        controller: &Controller,
-        definitions: &Definitions,
-        socket: Option<&Path>,
-        image_labels: ImageLabels,
-    ) -> Self {
+    pub(crate) fn new(agent: &AgentParts, socket: Option<&Path>) -> Self {
         let is_reached = socket == Some(SOCKET.as_ref());
         Self {
-            podman: Podman::new(controller, definitions, is_reached, image_labels),
-            users: Users::new(controller, definitions, image_labels),
-            image_labels,
-            controller: controller.clone(),
-            membership: definitions.membership.clone(),
+            podman: Podman::new(agent, is_reached),
+            users: Users::new(agent),
+            agent: agent.clone(),
             reading: Arc::default(),
             is_reached,
         }
@@ -102,10 +89,11 @@ impl Plugged {
 
     /// Follows Podman and the notes until the node stops.
     pub(crate) async fn run(self) {
+        let membership = &self.agent.definitions.membership;
         let notes = async {
             loop {
                 self.read_notes().await;
-                sleep(self.membership.until_beat(Pace::every(PERIOD))).await;
+                sleep(membership.until_beat(Pace::every(PERIOD))).await;
             }
         };
         if self.is_reached {
@@ -164,7 +152,7 @@ impl Plugged {
         self.read_notes().await;
         match pool.filter(|_| request.plug.engine == PluginEngine::Podman.name()) {
             Some(pool) => self.podman.plug(pool, request).await,
-            None => Ok(self.controller.plug(network, request).await?),
+            None => Ok(self.agent.controller.plug(network, request).await?),
         }
     }
 
@@ -175,19 +163,16 @@ impl Plugged {
         container: &str,
         interface: &str,
     ) -> Result<(), DetachError> {
-        match engine == PluginEngine::Podman {
-            true => self.podman.unplug(container, interface).await,
-            false => {
-                self.controller
-                    .unplug(engine.name(), container, interface)
-                    .await
-            }
+        let controller = &self.agent.controller;
+        match engine {
+            PluginEngine::Podman => self.podman.unplug(container, interface).await,
+            PluginEngine::Cni => controller.unplug(engine.name(), container, interface).await,
         }
     }
 
     /// Returns the endpoints of an engine.
     pub(crate) fn endpoints(&self, engine: PluginEngine) -> Vec<Endpoint> {
-        let mut endpoints = self.controller.endpoints();
+        let mut endpoints = self.agent.controller.endpoints();
         endpoints.retain(|it| it.engine() == Some(engine.name()));
         endpoints
     }

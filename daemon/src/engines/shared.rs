@@ -1,4 +1,8 @@
-//! Decisions about a container that are the same for all engines.
+//! Decisions about a container or a subnet that are the same for all engines.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
 
 /// Limit on the ends of runs that wait for the reconciler. Further ones are not counted as crashes.
 pub(super) const EXITS_MAX: usize = 256;
@@ -29,4 +33,9 @@ const REFUSALS: [&str; 8] = [
 /// Returns true if an engine's error shows that our driver has kept a container from starting.
 pub(super) fn names_our_driver(error: &str) -> bool {
     REFUSALS.iter().any(|it| error.contains(it))
+}
+
+/// Returns the first host address of a subnet, which follows the subnet's own address.
+pub(super) fn first_address(subnet: IpNet) -> Option<IpAddr> {
+    subnet.hosts().find(|ip| *ip != subnet.network())
 }

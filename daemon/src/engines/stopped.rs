@@ -12,6 +12,16 @@ pub(super) fn has_no_restart_left(count: u64, limit: u64, exit_code: i64) -> boo
     exit_code != 0 && (1..=count).contains(&limit)
 }
 
+/// Returns true if a restart policy restarts the container regardless of its exit status.
+fn is_permanent(policy: &str) -> bool {
+    ["always", "unless-stopped"].contains(&policy)
+}
+
+/// Returns true if a restart policy restarts the container at all.
+pub(super) fn has_policy(policy: &str) -> bool {
+    is_permanent(policy) || policy == "on-failure"
+}
+
 /// The description of a container that does not run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stopped<'a> {
@@ -30,30 +40,22 @@ pub(super) struct Stopped<'a> {
 }
 
 impl Stopped<'_> {
-    /// Returns true if the restart policy restarts the container regardless of its exit status.
-    pub(super) fn is_permanent(self) -> bool {
-        ["always", "unless-stopped"].contains(&self.policy)
-    }
-
-    pub(super) fn has_policy(self) -> bool {
-        self.is_permanent() || self.policy == "on-failure"
-    }
-
     /// Returns true if the agent should start the container.
     pub(super) fn is_due(self) -> bool {
         !self.is_stopped_by_user
-            && (self.is_refused && self.has_policy()
-                || self.has_failed_restart && self.is_permanent())
+            && (self.is_refused && has_policy(self.policy)
+                || self.has_failed_restart && is_permanent(self.policy))
     }
 
     /// Returns the reason to report a container that the agent leaves alone. An ordinary stop needs no report.
     pub(super) fn reason(self) -> Option<String> {
-        if self.is_due() || !self.has_policy() {
+        if self.is_due() || !has_policy(self.policy) {
             None
         } else if !self.error.is_empty() {
             Some(format!("a start has failed with: {:.500}", self.error))
         } else {
-            let is_unexplained = self.is_overdue && self.is_permanent() && !self.is_stopped_by_user;
+            let is_unexplained =
+                self.is_overdue && is_permanent(self.policy) && !self.is_stopped_by_user;
             is_unexplained.then(|| "its engine was not seen to restart it".to_owned())
         }
     }

@@ -27,7 +27,8 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub struct Log {
     level: reload::Handle<LevelFilter, Registry>,
-    recent: Arc<Recent>,
+    /// The buffer of the latest lines.
+    pub(crate) recent: Arc<Recent>,
 }
 
 /// Formats the fields of an event on one line, and replaces ids by names. The escaping keeps names from other hosts
@@ -55,7 +56,7 @@ impl Write for Output {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
         let text = hide_secrets(&text);
-        (&*self.0).write_all(text.as_bytes())?;
+        self.0.add(&text);
         io::stderr().write_all(text.as_bytes())?;
         Ok(event.len())
     }
@@ -86,11 +87,6 @@ impl Log {
             .with(lines)
             .init();
         Self { level, recent }
-    }
-
-    /// Returns the recent lines.
-    pub(crate) fn recent(&self) -> &Arc<Recent> {
-        &self.recent
     }
 
     /// Changes the minimum level.

@@ -1,9 +1,8 @@
 //! Ring buffer of recent log lines, served at `/logs`.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::io::{self, Write};
-use std::sync::{Mutex, MutexGuard};
+
+use parking_lot::Mutex;
 
 /// Largest number of lines.
 const LINES_MAX: usize = 2_000;
@@ -26,19 +25,29 @@ struct Lines {
 }
 
 impl Recent {
+    /// Adds the lines of one log event, as written by `tracing_subscriber`, and cuts those that are too long.
+    pub(crate) fn add(&self, event: &str) {
+        let mut held = self.0.lock();
+        for line in event.lines() {
+            if line.len() > LINE_BYTES_MAX {
+                let cut = line.floor_char_boundary(LINE_BYTES_MAX);
+                held.push(format!("{}...", &line[..cut]));
+            } else {
+                // Store the line with its colours. They are removed when the log is read, which happens less often.
+                held.push(line.to_owned());
+            }
+        }
+    }
+
     /// Returns the lines, oldest first, after a line with the number of dropped ones.
     pub(crate) fn text(&self) -> String {
-        let held = self.lock();
+        let held = self.0.lock();
         let mut text = format!("# {} earlier lines were dropped\n", held.dropped);
         for line in &held.lines {
             text.push_str(&plain(line));
             text.push('\n');
         }
         text
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Lines> {
-        self.0.lock().expect("nothing panics while it is held")
     }
 }
 
@@ -53,33 +62,6 @@ impl Lines {
             self.bytes -= oldest.len();
             self.dropped += 1;
         }
-    }
-}
-
-/// Expects one log event per call, as written by `tracing_subscriber`.
-impl Write for &Recent {
-    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        // The text is always valid UTF-8 in practice, so try the strict conversion first, which is faster than the
-        // lossy one.
-        let text = match str::from_utf8(event) {
-            Ok(text) => Cow::Borrowed(text),
-            Err(_) => String::from_utf8_lossy(event),
-        };
-        let mut held = self.lock();
-        for line in text.lines() {
-            if line.len() > LINE_BYTES_MAX {
-                let cut = line.floor_char_boundary(LINE_BYTES_MAX);
-                held.push(format!("{}...", &line[..cut]));
-            } else {
-                // Store the line with its colours. They are removed when the log is read, which happens less often.
-                held.push(line.to_owned());
-            }
-        }
-        Ok(event.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 
@@ -103,7 +85,7 @@ mod tests {
         let recent = Recent::default();
         for index in 0..LINES_MAX + 3 {
             let line = format!("line {index}\n");
-            (&recent).write_all(line.as_bytes()).unwrap();
+            recent.add(&line);
         }
         let text = recent.text();
         let mut lines = text.lines();
@@ -117,9 +99,9 @@ mod tests {
         let recent = Recent::default();
         let line = "é".repeat(LINE_BYTES_MAX);
         for _ in 0..2 * BYTES_MAX / LINE_BYTES_MAX {
-            (&recent).write_all(line.as_bytes()).unwrap();
+            recent.add(&line);
         }
-        let held = recent.lock();
+        let held = recent.0.lock();
         assert!(held.bytes <= BYTES_MAX);
         assert!(held.bytes > BYTES_MAX / 2);
         assert!(held.lines[0].ends_with("é..."));

@@ -338,8 +338,12 @@ impl AgentArgs {
 
     /// Returns the files of keys, tokens and certificates.
     pub(crate) fn secret_files(&self) -> impl Iterator<Item = &PathBuf> {
+        self.key_file.iter().chain(self.diagnostic_files())
+    }
+
+    /// Returns the files with the tokens and certificates of the diagnostic server.
+    fn diagnostic_files(&self) -> impl Iterator<Item = &PathBuf> {
         let all = [
-            &self.key_file,
             &self.diagnostic_token_file,
             &self.diagnostic_read_token_file,
             &self.diagnostic_tls_cert,
@@ -368,14 +372,7 @@ impl AgentArgs {
 
     /// Returns true if a setting is given that makes sense only with a diagnostic port.
     pub(crate) fn implies_diagnostic_port(&self) -> bool {
-        let files = [
-            &self.diagnostic_token_file,
-            &self.diagnostic_read_token_file,
-            &self.diagnostic_tls_cert,
-            &self.diagnostic_tls_key,
-            &self.diagnostic_tls_client_ca,
-        ];
-        self.diagnostic_addr.is_some() || files.iter().any(|it| it.is_some())
+        self.diagnostic_addr.is_some() || self.diagnostic_files().next().is_some()
     }
 
     /// Returns the address of the diagnostic server, or `None` if it is off.

@@ -12,12 +12,12 @@ use libnetwork::fault::{Coded, Registry, Subject, codes};
 use libnetwork::store::Definitions;
 use libnetwork::store::leases::{self, Addresses};
 use networkdb::internal::Node;
-use overlay_sync::driver::DataPath;
 use overlay_sync::reconcile::services::Balancing;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::discovery::Discovery;
+use crate::engines::AgentParts;
 use crate::engines::docker::Docker;
 use crate::engines::plugged::Plugged;
 use crate::parts::{Parts, Started};
@@ -46,72 +46,56 @@ async fn start_addresses(db: &Node, definitions: &Definitions) -> Option<Address
     }
 }
 
-/// Starts addresses, controller and engines, and runs the engines.
+/// Starts addresses, controller and engines, and runs the engines. `shim` is `None` without a data path.
 pub(super) async fn serve_containers(
     parts: &Parts,
-    path: Option<(DataPath, Option<HeldByShim>)>,
+    shim: Option<HeldByShim>,
     started: &watch::Sender<Started>,
 ) -> Result<()> {
     let db = &parts.db;
     let definitions = &parts.definitions;
-    if path.is_some() {
+    if shim.is_some() {
         Discovery::prepare(parts.socket.as_deref());
     }
     let Some(addresses) = start_addresses(db, definitions).await else {
         return Ok(());
     };
     started.send_modify(|it| it.addresses = Some(addresses.clone()));
-    let (Some((path, mut shim)), Some(data_path)) = (path, &parts.data_path) else {
+    let (Some((shim, mut held)), Some(data_path)) = (shim, &parts.data_path) else {
         return Ok(());
     };
-    let of_docker = shim.as_mut().map(|(shim, held)| {
-        let held: Vec<_> = held.extract_if(.., |entry| Docker::owns(entry)).collect();
-        (shim.clone(), held)
-    });
+    let path = &data_path.path;
+    let of_docker = Vec::from_iter(held.extract_if(.., |entry| Docker::owns(entry)));
     let drivers: Vec<Arc<dyn Driver>> = vec![
         Arc::new(HostNetwork),
         Arc::new(Null),
-        Arc::new(Overlay::new(db, definitions, &addresses, &path).await?),
+        Arc::new(Overlay::new(db, definitions, &addresses, path).await?),
         Arc::new(Bridge::default()),
     ];
     let faults = definitions.faults.clone();
-    let controller = Controller::start(db, drivers, shim, Arc::new(OfKernel), faults).await?;
+    let held = Some((shim.clone(), held));
+    let controller = Controller::start(db, drivers, held, Arc::new(OfKernel), faults).await?;
     let balances = *path.balancing() == Balancing::On;
     let services = controller.follow_cluster(definitions, balances);
     let socket = parts.socket.as_deref();
-    let labels = data_path.image_labels;
-    let docker = of_docker.map(|(shim, held)| {
-        let socket = parts.socket.clone();
-        let firewall = data_path.firewall.clone();
-        let docker = Docker::new(
-            (db, &controller),
-            definitions,
-            shim,
-            socket,
-            labels,
-            firewall,
-        );
-        (docker, held)
-    });
-    let plugged = Plugged::new(&controller, definitions, socket, labels);
+    let agent = AgentParts {
+        controller: controller.clone(),
+        definitions: definitions.clone(),
+        image_labels: data_path.image_labels,
+    };
+    let firewall = data_path.firewall.clone();
+    let docker = Docker::new(db, &agent, shim, parts.socket.clone(), firewall);
+    let plugged = Plugged::new(&agent, socket);
     started.send_modify(|it| {
         it.plugged = Some(plugged.clone());
         it.controller = Some(controller.clone());
-        it.docker = docker.as_ref().map(|(docker, _)| docker.clone());
+        it.docker = Some(docker.clone());
     });
-    let engines = async {
-        if let Some((docker, held)) = docker {
-            docker.run(held).await;
-        }
-    };
     tokio::join!(
-        named("docker", engines),
+        named("docker", docker.run(of_docker)),
         named("plugins", plugged.run()),
         named("services", services),
-        named(
-            "discovery",
-            Discovery::run(controller.clone(), definitions.clone(), socket)
-        ),
+        named("discovery", Discovery::run(agent, socket)),
         named(
             "drivers",
             find_plugins(db, &controller, &definitions.faults)

@@ -20,14 +20,12 @@ use base::tasks::{self, named};
 use futures_util::FutureExt as _;
 use libnetwork::controller::HeldByShim;
 use libnetwork::fault::codes;
-use libnetwork::hosts::membership::Membership;
 use libnetwork::hosts::membership::address::{OwnAddress, Restart};
 use libnetwork::keys::invitations::Invitations;
 use libnetwork::keys::rotation::Keys;
 use libnetwork::store::Definitions;
 use networkdb::internal::{Node, NodeConfig};
 use networkdb::{NetworkError, NetworkId, StartError, StopReason};
-use overlay_sync::driver::DataPath;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -64,15 +62,12 @@ const OWN_RESTART_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 struct Agent {
-    db: Node,
+    parts: Parts,
     diagnostics: DiagnosticServer,
     log: Log,
     info: AgentInfo,
-    keys: Keys,
-    membership: Membership,
     data_path: Option<RunningDataPath>,
     monitor: Monitor,
-    socket: Option<PathBuf>,
     /// The parts that run as tasks. They end with the node.
     running: JoinSet<()>,
 }
@@ -122,7 +117,7 @@ async fn run_parts(flags: &AgentArgs, version: &str) -> Result<End> {
     let file = ConfigFile::new(flags, check_settings);
     let mut settings = Settings::read_at_start(flags)?;
     let log = Log::start(settings.log_level, settings.log_format);
-    let info = AgentInfo::new(settings.shown.clone(), log.recent());
+    let info = AgentInfo::new(settings.shown.clone(), &log.recent);
     let socket = reserve_host(&settings)?;
     let server = bind_diagnostics(settings.diagnostic.as_ref()).await?;
     let mut signals = Signals::listen()?;
@@ -156,12 +151,11 @@ async fn run_parts(flags: &AgentArgs, version: &str) -> Result<End> {
     let hosts = membership::start(parts.clone(), address.handle(settings.relay, seeds)).await;
     let follow = |it: &RunningDataPath| it.follow(&parts.definitions);
     data_path.iter().for_each(follow);
-    let for_containers = |it: &mut RunningDataPath| (it.parts.path.clone(), it.take_shim());
-    let path = data_path.as_mut().map(for_containers);
+    let shim = data_path.as_mut().and_then(|it| it.shim.take());
     let mut running = JoinSet::new();
     let (attached, is_attached) = oneshot::channel();
     let joining = (join.clone(), settings.networks, attached);
-    let serving = join_and_serve(parts.clone(), joining, path, started);
+    let serving = join_and_serve(parts.clone(), joining, shim, started);
     running.spawn(named("start", serving));
     running.spawn(named("hosts", hosts));
     spawn_parts(&mut running, &parts, settings.encryption);
@@ -172,16 +166,13 @@ async fn run_parts(flags: &AgentArgs, version: &str) -> Result<End> {
     running.spawn(named("host-requests", rpc.clone().serve()));
     let extras = routes::all(&info, &monitor, &parts, &Survey::new(&rpc));
     let mut agent = Agent {
-        diagnostics: DiagnosticServer::start(db.clone(), extras, has_path, socket, server),
+        diagnostics: DiagnosticServer::start(db, extras, has_path, socket, server),
         data_path,
         monitor,
-        socket: parts.socket.clone(),
         running,
-        db,
         log,
         info,
-        keys: parts.keys.clone(),
-        membership: parts.definitions.membership.clone(),
+        parts: parts.clone(),
     };
     // Free the memory in which the servers have built their OpenAPI documents.
     diagnostic::release_memory();
@@ -269,7 +260,7 @@ impl Agent {
         signals: &mut Signals,
         address: OwnAddress,
     ) -> Result<End> {
-        let membership = self.membership.clone();
+        let membership = self.parts.definitions.membership.clone();
         let stored = address.file();
         let mut outdated = pin!(address.outdated(&membership));
         let end = loop {
@@ -282,7 +273,7 @@ impl Agent {
                     Restart::Moved => Ok(End::Moved),
                     Restart::Copy(addr) => Err(StopReason::DuplicateNodeId { addr }.into()),
                 },
-                reason = self.db.stopped() => {
+                reason = self.parts.db.stopped() => {
                     if matches!(reason, Some(StopReason::DuplicateNodeId { .. })) {
                         self.announce_restart(OWN_RESTART_MAX);
                     }
@@ -290,7 +281,7 @@ impl Agent {
                     self.diagnostics.stop().await;
                     if let Some(reason) = reason {
                         // Close the node, because the caller needs the lock of the state directory.
-                        self.db.close().await;
+                        self.parts.db.close().await;
                         return Err(reason.into());
                     }
                     // The node has left. If removing the address file fails, the next node merely reuses the address.
@@ -316,7 +307,7 @@ impl Agent {
 
     /// Announces a restart, so that commands wait for the next agent instead of failing.
     fn announce_restart(&self, within: Duration) {
-        let socket = self.socket.as_ref();
+        let socket = self.parts.socket.as_ref();
         if let Some(Err(error)) = socket.map(|it| diagnostic::restart::announce(it, within)) {
             warn!(%error, "commands will not wait for the next start");
         }
@@ -356,7 +347,8 @@ impl Agent {
         } else if self.data_path.is_some() != settings.data_path.is_some() {
             warn!("turning the data path on or off requires a restart; setting unchanged");
         }
-        match self.keys.reload(settings.key_file.map(keys::file)).await {
+        let key_file = settings.key_file.map(keys::file);
+        match self.parts.keys.reload(key_file).await {
             Ok(true) => self.info.set_key_file(&settings.shown),
             Ok(false) => {
                 warn!("turning gossip encryption on or off requires a restart; setting unchanged")
@@ -378,7 +370,7 @@ impl Agent {
         // Stop the data path first: leaving empties the tables, but containers must keep their connections.
         self.stop_data_path().await;
         info!("stopping");
-        tokio::join!(self.db.close(), self.diagnostics.stop());
+        tokio::join!(self.parts.db.close(), self.diagnostics.stop());
     }
 }
 
@@ -405,7 +397,7 @@ fn name_flags(error: StartError) -> anyhow::Error {
 async fn join_and_serve(
     parts: Parts,
     (members, networks, attached): (Vec<String>, Vec<NetworkId>, oneshot::Sender<()>),
-    path: Option<(DataPath, Option<HeldByShim>)>,
+    shim: Option<HeldByShim>,
     started: watch::Sender<Started>,
 ) {
     let mut joined = tasks::spawn("join", report_join(parts.db.clone(), members));
@@ -416,7 +408,7 @@ async fn join_and_serve(
         drop(attached);
     };
     let serve = async {
-        if let Err(error) = serve_containers(&parts, path, &started).await {
+        if let Err(error) = serve_containers(&parts, shim, &started).await {
             report_start(
                 &parts.definitions,
                 Some(codes::controller_failed(format!("{error:#}"))),

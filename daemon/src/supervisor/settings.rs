@@ -67,7 +67,7 @@ impl Settings {
     pub(super) fn read_at_start(flags: &AgentArgs) -> Result<Self> {
         let settings = Self::read(flags)?;
         let dir = settings.node.state_dir.as_ref();
-        if !dir.is_some_and(|it| it.join("node.json").exists()) {
+        if !dir.is_some_and(|it| super::upgrade::has_node(it)) {
             flags.config.as_deref().map_or(Ok(()), secrets::refuse)?;
         }
         if let Some(Err(error)) = flags.config.as_deref().map(printed::unmark_edited) {

@@ -7,16 +7,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bollard::errors::Error;
 use bollard::models::{
-    EndpointSettings, NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest,
+    ContainerSummary, EndpointSettings, NetworkConnectRequest, NetworkCreateRequest,
+    NetworkDisconnectRequest,
 };
-use bollard::query_parameters::ListContainersOptions;
+use bollard::query_parameters::ListContainersOptionsBuilder;
 use bollard::{API_DEFAULT_VERSION, body_full};
 use bytes::Bytes;
 use ipnet::IpNet;
+use libnetwork::NetworkDefinition;
 use libnetwork::engine::{Container, Engine, EngineError, Snapshot, SwarmChange};
-use libnetwork::model::services::image::ImageLabels;
-use libnetwork::store::Definitions;
-use libnetwork::{Controller, NetworkDefinition};
 use networkdb::Table;
 use overlay_sync::kernel::firewall::Firewall;
 use overlay_sync::pace::until_beat;
@@ -29,6 +28,7 @@ use super::images::Images;
 use super::observer::Observer;
 use super::process::{SOCKET, process};
 use super::{SEARCH_PERIOD, describe, placeholders};
+use crate::engines::{AgentParts, has_status};
 use crate::process::unix_time;
 
 /// Longest wait for an answer, in seconds.
@@ -42,27 +42,20 @@ pub(super) struct Client {
     /// The subnets of the networks for which the user gave only a subnet size, by network id. They are stored because
     /// Docker before version 29 shows such a subnet as `0.0.0.0/24`.
     subnets: Table<Vec<IpNet>>,
-    definitions: Definitions,
+    agent: AgentParts,
     firewall: Firewall,
-    image_labels: ImageLabels,
     images: Table<BTreeMap<String, String>>,
 }
 
 impl Client {
-    pub(super) fn new(
-        controller: &Controller,
-        definitions: &Definitions,
-        image_labels: ImageLabels,
-        firewall: Firewall,
-    ) -> Self {
+    pub(super) fn new(agent: &AgentParts, firewall: Firewall) -> Self {
         Self {
             firewall,
-            image_labels,
             observer: Mutex::default(),
             changed: Arc::default(),
-            definitions: definitions.clone(),
-            subnets: controller.table("docker-subnets"),
-            images: controller.table("docker-images"),
+            agent: agent.clone(),
+            subnets: agent.controller.table("docker-subnets"),
+            images: agent.controller.table("docker-images"),
         }
     }
 
@@ -96,7 +89,11 @@ impl Client {
             // daemon answers in the daemon's own version.
             let api = connect().map_err(failure)?;
             let changed = Arc::clone(&self.changed);
-            let images = Images::new(api.clone(), self.image_labels, self.images.clone());
+            let images = Images {
+                api: api.clone(),
+                setting: self.agent.image_labels,
+                known: self.images.clone(),
+            };
             *observer = Some(Observer::start(api, process, changed, images));
         }
         Ok(observer.clone())
@@ -135,7 +132,7 @@ impl Engine for Client {
         let Some(daemon) = current.map_or_else(|| self.running(), |it| Ok(Some(it)))? else {
             return Ok(None);
         };
-        let known = self.definitions.network_store.known();
+        let known = self.agent.definitions.network_store.known();
         daemon
             .swarm
             .set_wanted(known.iter().any(|it| it.swarm.is_some()));
@@ -167,11 +164,7 @@ impl Engine for Client {
     }
 
     async fn list_containers(&self) -> Option<Vec<Container>> {
-        let options = ListContainersOptions {
-            all: true,
-            ..ListContainersOptions::default()
-        };
-        let listed = self.daemon().ok()?.api.list_containers(Some(options)).await;
+        let listed = all_containers(&self.daemon().ok()?.api).await;
         Some(listed.ok()?.into_iter().map(describe::listed).collect())
     }
 
@@ -180,14 +173,8 @@ impl Engine for Client {
             return false;
         };
         // An inspection takes the lock of the container (`ContainerInspect` in moby's `daemon/inspect.go`).
-        matches!(
-            daemon.api.inspect_container(container, None).await,
-            Ok(_)
-                | Err(Error::DockerResponseServerError {
-                    status_code: 404,
-                    ..
-                })
-        )
+        let found = daemon.api.inspect_container(container, None).await;
+        found.err().is_none_or(|it| has_status(&it, 404))
     }
 
     async fn create_network(&self, network: &NetworkDefinition) -> Result<String, EngineError> {
@@ -278,6 +265,12 @@ pub(super) async fn create(api: &bollard::Docker, request: &Value) -> Result<Str
     let api = api.with_request_modifier(move |request| request.map(|_| body_full(body.clone())));
     let created = api.create_network(NetworkCreateRequest::default()).await?;
     Ok(created.id)
+}
+
+/// Lists the containers, the stopped ones included.
+pub(super) async fn all_containers(api: &bollard::Docker) -> Result<Vec<ContainerSummary>, Error> {
+    let options = ListContainersOptionsBuilder::new().all(true).build();
+    api.list_containers(Some(options)).await
 }
 
 pub(super) fn failure(error: Error) -> EngineError {

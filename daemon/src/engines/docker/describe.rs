@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use super::swarm::PLUGIN;
 use super::{DRIVER, options, placeholders, process};
 use crate::engines::mounts::{self, Mount};
+use crate::engines::shared::first_address;
 
 /// The bridge that Docker adds to each container whose networks have no gateway.
 const GATEWAY: &str = "docker_gwbridge";
@@ -103,11 +104,6 @@ pub(super) fn add_subnet(
     settings.subnets.sort();
     options.ranges.sort();
     options.gateways.sort();
-}
-
-/// Returns the first host address of a subnet, which follows the subnet's own address.
-pub(super) fn first_address(subnet: IpNet) -> Option<IpAddr> {
-    subnet.hosts().find(|ip| *ip != subnet.network())
 }
 
 /// Reads an address, with or without a prefix length.

@@ -20,21 +20,13 @@ const COMPLETE: &str = "complete";
 /// The images of a daemon.
 #[derive(Debug)]
 pub(super) struct Images {
-    api: bollard::Docker,
-    setting: ImageLabels,
+    pub(super) api: bollard::Docker,
+    pub(super) setting: ImageLabels,
     /// The relevant labels of each image, by image id. The id is a hash that covers the labels, so entries stay valid.
-    known: Table<Labels>,
+    pub(super) known: Table<Labels>,
 }
 
 impl Images {
-    pub(super) fn new(api: bollard::Docker, setting: ImageLabels, known: Table<Labels>) -> Self {
-        Self {
-            api,
-            setting,
-            known,
-        }
-    }
-
     /// Removes the labels that have no effect from a container's `labels`. `id` and `name` identify the container's
     /// image. Returns the container's access to isolated networks, and the labels that it inherits from the image.
     pub(super) async fn separate(

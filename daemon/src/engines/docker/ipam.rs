@@ -20,7 +20,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{sleep, timeout};
 
 use super::Docker;
-use super::describe::first_address;
+use crate::engines::shared::first_address;
 
 /// Option that marks a request as one for a gateway address.
 const ADDRESS_TYPE: &str = "RequestAddressType";

@@ -23,7 +23,7 @@ use tokio::net::UnixListener;
 
 use super::client::{connect, create, failure};
 use super::{SOCKET, describe, listen, placeholders, plugin, process, swarm};
-use crate::engines::plugged;
+use crate::engines::{has_status, plugged};
 use crate::process::print_error;
 
 /// Longest wait for an agent that is stopping.
@@ -129,9 +129,7 @@ impl Leftovers {
     async fn keep(&self, placeholder: &Value) -> Result<(), Error> {
         match create(&self.api, placeholder).await {
             // The placeholder exists already, because an interrupted command has created it.
-            Err(Error::DockerResponseServerError {
-                status_code: 409, ..
-            }) => Ok(()),
+            Err(error) if has_status(&error, 409) => Ok(()),
             created => created.map(drop),
         }
     }

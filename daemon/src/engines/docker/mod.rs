@@ -71,11 +71,9 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Result, anyhow};
-use libnetwork::Controller;
 use libnetwork::controller::{Endpoint, PublishedPort};
 use libnetwork::engine::{Engine as _, Network, Reconciler, SwarmChange};
 use libnetwork::fault::{Subject, codes};
-use libnetwork::model::services::image::ImageLabels;
 use libnetwork::store::Definitions;
 use networkdb::internal::Node;
 use networkdb::{NetworkId, Table, WriteError};
@@ -93,6 +91,7 @@ use self::client::Client;
 use self::ipam::Ipam;
 pub(crate) use self::plugin::{PENDING, Plugin, SOCKET as SOCKET_KEY};
 pub(crate) use self::probe::probe_driver;
+use super::AgentParts;
 use super::shared::REFUSED;
 use crate::SHARED_SOCKET;
 use crate::api::engines::{Engine as Status, EngineState};
@@ -128,7 +127,7 @@ const LIFE_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) struct Docker {
     db: Node,
     client: Arc<Client>,
-    reconciler: Reconciler,
+    pub(crate) reconciler: Reconciler,
     definitions: Definitions,
     ipam: Ipam,
     /// Endpoints that Docker has created but not joined yet, by Docker's endpoint id.
@@ -166,21 +165,20 @@ impl Docker {
 
     /// Creates the engine. [`Docker::run`] connects it.
     pub(crate) fn new(
-        (db, controller): (&Node, &Controller),
-        definitions: &Definitions,
+        db: &Node,
+        agent: &AgentParts,
         shim: Shim,
         socket: Option<PathBuf>,
-        image_labels: ImageLabels,
         firewall: Firewall,
     ) -> Self {
-        let setting = controller.table("engines");
+        let setting = agent.controller.table("engines");
         let stored = setting.get(DRIVER).ok().flatten();
         let is_connected = stored.is_none_or(|stored| stored.value);
-        let client = Arc::new(Client::new(controller, definitions, image_labels, firewall));
+        let client = Arc::new(Client::new(agent, firewall));
         Self {
             db: db.clone(),
-            reconciler: Reconciler::new(client.clone(), controller, definitions),
-            definitions: definitions.clone(),
+            reconciler: Reconciler::new(client.clone(), &agent.controller, &agent.definitions),
+            definitions: agent.definitions.clone(),
             ipam: Ipam::default(),
             created: Arc::default(),
             is_connected: Arc::new(watch::Sender::new(is_connected)),
@@ -378,10 +376,6 @@ impl Docker {
     /// Returns false if the operator has turned off Docker's firewall rules.
     pub(crate) fn writes_rules(&self) -> bool {
         process::process().is_some_and(|it| process::writes_rules(&it))
-    }
-
-    pub(crate) fn reconciler(&self) -> Reconciler {
-        self.reconciler.clone()
     }
 
     /// Returns the cluster network for a Docker network id, which may be shortened as in `docker network ls`.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use base::tasks;
 use bollard::errors::Error;
 use bollard::models::{ContainerInspectResponse, EventMessage, EventMessageTypeEnum};
-use bollard::query_parameters::{EventsOptions, ListContainersOptions};
+use bollard::query_parameters::EventsOptions;
 use futures_util::StreamExt as _;
 use libnetwork::engine::{Container, Exit, Health, Network, Snapshot};
 use overlay_sync::kernel::firewall::Assigned;
@@ -21,12 +21,14 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
+use super::client::all_containers;
 use super::describe;
 use super::images::Images;
 use super::removals::{Removals, Remover};
 use super::restarts::{self, Commands, Verdict};
 use super::signals::{self, Signals, StopSettings};
 use super::swarm::Follower;
+use crate::engines::has_status;
 use crate::engines::shared::EXITS_MAX;
 use crate::process::unix_time;
 
@@ -376,9 +378,7 @@ impl Observer {
                     known.has_net_admin = has_net_admin;
                     known.stop = stop;
                 }
-                Err(Error::DockerResponseServerError {
-                    status_code: 404, ..
-                }) => known.container = None,
+                Err(error) if has_status(&error, 404) => known.container = None,
                 Err(error) => known
                     .container
                     .iter_mut()
@@ -545,12 +545,8 @@ impl Observer {
     /// containers that are not listed.
     async fn list_containers(self: &Arc<Self>) -> Result<(), Error> {
         let asked = self.state.lock().tick();
-        let options = ListContainersOptions {
-            all: true,
-            ..ListContainersOptions::default()
-        };
         let mut unused = self.images.stored();
-        let listed = self.api.list_containers(Some(options)).await?;
+        let listed = all_containers(&self.api).await?;
         unused.retain(|id| {
             listed
                 .iter()

@@ -11,7 +11,7 @@ use libnetwork::engine::SECOND_DATA;
 use serde::Deserialize;
 
 use crate::engines::shared::names_our_driver;
-use crate::engines::stopped::{Stopped, has_no_restart_left};
+use crate::engines::stopped::{Stopped, has_no_restart_left, has_policy};
 
 /// The members of `config.v2.json` that record commands.
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -89,7 +89,7 @@ pub(super) fn judge(
         policy: &policy,
         ..Stopped::default()
     };
-    let failed = state.filter(|it| it.running != Some(true) && stopped.has_policy());
+    let failed = state.filter(|it| it.running != Some(true) && has_policy(&policy));
     let error = failed.and_then(|it| it.error.as_deref());
     if let Some(error) = error.filter(|it| it.contains(SECOND_DATA)) {
         // Only its user decides to start it. A container that has never run needs no report.
@@ -114,7 +114,7 @@ pub(super) fn judge(
             });
     }
     Verdict {
-        has_policy: stopped.has_policy(),
+        has_policy: has_policy(&policy),
         is_due: stopped.is_due(),
         left_stopped: stopped.reason(),
         failed_run: run.filter(|_| stopped.is_due()).map(str::to_owned),

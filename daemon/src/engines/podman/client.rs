@@ -10,12 +10,10 @@ use base::quote::one_line;
 use base::tasks::now;
 use bytes::Bytes;
 use diagnostic::Method;
+use libnetwork::NetworkDefinition;
 use libnetwork::controller::Endpoint;
 use libnetwork::engine::{Engine, EngineError, Rights, Settings, Snapshot, SwarmChange};
 use libnetwork::fault::{Fault, Reporting, Subject, codes};
-use libnetwork::model::services::image::ImageLabels;
-use libnetwork::store::Definitions;
-use libnetwork::{Controller, NetworkDefinition};
 use overlay_sync::pace::{Pace, Turn};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -28,6 +26,7 @@ use super::markers;
 use super::network::Network;
 use super::reading::Reading;
 use super::service::{self, Api, Info, list};
+use crate::engines::AgentParts;
 
 /// Shortest time between two readings that the hints of a user's Podman trigger.
 const USER_HINT_PAUSE: Duration = Duration::from_millis(250);
@@ -58,8 +57,7 @@ pub(super) struct Client {
     name: String,
     /// The version that Podman has reported, or `None` while the Podman of a user does not run.
     version: Mutex<Option<String>>,
-    controller: Controller,
-    definitions: Definitions,
+    agent: AgentParts,
     /// Podman's cached info, with the modification time that the `podman` program had when the info was read.
     info: tokio::sync::Mutex<Option<(Option<SystemTime>, Info)>>,
     reading: tokio::sync::Mutex<Reading>,
@@ -68,7 +66,6 @@ pub(super) struct Client {
     /// True while containers run whose events matter. The event stream is followed only during that time.
     is_busy: watch::Sender<bool>,
     files: Option<Arc<Files>>,
-    image_labels: ImageLabels,
 }
 
 /// Reasons for the next reading.
@@ -87,13 +84,7 @@ struct Wanted {
 }
 
 impl Client {
-    pub(super) fn new(
-        controller: &Controller,
-        definitions: &Definitions,
-        api: Api,
-        is_watching: bool,
-        image_labels: ImageLabels,
-    ) -> Self {
+    pub(super) fn new(agent: &AgentParts, api: Api, is_watching: bool) -> Self {
         let files = is_watching.then(Files::new).transpose();
         let files = files.inspect_err(|error| warn!(%error, "changes in Podman are noticed late"));
         Self {
@@ -103,21 +94,19 @@ impl Client {
             },
             api,
             version: Mutex::default(),
-            controller: controller.clone(),
-            definitions: definitions.clone(),
+            agent: agent.clone(),
             info: tokio::sync::Mutex::default(),
             reading: tokio::sync::Mutex::default(),
             wanted: Mutex::default(),
             changed: Notify::new(),
             is_busy: watch::Sender::new(false),
             files: files.unwrap_or_default().map(Arc::new),
-            image_labels,
         }
     }
 
     /// Returns a guard that clears this client's faults when it is dropped.
     pub(super) fn reporting(&self) -> Reporting {
-        self.definitions.faults.while_running(&self.part())
+        self.agent.definitions.faults.while_running(&self.part())
     }
 
     /// Returns the name under which this client reports to the fault registry.
@@ -236,7 +225,7 @@ impl Client {
         // Read root's markers first, so that a marker without a container is certainly a leftover.
         let of_root = matches!(self.api, Api::Root).then(markers::read_of_root);
         let (has_other_containers, faults) = reading
-            .read_containers(&self.api, self.image_labels)
+            .read_containers(&self.api, self.agent.image_labels)
             .await?;
         reading
             .read_markers(&self.api, of_root.unwrap_or_default())
@@ -269,7 +258,7 @@ impl Client {
     }
 
     fn has_endpoints(&self) -> bool {
-        let endpoints = self.controller.endpoints();
+        let endpoints = self.agent.controller.endpoints();
         let mut plugs = endpoints.iter().filter_map(Endpoint::plug);
         plugs.any(|it| it.engine == self.name)
     }
@@ -287,7 +276,7 @@ impl Client {
             }));
         }
         let faults = faults.into_iter().map(|it| (it, Duration::ZERO));
-        self.definitions.faults.replace(&self.part(), faults);
+        self.agent.definitions.faults.replace(&self.part(), faults);
     }
 
     async fn change(
@@ -350,7 +339,7 @@ impl Engine for Client {
                     .get(&it.name)
                     .is_none_or(|time| *time < it.first_seen)
         });
-        let known = self.definitions.network_store.known();
+        let known = self.agent.definitions.network_store.known();
         let mut snapshot = Snapshot::default();
         snapshot.has_plugin = true;
         snapshot.networks = reading

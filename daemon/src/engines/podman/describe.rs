@@ -20,7 +20,7 @@ use super::network::{DRIVER, Network, PortMapping, or_default};
 use super::service::Api;
 use crate::engines::mounts;
 use crate::engines::shared::names_our_driver;
-use crate::engines::stopped::{Stopped, has_no_restart_left};
+use crate::engines::stopped::{Stopped, has_no_restart_left, has_policy};
 
 /// Id of Podman's default network, whatever its name is.
 const DEFAULT_NETWORK: &str = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9";
@@ -186,11 +186,7 @@ pub(super) struct Seen {
 
 impl Inspected {
     pub(super) fn has_policy(&self) -> bool {
-        let stopped = Stopped {
-            policy: &self.host_config.restart_policy.name,
-            ..Stopped::default()
-        };
-        stopped.has_policy()
+        has_policy(&self.host_config.restart_policy.name)
     }
 
     pub(super) fn has_process(&self) -> bool {

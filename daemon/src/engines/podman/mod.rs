@@ -35,9 +35,7 @@ use ipnet::IpNet;
 use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
 use libnetwork::engine::{Engine as _, Reconciler, RequestError};
 use libnetwork::fault::{Coded, codes};
-use libnetwork::model::services::image::ImageLabels;
-use libnetwork::store::Definitions;
-use libnetwork::{Controller, Name, NetworkDefinition};
+use libnetwork::{Name, NetworkDefinition};
 use networkdb::{Table, WriteError};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -45,6 +43,7 @@ use tokio::time::{sleep, timeout};
 use self::account::Account;
 use self::client::Client;
 use self::service::Api;
+use super::AgentParts;
 use crate::api::engines::{Engine as Status, EngineState};
 
 /// Longest wait for the version of Podman.
@@ -72,7 +71,7 @@ const MODES: [&str; 9] = [
 #[derive(Clone, Debug)]
 pub(crate) struct Podman {
     client: Arc<Client>,
-    reconciler: Reconciler,
+    pub(crate) reconciler: Reconciler,
     /// Stored setting, which is false if Podman must not get the networks of the cluster.
     setting: Table<bool>,
     is_connected: Arc<watch::Sender<bool>>,
@@ -84,39 +83,21 @@ pub(crate) struct Podman {
 
 impl Podman {
     /// Creates the engine. [`Podman::run`] connects it.
-    pub(crate) fn new(
-        controller: &Controller,
-        definitions: &Definitions,
-        is_reached: bool,
-        image_labels: ImageLabels,
-    ) -> Self {
-        let client = Client::new(controller, definitions, Api::Root, is_reached, image_labels);
-        Self::with_client(controller, definitions, client, is_reached)
+    pub(crate) fn new(agent: &AgentParts, is_reached: bool) -> Self {
+        Self::with_api(agent, Api::Root, is_reached)
     }
 
     /// Creates the engine of a user with a grant.
-    pub(crate) fn of_user(
-        controller: &Controller,
-        definitions: &Definitions,
-        account: &Arc<Account>,
-        image_labels: ImageLabels,
-    ) -> Self {
-        let api = Api::User(account.clone());
-        let client = Client::new(controller, definitions, api, true, image_labels);
-        Self::with_client(controller, definitions, client, true)
+    pub(crate) fn of_user(agent: &AgentParts, account: &Arc<Account>) -> Self {
+        Self::with_api(agent, Api::User(account.clone()), true)
     }
 
-    fn with_client(
-        controller: &Controller,
-        definitions: &Definitions,
-        client: Client,
-        is_reached: bool,
-    ) -> Self {
-        let client = Arc::new(client);
-        let setting = controller.table("engines");
+    fn with_api(agent: &AgentParts, api: Api, is_reached: bool) -> Self {
+        let client = Arc::new(Client::new(agent, api, is_reached));
+        let setting = agent.controller.table("engines");
         let stored = setting.get(client.name()).ok().flatten();
         Self {
-            reconciler: Reconciler::new(client.clone(), controller, definitions),
+            reconciler: Reconciler::new(client.clone(), &agent.controller, &agent.definitions),
             is_connected: Arc::new(watch::Sender::new(stored.is_none_or(|it| it.value))),
             running: Arc::default(),
             client,
@@ -297,10 +278,6 @@ impl Podman {
         }
     }
 
-    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
-        self.reconciler.endpoints()
-    }
-
     /// Returns the networks of the last reading, or `None` if there was none. Podman is not asked, because it does not
     /// answer while it calls the plugin.
     pub(crate) fn networks(&self) -> Option<Vec<libnetwork::engine::Network>> {
@@ -314,10 +291,6 @@ impl Podman {
             && !service::has_plugin()
             && service::program().is_some()
             && !self.reconciler.endpoints().is_empty()
-    }
-
-    pub(crate) fn reconciler(&self) -> Reconciler {
-        self.reconciler.clone()
     }
 }
 

@@ -9,6 +9,8 @@ use libnetwork::model::networks::FEATURE_OPTIONS;
 use networkdb::NetworkId;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::engines::shared::first_address;
+
 /// Name of our driver, and of the plugin's file.
 pub(crate) const DRIVER: &str = "networkdb";
 
@@ -140,7 +142,7 @@ impl Network {
             // Podman fills in the default gateway, so only another gateway counts as a setting.
             options
                 .gateways
-                .extend(gateway.filter(|ip| Some(*ip) != after_first(subnet)));
+                .extend(gateway.filter(|ip| Some(*ip) != first_address(*subnet)));
             options
                 .ranges
                 .extend(lease_range.map(LeaseRange::prefix).transpose()?);
@@ -195,16 +197,12 @@ impl LeaseRange {
         let mut prefixes = std::iter::successors(Some(IpNet::from(end_ip)), IpNet::supernet);
         let is_it = |it: &IpNet| {
             it.broadcast() == end_ip
-                && (it.network() == start_ip || after_first(it) == Some(start_ip))
+                && (it.network() == start_ip || first_address(*it) == Some(start_ip))
         };
         prefixes.find(is_it).ok_or_else(|| {
             format!("--ip-range {start_ip}-{end_ip} is not a prefix, such as 10.0.1.128/25")
         })
     }
-}
-
-fn after_first(subnet: &IpNet) -> Option<IpAddr> {
-    subnet.hosts().find(|ip| *ip != subnet.network())
 }
 
 /// Reads `null` as the default, because Go writes empty lists and maps that way.

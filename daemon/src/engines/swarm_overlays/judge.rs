@@ -250,7 +250,7 @@ fn pool(view: &View, tasks: Option<&Tasks>, found: &mut Found) {
         .sum();
     // Docker lists the load balancers of other nodes only in the ingress network, so elsewhere their addresses must be
     // added to the count.
-    let unlisted = if view.is_ingress {
+    let unlisted = if view.network.is_ingress {
         0
     } else {
         view.peers.saturating_sub(1)
@@ -258,7 +258,7 @@ fn pool(view: &View, tasks: Option<&Tasks>, found: &mut Found) {
     let used = (holders(view).len() + unlisted) as u64;
     let larger = format!(
         "docker network create -d overlay --subnet LARGER-SUBNET {}",
-        shell_word(&format!("{}-2", view.name))
+        shell_word(&format!("{}-2", view.network.name))
     );
     if view.is_attached() && used >= size {
         let text = format!(

@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use bollard::Docker;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::diagnosis::Tunnel;
@@ -81,14 +81,14 @@ impl Kernel {
             return kernel;
         }
         note("the forwarding entries", kernel.read_tunnels(view));
-        if view.services.values().any(|it| it.vip.is_some()) || view.is_ingress {
+        if view.services.values().any(|it| it.vip.is_some()) || view.network.is_ingress {
             note("the load balancer", kernel.read_balancer(view));
         } else {
             // Ignore errors: if no service has a VIP, an unreadable balancer does no harm.
             drop(kernel.read_balancer(view));
         }
         let containers = view.containers.iter();
-        for task in containers.filter(|it| view.is_ingress && !it.is_balancer()) {
+        for task in containers.filter(|it| view.network.is_ingress && !it.is_balancer()) {
             let read = read_task(docker, &task.id).await;
             let read = read.map(|rules| drop(kernel.tasks.insert(task.endpoint.clone(), rules)));
             note(&format!("the rules of task {}", task.name), read);
@@ -101,7 +101,7 @@ impl Kernel {
         let is_host = host.has_interface("docker_gwbridge")? || host.has_interface("docker0")?;
         ensure!(is_host, "this is not its network namespace; add --net=host");
         let tunnels = host.tunnels()?.into_iter().map(|it| it.name).collect();
-        let rules = match view.is_ingress {
+        let rules = match view.network.is_ingress {
             true => Rules::read(&host, None)?,
             false => Rules::default(),
         };
@@ -113,7 +113,7 @@ impl Kernel {
         let is_wanted = |name: &str| {
             let parts = name.split_once('-');
             parts.is_some_and(|(number, id)| {
-                number.parse::<u32>().is_ok() && view.id.starts_with(id)
+                number.parse::<u32>().is_ok() && view.network.id.starts_with(id)
             })
         };
         match find(is_wanted)? {
@@ -124,9 +124,9 @@ impl Kernel {
     }
 
     fn read_balancer(&mut self, view: &View) -> Result<()> {
-        let wanted = match view.is_ingress {
+        let wanted = match view.network.is_ingress {
             true => "ingress_sbox".to_owned(),
-            false => format!("lb_{:.9}", view.id),
+            false => format!("lb_{:.9}", view.network.id),
         };
         let Some((path, mut namespace)) = find(|name| name == wanted)? else {
             self.missing.push("load balancer");
@@ -233,13 +233,9 @@ impl Rules {
                 best = Some(rules);
             }
         }
-        match best {
-            Some(rules) => Ok(Self {
-                namespace: path,
-                ..rules
-            }),
-            None => bail!(failure),
-        }
+        let mut rules = best.context(failure)?;
+        rules.namespace = path;
+        Ok(rules)
     }
 
     pub(super) fn parse(program: &'static str, text: &str) -> Self {

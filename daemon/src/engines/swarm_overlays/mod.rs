@@ -98,7 +98,8 @@ async fn check_once(docker: &Docker, network: &Overlay, is_first: bool) -> Resul
     if let Some(host) = kernel.host.as_mut().filter(|_| !is_first) {
         host.tunnels.clear();
     }
-    let tasks = Tasks::read(docker, &view.id).await.unwrap_or_else(|error| {
+    let tasks = Tasks::read(docker, &network.id).await;
+    let tasks = tasks.unwrap_or_else(|error| {
         unchecked.insert(format!("the tasks of the manager: {error:#}"));
         None
     });
@@ -109,9 +110,9 @@ async fn check_once(docker: &Docker, network: &Overlay, is_first: bool) -> Resul
         attached: view.is_attached(),
         containers: containers.map(|it| it.name.clone()).collect(),
         services: services.cloned().collect(),
-        ingress: view.is_ingress,
-        network: view.name,
-        id: view.id,
+        ingress: view.network.is_ingress,
+        network: view.network.name,
+        id: view.network.id,
         unchecked,
     })
 }

@@ -69,8 +69,7 @@ pub struct Node {
 pub async fn own_lines(docker: &Docker, network: &str, node: &str) -> Result<Vec<String>> {
     let network = Overlay {
         id: network.to_owned(),
-        name: String::new(),
-        is_ingress: false,
+        ..Overlay::default()
     };
     let view = View::read(docker, &network).await?;
     let last = if view.is_attached() { END } else { UNATTACHED };

@@ -10,8 +10,10 @@ use bollard::models::{self, NetworkInspect, ServiceInfo, TaskState};
 use bollard::query_parameters::InspectNetworkOptions;
 use ipnet::IpNet;
 
+use crate::engines::has_status;
+
 /// A network with the driver `overlay`.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Overlay {
     pub id: String,
     pub name: String,
@@ -21,9 +23,7 @@ pub struct Overlay {
 /// The answer of `docker network inspect --verbose`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct View {
-    pub(super) id: String,
-    pub(super) name: String,
-    pub(super) is_ingress: bool,
+    pub(super) network: Overlay,
     pub(super) subnets: Vec<IpNet>,
     /// Number of nodes that are attached.
     pub(super) peers: usize,
@@ -94,9 +94,7 @@ impl View {
         };
         let found = match docker.inspect_network(&network.id, Some(options)).await {
             // The network is gone from this node, because its last container has left.
-            Err(Error::DockerResponseServerError {
-                status_code: 404, ..
-            }) => NetworkInspect::default(),
+            Err(error) if has_status(&error, 404) => NetworkInspect::default(),
             found => found?,
         };
         Self::new(network, found)
@@ -120,9 +118,7 @@ impl View {
         });
         let pools = found.ipam.and_then(|it| it.config).into_iter().flatten();
         Ok(Self {
-            id: network.id.clone(),
-            name: network.name.clone(),
-            is_ingress: network.is_ingress,
+            network: network.clone(),
             subnets: pools.filter_map(|it| it.subnet?.parse().ok()).collect(),
             peers: found.peers.map_or(0, |it| it.len()),
             services: services.collect::<Result<_>>()?,

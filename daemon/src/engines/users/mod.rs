@@ -24,11 +24,9 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::tasks;
+use libnetwork::Name;
 use libnetwork::engine::Rights;
-use libnetwork::fault::{Subject, codes};
-use libnetwork::model::services::image::ImageLabels;
-use libnetwork::store::Definitions;
-use libnetwork::{Controller, Name};
+use libnetwork::fault::{Coded, Subject, codes};
 use networkdb::{NetworkId, Table};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -38,6 +36,7 @@ use tracing::{info, warn};
 
 use self::socket::Listener;
 use self::user::{User, uid_of};
+use super::AgentParts;
 use super::podman::account::Account;
 use super::podman::{Podman, service};
 use crate::api::grants::Grant;
@@ -51,9 +50,7 @@ const PART: &str = "grants";
 /// The users with a grant. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Users {
-    controller: Controller,
-    definitions: Definitions,
-    image_labels: ImageLabels,
+    agent: AgentParts,
     /// The grants, by the name of the user. Earlier releases do not read this table, and so refuse all users.
     table: Table<Stored>,
     served: Arc<Mutex<BTreeMap<Name, Served>>>,
@@ -76,18 +73,12 @@ struct Served {
 }
 
 impl Users {
-    pub(crate) fn new(
-        controller: &Controller,
-        definitions: &Definitions,
-        image_labels: ImageLabels,
-    ) -> Self {
+    pub(crate) fn new(agent: &AgentParts) -> Self {
         Self {
-            table: controller.table("engine-grants"),
-            controller: controller.clone(),
-            definitions: definitions.clone(),
+            table: agent.controller.table("engine-grants"),
+            agent: agent.clone(),
             served: Arc::default(),
             changing: Arc::default(),
-            image_labels,
         }
     }
 
@@ -100,10 +91,7 @@ impl Users {
                     format!("serve the rootless Podman of user {name}"),
                     format!("{error:#}"),
                 );
-                let fault = cause.of(Subject::Program("podman".to_owned()));
-                self.definitions
-                    .faults
-                    .set(PART, name.as_str(), Some(fault));
+                self.report(&name, Some(cause));
             }
         }
     }
@@ -213,7 +201,7 @@ impl Users {
             user.podman.settle(None).await;
         }
         if rest.networks.is_empty() {
-            self.definitions.faults.set(PART, name.as_str(), None);
+            self.report(name, None);
             let served = self.served.lock().remove(name);
             if let Some(Served { task, .. }) = served {
                 task.abort();
@@ -251,7 +239,7 @@ impl Users {
             task,
         };
         self.served.lock().insert(name.clone(), served);
-        self.definitions.faults.set(PART, name.as_str(), None);
+        self.report(name, None);
         Ok(user)
     }
 
@@ -265,24 +253,19 @@ impl Users {
             networks: stored.networks.clone(),
         };
         let account = Arc::new(Account::new(stored.uid, rights));
-        let podman = Podman::of_user(
-            &self.controller,
-            &self.definitions,
-            &account,
-            self.image_labels,
-        );
-        Arc::new(User::new(account, podman, &self.controller))
+        let podman = Podman::of_user(&self.agent, &account);
+        Arc::new(User::new(account, podman, &self.agent.controller))
     }
 
     /// Ends the grants for networks that the cluster has removed, because a later network can have the same id.
     async fn follow_networks(&self, user: &User) {
-        let Ok(mut changes) = self.definitions.watch_networks().await else {
+        let Ok(mut changes) = self.agent.definitions.watch_networks().await else {
             return;
         };
         // Waits for the networks of the other hosts. After an error, the stored ones count.
-        drop(self.definitions.network_store.all().await);
+        drop(self.agent.definitions.network_store.all().await);
         loop {
-            let known = self.definitions.network_store.known();
+            let known = self.agent.definitions.network_store.known();
             let rights = user.account.rights.lock().clone();
             let mut removed = rights.networks;
             removed.retain(|it| known.find(it.as_str()).is_none());
@@ -310,7 +293,7 @@ impl Users {
     async fn find(&self, networks: &[String]) -> Result<BTreeSet<NetworkId>> {
         let mut ids = BTreeSet::new();
         for network in networks {
-            let known = self.definitions.network_store.all().await?;
+            let known = self.agent.definitions.network_store.all().await?;
             let found = known.find(network);
             ids.insert(
                 found
@@ -321,6 +304,13 @@ impl Users {
         Ok(ids)
     }
 
+    /// Reports why a user is not served, or ends that report.
+    fn report(&self, name: &Name, cause: Option<Coded>) {
+        let faults = &self.agent.definitions.faults;
+        let fault = cause.map(|it| it.of(Subject::Program("podman".to_owned())));
+        faults.set(PART, name.as_str(), fault);
+    }
+
     fn stored(&self) -> BTreeMap<Name, Stored> {
         let named = self.table.iter();
         let named = named.filter_map(|it| Some((it.key.to_string().try_into().ok()?, it.value)));
@@ -328,7 +318,7 @@ impl Users {
     }
 
     fn describe(&self, name: &Name, stored: &Stored) -> Grant {
-        let known = self.definitions.network_store.known();
+        let known = self.agent.definitions.network_store.known();
         let networks = stored
             .networks
             .iter()

@@ -195,7 +195,7 @@ impl User {
         }
         let (uid, asked) = (self.account.uid, empty.clone());
         let shared = tasks::blocking(move || find_shared(uid, &asked)).await?;
-        let mut endpoints = self.podman.endpoints();
+        let mut endpoints = self.podman.reconciler.endpoints();
         endpoints.retain(|it| empty.contains(&it.namespace));
         // Those that need no answer of Podman come first.
         endpoints.sort_by_key(|it| shared.contains(&it.namespace));
@@ -217,10 +217,9 @@ impl User {
     }
 
     fn unmount_unused(&self, mounts: &Mounts) -> Result<()> {
-        let used = self.podman.endpoints().into_iter().map(|it| it.namespace);
-        mounts
-            .retain(&used.collect())
-            .context("cannot unmount a namespace")
+        let endpoints = self.podman.reconciler.endpoints();
+        let used = endpoints.into_iter().map(|it| it.namespace).collect();
+        mounts.retain(&used).context("cannot unmount a namespace")
     }
 }
 

@@ -25,17 +25,13 @@ use super::super::client::failure;
 use super::super::probe_driver;
 use super::PLUGIN;
 use super::forwarder::{HOST_DIR, SOCKET_DIR, SOCKET_NAME};
+use crate::engines::has_status;
 
 /// Path of this program that stays valid after an upgrade has replaced its file.
 const PROGRAM: &str = "/proc/self/exe";
 
 /// Longest wait for Docker to create the plugin. The creation is slow, because Docker compresses the files.
 const CREATION_MAX: Duration = Duration::from_secs(300);
-
-/// Returns true if the plugin is enabled, false if it is disabled, and `None` if it is missing.
-async fn state(api: &bollard::Docker) -> Result<Option<bool>, Error> {
-    Ok(inspect(api).await?.map(|it| it.enabled))
-}
 
 /// Returns the socket of the plugin if the plugin is enabled but does not answer.
 pub(super) async fn silent_socket(plugin: Option<Plugin>) -> Option<PathBuf> {
@@ -65,17 +61,15 @@ pub(super) async fn restart(api: &bollard::Docker) -> Result<(), EngineError> {
 pub(super) async fn inspect(api: &bollard::Docker) -> Result<Option<Plugin>, Error> {
     match api.inspect_plugin(PLUGIN).await {
         Ok(plugin) => Ok(Some(plugin)),
-        Err(Error::DockerResponseServerError {
-            status_code: 404, ..
-        }) => Ok(None),
+        Err(error) if has_status(&error, 404) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
 /// Installs and enables the plugin. Skips the steps that are already done.
 pub(super) async fn enable(api: &bollard::Docker) -> Result<(), EngineError> {
-    let state = state(api).await.map_err(failure)?;
-    if state.is_none() {
+    let plugin = inspect(api).await.map_err(failure)?;
+    if plugin.is_none() {
         let archive = spawn_blocking(archive)
             .await
             .unwrap_or_else(|it| Err(it.into()));
@@ -85,7 +79,7 @@ pub(super) async fn enable(api: &bollard::Docker) -> Result<(), EngineError> {
         let created = api.create_plugin(CreatePluginOptions { name }, body_full(archive.into()));
         created.await.map_err(failure)?;
     }
-    if state != Some(true) {
+    if !plugin.is_some_and(|it| it.enabled) {
         let options = EnablePluginOptions { timeout: 30 };
         api.enable_plugin(PLUGIN, Some(options))
             .await
@@ -100,7 +94,7 @@ pub(in crate::engines::docker) async fn remove(api: &bollard::Docker) -> Result<
     let options = RemovePluginOptions { force: true };
     // bollard expects a response body, which Docker does not send. So an error counts only if the plugin remains.
     let removed = api.remove_plugin(PLUGIN, Some(options)).await;
-    if state(api).await.map_err(failure)?.is_some() {
+    if inspect(api).await.map_err(failure)?.is_some() {
         removed.map_err(failure)?;
     }
     Ok(())

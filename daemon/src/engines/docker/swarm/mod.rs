@@ -186,18 +186,14 @@ fn lacks_plugin(node: Node) -> Option<(String, Role)> {
 impl Client {
     pub(super) async fn apply_to_swarm(&self, change: &SwarmChange) -> Result<(), EngineError> {
         let daemon = self.daemon()?;
+        let reread = async |done| {
+            daemon.swarm.read_plugin().await.map_err(failure)?;
+            done
+        };
         let request = match change {
-            SwarmChange::EnablePlugin | SwarmChange::RemovePlugin | SwarmChange::RestartPlugin => {
-                let done = match change == &SwarmChange::EnablePlugin {
-                    true => install::enable(&daemon.api).await,
-                    false if change == &SwarmChange::RestartPlugin => {
-                        install::restart(&daemon.api).await
-                    }
-                    false => install::remove(&daemon.api).await,
-                };
-                daemon.swarm.read_plugin().await.map_err(failure)?;
-                return done;
-            }
+            SwarmChange::EnablePlugin => return reread(install::enable(&daemon.api).await).await,
+            SwarmChange::RestartPlugin => return reread(install::restart(&daemon.api).await).await,
+            SwarmChange::RemovePlugin => return reread(install::remove(&daemon.api).await).await,
             SwarmChange::CreateConfig(network) => describe::config(network),
             SwarmChange::CreateGlobal(network) => describe::global(network),
             SwarmChange::CreateStandIn(network) => describe::stand_in(network),

@@ -66,6 +66,11 @@ impl Rules {
             .map_or(command.to_owned(), |path| inside(path, command))
     }
 
+    /// Returns true if no rule has all these options.
+    fn lacks(&self, options: &[(&str, &str)]) -> bool {
+        self.with(options).next().is_none()
+    }
+
     fn change(&self, arguments: &str) -> String {
         self.command(&format!("{} {arguments}", self.program))
     }
@@ -156,11 +161,7 @@ impl Balanced<'_> {
         }
         let to = format!("{vip}/32");
         let mark = self.mark();
-        if rules
-            .with(&[("-d", &to), ("--set-xmark", &mark)])
-            .next()
-            .is_none()
-        {
+        if rules.lacks(&[("-d", &to), ("--set-xmark", &mark)]) {
             let repair = format!(
                 "-t mangle -A INPUT -d {to} -j MARK --set-mark {}",
                 self.service.mark
@@ -174,10 +175,7 @@ impl Balanced<'_> {
         let subnet = self.view.subnets.iter().find(|it| it.contains(own));
         let source = own.to_string();
         if let Some(subnet) = subnet
-            && rules
-                .with(&[("-j", "SNAT"), ("--to-source", &source)])
-                .next()
-                .is_none()
+            && rules.lacks(&[("-j", "SNAT"), ("--to-source", &source)])
         {
             let repair = format!(
                 "-t nat -A POSTROUTING -d {subnet} -m ipvs --ipvs -j SNAT --to-source {own}"
@@ -190,7 +188,7 @@ impl Balanced<'_> {
         }
     }
 
-    /// Returns the protocols for which `rules` lack a rule for a published port.
+    /// Returns the protocols for which `rules` lack a rule for a published port, quoted for a shell.
     ///
     /// Docker lists a port once for each protocol, but does not name the protocols. So Docker's list gives only the
     /// number of rules to expect. The missing protocols are taken from the rules for the same port in `others`, or else
@@ -220,7 +218,7 @@ impl Balanced<'_> {
                 lacking.push(protocol);
             }
         }
-        lacking
+        lacking.iter().map(|it| shell_word(it)).collect()
     }
 
     fn ports(self, host: Option<&Rules>, found: &mut Found) {
@@ -230,7 +228,6 @@ impl Balanced<'_> {
             let text = port.to_string();
             let options = [("--dport", text.as_str()), ("--set-xmark", &mark)];
             for protocol in self.lacking(*port, (rules, &options), &[host]) {
-                let protocol = shell_word(&protocol);
                 let mark = self.service.mark;
                 let repair = format!(
                     "-t mangle -A PREROUTING -p {protocol} --dport {port} -j MARK --set-mark {mark}"
@@ -247,7 +244,6 @@ impl Balanced<'_> {
             let to = format!("{ip}:{port}");
             let options = [("--dport", text.as_str()), ("--to-destination", &to)];
             for protocol in self.lacking(*port, (host, &options), &[Some(rules)]) {
-                let protocol = shell_word(&protocol);
                 let repair = format!(
                     "-t nat -I DOCKER-INGRESS -p {protocol} --dport {port} -j DNAT --to-destination {to}"
                 );
@@ -258,10 +254,7 @@ impl Balanced<'_> {
             }
         }
         if let Some(host) = host.filter(|_| !self.service.ports.is_empty())
-            && host
-                .with(&[("-A", "PREROUTING"), ("-j", "DOCKER-INGRESS")])
-                .next()
-                .is_none()
+            && host.lacks(&[("-A", "PREROUTING"), ("-j", "DOCKER-INGRESS")])
         {
             let repair =
                 host.change("-t nat -I PREROUTING -m addrtype --dst-type LOCAL -j DOCKER-INGRESS");
@@ -283,7 +276,6 @@ impl Balanced<'_> {
                 for protocol in
                     self.lacking(*port, (rules, &options), &[Some(&self.balancer.rules)])
                 {
-                    let protocol = shell_word(&protocol);
                     let name = &task.name;
                     let ip = task.ip;
                     let repair = format!(
