@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use diagnostic::{Call, Method};
 use ipnet::IpNet;
-use libnetwork::hosts::list;
 use networkdb::NodeName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -93,25 +92,5 @@ impl Hosts {
     #[must_use]
     pub fn get() -> Call<Self> {
         Call::get(&["hosts"])
-    }
-}
-
-impl From<list::Hosts> for Hosts {
-    fn from(hosts: list::Hosts) -> Self {
-        let hosts = hosts.iter().cloned().map(|host| Host {
-            node: host.id.name().clone(),
-            name: host.name,
-            address: host.address,
-            up: host.is_up,
-            drained: false,
-            version: host.version,
-            capabilities: host.capabilities,
-            mtu: host.underlay.as_ref().and_then(|it| it.mtu),
-            data_path_port: host.underlay.as_ref().and_then(|it| it.port),
-            sole_networks: Vec::new(),
-            routes: host.underlay.map(|it| it.routes).unwrap_or_default(),
-        });
-        let hosts = hosts.collect();
-        Self { hosts }
     }
 }

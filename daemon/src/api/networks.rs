@@ -448,16 +448,6 @@ impl NetworkRequest {
     }
 }
 
-impl FromIterator<NetworkDetails> for NetworkList {
-    fn from_iter<T: IntoIterator<Item = NetworkDetails>>(networks: T) -> Self {
-        let networks = networks.into_iter().collect();
-        Self {
-            networks,
-            incomplete: false,
-        }
-    }
-}
-
 impl From<NetworkDefinition> for NetworkDetails {
     fn from(network: NetworkDefinition) -> Self {
         Self {

@@ -20,7 +20,9 @@ impl Event {
     pub(super) fn new(time_ms: u64, subject: &str, cause: &Coded) -> Self {
         let kind = EventKind::deserialize(StrDeserializer::<Error>::new(cause.code.kind));
         let mut message = Message::from(cause);
-        message.arguments_mut().for_each(|it| *it = clean(it));
+        for argument in message.arguments.values_mut() {
+            *argument = clean(argument);
+        }
         Self {
             time_ms,
             kind: kind.expect("an unknown kind is `Other`"),

@@ -77,7 +77,6 @@ impl CodedNote {
     /// Writes the sentences, with the words `reporter` for the host that reports them.
     pub(crate) fn write(&mut self, reporter: &str) {
         if let Some(Sentences { text, steps }) = self.message.write(reporter) {
-            let steps = Vec::from_iter(steps.into_iter().map(RemedyStep::from));
             self.note.text = format!("{text}; {}", RemedyStep::in_one_line(&steps, false));
             self.note.summary = text;
             self.note.steps = steps;
@@ -110,7 +109,6 @@ impl Located {
     /// Writes the sentences, with the words `reporter` for the host that reports them.
     pub(crate) fn write(&mut self, reporter: &str) {
         if let Some(Sentences { text, steps }) = self.message.write(reporter) {
-            let steps = Vec::from_iter(steps.into_iter().map(RemedyStep::from));
             self.finding.text = text;
             self.finding.remedy = RemedyStep::in_one_line(&steps, false);
             self.steps = steps;

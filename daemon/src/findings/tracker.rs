@@ -163,8 +163,7 @@ impl Tracker {
         }
         self.0.retain(|_, tracked| {
             let absent = now.saturating_duration_since(tracked.last);
-            let code = tracked.found.as_ref().map(|it| it.code.as_str());
-            let lingers = tracked.found.is_some() && code != Some(WITHOUT_GAP);
+            let lingers = tracked.found.iter().any(|it| it.code != WITHOUT_GAP);
             let has_ended = !absent.is_zero() && (!lingers || absent >= GAP);
             changes.extend(tracked.found.take_if(|_| has_ended).map(Change::Ended));
             !has_ended

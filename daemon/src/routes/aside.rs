@@ -11,7 +11,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
-use super::definitions::create_problem;
+use super::definitions::{create_problem, refuse_own_network};
 use crate::api::aside::{AsideEntry, AsideList};
 use crate::parts::Parts;
 use crate::rpc::Rpc;
@@ -65,13 +65,8 @@ async fn restore_aside(
     QueryParams(query): QueryParams<AsideQuery>,
 ) -> Result<StatusCode, Problem> {
     for aside in select(&parts, &query)? {
-        if let AsideKind::Network(network) = &aside.kind
-            && let Some(other) = parts.network(network.name.as_str())
-        {
-            return Err(Problem::defined(format!(
-                "this host has a network {}",
-                other.name
-            )));
+        if let AsideKind::Network(network) = &aside.kind {
+            refuse_own_network(&parts, network.name.as_str())?;
         }
         let restored = parts.definitions.restore(&aside).await;
         restored.map_err(create_problem)?;

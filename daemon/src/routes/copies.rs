@@ -69,6 +69,6 @@ async fn copy_entry(
             (true, true) => {}
         }
     }
-    let failures = list_hosts(&failures);
+    let failures = list_hosts(failures);
     Ok(Json(Copies { nodes, failures }))
 }

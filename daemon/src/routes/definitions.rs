@@ -18,7 +18,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::api::definitions;
-use crate::api::hosts::Hosts;
+use crate::api::hosts::{Host, Hosts};
 use crate::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use crate::findings::tables::underlay::{hidden_routes, mtu_problem};
 use crate::parts::Parts;
@@ -61,15 +61,24 @@ pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
 ))]
 async fn list_hosts(State(parts): State<Parts>) -> Result<Json<Hosts>, Problem> {
     let known = parts.definitions.hosts().await?;
-    let ids = Vec::from_iter(known.iter().map(|it| it.id.clone()));
-    let mut hosts = Hosts::from(known);
-    for (host, id) in hosts.hosts.iter_mut().zip(ids) {
-        host.drained = parts.definitions.membership.is_drained(&id);
-        if !host.up {
-            host.sole_networks = crate::routes::last_copies::held_only_by(&parts, &[id]);
-        }
-    }
-    Ok(Json(hosts))
+    let hosts = known.iter().cloned().map(|host| Host {
+        node: host.id.name().clone(),
+        name: host.name,
+        address: host.address,
+        up: host.is_up,
+        drained: parts.definitions.membership.is_drained(&host.id),
+        version: host.version,
+        capabilities: host.capabilities,
+        mtu: host.underlay.as_ref().and_then(|it| it.mtu),
+        data_path_port: host.underlay.as_ref().and_then(|it| it.port),
+        routes: host.underlay.map(|it| it.routes).unwrap_or_default(),
+        sole_networks: match host.is_up {
+            true => Vec::new(),
+            false => super::last_copies::held_only_by(&parts, &[host.id]),
+        },
+    });
+    let hosts = hosts.collect();
+    Ok(Json(Hosts { hosts }))
 }
 
 /// Lists the networks of the cluster and of this host.
@@ -190,18 +199,20 @@ fn check_for_cluster(
             "icc: only a network of this host can separate its containers",
         ));
     }
-    if let Some(other) = parts.network(name) {
-        return Err(Problem::defined(format!(
-            "this host has a network {}",
-            other.name
-        )));
-    }
+    refuse_own_network(parts, name)?;
     if parts.docker().is_ok_and(|it| it.has_swarm_network(name)) {
         // Refuse a name that a network of Docker swarm has. Swarm creates its network on a worker only when a task
         // needs it. Our network would take the name on the worker first, and the worker would then refuse those tasks.
         return Err(Problem::defined(format!("swarm has a network {name}")));
     }
     Ok(())
+}
+
+/// Fails if a network of this host has the name.
+pub(super) fn refuse_own_network(parts: &Parts, name: &str) -> Result<(), Problem> {
+    let refusal = |it: NetworkDetails| format!("this host has a network {}", it.name);
+    let refusal = parts.network(name).map(refusal);
+    refusal.map_or(Ok(()), |it| Err(Problem::defined(it)))
 }
 
 /// Creates a network of this host.

@@ -12,6 +12,7 @@ use utoipa_axum::routes;
 
 use super::definitions::encryption_problem;
 use crate::api::encryption::{Contacts, Encryption, EncryptionSettings, Rotation, RotationRequest};
+use crate::parts::Parts;
 use crate::routes::rotation;
 use crate::rpc::Rpc;
 
@@ -48,8 +49,8 @@ pub(super) fn endpoints() -> OpenApiRouter<Rpc> {
 #[utoipa::path(get, path = "/v1/encryption", tag = "definitions", operation_id = "getEncryption", responses(
     (status = 200, description = "The state.", body = Encryption)
 ))]
-async fn get_encryption(State(rpc): State<Rpc>) -> Result<Json<Encryption>, Problem> {
-    let definitions = &rpc.parts.definitions;
+async fn get_encryption(State(parts): State<Parts>) -> Result<Json<Encryption>, Problem> {
+    let definitions = &parts.definitions;
     let has_networks = definitions
         .network_store
         .all()
@@ -60,7 +61,7 @@ async fn get_encryption(State(rpc): State<Rpc>) -> Result<Json<Encryption>, Prob
         new_networks: definitions.network_store.await_encryption_default().await?,
         ..Encryption::default()
     };
-    if let Some(data_path) = &rpc.parts.data_path {
+    if let Some(data_path) = &parts.data_path {
         state.port = Some(data_path.wireguard_port);
         let is_needed = definitions.membership.expects_encrypted_networks() || has_networks;
         match data_path.wireguard.await_device(is_needed).await {
@@ -99,15 +100,14 @@ async fn get_contacts(State(rpc): State<Rpc>) -> Result<Json<Contacts>, Problem>
     (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn put_encryption(
-    State(rpc): State<Rpc>,
+    State(parts): State<Parts>,
     JsonBody(settings): JsonBody<EncryptionSettings>,
 ) -> Result<Json<Encryption>, Problem> {
-    let set = rpc
-        .parts
+    let set = parts
         .definitions
         .encrypt_new_networks(settings.new_networks);
     set.await.map_err(encryption_problem)?;
-    get_encryption(State(rpc)).await
+    get_encryption(State(parts)).await
 }
 
 /// Replaces the gossip key on all members, which invalidates all earlier tokens.

@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use base::secret::hide_secrets;
 use diagnostic::{Extras, Reply, Route};
 use libnetwork::hosts::membership::address::Wanted;
 use networkdb::NetworkId;
 use overlay_sync::model::network::NetworkConfig;
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::process::recent::Recent;
@@ -167,22 +168,22 @@ impl AgentInfo {
 
     /// Updates the log level after a reload.
     pub(crate) fn set_log_level(&self, new: &PublicSettings) {
-        self.change(|config| config.log_level = new.log_level);
+        self.config.lock().log_level = new.log_level;
     }
 
     /// Updates the diagnostic server settings after a reload.
     pub(crate) fn set_diagnostic(&self, new: &PublicSettings) {
-        self.change(|config| config.diagnostic = new.diagnostic.clone());
+        self.config.lock().diagnostic = new.diagnostic.clone();
     }
 
     /// Updates the network layouts after a reload.
     pub(crate) fn set_overlay_networks(&self, new: &PublicSettings) {
-        self.change(|config| config.overlay_networks.clone_from(&new.overlay_networks));
+        self.config.lock().overlay_networks = new.overlay_networks.clone();
     }
 
     /// Updates the path of the key file after a reload.
     pub(crate) fn set_key_file(&self, new: &PublicSettings) {
-        self.change(|config| config.key_file.clone_from(&new.key_file));
+        self.config.lock().key_file = new.key_file.clone();
     }
 
     /// Returns the two endpoints.
@@ -193,16 +194,11 @@ impl AgentInfo {
         });
         let config = Arc::clone(&self.config);
         let config = Route::new(CONFIG, move |_| {
-            let config = config.lock().expect("nothing panics while it is held");
-            std::future::ready(Ok(Reply::text(config.json())))
+            std::future::ready(Ok(Reply::text(config.lock().json())))
         });
         Extras::default()
             .with_route(logs.text_only())
             .with_route(config.text_only())
-    }
-
-    fn change(&self, change: impl FnOnce(&mut PublicSettings)) {
-        change(&mut self.config.lock().expect("nothing panics while it is held"));
     }
 }
 

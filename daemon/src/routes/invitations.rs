@@ -51,7 +51,7 @@ async fn list(State(rpc): State<Rpc>) -> Result<Json<Invitations>, Problem> {
     for (node, answer) in answers {
         match answer {
             Ok(records) => held.extend(records.into_iter().map(|it| (node, it))),
-            Err(reason) => list.missing.extend(list_hosts(&[(node, reason)])),
+            Err(reason) => list.missing.extend(list_hosts([(node, reason)])),
         }
     }
     // A cloned host can hold a copy of an invitation's record, so list only the record of the issuer. The sort is
@@ -104,7 +104,7 @@ async fn create(
     }
     Err(Problem::invitation(format!(
         "no invitation from {}",
-        list_hosts(&failures).unwrap_or_default()
+        list_hosts(failures).unwrap_or_default()
     )))
 }
 
@@ -151,7 +151,7 @@ async fn revoke(
     if let Some(ended) = other.filter(|_| failures.is_empty()) {
         return Ok(Json(ended));
     }
-    Err(list_hosts(&failures).map_or_else(unknown, |hosts| {
+    Err(list_hosts(failures).map_or_else(unknown, |hosts| {
         Problem::invitation(format!("the invitation is not revoked, because one of these hosts may be its issuer: {hosts}. Start them, and run the command again. To revoke all invitations and cut these hosts off, run: networkdb key rotate --force"))
     }))
 }

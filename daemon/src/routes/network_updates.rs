@@ -170,7 +170,7 @@ async fn tunnel_failures(rpc: &Rpc, network: &NetworkId) -> Result<Option<String
         let ids = able.iter().map(|it| it.as_str().to_owned()).collect();
         failed = ask(rpc, &able, &Question::Reaches(ids)).await;
     }
-    Ok(list_hosts(&failed))
+    Ok(list_hosts(failed))
 }
 
 /// Waits until all hosts of a network have applied the encryption and the isolation of a change. The error names the
@@ -211,7 +211,7 @@ async fn refusals(
     // lost its state.
     let asked = hosts.iter().filter(|it| attached.contains(&it.id));
     let asked = Vec::from_iter(asked.map(|it| &it.id));
-    Ok(list_hosts(&ask(rpc, &asked, &question).await))
+    Ok(list_hosts(ask(rpc, &asked, &question).await))
 }
 
 /// Returns the hosts that refuse a question or do not answer, each with the reason.

@@ -72,11 +72,10 @@ async fn list(
     PathParams(of): PathParams<EnginePath>,
 ) -> Result<Json<PluggedEndpoints>, Problem> {
     let controller = parts.controller()?;
-    let mut list = PluggedEndpoints::default();
     let endpoints = parts.plugged()?.endpoints(of.engine).into_iter();
-    list.endpoints
-        .extend(endpoints.filter_map(|it| PluggedEndpoint::new(it, &controller)));
-    Ok(Json(list))
+    let endpoints = endpoints.filter_map(|it| PluggedEndpoint::new(it, &controller));
+    let endpoints = endpoints.collect();
+    Ok(Json(PluggedEndpoints { endpoints }))
 }
 
 /// Gives a container of an engine an interface in a network.
@@ -119,7 +118,7 @@ async fn plug(
             .used_since
             .as_deref()
             .and_then(crate::engines::parse_time);
-        let setting = parts.plugged()?.image_labels.for_container(created);
+        let setting = parts.plugged()?.agent.image_labels.for_container(created);
         request.plug.inherited = setting.apply(&mut request.labels, &image.name, of_image);
     }
     request.mac = new

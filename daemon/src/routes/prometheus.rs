@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
+use crate::parts::Parts;
 use crate::rpc::Rpc;
 
 /// Port of the diagnostic server that `networkdb up` chooses.
@@ -55,7 +56,7 @@ pub(super) fn endpoints() -> OpenApiRouter<Rpc> {
     (status = 400, description = "The query is invalid.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn targets(
-    State(definitions): State<Definitions>,
+    State(Parts { definitions, .. }): State<Parts>,
     headers: HeaderMap,
     QueryParams(query): QueryParams<TargetsQuery>,
 ) -> Result<Json<Vec<PrometheusTarget>>, Problem> {

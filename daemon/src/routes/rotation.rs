@@ -33,7 +33,6 @@ impl Caller for Rpc {
 /// Replaces the gossip key in the whole cluster.
 pub(crate) async fn rotate(rpc: &Rpc, request: RotationRequest) -> Result<Rotation, Problem> {
     let parts = &rpc.parts;
-    let definitions = &rpc.parts.definitions;
     // With a key of its own, this host could no longer use an invitation.
     rpc.check_member().map_err(|reason| {
         Problem::no_consent(format!(
@@ -43,10 +42,8 @@ pub(crate) async fn rotate(rpc: &Rpc, request: RotationRequest) -> Result<Rotati
     let read = parts.keys.apply(Step::Read, None).await;
     read.map_err(|reason| Problem::no_state_dir(format!("this agent cannot rotate: {reason}")))?;
     let (members, _) = parts.keys.members().await?;
-    directory::update(
-        &definitions.hosts().await?,
-        &definitions.network_store.known(),
-    );
+    let hosts = parts.definitions.hosts().await?;
+    directory::update(&hosts, &parts.definitions.network_store.known());
     let removed = find_removed(parts, &members, &request.remove)?;
     let described = describe(&removed);
     let sole_networks = held_only_by(parts, &Vec::from_iter(removed.keys().cloned()));
@@ -66,13 +63,7 @@ pub(crate) async fn rotate(rpc: &Rpc, request: RotationRequest) -> Result<Rotati
 }
 
 fn problem(error: RotationError) -> Problem {
-    let list = |hosts: &Reasons| {
-        let hosts: Vec<_> = hosts
-            .iter()
-            .map(|(node, why)| (node, why.clone()))
-            .collect();
-        list_hosts(&hosts).unwrap_or_default()
-    };
+    let list = |hosts: &Reasons| list_hosts(hosts).unwrap_or_default();
     match error {
         RotationError::Unfit(hosts) => Problem::upgrade_needed(format!(
             "nothing has changed, because these hosts cannot get a new key: {}. Remove the cause on each of them, or remove dead ones \
@@ -85,13 +76,11 @@ fn problem(error: RotationError) -> Problem {
             list(&hosts)
         )),
         RotationError::Missed(hosts) => {
-            let hosts = hosts
-                .into_keys()
-                .map(|it| (it, "it has joined in the meantime".to_owned()));
+            let hosts = hosts.keys().map(|it| (it, "it has joined in the meantime"));
             Problem::no_consent(format!(
                 "the key is replaced, but these hosts are cut off and still accept earlier tokens: {}. On each, run the command \
                  that `networkdb invite` prints here",
-                list(&hosts.collect())
+                list_hosts(hosts).unwrap_or_default()
             ))
         }
         RotationError::NotJoined => Problem::no_consent(
@@ -144,12 +133,10 @@ fn find_removed(parts: &Parts, members: &Members, names: &[String]) -> Result<Me
 
 fn describe(members: &Members) -> Vec<RotatedHost> {
     let directory = directory::current();
-    let hosts = members.iter().map(|(node, address)| {
-        let mut host = RotatedHost::default();
-        host.node = node.to_string();
-        host.address = *address;
-        host.name = directory.host(node.as_str()).to_owned();
-        host
+    let hosts = members.iter().map(|(node, address)| RotatedHost {
+        node: node.to_string(),
+        name: directory.host(node.as_str()).to_owned(),
+        address: *address,
     });
     let mut hosts: Vec<RotatedHost> = hosts.collect();
     hosts.sort_by(|one, other| one.name.cmp(&other.name));

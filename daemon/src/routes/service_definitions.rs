@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use axum::extract::{FromRef, State};
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::Families;
@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use libnetwork::model::services::ServiceDefinition;
 use libnetwork::store::{Definitions, ServiceRecord, VipRequest};
 use overlay_sync::model::record::Protocol;
+use overlay_sync::reconcile::services::ServicesReport;
 use serde::Deserialize;
 use tokio::time::timeout;
 use utoipa::IntoParams;
@@ -43,12 +44,6 @@ pub(crate) struct ServicePath {
     service: String,
 }
 
-impl FromRef<Rpc> for Definitions {
-    fn from_ref(rpc: &Rpc) -> Self {
-        rpc.parts.definitions.clone()
-    }
-}
-
 /// Returns the routes of this module with their OpenAPI descriptions.
 pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
     OpenApiRouter::new()
@@ -63,11 +58,10 @@ pub(crate) fn endpoints() -> OpenApiRouter<Rpc> {
     (status = 200, description = "The services.", body = ServiceList)
 ))]
 async fn list_services(State(rpc): State<Rpc>) -> Result<Json<ServiceList>, Problem> {
-    let mut list = ServiceList::default();
     let definitions = &rpc.parts.definitions;
-    list.services = describe_all(definitions, definitions.service_store.all().await?);
-    mark_used(&rpc, &mut list.services).await;
-    Ok(Json(list))
+    let mut services = describe_all(definitions, definitions.service_store.all().await?);
+    mark_used(&rpc, &mut services).await;
+    Ok(Json(ServiceList { services }))
 }
 
 /// Creates a service.
@@ -161,7 +155,7 @@ async fn change_service(
     (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn remove_service(
-    State(definitions): State<Definitions>,
+    State(Parts { definitions, .. }): State<Parts>,
     PathParams(path): PathParams<ServicePath>,
 ) -> Result<StatusCode, Problem> {
     let removed = definitions.remove_service(&path.network, &path.service);
@@ -226,24 +220,18 @@ async fn mark_used(rpc: &Rpc, services: &mut [ServiceDetails]) {
     else {
         return;
     };
-    let answer = match timeout(DATA_PATH_MAX, parts.path.services()).await {
-        Ok(answer) => answer.map_err(|_| "has ended".to_owned()),
-        Err(_) => Err(format!(
-            "has not answered within {} s",
-            DATA_PATH_MAX.as_secs()
-        )),
+    let cause = match timeout(DATA_PATH_MAX, parts.path.services()).await {
+        Ok(Ok(reports)) => return set_used(&reports, services),
+        Ok(Err(_)) => "has ended".to_owned(),
+        Err(_) => format!("has not answered within {} s", DATA_PATH_MAX.as_secs()),
     };
-    let reports = match answer {
-        Ok(reports) => reports,
-        Err(cause) => {
-            for service in services.iter_mut().filter(|it| it.near) {
-                service.warnings.push(format!(
-                    "cannot tell which containers this host uses: its data path {cause}"
-                ));
-            }
-            return;
-        }
-    };
+    let warning = format!("cannot tell which containers this host uses: its data path {cause}");
+    for service in services.iter_mut().filter(|it| it.near) {
+        service.warnings.push(warning.clone());
+    }
+}
+
+fn set_used(reports: &[ServicesReport], services: &mut [ServiceDetails]) {
     let reports: BTreeMap<&str, _> = reports
         .iter()
         .flat_map(|it| &it.services)

@@ -9,10 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use base::tasks;
 use libnetwork::controller::Endpoint;
-use libnetwork::dns;
+use libnetwork::{Controller, dns};
 use networkdb::NetworkId;
 use overlay_sync::kernel::RowKey;
 use overlay_sync::kernel::balancer::forgo_second_attempt;
@@ -191,14 +191,19 @@ impl Prober {
         }
     }
 
+    fn controller(&self) -> Result<Controller> {
+        let controller = self.parts.controller().ok();
+        controller.context("it attaches no containers")
+    }
+
+    fn data_path(&self) -> Result<&DataPathParts> {
+        let data_path = self.parts.data_path.as_ref();
+        data_path.context("the data path is off")
+    }
+
     /// Returns the endpoint that `end` names. Fails if `peer` is given and lies outside the endpoint's subnets.
     fn endpoint(&self, end: &End, peer: Option<IpAddr>) -> Result<Endpoint> {
-        let controller = self
-            .parts
-            .controller()
-            .ok()
-            .context("it attaches no containers")?;
-        let mut endpoints = controller.endpoints().into_iter();
+        let mut endpoints = self.controller()?.endpoints().into_iter();
         let found =
             endpoints.find(|it| it.network.as_str() == end.network && it.name.as_str() == end.name);
         let endpoint = found
@@ -214,11 +219,7 @@ impl Prober {
 
     async fn resolve(&self, end: &End, name: &str, is_v6: bool) -> Result<Resolved> {
         let endpoint = self.endpoint(end, None)?;
-        let server = match self.parts.controller() {
-            Ok(controller) => controller.server_for(&endpoint).await,
-            Err(_) => None,
-        };
-        let Some(server) = server else {
+        let Some(server) = self.controller()?.server_for(&endpoint).await else {
             return Ok(Resolved::NoServer);
         };
         let any: IpAddr = if server.is_ipv4() {
@@ -258,16 +259,13 @@ impl Prober {
             };
             let state = namespace.interface_state(&name, peer)?.unwrap_or_default();
             let has_address = state.addresses.contains(&own);
-            let is_up = state.is_up;
-            let mtu = state.mtu;
-            let route = state.route;
             let side = Side {
                 interface: Some(Interface {
                     name,
-                    is_up,
+                    is_up: state.is_up,
                     has_address,
-                    mtu,
-                    route,
+                    mtu: state.mtu,
+                    route: state.route,
                 }),
                 listeners: namespace
                     .listeners()?
@@ -277,16 +275,13 @@ impl Prober {
                 ..Side::default()
             };
             let opened = has_address.then(|| packets::open(namespace, own, mark));
-            Ok((side, opened.transpose()?.map(|it| (it, mtu))))
+            Ok((side, opened.transpose()?.map(|it| (it, state.mtu))))
         })
         .await?;
         side.mac = mac.to_string();
-        side.tunnel_port = self.parts.data_path.as_ref().map_or(0, |it| it.port);
-        let carrier = self
-            .parts
-            .data_path
-            .as_ref()
-            .filter(|it| it.wireguard.carries(&endpoint.network));
+        let data_path = self.parts.data_path.as_ref();
+        side.tunnel_port = data_path.map_or(0, |it| it.port);
+        let carrier = data_path.filter(|it| it.wireguard.carries(&endpoint.network));
         side.wireguard_port = carrier.map(|it| it.wireguard_port);
         let paths = carrier.map(|it| it.wireguard.paths().borrow().clone());
         for (host, path) in paths.unwrap_or_default() {
@@ -325,12 +320,7 @@ impl Prober {
             .find(id.as_str())
             .context("the network is not defined")?
             .vni;
-        let path = &self
-            .parts
-            .data_path
-            .as_ref()
-            .context("the data path is off")?
-            .path;
+        let path = &self.data_path()?.path;
         let neighbour = path.row(id, RowKey::Neighbour(vni, peer)).await?;
         let forwarding = match neighbour.as_ref().and_then(|it| it.desired.as_ref()) {
             Some(mac) => path.row(id, RowKey::Fdb(vni, mac.parse()?)).await?,
@@ -346,13 +336,8 @@ impl Prober {
             network,
             peer_host,
         } = waiting.context("the check has taken too long")?;
-        let tunnel = || {
-            self.parts
-                .data_path
-                .as_ref()?
-                .path
-                .tunnel(&network, peer_host.as_ref()?)
-        };
+        let path = self.data_path().ok().map(|it| &it.path);
+        let tunnel = || path?.tunnel(&network, peer_host.as_ref()?);
         let before = tunnel();
         let is_broken = |it: &TunnelReport| it.state == TunnelState::Unreachable;
         let is_patient = peer_host.is_some() && !before.as_ref().is_some_and(is_broken);
@@ -377,9 +362,7 @@ impl Prober {
 
     async fn frontend(&self, end: &End, vip: IpAddr) -> Result<Frontend> {
         let endpoint = self.endpoint(end, Some(vip))?;
-        let Some(DataPathParts { path, .. }) = &self.parts.data_path else {
-            bail!("the data path is off");
-        };
+        let path = &self.data_path()?.path;
         match path.balancing() {
             Balancing::On => {}
             Balancing::Off => return Ok(Frontend::Off),

@@ -43,16 +43,8 @@ pub(crate) struct Publisher {
 
 /// Returns the running containers of this host that have published a port.
 pub(super) fn publishers(parts: &Parts, number: (Protocol, u16)) -> Vec<Publisher> {
-    let endpoints = parts
-        .controller()
-        .iter()
-        .flat_map(|it| it.endpoints())
-        .collect::<Vec<_>>();
-    let mut all = Vec::from_iter(
-        endpoints
-            .into_iter()
-            .map(|it| (it.name.to_string(), it.ports)),
-    );
+    let endpoints = parts.endpoints().into_iter();
+    let mut all = Vec::from_iter(endpoints.map(|it| (it.name.to_string(), it.ports)));
     for engine in parts.engines().values() {
         let ports = |it: &Container| Some((it.name.clone(), it.host_ports.clone()));
         all.append(&mut engine.select(ports));

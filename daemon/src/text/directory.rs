@@ -4,6 +4,7 @@
 //! or a log line.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
@@ -233,12 +234,14 @@ fn unique(names: Vec<(String, String)>) -> BTreeMap<String, String> {
 }
 
 /// Lists the hosts by name, each with its reason in parentheses. Returns `None` if `hosts` is empty.
-pub(crate) fn list_hosts(hosts: &[(&NodeId, String)]) -> Option<String> {
+pub(crate) fn list_hosts<'a>(
+    hosts: impl IntoIterator<Item = (&'a NodeId, impl Display)>,
+) -> Option<String> {
     let directory = current();
-    let named = hosts.iter();
-    let named = named
-        .map(|(node, reason)| format!("{} ({reason})", foreign(directory.host(node.as_str()))));
-    (!hosts.is_empty()).then(|| abridged(named, NAMED_MAX))
+    let name = |node: &NodeId| foreign(directory.host(node.as_str()));
+    let hosts = hosts.into_iter();
+    let named = hosts.map(|(node, reason)| format!("{} ({reason})", name(node)));
+    Some(abridged(named, NAMED_MAX)).filter(|it| !it.is_empty())
 }
 
 #[cfg(test)]

@@ -1,11 +1,13 @@
 //! Makes names and texts from other nodes safe for file names and terminals.
 
-use std::fmt::Write;
-
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 
 /// Longest file name; the end of a longer one is replaced by a hash.
 const FILE_BYTES_MAX: usize = 100;
+
+/// The bytes that are percent-encoded in a file name.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
 
 /// Returns a number of seconds as a person would say it.
 pub fn span(seconds: u64) -> String {
@@ -24,7 +26,7 @@ pub fn down_for(seconds: Option<u64>) -> String {
 
 /// Converts any name to a file name.
 pub fn file(name: &str) -> String {
-    let escaped = encode(name);
+    let escaped = utf8_percent_encode(name, ESCAPED).to_string();
     if escaped.len() <= FILE_BYTES_MAX && !escaped.bytes().all(|byte| byte == b'.') {
         return escaped;
     }
@@ -37,23 +39,6 @@ pub fn file(name: &str) -> String {
     cut.push('-');
     cut += &hex::encode(&Sha256::digest(name)[..8]);
     cut
-}
-
-fn encode(name: &str) -> String {
-    let mut encoded = String::new();
-    for byte in name.bytes() {
-        if byte.is_ascii_alphanumeric() || b"._-".contains(&byte) {
-            encoded.push(byte.into());
-        } else {
-            push(&mut encoded, format_args!("%{byte:02X}"));
-        }
-    }
-    encoded
-}
-
-fn push(text: &mut String, what: std::fmt::Arguments<'_>) {
-    text.write_fmt(what)
-        .expect("writing to a string cannot fail");
 }
 
 #[cfg(test)]

@@ -120,42 +120,32 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
             .iter()
             .any(|(at, it)| at.ip() == ip && *it == TcpAnswer::Displaced)
     };
-    let is_complete = facts.others().next().is_some() && !facts.others().any(is_silent);
+    let has_members = facts.others().next().is_some();
+    let is_complete = has_members && !facts.others().any(is_silent);
     let is_outdated = |ip| !is_member(ip) && facts.called.contains(&ip);
     let mut count = 0;
     for node in refused {
-        let is_back = || facts.others_at(node.addr).any(|it| !is_silent(it));
-        let cause = match facts.mismatches.contains_key(&node.addr) {
-            true => {
-                let is_stranger = !is_member(node.addr) && !revoked.is_empty();
-                let host = facts.host(node.addr);
-                let cause = match facts.mismatches[&node.addr] {
-                    Mismatch::Theirs => codes::member_key_outdated(host, is_stranger),
-                    Mismatch::Ours => codes::member_key_changed(host),
-                };
-                causes.push(Cause::new(node.addr, cause).about(Some(node.addr), &[]));
-                count += 1;
-                continue;
-            }
-            // Skip a host that has since joined again with a new token.
-            false if node.is_key && !node.addr.is_loopback() && is_back() => {
-                continue;
-            }
-            false if is_displaced(node.addr) => continue,
-            false if is_complete && is_outdated(node.addr) => {
-                causes.push(Cause::new(
-                    node.addr,
-                    codes::address_refuses(node.addr, &node.reason),
-                ));
-                continue;
-            }
-            false => {
-                let has_members = facts.others().next().is_some();
-                codes::messages_refused(facts.host(node.addr), &node.reason, has_members)
-            }
-        };
-        causes.push(Cause::new(node.addr, cause));
-        count += 1;
+        let ip = node.addr;
+        // Skip a host that has since joined again with a new token.
+        let has_new_token =
+            || node.is_key && !ip.is_loopback() && facts.others_at(ip).any(|it| !is_silent(it));
+        if let Some(mismatch) = facts.mismatches.get(&ip) {
+            let is_stranger = !is_member(ip) && !revoked.is_empty();
+            let cause = match mismatch {
+                Mismatch::Theirs => codes::member_key_outdated(facts.host(ip), is_stranger),
+                Mismatch::Ours => codes::member_key_changed(facts.host(ip)),
+            };
+            causes.push(Cause::new(ip, cause).about(Some(ip), &[]));
+            count += 1;
+        } else if has_new_token() || is_displaced(ip) {
+            continue;
+        } else if is_complete && is_outdated(ip) {
+            causes.push(Cause::new(ip, codes::address_refuses(ip, &node.reason)));
+        } else {
+            let cause = codes::messages_refused(facts.host(ip), &node.reason, has_members);
+            causes.push(Cause::new(ip, cause));
+            count += 1;
+        }
     }
     count
 }

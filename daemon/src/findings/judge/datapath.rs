@@ -10,8 +10,8 @@ use overlay_sync::model::record::PEER_TABLE;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::{ConflictReport, FaultKind, NetworkReport};
 
+use super::encryption;
 use super::firewall::BUSY_SECONDS;
-use super::{encryption, firewall};
 use crate::findings::codes;
 use crate::findings::facts::{DataPathFacts, Facts, is_silent};
 use crate::findings::requests::delete_entry;
@@ -54,7 +54,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         .as_ref()
         .filter(|_| facts.tables.has_services)
     {
-        let cause = codes::balancer_unavailable(reason, firewall::installer(facts));
+        let cause = codes::balancer_unavailable(reason, facts.machine.firewall.files.installer);
         causes.push(Cause::new("", cause));
     }
     // If the kernel has refused a service change, report only that error, and not the resulting difference.

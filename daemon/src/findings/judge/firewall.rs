@@ -79,7 +79,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     }
     for (number, error) in firewall.errors.iter().enumerate() {
         let cause = match firewall.lacks_nft {
-            true => codes::nft_missing(error, installer(facts)),
+            true => codes::nft_missing(error, firewall.files.installer),
             false => codes::rules_not_written(error),
         };
         causes.push(Cause::new(format!("firewall/{number}"), cause));
@@ -167,9 +167,4 @@ fn list_traffic(obstacles: &[&Obstacle]) -> String {
         Traffic::Translated(_) | _ => None,
     });
     one_line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", "))
-}
-
-/// Returns the package manager of this host.
-pub(super) fn installer(facts: &Facts) -> &'static str {
-    facts.machine.firewall.files.installer
 }

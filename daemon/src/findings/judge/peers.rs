@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use base::quote::abridged;
 use libnetwork::fault::{Coded, foreign, shown};
 use libnetwork::hosts::membership::TunnelTrouble;
 use networkdb::internal::engine::MemberStatus;
@@ -95,9 +96,7 @@ pub(super) fn no_member_reached(missing: &[&MemberStatus], facts: &Facts) -> Cau
 
 fn hosts_down(missing: &[&MemberStatus], facts: &Facts) -> Cause {
     let here = WayHere::of(facts);
-    let named = missing[..DOWN_MAX].iter().map(|it| foreign(it.id.as_str()));
-    let named = Vec::from_iter(named).join(", ");
-    let named = format!("{named} and {} more", missing.len() - DOWN_MAX);
+    let named = abridged(missing.iter().map(|it| foreign(it.id.as_str())), DOWN_MAX);
     let since = since(missing, facts);
     let lacks_relay = lacks_relay(missing, facts);
     let cause = codes::hosts_down(

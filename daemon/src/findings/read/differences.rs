@@ -1,6 +1,5 @@
 //! Compares the kernel with the tables, and keeps the differences until they are repaired.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::tasks::now;
@@ -24,18 +23,15 @@ impl DataPathFacts {
             let ago = Duration::try_from_secs_f64(syncs.full_seconds_ago?).ok()?;
             now.checked_sub(ago)
         };
-        let mut synced_at = BTreeMap::new();
-        for report in &self.networks {
-            let at = report.syncs.as_ref().and_then(synced);
-            synced_at.insert((report.network.clone(), false), at);
-        }
-        for report in &self.services {
-            synced_at.insert((report.network.clone(), true), synced(&report.syncs));
-        }
         self.differences.retain(|difference| {
-            let of = (difference.network.clone(), difference.is_service);
-            let at = synced_at.get(&of).copied().flatten();
-            synced_at.contains_key(&of) && at.is_none_or(|at| at < difference.at)
+            let id = &difference.network;
+            let rows = self.networks.iter().rfind(|it| it.network == *id);
+            let services = self.services.iter().rfind(|it| it.network == *id);
+            let synced_at = match difference.is_service {
+                true => services.map(|it| synced(&it.syncs)),
+                false => rows.map(|it| it.syncs.as_ref().and_then(synced)),
+            };
+            synced_at.is_some_and(|at| at.is_none_or(|at| at < difference.at))
         });
     }
 }

@@ -58,7 +58,8 @@ pub(crate) struct Files {
 #[derive(Debug, Default)]
 pub(crate) struct Inspector {
     facts: FirewallFacts,
-    rules: Option<Arc<OtherRules>>,
+    /// The rules of the last reading; `None` if that reading has failed.
+    pub(super) rules: Option<Arc<OtherRules>>,
     /// The generation number of the rules, and the needed ports, at the last reading.
     read: (Option<u32>, Vec<Ports>),
     /// The generation number of `rules`, and the time at which their reading began.
@@ -163,11 +164,6 @@ impl Inspector {
         let (number, began) = self.held?;
         let is_same = || number.is_some() && number == generation();
         (now() > began + READ_TIMEOUT && !is_same()).then_some(began)
-    }
-
-    /// Returns the rules of the last reading; `None` if that reading has failed.
-    pub(super) fn rules(&self) -> Option<Arc<OtherRules>> {
-        self.rules.clone()
     }
 
     fn start(&mut self, ports: Vec<Ports>, is_full: bool) {

@@ -46,10 +46,10 @@ impl Inspector {
         let turn = Turn::among(facts.members.len(), true);
         if is_due(self.connections_due) {
             let stopwatch = Stopwatch::start();
-            let endpoints = parts.controller().map(|it| it.endpoints());
+            let endpoints = parts.endpoints();
             let dir = dir.to_owned();
             let networks = parts.db.networks();
-            let read = move || find_full(&dir, &networks, &endpoints.unwrap_or_default());
+            let read = move || find_full(&dir, &networks, &endpoints);
             let read = tasks::blocking(read).await;
             let next = CONNECTIONS_PACE.next(turn.with_cost(stopwatch.cost()));
             self.connections_due = matches!(read, Ok(None)).then_some(next);

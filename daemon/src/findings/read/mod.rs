@@ -125,7 +125,7 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn new(sources: Sources) -> Self {
         Self {
-            tcp: TcpProbes::new(sources.db.clone()),
+            tcp: TcpProbes::default(),
             db: sources.db,
             membership: sources.membership,
             keys: sources.keys,
@@ -267,10 +267,8 @@ impl Reader {
         // report its probes as refused messages of a stranger.
         let is_quiet = is_cut_off || self.tables.revoked.contains(self.db.id());
         let called = if is_quiet { &[] } else { others };
-        Ok((
-            is_cut_off,
-            self.tcp.update(called, |it| self.machine.doubt(it)),
-        ))
+        let doubt = |ip| self.machine.doubt(ip);
+        Ok((is_cut_off, self.tcp.update(&self.db, called, doubt)))
     }
 
     /// Returns the first syncs that are not done. Unless `is_full` is true, skips the networks whose first sync was

@@ -71,7 +71,7 @@ impl Machine for System {
         let ways = match source {
             Some(source) => {
                 let place = (&self.parts, source.dir.clone());
-                let rules = (self.firewall.rules(), firewall.outdated);
+                let rules = (self.firewall.rules.clone(), firewall.outdated);
                 self.ways.read(place, rules, facts).await
             }
             None => WayFacts::default(),

@@ -27,7 +27,7 @@ const ROUND_MIN: usize = 5;
 const CONNECTIONS_MAX: usize = 8;
 
 /// The last answers, and the running connections.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct TcpProbes {
     answers: BTreeMap<SocketAddr, TcpAnswer>,
     running: JoinSet<(SocketAddr, TcpAnswer)>,
@@ -37,28 +37,16 @@ pub(crate) struct TcpProbes {
     /// All members, in the order in which the last update has listed them.
     members: Vec<SocketAddr>,
     updates: usize,
-    /// The node. Probes connect in the same way as the node's own streams: from the advertised address, or through
-    /// WireGuard.
-    db: Node,
 }
 
 impl TcpProbes {
-    pub(crate) fn new(db: Node) -> Self {
-        Self {
-            answers: BTreeMap::new(),
-            running: JoinSet::new(),
-            calling: BTreeSet::new(),
-            turns: Vec::new(),
-            members: Vec::new(),
-            updates: 0,
-            db,
-        }
-    }
-
     /// Probes all members that do not answer, and one of the answering members in rotation. Returns the latest answers.
     /// Calls `doubt` with each address to which the path has failed.
+    ///
+    /// Probes connect in the same way as the streams of the node `db`: from the advertised address, or through WireGuard.
     pub(super) fn update(
         &mut self,
+        db: &Node,
         others: &[&MemberStatus],
         doubt: impl Fn(IpAddr),
     ) -> BTreeMap<SocketAddr, TcpAnswer> {
@@ -103,7 +91,7 @@ impl TcpProbes {
             self.turns.push(addr);
             self.calling.insert(addr);
             let member = others.iter().find(|it| it.addr == Some(addr));
-            let db = self.db.clone();
+            let db = db.clone();
             let round_trip = member.and_then(|it| it.round_trip);
             let limit = TIMEOUT * db.slowdown() + 2 * round_trip.unwrap_or_default();
             let missed = member.filter(|it| is_silent(it) && !is_inner(addr.ip()));

@@ -166,7 +166,7 @@ fn containers(parts: &Parts) -> Vec<(Endpoint, Needs)> {
     let networks = parts.definitions.network_store.known();
     let of_docker = parts.docker().map(|it| it.host_ports()).unwrap_or_default();
     let mut all: BTreeMap<PathBuf, (Endpoint, Needs)> = BTreeMap::new();
-    for endpoint in parts.controller().iter().flat_map(|it| it.endpoints()) {
+    for endpoint in parts.endpoints() {
         let is_open = networks
             .find(endpoint.network.as_str())
             .is_some_and(|it| !it.internal);

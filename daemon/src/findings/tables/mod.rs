@@ -12,6 +12,7 @@ pub(crate) mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::quote::abridged;
 use libnetwork::fault::shown;
 use libnetwork::hosts::list::{Hosts, host_list};
 use libnetwork::hosts::membership::Revocations;
@@ -116,10 +117,7 @@ fn set_aside(db: &Node, causes: &mut Vec<Cause>) -> bool {
     if all.is_empty() {
         return false;
     }
-    let mut names = Vec::from_iter(all.iter().take(ASIDE_MAX).map(|it| shown(it))).join(", ");
-    if all.len() > ASIDE_MAX {
-        names += &format!(" and {} more", all.len() - ASIDE_MAX);
-    }
+    let names = abridged(all.iter().map(|it| shown(it)), ASIDE_MAX);
     causes.push(Cause::new("set-aside", codes::entries_set_aside(names)));
     true
 }

@@ -3,6 +3,7 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::quote::abridged;
 use libnetwork::fault::shown;
 use overlay_sync::model::record::{ENDPOINT_TABLE, PEER_TABLE, first_key};
 
@@ -116,11 +117,7 @@ fn normal(text: &str) -> Option<String> {
 }
 
 fn list(keys: &BTreeMap<&str, &str>) -> String {
-    let listed: Vec<_> = keys.values().take(KEYS_MAX).map(|key| shown(key)).collect();
-    match keys.len().saturating_sub(KEYS_MAX) {
-        0 => listed.join(", "),
-        more => format!("{} and {more} more", listed.join(", ")),
-    }
+    abridged(keys.values().map(|key| shown(key)), KEYS_MAX)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use base::quote::abridged;
 use libnetwork::NetworkDefinition;
 use libnetwork::fault::Coded;
 use libnetwork::hosts::list::{Host, Hosts};
@@ -134,19 +135,11 @@ pub(crate) fn hidden_routes(
     with_wide: bool,
 ) -> Option<Coded> {
     let hidden = hosts.hidden_routes(subnets, with_wide);
-    let named = hidden.iter().take(ROUTES_MAX);
-    let named = named.map(|it| format!("to {} of host {}", it.route, it.host));
-    let named = named.collect::<Vec<_>>().join(", ");
-    let more = match hidden.len().saturating_sub(ROUTES_MAX) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    Some(codes::network_hides_routes(
-        name,
-        hidden.first()?.subnet,
-        named + &more,
-        target,
-    ))
+    let subnet = hidden.first()?.subnet;
+    let routes = hidden.iter();
+    let routes = routes.map(|it| format!("to {} of host {}", it.route, it.host));
+    let routes = abridged(routes, ROUTES_MAX);
+    Some(codes::network_hides_routes(name, subnet, routes, target))
 }
 
 fn other_port(host: &Host, port: u16, common: u16) -> Cause {

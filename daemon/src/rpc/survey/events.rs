@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::merge::natural;
 use super::peers::KEEP;
-use super::{ANSWER_MAX, Survey, UNLIKELY_MAX, with_round_trips};
+use super::{ANSWER_MAX, Survey, UNLIKELY_MAX, with_round_trips, without_answer};
 use crate::api::cluster::HostState;
 use crate::api::events::{EventSource, Events, Selection};
 use crate::events::{Excerpt, SPREAD_MAX_MS, list, millis};
@@ -119,8 +119,7 @@ impl Survey {
 fn source(host: &Host, name: &str, answer: &Result<Excerpt, String>) -> EventSource {
     let (state, reason) = match answer {
         Ok(excerpt) => (HostState::Up, excerpt.problem.as_deref()),
-        Err(it) if host.is_up => (HostState::Silent, Some(it.as_str())),
-        Err(it) => (HostState::Down, Some(it.as_str())),
+        Err(it) => (without_answer(host), Some(it.as_str())),
     };
     EventSource {
         node: host.id.to_string(),

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use base::quote::one_line;
 use libnetwork::hosts::inventory::Inventory;
-use libnetwork::hosts::list::Host;
 use libnetwork::model::networks::Networks;
 use libnetwork::model::services::{ServiceDefinition, ports_text};
 use networkdb::NetworkId;
@@ -31,7 +30,12 @@ type Held<'a> = &'a dyn Fn(&NetworkId) -> BTreeSet<u32>;
 /// A host with its report, or with the reason why the host has sent no report.
 #[derive(Debug)]
 pub(super) struct Answer {
-    pub(super) host: Asked,
+    pub(super) node: String,
+    /// The host's gossip address and its tunnel address.
+    pub(super) addresses: [Option<IpAddr>; 2],
+    pub(super) version: String,
+    /// The state to show if the host does not answer.
+    pub(super) state: HostState,
     pub(super) is_drained: bool,
     pub(super) round_trip: Option<Duration>,
     /// The path that this host has chosen to the other host.
@@ -45,34 +49,6 @@ pub(super) struct Answer {
     pub(super) last: Option<Inventory>,
 }
 
-/// A host as the database knows it.
-#[derive(Debug)]
-pub(super) struct Asked {
-    node: String,
-    /// The host's gossip address and its tunnel address.
-    addresses: [Option<IpAddr>; 2],
-    version: String,
-    /// The state to show if the host does not answer.
-    state: HostState,
-}
-
-impl From<&Host> for Asked {
-    fn from(host: &Host) -> Self {
-        Self {
-            node: host.id.to_string(),
-            addresses: [
-                host.address,
-                host.underlay.as_ref().and_then(|it| it.address),
-            ],
-            version: host.version.clone(),
-            state: match host.is_up {
-                true => HostState::Silent,
-                false => HostState::Down,
-            },
-        }
-    }
-}
-
 /// Returns the cluster as the node `me` sees it.
 pub(super) fn cluster(
     me: &str,
@@ -80,12 +56,12 @@ pub(super) fn cluster(
     (networks, services): (&Networks, &[ServiceDefinition]),
     (directory, held): (&Directory, Held<'_>),
 ) -> Cluster {
-    answers.sort_by_cached_key(|it| natural(directory.host(&it.host.node)));
+    answers.sort_by_cached_key(|it| natural(directory.host(&it.node)));
     // If a live host and a failed host have the same address, the live host takes precedence.
     let mut order: Vec<usize> = (0..answers.len()).collect();
     order.sort_by_key(|at| answers[*at].report.is_ok());
     let located = order.into_iter().flat_map(|at| {
-        let addresses = answers[at].host.addresses.into_iter().flatten();
+        let addresses = answers[at].addresses.into_iter().flatten();
         addresses.map(move |ip| (ip, at))
     });
     let located: BTreeMap<IpAddr, usize> = located.collect();
@@ -94,10 +70,10 @@ pub(super) fn cluster(
         ..Cluster::default()
     };
     for answer in &answers {
-        let node_at = |ip| Some(answers[*located.get(&ip)?].host.node.clone());
+        let node_at = |ip| Some(answers[*located.get(&ip)?].node.clone());
         cluster.hosts.push(host(answer, directory, node_at));
         if let Ok(report) = &answer.report {
-            let complete = |it| containers::complete(it, &answer.host.node);
+            let complete = |it| containers::complete(it, &answer.node);
             cluster
                 .containers
                 .extend(report.containers.iter().map(complete));
@@ -122,14 +98,14 @@ pub(super) fn cluster(
     // Agents on one machine share an address, so the node and the reporting host come first.
     let about = |by: usize, found: &Located| {
         let ip = found.place.host?;
-        let is_named = |it: &Answer| found.node.as_ref() == Some(&it.host.node);
-        let own = answers[by].host.addresses.contains(&Some(ip)).then_some(by);
+        let is_named = |it: &Answer| found.node.as_ref() == Some(&it.node);
+        let own = answers[by].addresses.contains(&Some(ip)).then_some(by);
         (answers.iter().position(is_named).or(own)).or(located.get(&ip).copied())
     };
     let unanswered = unanswered(&cluster, &answers, about);
     let asker = answers
         .iter()
-        .position(|it| it.host.node == me)
+        .position(|it| it.node == me)
         .unwrap_or_default();
     let all = reported(&answers).chain(unanswered.iter().map(|found| (asker, found)));
     let all = all.map(|(by, found)| Reported {
@@ -155,13 +131,12 @@ fn host(
     directory: &Directory,
     node_at: impl Fn(IpAddr) -> Option<String>,
 ) -> ClusterHost {
-    let asked = &answer.host;
     let mut host = ClusterHost::default();
-    host.node.clone_from(&asked.node);
-    host.name = directory.host(&asked.node).to_owned();
-    host.address = asked.addresses[0];
+    host.node.clone_from(&answer.node);
+    host.name = directory.host(&answer.node).to_owned();
+    host.address = answer.addresses[0];
     host.drained = answer.is_drained;
-    host.version = asked.version.clone();
+    host.version = answer.version.clone();
     host.round_trip_ms = answer.round_trip.map(|it| it.as_micros() as f64 / 1e3);
     let path = match answer.path.map(|it| (it.route, it.works)) {
         Some((_, Some(false))) if answer.report.is_err() => Some("none"),
@@ -172,7 +147,7 @@ fn host(
             );
             Some("relayed")
         }
-        Some((Route::Direct, Some(true))) if asked.addresses[0].is_some_and(is_inner) => {
+        Some((Route::Direct, Some(true))) if answer.addresses[0].is_some_and(is_inner) => {
             Some("direct")
         }
         Some(_) | None => answer.round_trip.map(|_| "direct"),
@@ -207,11 +182,11 @@ fn host(
             }
         }
         Err(reason) => {
-            host.state = asked.state;
+            host.state = answer.state;
             host.is_forwarding = answer.is_forwarding;
             (host.down_since, host.down_seconds) = answer.outage.unzip();
             if let Some(last) = &answer.last {
-                host.last_containers = Some(last_containers(last, &asked.node));
+                host.last_containers = Some(last_containers(last, &answer.node));
                 host.last_containers_omitted = Some(last.omitted).filter(|it| *it > 0);
             }
             host.reason = Some(one_line(reason));
@@ -280,7 +255,7 @@ fn all_networks(
         }
         for mut network in report.networks.iter().cloned() {
             // Networks without subnets, `host` and `none`, exist on all hosts, so they get no node.
-            network.node = (!network.subnets.is_empty()).then(|| answer.host.node.clone());
+            network.node = (!network.subnets.is_empty()).then(|| answer.node.clone());
             all.insert(network.id.clone(), network);
         }
     }
@@ -362,18 +337,15 @@ mod tests {
     use super::*;
 
     fn answer(number: u8, state: HostState, report: Option<Report>) -> Answer {
-        let host = Asked {
-            node: format!("host{number}"),
-            addresses: [Some([192, 0, 2, number].into()), None],
-            version: "1".to_owned(),
-            state,
-        };
         let report = report.map(Arc::new).ok_or("timeout\n".to_owned());
         Answer {
             is_drained: false,
             outage: None,
             last: None,
-            host,
+            node: format!("host{number}"),
+            addresses: [Some([192, 0, 2, number].into()), None],
+            version: "1".to_owned(),
+            state,
             round_trip: None,
             path: None,
             is_forwarding: false,

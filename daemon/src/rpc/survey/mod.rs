@@ -31,7 +31,7 @@ use tokio::time::timeout;
 
 use self::merge::Answer;
 use self::peers::Reports;
-use crate::api::cluster::Cluster;
+use crate::api::cluster::{Cluster, HostState};
 use crate::rpc::{FULL_MAX, Report, Rpc, no_answer, peer};
 use crate::text::directory;
 
@@ -98,8 +98,12 @@ impl Survey {
                 Err(_) => report.await,
             };
             let measured = answered.as_ref().ok().and_then(|it| it.1);
+            let tunnel = host.underlay.as_ref().and_then(|it| it.address);
             Answer {
-                host: host.into(),
+                node: host.id.to_string(),
+                addresses: [host.address, tunnel],
+                version: host.version.clone(),
+                state: without_answer(host),
                 is_drained: definitions.membership.is_drained(&host.id),
                 round_trip: measured.and(member.and_then(|it| it.round_trip).or(measured)),
                 path: entry.and_then(|it| it.path),
@@ -153,6 +157,14 @@ impl Survey {
             false => self.reports.get(db, peer, limit, wait).await?,
         };
         Ok((report, Some(round_trip)))
+    }
+}
+
+/// Returns the state of a host that has not answered.
+fn without_answer(host: &Host) -> HostState {
+    match host.is_up {
+        true => HostState::Silent,
+        false => HostState::Down,
     }
 }
 

@@ -12,18 +12,18 @@ pub(crate) mod templates;
 
 use std::sync::LazyLock;
 
-use libnetwork::fault::remedy::Step;
 use libnetwork::fault::{Code, Coded, Names, Role};
 use regex_lite::Regex;
 
 use super::directory;
+use crate::api::RemedyStep;
 pub(crate) use crate::api::message::Message;
 
 /// The sentences for a [`Message`].
 #[derive(Debug)]
 pub(crate) struct Sentences {
     pub(crate) text: String,
-    pub(crate) steps: Vec<Step<String>>,
+    pub(crate) steps: Vec<RemedyStep>,
 }
 
 impl From<&Coded> for Message {
@@ -70,10 +70,6 @@ impl Message {
         message
     }
 
-    pub(crate) fn arguments_mut(&mut self) -> impl Iterator<Item = &mut String> {
-        self.arguments.values_mut()
-    }
-
     /// Returns the bytes in the arguments.
     pub(crate) fn size(&self) -> usize {
         self.arguments.values().map(String::len).sum()
@@ -111,7 +107,7 @@ impl Message {
         };
         Some(Sentences {
             text: without_error_numbers(&cause.write(cause.code.text, names)),
-            steps: cause.steps(names),
+            steps: cause.steps(names).into_iter().map(Into::into).collect(),
         })
     }
 }
