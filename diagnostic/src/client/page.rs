@@ -61,8 +61,9 @@ impl Client {
         request: Request<Incoming>,
         secret: &Tokens,
     ) -> Result<Response, ClientError> {
-        let refuse =
-            |status, reason: &str| Ok(Problem::refused(status, reason.to_owned(), None).into_response());
+        let refuse = |status, reason: &str| {
+            Ok(Problem::refused(status, reason.to_owned(), None).into_response())
+        };
         let path = request.uri().path();
         let is_page = web::is_page(path);
         if !is_page && !secret.accept(request.headers()) {

@@ -47,7 +47,7 @@ libnetwork::codes! {
         PASTE.on("each other host");
     not_joined(members: Phrase, request: Command) in "alone" after 10:
         "{me} is alone: no host answers at {members}",
-        tell("open the port of NetworkDB, by default 7946, for TCP and UDP in its firewall and its security group").when("if NetworkDB runs there"),
+        tell("open that port for TCP and UDP in its firewall and its security group").when("if NetworkDB runs there"),
         run("networkdb status").when("to get the commands for its firewall").on("that host"),
         run("{request}").when("to see why each attempt has failed");
     members_behind_nat(own: Text) in "alone" after 10:
