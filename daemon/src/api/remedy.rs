@@ -2,10 +2,9 @@
 
 use base::quote::one_line;
 use libnetwork::fault::remedy::{Step, in_one_line};
+use libnetwork::fault::sudo::command_with_sudo;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use crate::process::sudo::command_with_sudo;
 
 /// A step of a remedy. Empty JSON members are omitted.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ToSchema)]

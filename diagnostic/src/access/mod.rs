@@ -139,7 +139,7 @@ pub(crate) struct AccessDenied {
     pub(crate) needs: Option<Needs>,
 }
 
-/// What a refused request lacks, if another caller on the same host would have it.
+/// The credential that a refused request lacks.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Needs {

@@ -58,7 +58,7 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     retry: bool,
-    /// What access control would accept.
+    /// The credential that access control would accept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false, inline)]
     needs: Option<Needs>,

@@ -10,6 +10,7 @@ pub mod codes;
 mod quote;
 mod registry;
 pub mod remedy;
+pub mod sudo;
 
 use base::quote::shell_word;
 

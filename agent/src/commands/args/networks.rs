@@ -180,7 +180,7 @@ pub(crate) struct ApplyArgs {
     pub(crate) server: ServerArgs,
 }
 
-/// The last flags of each command that asks an agent and prints a result.
+/// The last flags of each command that queries an agent and prints a result.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct CommonArgs {
     /// Output format

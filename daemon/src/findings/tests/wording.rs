@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 use libnetwork::fault::remedy::{Advice, HERE, run};
+use libnetwork::fault::sudo::with_sudo;
 use libnetwork::fault::{Code, Coded, Names, Role, mask_quoted};
 
 use crate::findings::located::kind_of;
-use crate::process::sudo::with_sudo;
 pub(super) use crate::text::messages::templates::placeholders;
 
 pub(super) fn all() -> impl Iterator<Item = &'static Code> {

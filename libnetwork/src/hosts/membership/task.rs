@@ -70,7 +70,7 @@ pub(super) enum Input {
     Act(Box<Role>),
 }
 
-/// What a host needs in order to act.
+/// The parts that a host needs in order to act.
 pub(super) struct Role {
     /// The handle for the steps.
     pub(super) membership: Membership,

@@ -65,7 +65,7 @@ pub(crate) fn made(written: Result<(), WriteError>) -> Result<(), WriteError> {
     }
 }
 
-/// Accepts a deletion that has failed because the entry is gone already.
+/// Accepts a deletion that has failed because the entry no longer exists.
 pub(crate) fn ignore_missing<T>(deleted: Result<T, WriteError>) -> Result<(), WriteError> {
     match deleted {
         Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
