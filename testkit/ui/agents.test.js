@@ -188,7 +188,7 @@ test("the outage of one of two agents on one machine is one finding, and the sta
     await untilShown(tables, "#status-count", "1 finding");
     await untilShown(tables, "#entry-note", "owner");
     assert.ok(await tables.isHidden("#entry .pill"));
-    await untilShown(cluster, "#cluster-findings", "NetworkDB is not running");
+    await untilShown(cluster, "#cluster-findings", "refuses connections to NetworkDB");
     await untilTexts(cluster, "#verdict h2", ["1 finding"]);
   }, { mayFail: true }));
 });

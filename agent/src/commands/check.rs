@@ -62,7 +62,7 @@ fn print_step(step: &CheckStep) {
     print(&step.result.to_string(), &step.step.to_string(), &step.text);
     step.host.iter().for_each(|host| print("", "host:", host));
     let Some(last) = step.steps.last() else {
-        return;
+        return step.remedy.iter().for_each(|it| print("", "remedy:", it));
     };
     let has_sudo = needs_sudo();
     let line = RemedyStep::in_one_line(&step.steps, has_sudo);

@@ -37,6 +37,7 @@ pub(super) fn member(name: &str, tag: u8) -> MemberStatus {
         id: NodeId::new(name.parse().unwrap(), NodeTag(tag.into())),
         addr: Some(([192, 0, 2, tag], 7_946).into()),
         state: MemberState::Alive,
+        is_removed: false,
         incarnation: None,
         epoch: Epoch(1),
         shortest_round_trip: None,
@@ -196,7 +197,7 @@ fn silent_members_are_told_apart() {
     for (answer, expected) in [
         (
             TcpAnswer::Refuses,
-            r#"down: "n2" at 192.0.2.2 is down: its host answers, but NetworkDB is not running"#,
+            r#"down: "n2" at 192.0.2.2 is down: its host refuses connections to NetworkDB"#,
         ),
         (
             TcpAnswer::Hangs,
@@ -209,6 +210,16 @@ fn silent_members_are_told_apart() {
     ] {
         check(&silent(Some(answer)), &[expected]);
     }
+    let displaced = found(|facts| {
+        facts.members[1].state = MemberState::Down;
+        facts.members[2].addr = facts.members[1].addr;
+        let addr = facts.members[1].addr.unwrap();
+        facts.tcp.insert(addr, TcpAnswer::Answers);
+    });
+    check(
+        &displaced,
+        &[r#"down: "n2" is down: another host answers at its address"#],
+    );
     let cut_off = found(|facts| {
         let addr = facts.members[1].addr.unwrap();
         facts.tcp.insert(addr, TcpAnswer::Silent);

@@ -305,6 +305,7 @@ mod tests {
             id: NodeId::new("n1".parse().unwrap(), NodeTag(tag)),
             addr: None,
             state,
+            is_removed: false,
             incarnation: None,
             epoch: Epoch(10 - tag),
             shortest_round_trip: None,

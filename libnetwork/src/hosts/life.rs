@@ -46,8 +46,8 @@ pub(crate) struct Profile {
     pub(crate) node: NodeName,
     pub(crate) name: Option<String>,
     pub(crate) address: Option<SocketAddr>,
-    /// The address that the host had when it joined. It shows whether the host has moved since. A host that has merely
-    /// moved to the address of another host does not count as that host's replacement.
+    /// The address that the host had when it joined, or its previous one if it has returned there. It shows whether the
+    /// host has ever moved. A host that has moved to the address of another one does not count as its replacement.
     pub(crate) origin: Option<SocketAddr>,
     pub(crate) version: String,
     pub(crate) capabilities: Capabilities,
@@ -139,8 +139,16 @@ impl Facts {
     }
 
     fn has_moved(&self) -> bool {
-        let origin = self.profile().and_then(|it| it.origin);
-        origin.is_some_and(|origin| Some(origin) != self.address())
+        self.origin().is_some_and(|it| Some(it) != self.address())
+    }
+
+    /// Returns the value for [`Profile::origin`] that suits the host's present address.
+    fn origin(&self) -> Option<SocketAddr> {
+        let profile = self.profile()?;
+        match profile.origin == self.address() {
+            true => profile.address.or(profile.origin),
+            false => profile.origin,
+        }
     }
 
     /// Returns the start of its outage, unless the stored entry belongs to an earlier outage.
@@ -189,7 +197,12 @@ impl Lives {
             };
             // The database marks a node as left not only when it leaves, but also when another member takes over its
             // address, for example through DHCP. In the second case, the node may still be a member.
-            let is_displaced = || there.clone().any(|it| it.has_moved());
+            // The other member may have moved on since. So a host without an expiry stays until its removal is stored.
+            let is_displaced = || {
+                let is_removed = facts.member.as_ref().is_some_and(|it| it.is_removed);
+                is_removed && facts.profile().is_some_and(|it| it.expires_after.is_none())
+                    || there.clone().any(|it| it.has_moved())
+            };
             // A host whose removal was undone counts as down, even if the database still marks it as left. The database
             // clears that mark only when the host answers. But a removed host has no tunnel or relay, so a host that
             // needs one could never answer if it kept counting as removed.
@@ -381,6 +394,7 @@ impl Lives {
             id: id.clone(),
             addr,
             state: MemberState::Down,
+            is_removed: false,
             incarnation: None,
             epoch: Epoch(0),
             shortest_round_trip: None,
@@ -455,7 +469,7 @@ impl Lives {
             node: id.name().clone(),
             name: record.map(|it| it.name.clone()),
             address,
-            origin: stored.and_then(|it| it.origin).or(address),
+            origin: facts.origin().or(address),
             version: record.map_or(unknown, |it| &it.version).to_owned(),
             capabilities: record.map(|it| it.capabilities.clone()).unwrap_or_default(),
             expires_after: record.and_then(|it| it.expires_after),

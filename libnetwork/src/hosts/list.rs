@@ -318,6 +318,7 @@ mod tests {
             id: host(number.into()),
             addr: Some(([192, 0, 2, number], 7_946).into()),
             state: MemberState::Alive,
+            is_removed: false,
             incarnation: None,
             epoch: Epoch(epoch),
             shortest_round_trip: None,

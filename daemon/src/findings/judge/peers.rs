@@ -15,7 +15,7 @@ use super::cluster::is_refused;
 use super::firewall::open_port;
 use super::verdict::{Evidence, Gossip, Probes, Tunnel, Verdict, judge};
 use crate::findings::codes;
-use crate::findings::facts::{Facts, is_silent};
+use crate::findings::facts::{Facts, TcpAnswer, is_silent};
 use crate::findings::tracker::Cause;
 use crate::text::names::down_for;
 
@@ -184,11 +184,17 @@ impl<'a> Peer<'a> {
             (Some(_), ..) => Probes::LostInVxlan,
             (None, ..) => Probes::Pass,
         };
+        // The probes are by address, so they can have reached a live member that has taken the address of this one.
+        let is_displaced = member.is_some_and(|own| {
+            let has_address = |it: &MemberStatus| it.addr == own.addr && !is_silent(it);
+            is_silent(own) && facts.members.iter().any(has_address)
+        });
+        let probed = member.and_then(|it| facts.tcp.get(&it.addr?).copied());
         let has_other_key = tunnel.is_some_and(|it| facts.mismatches.contains_key(&it));
         let evidence = Evidence {
             gossip,
             is_tunnelled: member.is_some_and(|it| facts.tunnelled.contains(&it.id)),
-            tcp: member.and_then(|it| facts.tcp.get(&it.addr?).copied()),
+            tcp: is_displaced.then_some(TcpAnswer::Displaced).or(probed),
             ignores_requests: member.is_some_and(|it| facts.node.silent.contains(&it.id)),
             trouble: tunnel.and_then(|it| facts.troubles.get(&it).copied()),
             probes,

@@ -102,8 +102,9 @@ libnetwork::codes! {
         tell("correct it").when("if a route or a firewall between the two hosts is wrong"),
         run("ping -c 3 {address}").when("to test them");
     agent_stopped(host: Id, address: Ip, since: Words) in "down" after 10:
-        "{host} at {address} is down: its host answers, but NetworkDB is not running on it{since}",
+        "{host} at {address} is down: its host refuses connections to NetworkDB{since}",
         START,
+        run("networkdb status").when("if it runs, to check its firewall").on("{host}"),
         INVITE,
         PASTE;
     agent_hangs(host: Id, address: Ip, since: Words) in "down" after 10:

@@ -24,6 +24,7 @@ fn facts(number: u8, state: Option<MemberState>, address: u8) -> Facts {
             id: host(number.into()),
             addr: at(address),
             state,
+            is_removed: false,
             incarnation: None,
             epoch: Epoch(1),
             shortest_round_trip: None,
@@ -137,6 +138,27 @@ fn only_a_new_host_replaces_the_one_at_its_address() {
             Some(Life::Replaced)
         );
         assert_eq!(lives(2, facts(2, state, 2)).of(&host(2)), Some(Life::Down));
+    }
+}
+
+#[test]
+fn host_stays_after_the_member_that_took_its_address_has_moved_on() {
+    let mut other = facts(2, Some(MemberState::Left), 2);
+    other.member.as_mut().unwrap().is_removed = true;
+    assert_eq!(lives(3, other).of(&host(2)), Some(Life::Down));
+}
+
+#[test]
+fn member_that_returns_to_its_first_address_replaces_nobody() {
+    let mut own = facts(1, Some(MemberState::Alive), 3);
+    own.member.as_mut().unwrap().addr = at(1);
+    for _ in 0..2 {
+        let all = [(host(1), own.clone()), (host(2), facts(2, None, 1))];
+        let lives = Lives::new(host(1), all.into(), [].into());
+        assert_eq!(lives.of(&host(2)), Some(Life::Down));
+        if let Some(new) = lives.wanted_profile(&host(1), &own) {
+            own.profile = Some((Arc::new(new), LamportTime(2)));
+        }
     }
 }
 

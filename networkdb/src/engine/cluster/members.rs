@@ -40,6 +40,8 @@ pub struct MemberStatus {
     pub addr: Option<SocketAddr>,
     /// Its state.
     pub state: MemberState,
+    /// True if it has not left by itself: an operator has removed it, or another node has answered at its address.
+    pub is_removed: bool,
     /// Number of suspicions that it has refuted, `None` if the failure detector does not watch it.
     pub incarnation: Option<u16>,
     /// Sequence number of the last record that the node has signed about itself.
@@ -150,6 +152,7 @@ impl ClusterState {
             id: id.clone(),
             addr: Some(node.signed.addr),
             state,
+            is_removed: node.status == Status::Removed,
             incarnation: detected.map(|detected| detected.incarnation),
             epoch: node.signed.epoch,
             round_trip: round_trip.filter(|_| node.status == Status::Up),

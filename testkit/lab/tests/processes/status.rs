@@ -37,7 +37,8 @@ fn status_names_a_stopped_agent_and_its_own() -> Result<()> {
     stopped.process.signal(Signal::KILL)?;
     stopped.process.exit_code()?;
     let _ports = [reserve(stopped.gossip)?, reserve(stopped.diagnostic)?];
-    let start = r#"bad: down: "n2" at 127.0.0.1 is down: its host answers, but NetworkDB is not running on it"#;
+    let start =
+        r#"bad: down: "n2" at 127.0.0.1 is down: its host refuses connections to NetworkDB"#;
     let mut last = String::new();
     let waited = until("the stopped agent to be named", 2 * SOON, || {
         let (code, text) = status(agents[0].diagnostic)?;

@@ -320,7 +320,8 @@ fn verdict(answer: &Answer, is_given: bool, site: &Site, standing: &Standing<'_>
         _ if (is_unreached || answer.is_astray) && may_hide && !is_ambiguous || is_behind_vpn => {
             Verdict::Hide
         }
-        _ if answer.is_astray => {
+        // The member cannot advertise an address of the other IP version instead.
+        _ if answer.is_astray && answer.at.is_ipv4() == member.is_ipv4() => {
             Verdict::Refused(codes::member_address_unreachable(answer.at.ip(), member))
         }
         _ if response.is_reached == Some(true) => Verdict::Reached,

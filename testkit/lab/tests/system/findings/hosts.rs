@@ -128,7 +128,7 @@ const FAULTS: &[Fault] = &[
         expected: &[(
             OTHERS,
             Kind::Down,
-            "its host answers, but NetworkDB is not running on it",
+            "its host refuses connections to NetworkDB",
         )],
         mend: |lab| lab.bed.start(2),
     },

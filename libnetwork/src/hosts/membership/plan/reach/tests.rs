@@ -101,6 +101,11 @@ fn host_that_members_do_not_reach_takes_the_smallest_step_that_helps() {
             json!({"is_reached": true, "is_astray": true, "encrypts": false}),
             "member_address_unreachable",
         ),
+        (
+            PUBLIC,
+            json!({"is_reached": true, "is_astray": true, "encrypts": false, "at": "[fd77::4]:1"}),
+            "Reached",
+        ),
     ] {
         assert_eq!(
             judge(own, own, &differences),
