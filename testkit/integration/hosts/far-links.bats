@@ -71,7 +71,8 @@ refutes() {
 }
 
 @test "two hosts that lose only each other are told so, until the repair" {
-    cluster
+    # In a cluster that encrypts, the third host would relay.
+    plain cluster
     testkit hosts fault add "$HOSTS" 'partition=1|2'
     fails_with 'no reply from' on 1 networkdb network create other
     eventually has_finding member-unreachable on 1
