@@ -368,8 +368,7 @@ fn report(crashes: &[ContainerSummary], engine: &str, target: &str, plan: &mut P
     let code = crash
         .exit_code
         .map_or("unknown".to_owned(), |it| it.to_string());
-    let cause = match Vec::from_iter(crash.services.iter().map(Name::as_str)).join(" and service ")
-    {
+    let cause = match Vec::from_iter(crash.services.iter().map(Name::as_str)).join(", ") {
         names if names.is_empty() => codes::container_crashing(name, code, engine, target),
         names => codes::replica_crashing(name, names, code, engine, target),
     };
