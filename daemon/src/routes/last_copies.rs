@@ -23,7 +23,7 @@ pub(crate) async fn check_own(parts: &Parts) -> Result<Vec<Leaving>, String> {
             Ok(copied) => leaving.extend(copied),
             Err(_) if network.is_of_agents() => losses.push(definitions(parts)),
             Err(problem) => losses.push(format!(
-                "{problem}. To keep them, on another host run `networkdb table ls {name} --attach`"
+                "{problem}. To keep them, save the output of `networkdb table export`, or on another host run `networkdb table ls {name} --attach`"
             )),
         }
     }

@@ -266,7 +266,7 @@ impl Counts {
         for (count, what) in [
             (
                 self.existing,
-                "keys that exist, which --replace would change",
+                "keys that exist, which --replace would overwrite",
             ),
             (self.owned, "owned entries, which only their owners write"),
             (self.expired, "expired entries"),

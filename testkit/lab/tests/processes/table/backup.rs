@@ -36,7 +36,7 @@ fn import_undoes_a_delete_of_all_entries() -> Result<()> {
 
     let imported = run_with(&agent, "import -", file.as_bytes())?;
     for skipped in [
-        "--replace would change: 1",
+        "--replace would overwrite: 1",
         "owners write: 1",
         "expired entries: 1",
     ] {
