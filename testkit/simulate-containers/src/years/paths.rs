@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use libnetwork::hosts::membership::life::lives;
-use libnetwork::store::encrypts_new_networks;
 use networkdb::NodeId;
 use networkdb::internal::node::Peer;
 
@@ -25,12 +24,10 @@ impl World {
                 let (id, is_named) = (theirs.db.id(), agent.lacks_path_to(theirs));
                 let has_tunnel = self.net.has_tunnel(self.host(place), self.host(other));
                 let is_member = id != agent.db.id() && members.iter().any(|it| it.id == *id);
-                // New hosts that have met only each other do not know yet that their cluster encrypts.
-                let needs_tunnel = encrypts_new_networks(&agent.db);
+                let needs_tunnel = self.needs_tunnel(place, other);
                 let is_known = lives.of(id).is_some_and(|it| !it.has_ended());
                 // Without the tunnels there are no relays.
-                let is_encrypted =
-                    |it: &&String| encrypts_new_networks(&self.machines[*it].agent.db);
+                let is_encrypted = |it: &&String| self.expects_encryption(it);
                 let relays = group.iter().filter(is_encrypted).cloned().collect();
                 if group.contains(other)
                     && self.has_path(place, other, &relays)
@@ -58,6 +55,16 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if both machines prepare for encrypted networks. A new host does so only once it knows its cluster.
+    pub(super) fn needs_tunnel(&self, one: &str, other: &str) -> bool {
+        self.expects_encryption(one) && self.expects_encryption(other)
+    }
+
+    fn expects_encryption(&self, place: &str) -> bool {
+        let membership = &self.machines[place].agent.definitions.membership;
+        membership.expects_encrypted_networks()
     }
 
     /// Adds the map and the findings of each host to the history.

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use libnetwork::fault::Coded;
-use libnetwork::store::encrypts_new_networks;
 use networkdb::NodeId;
 use overlay_sync::relay::is_inner;
 
@@ -131,9 +130,9 @@ impl World {
 
     /// Returns true if gossip and the packets of containers pass from one machine to another.
     fn works(&self, one: &str, other: &str) -> bool {
-        let has_tunnel = || self.net.has_tunnel(self.host(one), self.host(other));
-        self.is_member(one, other)
-            && (!encrypts_new_networks(&self.machines[one].agent.db) || has_tunnel())
+        let [from, to] = [one, other].map(|it| self.host(it));
+        let is_open = || !self.needs_tunnel(one, other) && self.net.way(from, to).is_some();
+        self.is_member(one, other) && (self.net.has_tunnel(from, to) || is_open())
     }
 
     fn has_members(&self, place: &str) -> bool {
