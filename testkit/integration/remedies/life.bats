@@ -98,6 +98,14 @@ cable() {
     patiently sh -c "testkit hosts exec $HOSTS 2 -- $REMEDY | grep 'the firewall of this host'"
 }
 
+@test "a host that refuses connections runs, behind a firewall that rejects them" {
+    pair
+    in_network 2 "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; policy drop; }
+        add rule inet own in iif lo accept; add rule inet own in meta l4proto tcp reject with tcp reset'"
+    await_remedy 'agent-stopped status' on 1
+    patiently sh -c "testkit hosts exec $HOSTS 2 -- $REMEDY | grep 'the firewall of this host'"
+}
+
 @test "a host is rebuilt, and creates a cluster of its own" {
     cluster
     rebuild 2
