@@ -141,7 +141,8 @@ impl World {
             settings,
             ended,
         });
-        started.await.map_err(|it| it.to_string())
+        // Without optimization, each caller has a copy of this large future on its stack.
+        Box::pin(started).await.map_err(|it| it.to_string())
     }
 
     fn new_name(&mut self) -> NodeName {
