@@ -388,6 +388,10 @@ impl Device for WireGuard {
         };
         let device = &mut host.device;
         if !config.is_needed {
+            // An agent removes an unused device after a while. That matters if the device has the key of another host.
+            if device.config.take_if(|it| it.key != config.key).is_some() {
+                device.peers.clear();
+            }
             device.paths = None;
             return device.due.notify_one();
         }
