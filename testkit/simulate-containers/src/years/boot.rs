@@ -39,7 +39,7 @@ impl World {
         let machine = Machine {
             is_on: true,
             is_copy: disk.is_some(),
-            agent: self.start_agent(place, disk, &file, &settings).await?,
+            agent: Box::pin(self.start_agent(place, disk, &file, &settings)).await?,
             file,
             settings,
             frozen: None,
@@ -69,9 +69,8 @@ impl World {
         let machine = &self.machines[place];
         let (file, settings) = (Arc::clone(&machine.file), machine.settings.clone());
         let disk = disk.or(frozen).unwrap_or_else(|| self.cluster.disk(place));
-        let agent = self
-            .start_agent(place, Some(disk), &file, &settings)
-            .await?;
+        // Without optimization, each caller would have a copy of this large future on its stack.
+        let agent = Box::pin(self.start_agent(place, Some(disk), &file, &settings)).await?;
         let machine = self.machines.get_mut(place).expect("it has just started");
         (machine.agent, machine.is_on) = (agent, true);
         Ok(())
@@ -141,8 +140,7 @@ impl World {
             settings,
             ended,
         });
-        // Without optimization, each caller has a copy of this large future on its stack.
-        Box::pin(started).await.map_err(|it| it.to_string())
+        started.await.map_err(|it| it.to_string())
     }
 
     fn new_name(&mut self) -> NodeName {
