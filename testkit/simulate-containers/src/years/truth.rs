@@ -221,6 +221,14 @@ impl World {
                 wanted.is_some_and(|it: IpAddr| it != self.net.outer_address(own))
             }
             "caller_without_tunnel" => misleads(),
+            // Repairs need a stream, which a member that answers only datagrams does not accept.
+            "peer_differs" => {
+                let peers = self.machines[place].agent.db.cluster_peers();
+                self.running().any(|(other, agent)| {
+                    let is_live = peers.iter().any(|it| it.id == *agent.db.id());
+                    other != place && is_live && !self.is_member(place, other)
+                })
+            }
             "gossip_port_blocked" => misleads() || !named().any(|(other, _)| answers_there(other)),
             _ => self.has_made_without_paths(place, cause),
         }
