@@ -15,3 +15,13 @@ load ../lib/cluster
     [ "$(advertised 2)" = 10.77.0.22 ]
     no_findings 1 2 3
 }
+
+@test "a stopped host stays a member after another one has used its address" {
+    cluster
+    on 3 networkdb down
+    lease 3 10.77.0.9
+    lease 2 10.77.0.4
+    eventually --within 90 has_finding 'host-displaced' on 1
+    lease 2 10.77.0.20
+    eventually --within 90 has_finding 'host-down' on 1
+}
