@@ -17,7 +17,11 @@ setup() {
     for program in apt-get sudo; do echo '#!/bin/sh' | install /dev/stdin bin/$program; done
     python3 "$BATS_TEST_DIRNAME/redirects.py" files both.pem >requests 2>/dev/null 3>&- &
     server=$!
-    eventually test -s requests
+    # `read` fails until the line is complete.
+    eventually read_ports
+}
+
+read_ports() {
     read -r http https <requests
 }
 
