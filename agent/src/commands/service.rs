@@ -14,8 +14,9 @@ use daemon::api::services::{
 use daemon::process::{print_error, print_line};
 use daemon::text::directory;
 use diagnostic::Client;
+use libnetwork::Name;
 use libnetwork::fault::shown;
-use libnetwork::model::services::{Port, Ports, Selection};
+use libnetwork::model::services::{Port, Ports, Selection, ServiceDefinition};
 use networkdb::NetworkId;
 
 use super::args::{CreateServiceArgs, Mode, OutputFormat, Scope, ServiceAction, UpdateServiceArgs};
@@ -28,6 +29,8 @@ pub(super) const CRASHING_MAX: usize = 3;
 /// The services that a command operates on: all of them, or those of the network that `--network` selects.
 struct Found {
     services: Vec<ServiceDetails>,
+    /// Id of the selected network.
+    selected: Option<String>,
     /// Names of the networks, by id.
     networks: BTreeMap<NetworkId, String>,
 }
@@ -57,6 +60,7 @@ impl Found {
         if services.is_empty() {
             super::definitions::check_arrived(client).await?;
         }
+        let mut selected = None;
         if let Some(network) = &scope.network {
             // Match the id against the services first, because a service can outlive its network.
             let is_id = services.iter().any(|it| it.network.as_str() == network);
@@ -68,6 +72,7 @@ impl Found {
                     .to_string(),
             };
             services.retain(|it| it.network.as_str() == id);
+            selected = Some(id);
         }
         let networks = daemon::call(client, &NetworkList::get())
             .await?
@@ -76,6 +81,7 @@ impl Found {
         let networks = networks.map(|it| (it.id, it.name.to_string()));
         Ok(Self {
             services,
+            selected,
             networks: networks.collect(),
         })
     }
@@ -83,10 +89,31 @@ impl Found {
     /// Works like [`Found::read`], and also asks all hosts for the containers that the records of this host lack.
     async fn read_all(client: &Client, scope: &Scope) -> Result<Self> {
         let mut found = Self::read(client, scope).await?;
-        if !found.services.is_empty() {
-            add_containers(&mut found.services, &cluster::read(client, false).await?);
-        }
+        let cluster = cluster::read(client, false).await?;
+        found.add_undefined(&cluster.crashing);
+        add_containers(&mut found.services, &cluster);
         Ok(found)
+    }
+
+    /// Adds the services in the labels of crashing containers. A container can exit before its labels have defined them.
+    fn add_undefined(&mut self, crashing: &[ClusterContainer]) {
+        let is_selected = |id: &String| self.selected.as_ref().is_none_or(|it| it == id);
+        for container in crashing.iter().filter(|it| is_selected(&it.network)) {
+            for name in container.services.iter().map(|it| &it.name) {
+                let is_listed = self.services.iter().any(|it| {
+                    it.network.as_str() == container.network
+                        && it.name.as_str().eq_ignore_ascii_case(name)
+                });
+                if !is_listed
+                    && let (Ok(network), Ok(name)) =
+                        (container.network.parse(), Name::try_from(name.clone()))
+                {
+                    let mut service = ServiceDefinition::new(network, name);
+                    service.is_from_labels = true;
+                    self.services.push(service.into());
+                }
+            }
+        }
     }
 
     fn network(&self, service: &ServiceDetails) -> String {
@@ -439,5 +466,40 @@ async fn remove(client: &Client, names: &[String], scope: &Scope) -> Result<()> 
     match scope.common.output {
         OutputFormat::Text => Ok(()),
         OutputFormat::Json => print_json(&names),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use daemon::api::cluster::ContainerService;
+
+    use super::*;
+
+    #[test]
+    fn service_of_a_crashing_container_is_listed_once_even_without_a_definition() {
+        let crashing =
+            [("a", "WEB"), ("a", "db"), ("a", "db"), ("b", "web")].map(|(network, name)| {
+                let mut service = ContainerService::default();
+                service.name = name.to_owned();
+                let mut container = ClusterContainer::default();
+                container.network = network.to_owned();
+                container.services = vec![service];
+                container
+            });
+        for (selected, expected) in [(None, "a/web a/db b/web"), (Some("a"), "a/web a/db")] {
+            let web = ServiceDefinition::new(
+                "a".parse().unwrap(),
+                Name::try_from("web".to_owned()).unwrap(),
+            );
+            let mut found = Found {
+                services: vec![web.into()],
+                selected: selected.map(str::to_owned),
+                networks: BTreeMap::new(),
+            };
+            found.add_undefined(&crashing);
+            let listed = found.services.iter();
+            let listed = listed.map(|it| format!("{}/{}", it.network, it.name));
+            assert_eq!(Vec::from_iter(listed).join(" "), expected);
+        }
     }
 }
