@@ -145,6 +145,39 @@ fn outage_of_a_drained_host_is_a_note_and_hides_no_other_host() {
 }
 
 #[test]
+fn member_that_answers_at_another_address_is_not_reported_as_down() {
+    let mut facts = facts();
+    facts.members[1].state = MemberState::Down;
+    facts.members[2].state = MemberState::Down;
+    let [answered, advertised] = [[10, 0, 0, 2], [192, 0, 2, 2]].map(Into::into);
+    let fault = libnetwork::fault::codes::member_address_unreachable(answered, advertised);
+    let subject = libnetwork::fault::Subject::Program("agent".to_owned());
+    facts.machine.faults.push(fault.of(subject));
+    let causes = judge(&facts).causes;
+    let found = causes
+        .iter()
+        .map(|it| (it.coded.code.function, it.place.host));
+    let expected = [
+        ("host_down", Some([192, 0, 2, 3].into())),
+        ("member_address_unreachable", Some(advertised)),
+    ];
+    assert_eq!(Vec::from_iter(found), expected);
+}
+
+#[test]
+fn outage_that_begins_in_the_future_has_no_duration() {
+    let since = |start: u64| {
+        let mut facts = facts();
+        facts.unix_time = Duration::from_secs(100);
+        facts.members[1].state = MemberState::Down;
+        facts.down_since.insert(facts.members[1].id.clone(), start);
+        let causes = judge(&facts).causes;
+        causes[0].coded.argument("since").unwrap().1.clone()
+    };
+    assert_eq!([since(90), since(500)], [" (down for 10 s)", ""]);
+}
+
+#[test]
 fn service_is_lost_only_if_all_its_containers_are_known_to_be_gone() {
     let notes = |answer, is_second_hidden| {
         let mut facts = facts();

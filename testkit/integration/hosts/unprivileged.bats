@@ -196,5 +196,7 @@ client.sendto(bytes([8, 0, 0, 0]) + (int(sys.argv[2]) << 8).to_bytes(4, "big") +
     server 1 c1 --ip 10.50.0.11
     server 2 c2 --ip 10.50.0.12
     eventually reaches c2 10.50.0.11
-    eventually has_finding path-needs-relay on 2
+    # Host 3 counts as down if host 2 has never heard from it.
+    eventually has_finding 'path-needs-relay|host-down' on 2
+    [[ $FINDING == *'a privileged container'* ]]
 }

@@ -1,6 +1,7 @@
 //! Findings about the files and the kernel of this host, and the faults that the parts of its agent report.
 
 use libnetwork::fault::Coded;
+use libnetwork::fault::codes::Name;
 use overlay_sync::kernel::limits;
 use rustix::io::Errno;
 
@@ -20,12 +21,9 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         );
         causes.push(if facts.is_full { cause.after(0) } else { cause });
     }
-    causes.extend(Cause::of_faults(
-        machine
-            .faults
-            .iter()
-            .filter(|it| !it.cause().code.is_note()),
-    ));
+    let faults = machine.faults.iter();
+    let faults = faults.filter(|it| !it.cause().code.is_note());
+    causes.extend(Cause::of_faults(faults).map(with_member));
     let dir = &machine.losses.dir;
     let mut add = |lost: Coded| causes.push(Cause::new(lost.code.name(), lost));
     if machine.losses.has_lost_key {
@@ -47,6 +45,14 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         add(codes::tables_lost(dir.display()));
     }
     kernel(&machine.kernel, causes);
+}
+
+/// Adds the host to a cause about a member's address, so that it explains the silence of that member alone.
+fn with_member(cause: Cause) -> Cause {
+    let is_of_member = cause.coded.code == Name::member_address_unreachable.code();
+    let address = cause.coded.argument("advertised").filter(|_| is_of_member);
+    let address = address.and_then(|it| it.1.parse().ok());
+    cause.about(address, &[])
 }
 
 /// Returns the cause for an error in the state directory. A full disk or an exceeded quota has its own remedy.

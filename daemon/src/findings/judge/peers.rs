@@ -362,5 +362,6 @@ fn since(missing: &[&MemberStatus], facts: &Facts) -> String {
     let latest = times
         .collect::<Option<Vec<_>>>()
         .and_then(|it| it.into_iter().max());
-    down_for(latest.map(|it| facts.unix_time.as_secs().saturating_sub(*it)))
+    // Another host's clock has dated the outage, so it can be in the future.
+    down_for(latest.and_then(|it| facts.unix_time.as_secs().checked_sub(*it)))
 }

@@ -110,7 +110,7 @@ impl Survey {
                 is_forwarding: entry.is_some_and(|it| it.is_forwarding),
                 outage: outages
                     .get(&host.id)
-                    .map(|it| (*it, now.saturating_sub(*it))),
+                    .and_then(|it| Some((*it, now.checked_sub(*it)?))),
                 last: answered
                     .as_ref()
                     .err()

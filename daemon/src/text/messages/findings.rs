@@ -7,8 +7,8 @@ use libnetwork::fault::remedy::{ANY, HERE, THEN, run, tell};
 
 use super::steps::{
     ADVERTISE, ASK_OTHER, AWAIT_SHIM, CALL_SERVER, CALL_THIS, CHOOSE_ENCRYPTION, CORRECT_LAYOUT,
-    DELETE, DELETE_UNUSED, GIVEN, INVITE, KILL_SHIM, LEAVE_OWN, OPEN, OPEN_OWN, PASTE, PRUNE,
-    RAISE, READ_SHIM_LOG, RESTART_DOCKER, SHOW_LOAD, SHOW_RULES, START, USE_RELAYS,
+    DELETE, DELETE_UNUSED, GIVE_PATH, GIVEN, INVITE, KILL_SHIM, LEAVE_OWN, OPEN, OPEN_OWN, PASTE,
+    PRUNE, RAISE, READ_SHIM_LOG, RESTART_DOCKER, SHOW_LOAD, SHOW_RULES, START, USE_RELAYS,
 };
 
 libnetwork::codes! {
@@ -65,6 +65,7 @@ libnetwork::codes! {
         "{me} reaches none of the {count} other hosts{since}",
         tell("start them").when("if they are off"),
         USE_RELAYS,
+        GIVE_PATH,
         ADVERTISE,
         CALL_THIS.on("each of them"),
         CALL_SERVER,
@@ -97,7 +98,7 @@ libnetwork::codes! {
         OPEN,
         ASK_OTHER,
         SHOW_RULES;
-    member_unreachable(host: Id, address: Ip, port: Number) in "port" after 5 unless starved:
+    member_unreachable(host: Id, address: Ip, port: Number) in "port" after 5 unless starved explained by member_address_unreachable:
         "{host} at {address} is up, but {me} gets no answer from it over UDP or TCP port {port}",
         tell("correct it").when("if a route or a firewall between the two hosts is wrong"),
         run("ping -c 3 {address}").when("to test them");
@@ -109,11 +110,13 @@ libnetwork::codes! {
         PASTE;
     agent_hangs(host: Id, address: Ip, since: Words) in "down" after 10:
         "{host} at {address} is down: its agent hangs{since}", RESTART_AGENT.on("{host}");
-    host_down(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag, lacks_relay: Flag) in "down" after 10:
+    host_down(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag, lacks_relay: Flag) in "down" after 10
+        explained by member_address_unreachable:
         "{host} at {address} is down: its host does not answer{since}",
         tell("start it").when("if it is off"),
         run("networkdb status").when("if it runs, to check its firewall").on("{host}"),
         USE_RELAYS,
+        GIVE_PATH,
         INVITE,
         PASTE,
         ADVERTISE,
@@ -124,6 +127,7 @@ libnetwork::codes! {
     host_displaced(host: Id, address: Ip, since: Words, own: Word, is_translated: Flag, lacks_relay: Flag) in "down" after 10:
         "{host} is down: another host answers at its address, {address}{since}",
         USE_RELAYS,
+        GIVE_PATH,
         LEAVE_OWN.on("{host}"),
         INVITE.when("after that, or if NetworkDB was reinstalled there"),
         PASTE,
@@ -159,6 +163,7 @@ libnetwork::codes! {
         "{count} hosts are down and do not answer: {hosts}{since}",
         tell("start them").when("if they are off"),
         USE_RELAYS,
+        GIVE_PATH,
         ADVERTISE,
         CALL_THIS.on("each of them"),
         CALL_SERVER,

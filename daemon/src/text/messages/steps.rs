@@ -31,6 +31,9 @@ pub(super) const USE_RELAYS: Advice = run("networkdb up --relay")
     .when("if a host runs that has no direct path to this one")
     .on("the hosts with --relay=false")
     .only("lacks_relay");
+pub(super) const GIVE_PATH: Advice = tell("give it a direct path, or a privileged container")
+    .when("if a host has the note about its user namespace")
+    .only("lacks_relay");
 pub(super) const PRUNE: Advice = run("networkdb node prune")
     .when("only if they will not return")
     .on(ANY);
