@@ -64,7 +64,7 @@ pub struct Facts {
     /// no datagram, so the silence of these hosts does not indicate a blocked UDP port.
     pub(super) outsiders: BTreeSet<NodeId>,
     /// Results of connections to gossip ports.
-    pub(super) tcp: BTreeMap<SocketAddr, TcpAnswer>,
+    pub(super) tcp: BTreeMap<Callee, TcpAnswer>,
     /// The addresses at which this host looks for members: the configured addresses, the member addresses from its last
     /// run, and its own former addresses. Unrelated hosts may use these addresses by now. The list is empty unless the
     /// messages of some node are refused.
@@ -106,6 +106,20 @@ pub(super) struct AddressFacts {
     /// True if this host may be about to select another address by itself.
     pub(super) is_choosing: bool,
     pub(super) state: AddressState,
+}
+
+/// A member at its gossip address. Several members can have had one address.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Callee {
+    pub(super) addr: SocketAddr,
+    pub(super) tag: NodeTag,
+}
+
+impl Callee {
+    pub(super) fn of(member: &MemberStatus) -> Option<Self> {
+        let tag = member.id.tag();
+        member.addr.map(|addr| Self { addr, tag })
+    }
 }
 
 /// Result of a connection to a gossip port.
@@ -287,6 +301,11 @@ impl Facts {
     pub(super) fn others_at(&self, ip: IpAddr) -> impl Iterator<Item = &MemberStatus> {
         self.others()
             .filter(move |it| it.addr.is_some_and(|addr| addr.ip() == ip))
+    }
+
+    /// Returns the answer of a member's gossip port, once that was probed.
+    pub(super) fn tcp_of(&self, member: &MemberStatus) -> Option<TcpAnswer> {
+        self.tcp.get(&Callee::of(member)?).copied()
     }
 
     /// Returns the other nodes that have not left.

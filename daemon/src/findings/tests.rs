@@ -110,6 +110,12 @@ pub(super) fn facts() -> Facts {
     }
 }
 
+/// Sets the answer of the gossip port of a member.
+fn set_tcp(facts: &mut Facts, member: usize, answer: TcpAnswer) {
+    let callee = super::facts::Callee::of(&facts.members[member]).unwrap();
+    facts.tcp.insert(callee, answer);
+}
+
 /// Returns the causes of changed facts as text.
 fn found(change: impl FnOnce(&mut Facts)) -> Vec<String> {
     let mut facts = facts();
@@ -185,7 +191,7 @@ fn service_is_lost_only_if_all_its_containers_are_known_to_be_gone() {
             facts.members[at].state = MemberState::Down;
             facts.members[at].id.clone()
         });
-        facts.tcp.insert(facts.members[2].addr.unwrap(), answer);
+        set_tcp(&mut facts, 2, answer);
         let service = |name: &str, hosts: &[_]| libnetwork::store::Stranded {
             network: "app".parse().unwrap(),
             name: name.to_owned(),
@@ -217,10 +223,9 @@ fn silent_members_are_told_apart() {
     let silent = |answer| {
         found(|facts| {
             facts.members[1].state = MemberState::Down;
-            let addr = facts.members[1].addr.unwrap();
-            facts
-                .tcp
-                .extend(Option::map(answer, |answer| (addr, answer)));
+            if let Some(answer) = answer {
+                set_tcp(facts, 1, answer);
+            }
         })
     };
     check(
@@ -246,16 +251,14 @@ fn silent_members_are_told_apart() {
     let displaced = found(|facts| {
         facts.members[1].state = MemberState::Down;
         facts.members[2].addr = facts.members[1].addr;
-        let addr = facts.members[1].addr.unwrap();
-        facts.tcp.insert(addr, TcpAnswer::Answers);
+        set_tcp(facts, 1, TcpAnswer::Answers);
     });
     check(
         &displaced,
         &[r#"down: "n2" is down: another host answers at its address"#],
     );
     let cut_off = found(|facts| {
-        let addr = facts.members[1].addr.unwrap();
-        facts.tcp.insert(addr, TcpAnswer::Silent);
+        set_tcp(facts, 1, TcpAnswer::Silent);
         facts.node.silent.push(facts.members[1].id.clone());
     });
     check(
@@ -263,9 +266,8 @@ fn silent_members_are_told_apart() {
         &[r#"port: "n2" at 192.0.2.2 is up, but this host gets no answer from it"#],
     );
     let blocked = found(|facts| {
-        let addr = facts.members[1].addr.unwrap();
         facts.members[1].round_trip = Some(Duration::from_millis(1));
-        facts.tcp.insert(addr, TcpAnswer::Silent);
+        set_tcp(facts, 1, TcpAnswer::Silent);
     });
     check(
         &blocked,
@@ -284,10 +286,7 @@ fn silent_members_are_told_apart() {
 #[test]
 fn host_that_hears_no_member_blames_no_port() {
     let causes = found(|facts| {
-        let addresses = Vec::from_iter(facts.others().filter_map(|it| it.addr));
-        facts
-            .tcp
-            .extend(addresses.into_iter().map(|it| (it, TcpAnswer::Silent)));
+        (1..4).for_each(|member| set_tcp(facts, member, TcpAnswer::Silent));
         facts.is_cut_off = true;
     });
     check(&causes, &["alone"]);
@@ -611,9 +610,7 @@ fn starved_host_calls_no_other_one_blocked() {
     let found = |starved| {
         let mut facts = facts();
         facts.starved = starved;
-        facts
-            .tcp
-            .insert(facts.members[1].addr.unwrap(), TcpAnswer::Silent);
+        set_tcp(facts, 1, TcpAnswer::Silent);
         facts.node.store_error = Some("full".to_owned());
         Vec::from_iter(judge(&facts).causes.iter().map(|it| it.coded.code.function))
     };

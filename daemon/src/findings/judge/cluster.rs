@@ -89,7 +89,7 @@ pub(super) fn is_refused(member: &MemberStatus, facts: &Facts) -> bool {
         // A refusal belongs to the member if the member answers the TCP probe, or if the refusal has the member's node
         // tag. The tag is needed if the two hosts share no gossip key: they then have no tunnel, so the probe gets no
         // answer.
-        let answers = facts.tcp.get(&addr) == Some(&TcpAnswer::Answers);
+        let answers = facts.tcp_of(member) == Some(TcpAnswer::Answers);
         recent.any(|it| it.addr == addr.ip() && (answers || it.node == Some(member.id.tag())))
     };
     member.addr.is_some_and(|it| {
@@ -118,7 +118,7 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
         facts
             .tcp
             .iter()
-            .any(|(at, it)| at.ip() == ip && *it == TcpAnswer::Displaced)
+            .any(|(at, it)| at.addr.ip() == ip && *it == TcpAnswer::Displaced)
     };
     let has_members = facts.others().next().is_some();
     let is_complete = has_members && !facts.others().any(is_silent);

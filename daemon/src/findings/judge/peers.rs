@@ -184,12 +184,12 @@ impl<'a> Peer<'a> {
             (Some(_), ..) => Probes::LostInVxlan,
             (None, ..) => Probes::Pass,
         };
-        // The probes are by address, so they can have reached a live member that has taken the address of this one.
+        // A probe through WireGuard can have reached a live member that has taken the address of this one.
         let is_displaced = member.is_some_and(|own| {
             let has_address = |it: &MemberStatus| it.addr == own.addr && !is_silent(it);
             is_silent(own) && facts.members.iter().any(has_address)
         });
-        let probed = member.and_then(|it| facts.tcp.get(&it.addr?).copied());
+        let probed = member.and_then(|it| facts.tcp_of(it));
         let has_other_key = tunnel.is_some_and(|it| facts.mismatches.contains_key(&it));
         let evidence = Evidence {
             gossip,

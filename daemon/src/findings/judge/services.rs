@@ -17,7 +17,7 @@ use crate::findings::tracker::Cause;
 pub(super) fn stranded(facts: &Facts, causes: &mut Vec<Cause>) {
     let is_dead = |host: &NodeId| {
         let member = facts.others().find(|it| it.id == *host);
-        let answer = member.and_then(|it| facts.tcp.get(&it.addr?));
+        let answer = member.and_then(|it| facts.tcp_of(it));
         matches!(answer, Some(TcpAnswer::Silent | TcpAnswer::Displaced))
     };
     let mut groups: BTreeMap<_, Vec<String>> = BTreeMap::new();

@@ -47,7 +47,9 @@ pub(super) use self::saved::Place;
 use self::silence::Silence;
 pub(crate) use self::system::System;
 use self::tcp::TcpProbes;
-use super::facts::{AddressFacts, DataPathFacts, Facts, MachineFacts, TcpAnswer, is_silent};
+use super::facts::{
+    AddressFacts, Callee, DataPathFacts, Facts, MachineFacts, TcpAnswer, is_silent,
+};
 use super::tables::{self, TableFacts};
 use crate::text::directory;
 
@@ -169,8 +171,8 @@ impl Reader {
         let mut mismatches = self.keys.mismatches(&node.refused, map.lives());
         // Ignore a key mismatch at a member's address if another node now answers there. The mismatch then concerns
         // that other node, not the member.
-        for (addr, _) in tcp.iter().filter(|it| *it.1 == TcpAnswer::Displaced) {
-            mismatches.remove(&addr.ip());
+        for (callee, _) in tcp.iter().filter(|it| *it.1 == TcpAnswer::Displaced) {
+            mismatches.remove(&callee.addr.ip());
         }
         let (seeds, unresolved) = self.resolve_seeds(others.is_empty()).await;
         let data_path = self.machine.read_data_path(members.len(), is_full).await;
@@ -258,7 +260,7 @@ impl Reader {
     async fn call_members(
         &mut self,
         others: &[&MemberStatus],
-    ) -> Result<(bool, BTreeMap<SocketAddr, TcpAnswer>), Closed> {
+    ) -> Result<(bool, BTreeMap<Callee, TcpAnswer>), Closed> {
         let received = self.db.stats().await?.datagrams_received;
         let up = 1 + others.iter().filter(|it| is_up(it)).count();
         let is_cut_off = self.silence.is_cut_off(received, up, now());

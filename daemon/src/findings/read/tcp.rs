@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::findings::facts::{TcpAnswer, is_silent};
+use crate::findings::facts::{Callee, TcpAnswer, is_silent};
 
 /// Timeout for each of the two steps of a probe: connecting, and waiting for the member to close the connection. Two
 /// round trips are added to the timeout.
@@ -29,13 +29,13 @@ const CONNECTIONS_MAX: usize = 8;
 /// The last answers, and the running connections.
 #[derive(Debug, Default)]
 pub(crate) struct TcpProbes {
-    answers: BTreeMap<SocketAddr, TcpAnswer>,
-    running: JoinSet<(SocketAddr, TcpAnswer)>,
-    calling: BTreeSet<SocketAddr>,
+    answers: BTreeMap<Callee, TcpAnswer>,
+    running: JoinSet<(Callee, TcpAnswer)>,
+    calling: BTreeSet<Callee>,
     /// All members, ordered from the least to the most recently probed.
-    turns: Vec<SocketAddr>,
+    turns: Vec<Callee>,
     /// All members, in the order in which the last update has listed them.
-    members: Vec<SocketAddr>,
+    members: Vec<Callee>,
     updates: usize,
 }
 
@@ -49,60 +49,56 @@ impl TcpProbes {
         db: &Node,
         others: &[&MemberStatus],
         doubt: impl Fn(IpAddr),
-    ) -> BTreeMap<SocketAddr, TcpAnswer> {
+    ) -> BTreeMap<Callee, TcpAnswer> {
         while let Some(ended) = self.running.try_join_next() {
-            let (addr, answer) = ended.expect("a call is not aborted and does not panic");
-            self.calling.remove(&addr);
+            let (callee, answer) = ended.expect("a call is not aborted and does not panic");
+            self.calling.remove(&callee);
             self.answers
-                .extend(self.turns.contains(&addr).then_some((addr, answer)));
+                .extend(self.turns.contains(&callee).then_some((callee, answer)));
             if matches!(answer, TcpAnswer::Silent | TcpAnswer::AnswersOutside) {
-                doubt(addr.ip());
+                doubt(callee.addr.ip());
             }
         }
-        let members = Vec::from_iter(others.iter().filter_map(|it| it.addr));
+        let members = Vec::from_iter(others.iter().filter_map(|it| Callee::of(it)));
         if members != self.members {
-            let addrs = BTreeSet::from_iter(members.iter().copied());
-            self.answers.retain(|addr, _| addrs.contains(addr));
-            self.turns.retain(|addr| addrs.contains(addr));
-            let known: BTreeSet<SocketAddr> = self.turns.iter().copied().collect();
-            self.turns.extend(addrs.difference(&known));
+            let all = BTreeSet::from_iter(members.iter().copied());
+            self.answers.retain(|it, _| all.contains(it));
+            self.turns.retain(|it| all.contains(it));
+            let known: BTreeSet<Callee> = self.turns.iter().copied().collect();
+            self.turns.extend(all.difference(&known));
             self.members = members;
         }
         let refusing = self.answers.iter().filter(|it| *it.1 != TcpAnswer::Answers);
         let silent = others
             .iter()
             .filter(|it| is_silent(it))
-            .filter_map(|it| it.addr);
-        let silent: BTreeSet<SocketAddr> = silent.chain(refusing.map(|it| *it.0)).collect();
+            .filter_map(|it| Callee::of(it));
+        let silent: BTreeSet<Callee> = silent.chain(refusing.map(|it| *it.0)).collect();
 
         self.updates = (self.updates + 1) % ROUND_MIN;
         let mut is_other_called =
             self.updates >= self.turns.len() && self.answers.len() == self.turns.len();
-        let waiting = self
-            .turns
-            .iter()
-            .filter(|addr| !self.calling.contains(addr));
+        let waiting = self.turns.iter().filter(|it| !self.calling.contains(it));
         let chosen = waiting
-            .filter(|addr| silent.contains(addr) || !std::mem::replace(&mut is_other_called, true));
+            .filter(|it| silent.contains(it) || !std::mem::replace(&mut is_other_called, true));
         let free = CONNECTIONS_MAX.saturating_sub(self.calling.len());
-        let chosen: Vec<SocketAddr> = chosen.take(free).copied().collect();
-        self.turns.retain(|addr| !chosen.contains(addr));
-        for addr in chosen {
-            self.turns.push(addr);
-            self.calling.insert(addr);
-            let member = others.iter().find(|it| it.addr == Some(addr));
+        let chosen: Vec<Callee> = chosen.take(free).copied().collect();
+        self.turns.retain(|it| !chosen.contains(it));
+        for callee @ Callee { addr, tag } in chosen {
+            self.turns.push(callee);
+            self.calling.insert(callee);
+            let member = others.iter().find(|it| Callee::of(it) == Some(callee));
             let db = db.clone();
             let round_trip = member.and_then(|it| it.round_trip);
             let limit = TIMEOUT * db.slowdown() + 2 * round_trip.unwrap_or_default();
-            let missed = member.filter(|it| is_silent(it) && !is_inner(addr.ip()));
-            let missed = missed.map(|it| it.id.tag());
+            let is_missed = member.is_some_and(|it| is_silent(it)) && !is_inner(addr.ip());
             self.running.spawn(async move {
                 let outside =
-                    OptionFuture::from(missed.map(|it| call_outside(&db, addr, it, limit)));
+                    OptionFuture::from(is_missed.then(|| call_outside(&db, addr, tag, limit)));
                 let (answer, outside) = tokio::join!(biased; call(&db, addr, limit), outside);
                 let counts =
                     |it: &TcpAnswer| *it == TcpAnswer::Displaced || answer == TcpAnswer::Silent;
-                (addr, outside.flatten().filter(counts).unwrap_or(answer))
+                (callee, outside.flatten().filter(counts).unwrap_or(answer))
             });
         }
         self.answers.clone()
