@@ -164,8 +164,11 @@ impl Docker {
             .any(|it| self.definitions.feed.needs_ipv6_gateway(it))
             && !needs_advertisements();
         let _alone = self.gateway.lock().await;
-        let snapshot = self.client.observe(false).await?.unwrap_or_default();
-        if snapshot.networks.iter().any(|it| it.is_gateway) {
+        let exists = async || {
+            let snapshot = self.client.observe(false).await?.unwrap_or_default();
+            anyhow::Ok(snapshot.networks.iter().any(|it| it.is_gateway))
+        };
+        if exists().await? {
             return Ok(());
         }
         let create = async |subnets: Vec<IpNet>| {
@@ -190,9 +193,11 @@ impl Docker {
             true => Vec::new(),
             false => vec![self.free_subnet(false).await?],
         };
-        let created = create(subnets).await;
-        created.context("cannot create docker_gwbridge")?;
-        Ok(())
+        match create(subnets).await {
+            // Docker can have created it in the meantime, for a network of swarm.
+            Err(error) if !exists().await? => Err(error).context("cannot create docker_gwbridge"),
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Passes the interface of an endpoint to Docker.
