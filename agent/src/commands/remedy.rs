@@ -17,8 +17,21 @@ pub(super) fn lines(steps: &[RemedyStep]) -> Vec<String> {
     let needs_sudo = needs_sudo();
     for step in steps {
         let command = step.command_for(needs_sudo);
-        lines.push(format!("  {}", one_line(&step.words)));
+        lines.push(format!("  {}", step.sentence()));
         lines.extend((!command.is_empty()).then(|| format!("      {}", one_line(command))));
     }
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_keeps_its_condition_if_the_agent_sends_no_words() {
+        let step =
+            r#"{"situation": "if it is gone", "host": "b", "command": "x", "sudo_command": "x"}"#;
+        let steps = [serde_json::from_str(step).unwrap()];
+        assert_eq!(lines(&steps), ["  If it is gone, on b run:", "      x"]);
+    }
 }

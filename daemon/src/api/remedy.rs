@@ -49,12 +49,18 @@ impl RemedyStep {
     /// Sets the host, and writes the words.
     pub(crate) fn on(mut self, host: String) -> Self {
         self.host = host;
-        self.words = one_line(&self.step(false).words());
-        if let Some(first) = self.words.get_mut(..1) {
+        self.words = self.sentence();
+        self
+    }
+
+    /// Returns the situation, the host and the action as a sentence.
+    #[must_use]
+    pub fn sentence(&self) -> String {
+        let mut words = one_line(&self.step(false).words());
+        if let Some(first) = words.get_mut(..1) {
             first.make_ascii_uppercase();
         }
-        self.words += if self.command.is_empty() { "." } else { ":" };
-        self
+        words + if self.command.is_empty() { "." } else { ":" }
     }
 
     /// Writes steps in one line, with the commands for a user with sudo or for root.
