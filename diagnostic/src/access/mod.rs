@@ -394,14 +394,19 @@ impl Guard {
         owner: io::Result<Option<u32>>,
         url: &str,
     ) -> Result<(), AccessDenied> {
+        let is_known = owner.is_ok();
         let Some(why) = objection(owner, 0) else {
             return Ok(());
         };
-        let denied = AccessDenied::forbidden(format!(
+        let mut denied = AccessDenied::forbidden(format!(
             "this server controls the data path of its host, so only root may change data: {why}"
         ))
         .advise("sudo curl", url, head);
-        Err(self.advise_socket(denied.needing(Needs::Root), "curl", head))
+        // An unknown owner may be root already.
+        if is_known {
+            denied = denied.needing(Needs::Root);
+        }
+        Err(self.advise_socket(denied, "curl", head))
     }
 
     fn refuse_tcp(&self, head: &Parts) -> AccessDenied {
