@@ -17,11 +17,11 @@ teardown() {
     testkit hosts down "$HOSTS"
 }
 
-# Prints the names of all lasting tasks in the source.
+# Prints the names of all lasting tasks in the source, except that of the WireGuard process.
 task_names() {
     (cd "$BATS_TEST_DIRNAME/../../.." &&
         grep -rhPzo '(tasks::spawn|\bnamed|spawn_thread|run_thread)\(\s*"\K[a-z-]+(?=",)' {agent,daemon,diagnostic,libnetwork,networkdb,overlay-sync}/src) |
-        tr '\0' '\n' | sort -u
+        tr '\0' '\n' | grep -vx wireguard | sort -u
 }
 
 @test "the panic of each lasting task ends the agent with its name" {

@@ -44,6 +44,8 @@ setup_file() {
         "$GUIDES/monitoring/prometheus.yml" >prometheus.yml
     on_switch 'exec prometheus --config.file=prometheus.yml --storage.tsdb.path=data --web.listen-address=127.0.0.1:9090' >prometheus.log 2>&1 3>&- &
     patiently query_gives 3 'sum(up)' ip netns exec "tk-$HOSTS-sw"
+    # An alert about missing targets is pending if Prometheus has evaluated its rules before the first scrape.
+    eventually prints '' alerts ALERTS
 }
 
 teardown() {
@@ -75,6 +77,7 @@ start_up() {
 }
 
 @test "draining, rebooting and resuming each host loses no request, and raises no alert" {
+    began=$SECONDS
     for host in 1 2 3; do
         next=$((host % 3 + 1)) last=$(((host + 1) % 3 + 1))
         # Clients outside use the other two hosts, and a client inside uses the VIP and the replicas' names.
@@ -102,7 +105,7 @@ start_up() {
         awk '{ all += $1 } END { print "# " all " requests inside"; exit !all }' "$BATS_TEST_TMPDIR/inside" >&3
         prints_no Error cat "$BATS_TEST_TMPDIR/inside"
     done
-    prints '' alerts "$EVER"
+    prints '' alerts "count_over_time(ALERTS[$((SECONDS - began))s])"
 }
 
 @test "a dead host raises one alert, and so does a service without a ready container" {

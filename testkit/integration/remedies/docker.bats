@@ -129,7 +129,11 @@ teardown() {
     eventually at 1 networkdb leave --node "$node" --force
     eventually at 1 docker run --rm --network app --ip "$(address_of 2 db)" box sleep 0
     launch 1 rival app --ip "$(address_of 2 db)"
+    # Otherwise the agent can connect the container before it has joined, and then reports a conflict of addresses.
+    dockerd=$(at 2 cat /run/docker.pid)
+    kill -STOP "$dockerd"
     at 2 sh -c "$(at 1 networkdb invite)" 3>&-
+    kill -CONT "$dockerd"
     follow 'container-not-reclaimed' at 2
     eventually answers 1 rival db
     eventually answers 2 db rival

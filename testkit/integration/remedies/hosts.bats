@@ -205,7 +205,8 @@ close() {
     works 1 2
     close udp 7947
     await_remedy 'gossip-port-blocked networkdb status' on 1
-    fails_with 'udp dport 7947 accept' on 2 sh -ec "$REMEDY"
+    # Each host waits some seconds before it reports a closed port, and host 2 can be the later one.
+    eventually fails_with 'udp dport 7947 accept' on 2 sh -ec "$REMEDY"
     in_network 2 'nft delete table inet own'
     works 1 2
 }

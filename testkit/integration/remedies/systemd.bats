@@ -55,7 +55,7 @@ hang() {
 @test "the WireGuard process does not start" {
     needs_wireguard_process
     plain start
-    printf '[Service]\nExecStartPre=/bin/sh -c "echo it is forbidden; exit 1"\n' |
+    printf '[Service]\nExecStart=\nExecStart=/bin/sh -c "echo it is forbidden; exit 1"\n' |
         in_system 1 install -D -m 644 /dev/stdin /run/systemd/system/networkdb-wg.service.d/fault.conf
     in_system 1 sh -ec 'systemctl daemon-reload; networkdb network create --encrypted secret'
     await_remedy 'cannot-encrypt journalctl' in_system 1
