@@ -316,7 +316,8 @@ fn generated_keys_differ_and_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let path = write(dir.path(), "keys", &first.stdout, 0o600);
     // The agent accepts the key and fails at the next error.
-    let outcome = run(&["agent", "--key-file", &path, "--join", "nosuch:port"]);
+    let flags = ["--bind-addr", "127.0.0.1", "--join", "nosuch:port"];
+    let outcome = run(&[&["agent", "--key-file", &path], &flags[..]].concat());
     outcome.failed_with(1, &["nosuch:port"]);
 }
 
