@@ -112,7 +112,7 @@ pub(super) fn facts() -> Facts {
 
 /// Sets the answer of the gossip port of a member.
 fn set_tcp(facts: &mut Facts, member: usize, answer: TcpAnswer) {
-    let callee = super::facts::Callee::of(&facts.members[member]).unwrap();
+    let callee = facts::Callee::of(&facts.members[member]).unwrap();
     facts.tcp.insert(callee, answer);
 }
 
@@ -610,7 +610,7 @@ fn starved_host_calls_no_other_one_blocked() {
     let found = |starved| {
         let mut facts = facts();
         facts.starved = starved;
-        set_tcp(facts, 1, TcpAnswer::Silent);
+        set_tcp(&mut facts, 1, TcpAnswer::Silent);
         facts.node.store_error = Some("full".to_owned());
         Vec::from_iter(judge(&facts).causes.iter().map(|it| it.coded.code.function))
     };
