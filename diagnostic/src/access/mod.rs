@@ -416,10 +416,13 @@ impl Guard {
             }
             None => "it has no Unix socket (--diagnostic-socket), so use a token",
         };
-        let denied = AccessDenied::forbidden(format!(
+        let mut denied = AccessDenied::forbidden(format!(
             "this server lets TCP clients only read (--diagnostic-changes socket): {way} (--diagnostic-token-file)"
         ));
-        self.advise_socket(denied.needing(Needs::Socket), "sudo curl", head)
+        if self.socket.is_some() {
+            denied = denied.needing(Needs::Socket);
+        }
+        self.advise_socket(denied, "sudo curl", head)
     }
 
     fn advise_socket(&self, denied: AccessDenied, curl: &str, head: &Parts) -> AccessDenied {

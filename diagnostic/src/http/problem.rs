@@ -391,7 +391,7 @@ impl fmt::Display for Problem {
             None => &self.detail,
             Some(Needs::Token) => "a token is required; give --token-file, or on its host run the command with sudo",
             Some(Needs::Root) => "only root may change data; run the command with sudo",
-            Some(Needs::Socket) => "changes need the Unix socket or a token; run the command with sudo and without --agent, or give --token-file",
+            Some(Needs::Socket) => "TCP clients may only read (--diagnostic-changes socket); give --token-file, or on its host use its Unix socket, with sudo and without --agent",
         })
     }
 }

@@ -48,9 +48,9 @@ shows() {
     run on 1 networkdb run --network host --name intruder -- networkdb network rm --agent "$AGENT" first
     [[ $status == 1 && $output == *'--diagnostic-changes socket'* ]]
     networks 1 | grep first
-    # The last line is a command that works.
-    advice=${lines[-1]#*sudo }
-    on 1 sh -c "$advice --fail"
+    # The last line of the answer to curl is a command that works.
+    advice=$(on 1 curl -s -X DELETE "$AGENT/v1/definitions/networks/first" | jq -r .detail | tail -n 1)
+    on 1 sh -c "${advice#*sudo } --fail"
     prints_no first networks 1
     on 1 networkdb network create second
     on 1 networkdb run --network second --name client -- true
