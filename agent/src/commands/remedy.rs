@@ -30,8 +30,8 @@ mod tests {
     #[test]
     fn command_keeps_its_condition_if_the_agent_sends_no_words() {
         let step =
-            r#"{"situation": "if it is gone", "host": "b", "command": "x", "sudo_command": "x"}"#;
+            r#"{"situation": "if it is off", "host": "b", "command": "x", "sudo_command": "x"}"#;
         let steps = [serde_json::from_str(step).unwrap()];
-        assert_eq!(lines(&steps), ["  If it is gone, on b run:", "      x"]);
+        assert_eq!(lines(&steps), ["  If it is off, on b run:", "      x"]);
     }
 }
